@@ -128,7 +128,7 @@ pub struct Standby {
 
 /// A value as people write it in TOML.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "a setting of Postgres's is a text, a number, true or false")]
+#[serde(untagged, expecting = "a Postgres setting must be a string, a number, true or false")]
 enum SettingValue {
     Text(String),
     Switch(bool),
@@ -252,7 +252,7 @@ mod tests {
             with("work_mem = [1]")
                 .unwrap_err()
                 .to_string()
-                .contains("a text, a number, true or false")
+                .contains("a string, a number, true or false")
         );
     }
 }

@@ -60,7 +60,7 @@ pub enum PageClientError {
         message: String,
     },
     /// No answer in time.
-    #[error("the pageserver does not answer for {question}; last trouble: {last_error}")]
+    #[error("the pageserver does not answer for {question}; last error: {last_error}")]
     Unreachable {
         /// What was asked.
         question: String,

@@ -314,7 +314,7 @@ impl Timelines {
             Some(Entry::Quarantined(reason)) => {
                 let message = format!(
                     "timeline {id} is quarantined on safekeeper {}: {reason}. The other members \
-                     go on without it",
+                     continue without it",
                     self.member().node_id
                 );
                 Err(ApiError::new(
@@ -376,7 +376,7 @@ impl Timelines {
         let member = self.member();
         if !control.configuration.contains(member) {
             let message = format!(
-                "safekeeper {} is disk {} now, which is no member of this quorum: it lost its \
+                "safekeeper {} is disk {} now, which is not a member of this quorum: it lost its \
                  data, or the request is old. Replace the member instead",
                 member.node_id, member.incarnation
             );

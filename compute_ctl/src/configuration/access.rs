@@ -175,7 +175,7 @@ pub async fn find_role(socket: &Socket, superuser: &str) -> Result<Option<String
                     return Ok(Some(role.to_owned()));
                 }
                 // Another role has the name that the first superuser once had.
-                tracing::info!("'{role}' is no superuser");
+                tracing::info!("'{role}' is not a superuser");
             }
             Err(WireError::Server { code, message }) if LOCKED_OUT.contains(&code.as_str()) => {
                 tracing::info!("'{role}' cannot connect: {message}");

@@ -146,9 +146,9 @@ fn objection(setting: &UserSetting, major: Major) -> Option<String> {
         Some(Handling::Fixed(fixed)) if is_same_value(value, fixed) => return None,
         Some(Handling::Fixed(_) | Handling::OfInstance(_)) => {
             return Some(
-                "it cannot be changed: Varve's durability or its supervision of Postgres rests on \
-                 it"
-                .into(),
+                "it cannot be changed: Varve's durability or its supervision of Postgres depends \
+                 on it"
+                    .into(),
             );
         }
         // Varve has to add to these. A wrong value of the others is found by trying, with

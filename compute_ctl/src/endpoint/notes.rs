@@ -48,7 +48,7 @@ impl Notes {
         if let Err(error) =
             self.write(EARLY_CRASHES, &self.early_crashes().saturating_add(1).to_string())
         {
-            tracing::warn!("the next start will not know of this crash: {error}");
+            tracing::warn!("cannot record this crash for the next start: {error}");
         }
     }
 

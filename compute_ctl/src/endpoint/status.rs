@@ -135,7 +135,7 @@ impl Board {
             ),
             (
                 "varve_compute_start_milliseconds",
-                "How long the start took, or takes so far",
+                "How long the start took, or has taken so far",
                 start_millis,
             ),
         ] {

@@ -39,7 +39,7 @@ pub async fn hydrate(
     });
 
     if mounted.is_none() {
-        tracing::info!("without FUSE, replication slots outlive a clean stop only");
+        tracing::info!("without FUSE, replication slots survive only a clean stop");
         eager::write(&local.data(), &directory, pages, local.owner()).await?;
     }
     Ok(mounted)

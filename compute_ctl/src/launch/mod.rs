@@ -424,7 +424,7 @@ fn split_address(address: &str) -> anyhow::Result<(String, u16)> {
     let split = address
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)));
-    split.with_context(|| format!("listen_pg = '{address}' is no 'host:port'"))
+    split.with_context(|| format!("listen_pg = '{address}' is not of the form 'host:port'"))
 }
 
 #[cfg(test)]

@@ -31,7 +31,8 @@ use crate::postgres::single_user;
 const SEQUENCES_PATH: &str = "varve/sequences";
 /// Lists the indexes whose init fork is empty. Names are as SQL wants them, in hexadecimal digits,
 /// since they may contain anything.
-const UNUSABLE_INDEXES: &str = "SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable FROM \
+const UNUSABLE_INDEXES: &str =
+    "SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable FROM \
      pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relkind = 'i' AND \
      relpersistence = 'u' AND pg_relation_size(pg_class.oid, 'init') = 0;\n";
 
@@ -177,7 +178,7 @@ async fn databases_with_unusable_indexes(catalogs: &Catalogs<'_>) -> anyhow::Res
             Err(error) if prevents_start(&error) => return Err(error),
             Err(error) => {
                 tracing::warn!(
-                    "cannot see whether database {db} has indexes on unlogged tables: {error:#}"
+                    "cannot check whether database {db} has indexes on unlogged tables: {error:#}"
                 );
                 true
             }

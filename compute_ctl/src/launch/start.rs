@@ -46,7 +46,7 @@ impl Launch<'_> {
     pub async fn start(&mut self, postmaster: &mut Option<Postmaster>) -> anyhow::Result<Launched> {
         let is_probed = self.suspect_libraries && !self.suspects(Goal::Last).is_empty();
         if is_probed && let Err(error) = self.leave_out_by_probes(postmaster, Goal::Last).await {
-            tracing::warn!("no library is to blame for the last crashes: {error:#}");
+            tracing::warn!("the recent crashes were not caused by a library: {error:#}");
         }
 
         let mut outcome =
@@ -70,9 +70,9 @@ impl Launch<'_> {
             && let Some(known) = &role
             && let Some(error) = access::library_error(&self.socket(), known).await
         {
-            tracing::warn!("no session begins: {error}; looking for a library that prevents it");
+            tracing::warn!("no session can start: {error}; looking for a library that prevents it");
             if let Err(error) = self.leave_out_by_probes(postmaster, Goal::Session).await {
-                tracing::warn!("none of the libraries is to blame: {error:#}");
+                tracing::warn!("none of the libraries is the cause: {error:#}");
             }
             role = self.start_and_log_in(postmaster, true).await?;
         }
@@ -271,7 +271,7 @@ impl Launch<'_> {
         if goal == Goal::Session
             && let Some(error) = access::library_error(&self.socket(), &role).await
         {
-            bail!("no session begins: {error}");
+            bail!("no session can start: {error}");
         }
         Ok(())
     }

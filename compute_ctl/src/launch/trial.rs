@@ -120,9 +120,9 @@ impl Trials {
         let log = String::from_utf8_lossy(&fs::read(&self.log)?).into_owned();
         Ok(Err(match ended {
             Some(status) => {
-                summary(&log).unwrap_or_else(|| format!("it ended without a word ({status})"))
+                summary(&log).unwrap_or_else(|| format!("it exited without a message ({status})"))
             }
-            None => format!("it was not there after {} seconds", TIMEOUT.as_secs()),
+            None => format!("it was not ready after {} seconds", TIMEOUT.as_secs()),
         }))
     }
 

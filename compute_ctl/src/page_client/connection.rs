@@ -368,7 +368,9 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
             Err(_) => {
                 let pending = pending.lock();
                 if pending.values().any(|sent| sent.at.elapsed() >= SILENCE_MAX) {
-                    return Err(WireError::Protocol("the pageserver has gone silent".into()));
+                    return Err(WireError::Protocol(
+                        "the pageserver has stopped responding".into(),
+                    ));
                 }
                 continue;
             }
@@ -378,7 +380,7 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
             Response::decode(message).map_err(|error| WireError::Protocol(error.to_string()))?;
         let sent = pending.lock().remove(&response.id);
         let sent = sent.ok_or_else(|| {
-            WireError::Protocol(format!("an answer to {}, which nobody asked", response.id))
+            WireError::Protocol(format!("an answer to {}, which was not requested", response.id))
         })?;
         deliver(sent.waiting, response.body)?;
     }
@@ -413,7 +415,7 @@ fn deliver(mut waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
             }
         }
         ResponseBody::Pages { .. } | ResponseBody::Snapshot(_) | ResponseBody::Kept => {
-            return Err(WireError::Protocol("an answer to another question".into()));
+            return Err(WireError::Protocol("a response that does not match its request".into()));
         }
     }
     Ok(())

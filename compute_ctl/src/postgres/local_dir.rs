@@ -145,7 +145,7 @@ impl LocalDir {
             () = self.logs.watch(postmaster, problems) => postgres_log::directory(&self.root),
             lost = self.lost_part(port) => lost,
         };
-        anyhow::anyhow!("{} was deleted; the next start makes it anew", lost.display())
+        anyhow::anyhow!("{} was deleted; the next start creates it again", lost.display())
     }
 
     async fn lost_part(&self, port: u16) -> PathBuf {
@@ -204,7 +204,7 @@ fn clear(root: &Path) -> anyhow::Result<()> {
     let mode = fs::metadata(root)?.permissions().mode() & 0o7777;
     if !root.join(MARKER).exists() && ![MODE_FOR_GROUP, MODE_FOR_ALL].contains(&mode) {
         bail!(
-            "{} is not empty and no compute's directory: delete it or name another one as \
+            "{} is not empty and is not a compute's directory: delete it or name another one as \
              local_dir, since everything in it gets deleted",
             root.display()
         );
@@ -228,9 +228,7 @@ fn clear(root: &Path) -> anyhow::Result<()> {
             Err(error)
                 if error.kind() == std::io::ErrorKind::NotFound
                     && entry.path().symlink_metadata().is_err() => {}
-            moved => {
-                moved.with_context(|| format!("cannot take away {}", entry.path().display()))?
-            }
+            moved => moved.with_context(|| format!("cannot remove {}", entry.path().display()))?,
         }
     }
 

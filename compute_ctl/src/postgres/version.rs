@@ -42,7 +42,7 @@ pub enum UnfitPostgres {
     OtherMajor(String),
     /// It is too old a minor version, which can lose commits.
     #[error(
-        "{0} may confirm a commit before it is durable, which PostgreSQL {1} mended: install {1} \
+        "{0} may confirm a commit before it is durable, which PostgreSQL {1} fixed: install {1} \
          or later"
     )]
     LosesCommits(String, String),

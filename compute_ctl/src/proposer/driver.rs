@@ -56,8 +56,8 @@ const CAMPAIGN_DELAY_MAX: Duration = Duration::from_secs(15);
 /// obtained.
 const CAMPAIGNS_MAX: u32 = 2;
 /// The reason that is reported then (`consensus::Standing`).
-const UNDECIDED: &str = "some safekeepers may have forgotten commits: all of them must vote, \
-                         unless the pageserver and the object store can tell";
+const UNDECIDED: &str = "some safekeepers may have lost commits: all of them must vote, unless \
+                         the pageserver and the object store can show what was committed";
 
 /// What the rest of compute_ctl asks for.
 #[derive(Debug)]
@@ -202,7 +202,7 @@ impl Driver {
 
     /// Ends the proposer, and passes `error` to all its waiters.
     pub fn fail(mut self, error: ProposerError) {
-        tracing::error!("the proposer ends: {error}");
+        tracing::error!("the proposer is exiting: {error}");
         self.outlets.failure.send_replace(Some(error.clone()));
         self.standby.fail(&error);
     }
@@ -445,7 +445,7 @@ impl Driver {
 
         let is_awakened = self.standstill.has_stood_still();
         if is_awakened {
-            tracing::info!("this process stood still for a while");
+            tracing::info!("this process was stalled for a while");
             self.safekeepers.on_awakened(now);
         }
 

@@ -105,7 +105,7 @@ pub enum ProposerError {
     #[error(
         "the quorum has lost data: WAL up to {commit_lsn} was committed, and the safekeepers that \
          answer have it up to {end_lsn} only. Bring back the missing ones; if they are gone for \
-         good, 'varve safekeeper recover' goes on without what they had"
+         good, 'varve safekeeper recover' continues without their WAL"
     )]
     LostData {
         /// Where the best log ends, or differs from the committed one.

@@ -88,8 +88,8 @@ impl Replicas {
                 ProblemCode::ReplicaStuck,
                 &endpoint,
                 format!(
-                    "it shows the past: it has applied WAL up to {apply_lsn}, and {commit_lsn} is \
-                     committed. Its log says why; a restart of the replica may help"
+                    "it serves stale data: it has applied WAL up to {apply_lsn}, and {commit_lsn} \
+                     is committed. Its log says why; a restart of the replica may help"
                 ),
             );
             recovered.remove(&endpoint);

@@ -133,7 +133,7 @@ impl Safekeepers {
         if self.refusing.is_empty() {
             "Start the missing safekeepers"
         } else {
-            "They go on once the reasons are gone: if a disk is full, make room"
+            "Commits resume once the causes are fixed: if a disk is full, free some space"
         }
     }
 

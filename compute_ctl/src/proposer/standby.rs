@@ -210,8 +210,8 @@ impl Standby {
             }
             Err(error) => {
                 let message = format!(
-                    "commits wait: the WAL cannot be read from Postgres: {error}. It is tried \
-                     again; Postgres's log may say more"
+                    "commits wait: the WAL cannot be read from Postgres: {error}. Varve keeps \
+                     retrying; Postgres's log may say more"
                 );
                 if self.problems.set(ProblemCode::PostgresStream, "", &message) {
                     tracing::warn!("{message}");

@@ -46,7 +46,9 @@ impl Witnesses {
                 match self.get(pageserver, "position").await {
                     Ok(applied) => return applied,
                     Err(error) => {
-                        tracing::debug!("the pageserver does not tell what it has applied: {error}")
+                        tracing::debug!(
+                            "the pageserver does not report what it has applied: {error}"
+                        )
                     }
                 }
                 tokio::time::sleep(DELAY).await;

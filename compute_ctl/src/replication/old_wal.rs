@@ -42,7 +42,7 @@ const DELAY: Duration = Duration::from_secs(1);
 
 /// No safekeeper provides the WAL that replication slots need.
 #[derive(Debug, thiserror::Error)]
-#[error("no safekeeper gives the WAL from {from} on, which it needs: {errors}")]
+#[error("no safekeeper can send the WAL from {from} on, which it needs: {errors}")]
 pub struct Missing {
     from: Lsn,
     /// What each safekeeper answered.
@@ -80,8 +80,8 @@ pub async fn give(
     let fetching = tokio::spawn(async move {
         if let Err(error) = old_wal.fetch_older_segments(wal.start, wal.end).await {
             let message = format!(
-                "replication slots that are behind cannot go on: {error:#}. Restart the endpoint \
-                 to try again"
+                "replication slots that are behind cannot continue: {error:#}. Restart the \
+                 endpoint to try again"
             );
             tracing::error!("{message}");
             problems.set(ProblemCode::OldWalMissing, "", message);

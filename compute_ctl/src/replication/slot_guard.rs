@@ -69,7 +69,7 @@ pub async fn run(
         } else {
             let message = format!(
                 "the replication slot '{slot}' may send what the quorum does not have yet, so it \
-                 would be lost in a crash: drop it and make it again with failover = true"
+                 would be lost in a crash: drop it and create it again with failover = true"
             );
             problems.set(ProblemCode::SlotUnprotected, slot, message);
         }

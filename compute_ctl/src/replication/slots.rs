@@ -235,11 +235,11 @@ impl Conditions {
             Some("a system catalog was rewritten, by VACUUM FULL or CLUSTER, while it was behind")
         } else if self.was_unwatched {
             Some(
-                "the last compute ran without FUSE and did not stop cleanly, so nobody knows how \
-                 far it was",
+                "the last compute ran without FUSE and did not stop cleanly, so the slot's \
+                 position is unknown",
             )
         } else if !slot.failover && !self.has_stopped {
-            Some("its consumer may have got transactions that were lost with the compute")
+            Some("its consumer may have received transactions that were lost with the compute")
         } else if slot.restart_lsn.max(slot.confirmed_flush_lsn) > self.end_lsn {
             Some("it is ahead of what was committed")
         } else {
@@ -257,7 +257,7 @@ pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
         Err(error) => {
             let lost = LostSlot {
                 name: "*".into(),
-                reason: format!("what was kept of them cannot be read: {error}"),
+                reason: format!("their saved state cannot be read: {error}"),
             };
             return Restored { lost: vec![lost], ..Restored::default() };
         }

@@ -120,7 +120,7 @@ impl Compute {
         if let Some(mount) = self.mount.take()
             && let Err(error) = mount.unmount().await
         {
-            tracing::warn!(%error, "the mount stays; the next start takes it away");
+            tracing::warn!(%error, "the mount stays; the next start removes it");
         }
     }
 }

@@ -138,7 +138,7 @@ async fn hand_over(
     let replica = state.handovers.filter(|_| status.state == compute::State::Running);
     replica
         .and_then(|replica| replica.try_send((request, sender)).ok())
-        .ok_or_else(|| refused("this is no running replica".into()))?;
+        .ok_or_else(|| refused("this is not a running replica".into()))?;
 
     answer
         .await

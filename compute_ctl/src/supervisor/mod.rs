@@ -81,7 +81,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
 
     match &outcome {
         Ok(()) => tracing::info!("stopped"),
-        Err(error) => tracing::error!("compute ends: {error:#}"),
+        Err(error) => tracing::error!("the compute is exiting: {error:#}"),
     }
     outcome
 }

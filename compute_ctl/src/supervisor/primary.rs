@@ -113,7 +113,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
             // Postgres is being stopped by hand.
             let status = timeout(STOP_TIMEOUT, postmaster.exited())
                 .await
-                .context("postgres ended its WAL stream, but not itself")?;
+                .context("postgres ended its WAL stream, but did not exit")?;
             return finish(compute, leader, &started, status).await;
         }
         status = postmaster.exited() => {
@@ -214,7 +214,7 @@ async fn finish(
     status: ExitStatus,
 ) -> anyhow::Result<()> {
     if !status.success() {
-        bail!("postgres ended by itself ({status}): see its log");
+        bail!("postgres exited unexpectedly ({status}): see its log");
     }
 
     compute.board.update(|status| status.state = State::Stopping);
@@ -247,9 +247,13 @@ async fn finish(
     };
     match timeout(EPILOGUE_TIMEOUT, keeping_slots).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!("replication slots are as after a crash: {error:#}"),
+        Ok(Err(error)) => {
+            tracing::warn!("replication slots will be restored as after a crash: {error:#}")
+        }
         Err(_) => {
-            tracing::warn!("replication slots were not kept in time, and are as after a crash")
+            tracing::warn!(
+                "replication slots were not saved in time, and will be restored as after a crash"
+            )
         }
     }
 

@@ -65,7 +65,7 @@ pub async fn live(
         let local = spawn_blocking(move || LocalDir::prepare(&root, owner)).await??;
         let Some(reason) = follow(compute, &local, &mut requests).await? else { return Ok(()) };
 
-        tracing::warn!("this replica starts anew: {reason}");
+        tracing::warn!("this replica is restarting: {reason}");
         compute.end().await;
         compute.board.start_anew();
     }
@@ -102,7 +102,7 @@ async fn follow(
     tokio::select! {
         () = stop.cancelled() => {}
         status = postmaster.exited() => {
-            bail!("the replica's postgres ended by itself ({status}): see its log")
+            bail!("the replica's postgres exited unexpectedly ({status}): see its log")
         }
         () = compute.count_pages() => unreachable!("counting never ends"),
         reason = relaying => return Ok(Some(format!("{reason:#}"))),
@@ -282,7 +282,7 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
         match timeout(STATUS_TIMEOUT, status).await {
             Ok(Ok(rows)) => {
                 let end = rows.first().and_then(|row| row.first()?.as_deref()?.parse().ok());
-                lsn = lsn.max(end.context("a safekeeper does not tell where its WAL ends")?);
+                lsn = lsn.max(end.context("a safekeeper does not report where its WAL ends")?);
             }
             Ok(Err(error)) => errors.push(format!("safekeeper {}: {error}", safekeeper.node_id)),
             Err(_) => errors.push(format!("safekeeper {} is silent", safekeeper.node_id)),

@@ -52,12 +52,11 @@ fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &
     let hint = match source {
         _ if !has_stray_quotes => String::new(),
         Source::Configuration => format!(
-            ". Postgres takes what stands in inner quotes for part of one name, so write {name} = \
-             \"a, b\""
+            ". Postgres treats text in inner quotes as part of one name, so write {name} = \"a, \
+             b\""
         ),
         Source::AlterSystem => format!(
-            ". Postgres takes a list in quotes for one name, so write ALTER SYSTEM SET {name} = \
-             a, b"
+            ". Postgres treats a quoted list as one name, so write ALTER SYSTEM SET {name} = a, b"
         ),
     };
     format!(
@@ -70,8 +69,8 @@ fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &
 pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
     for LostSlot { name, reason } in lost {
         let message = format!(
-            "the replication slot '{name}' is lost: {reason}. Make it again, and have its \
-             consumer begin anew"
+            "the replication slot '{name}' is lost: {reason}. Create it again, and resynchronize \
+             its consumer"
         );
         tracing::warn!("{message}");
         board.problems.set(ProblemCode::SlotLost, name, message);
@@ -84,10 +83,11 @@ pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
 /// transaction has locked or created one.
 pub fn held_subscriptions(board: &Board) {
     let message = "the branch is read-only and no subscription runs: a prepared transaction has \
-                   locked or created a subscription that came with the branch, so that still has \
-                   its parent's slot. End what pg_prepared_xacts lists and restart the endpoint, \
-                   which disables all subscriptions. Drop none of them before: that would drop \
-                   the parent's slot";
+                   locked or created a subscription that came with the branch, so that \
+                   subscription still uses its parent's slot. Commit or roll back the \
+                   transactions that pg_prepared_xacts lists and restart the endpoint, which \
+                   disables all subscriptions. Do not drop a subscription before then: that would \
+                   drop the parent's slot";
     tracing::error!("{message}");
     board.problems.set(ProblemCode::SubscriptionsUnsafe, "", message);
 }
@@ -95,7 +95,7 @@ pub fn held_subscriptions(board: &Board) {
 /// The branch's own subscriptions could not be given `synchronous_commit = on`.
 pub fn unsafe_subscriptions(board: &Board, error: &anyhow::Error) {
     let first = if error.is::<Locked>() {
-        "End what pg_prepared_xacts lists. Then restart"
+        "Commit or roll back the transactions that pg_prepared_xacts lists. Then restart"
     } else {
         "Restart"
     };
@@ -110,8 +110,8 @@ pub fn unsafe_subscriptions(board: &Board, error: &anyhow::Error) {
 /// Postgres refuses sessions with these words, because the machine lacks the cluster's locale.
 pub fn missing_locale(board: &Board, refusal: &str) {
     let message = format!(
-        "nobody can connect: {refusal}. Install the locale C.UTF-8 on this machine, and restart \
-         the endpoint"
+        "no client can connect: {refusal}. Install the locale C.UTF-8 on this machine, and \
+         restart the endpoint"
     );
     tracing::error!("{message}");
     board.problems.set(ProblemCode::LocaleMissing, "", message);
@@ -120,8 +120,8 @@ pub fn missing_locale(board: &Board, refusal: &str) {
 /// The search for what the last compute left half done has failed.
 pub fn repairs_unknown(board: &Board, error: &anyhow::Error) {
     let message = format!(
-        "sequences may give numbers again, and indexes on unlogged tables be unusable: looking \
-         for them failed: {error:#}. Restart the endpoint to try again"
+        "sequences may repeat values, and indexes on unlogged tables may be unusable: looking for \
+         them failed: {error:#}. Restart the endpoint to try again"
     );
     tracing::error!("{message}");
     board.problems.set(ProblemCode::NotMended, "", message);
@@ -130,8 +130,8 @@ pub fn repairs_unknown(board: &Board, error: &anyhow::Error) {
 /// What the last compute left half done in `database` could not be repaired.
 pub fn not_repaired(board: &Board, database: &str, error: &anyhow::Error) {
     let message = format!(
-        "in database '{database}', sequences may give numbers again, and indexes on unlogged \
-         tables be unusable: {error:#}. Restart the endpoint to have it mended"
+        "in database '{database}', sequences may repeat values, and indexes on unlogged tables \
+         may be unusable: {error:#}. Restart the endpoint to repair them"
     );
     tracing::error!("{message}");
     board.problems.set(ProblemCode::NotMended, database, message);
@@ -140,7 +140,7 @@ pub fn not_repaired(board: &Board, database: &str, error: &anyhow::Error) {
 /// An index on an unlogged table cannot be used.
 pub fn unusable_index(board: &Board, database: &str, index: &str) {
     let message = format!(
-        "the index {index} in database '{database}' is unusable, and building it anew failed: see \
+        "the index {index} in database '{database}' is unusable, and rebuilding it failed: see \
          the log, then REINDEX INDEX {index}"
     );
     board.problems.set(ProblemCode::IndexUnusable, format!("{database}.{index}"), message);

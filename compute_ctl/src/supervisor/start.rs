@@ -296,7 +296,7 @@ async fn secure_subscriptions(
     if is_inherited && notes.has_directory() {
         notes
             .keep_inherited_subscriptions()
-            .context("cannot note that the branch has its parent's subscriptions")?;
+            .context("cannot record that the branch has its parent's subscriptions")?;
     }
 
     match launch.secure_subscriptions(subscriptions).await {

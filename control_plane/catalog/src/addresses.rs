@@ -61,7 +61,8 @@ pub fn check_host(text: &str) -> anyhow::Result<String> {
     if let Ok(address) = text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
         ensure!(
             !address.is_unspecified(),
-            "{address} is no host: give the address at which the other nodes reach this one"
+            "{address} does not identify a host: give the address at which the other nodes reach \
+             this one"
         );
         return Ok(address.to_string());
     }

@@ -44,7 +44,7 @@ pub fn encode(name: &str) -> String {
 pub fn in_url(name: &str) -> anyhow::Result<String> {
     anyhow::ensure!(
         ![".", ".."].contains(&name),
-        "'{name}' is no name of a branch: 'varve branch list' shows all"
+        "'{name}' is not a valid branch name: 'varve branch list' shows all"
     );
     Ok(encode(name))
 }

@@ -77,8 +77,8 @@ pub enum CatalogError {
     MainStays,
     /// A concurrent request changed the branch first.
     #[error(
-        "somebody else has restored, replaced or started the branch '{0}' meanwhile: look at it, \
-         and repeat the command if it is still right"
+        "another client has restored, replaced or started the branch '{0}' meanwhile: check the \
+         branch, and repeat the command if it is still right"
     )]
     Changed(String),
     /// Other branches were made from it.

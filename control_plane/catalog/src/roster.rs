@@ -247,15 +247,15 @@ impl Roster {
                 former.is(NodeRole::Safekeeper) == roles.contains(&NodeRole::Safekeeper);
             ensure!(
                 keeps_vote,
-                "a node with a safekeeper is replaced by one with a safekeeper, and one without \
-                 by one without"
+                "a node with a safekeeper can only be replaced by one that also has a safekeeper, \
+                 and a node without one only by a node without one"
             );
             self.nodes.retain(|node| node.name != name);
         }
 
         ensure!(
             self.named(&name).is_err(),
-            "there is a node '{name}' already: to give it another file or host, say --replace"
+            "there is a node '{name}' already: to give it another file or host, use --replace"
         );
         ensure!(self.nodes.len() < NODES_MAX, "a cluster has at most {NODES_MAX} nodes");
 
@@ -320,7 +320,7 @@ impl Roster {
             };
             bail!(
                 "the safekeeper of '{}' is {place} already, and two votes would be lost together. \
-                 Choose another place, leave the safekeeper out of --roles, or say --force",
+                 Choose another place, leave the safekeeper out of --roles, or use --force",
                 other.name
             );
         }
@@ -352,9 +352,9 @@ impl Roster {
             let left = others().filter(|other| other.should_vote()).count();
             ensure!(
                 left >= SAFEKEEPERS_MIN,
-                "without '{name}' the quorum would have {left} members and stop with the next \
-                 that fails: add a node and start it first. To shut out a stolen host at once, \
-                 give its name to another one with 'varve node add {name} --replace'"
+                "without '{name}' the quorum would have {left} members and would stop if one more \
+                 failed: add a node and start it first. To shut out a stolen host at once, give \
+                 its name to another one with 'varve node add {name} --replace'"
             );
         }
 

@@ -162,7 +162,10 @@ async fn keep_renewing_registration(
         match bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, renewing).await.ok().flatten()
         {
             Some(Verdict::Superseded { newest }) => {
-                bail!("another copy of this node has taken start number {newest}: this one ends")
+                bail!(
+                    "another copy of this node has taken registration number {newest}: this copy \
+                     is exiting"
+                )
             }
             Some(Verdict::Unknown(_)) | None => {
                 last = None;

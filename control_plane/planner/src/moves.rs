@@ -137,8 +137,8 @@ pub fn stranded(view: &View) -> Vec<(String, String)> {
         (
             id,
             format!(
-                "it {place}, and no other node can take it. One needs the role, a majority, the \
-                 object store, and FUSE if any node has it"
+                "it {place}, and no other node can take it. A node needs the role, access to a \
+                 majority and to the object store, and FUSE if any node has it"
             ),
         )
     };

@@ -104,9 +104,9 @@ pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option
         _ if is_running => "it runs again now".to_owned(),
         Decision::Start => "it is being started again".to_owned(),
         Decision::Wait(delay) => format!("it is started again in {} s", delay.as_secs() + 1),
-        Decision::Leave => "another compute has taken over its branch. If nobody else should \
-                            serve it, start it with 'varve endpoint start'; if that is right, say \
-                            'varve endpoint stop'"
+        Decision::Leave => "another compute has taken over its branch. If no other compute should \
+                            serve it, start it with 'varve endpoint start'; if the takeover is \
+                            intended, run 'varve endpoint stop'"
             .to_owned(),
     };
 

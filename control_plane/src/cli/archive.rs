@@ -160,7 +160,7 @@ async fn verify(options: &Options, branch: String) -> anyhow::Result<()> {
         return print_json(&Verified { branch, start_lsn, end_lsn, segments, records });
     }
     print(format_args!(
-        "The archive of '{branch}' is whole from {start_lsn} to {end_lsn}: {segments} full \
+        "The archive of '{branch}' is complete from {start_lsn} to {end_lsn}: {segments} full \
          segments, {records} records."
     ))
 }

@@ -184,7 +184,8 @@ fn create(
         return print_json(&branch);
     }
 
-    let mut text = format!("Branch '{}' leaves '{from}' at {}", branch.name, branch.start_lsn);
+    let mut text =
+        format!("Branch '{}' branches off '{from}' at {}", branch.name, branch.start_lsn);
     if let At::Time(_) = at {
         text += &format!(", as of {at}");
     }

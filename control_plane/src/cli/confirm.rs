@@ -56,5 +56,5 @@ pub fn shorter_history(whom: &str, old: u64, new: u64) -> Option<String> {
 
 /// What is lost when the cluster's retention period changes.
 pub fn shorter_cluster_history(old: u64, new: u64) -> Option<String> {
-    shorter_history("all branches without a window of their own", old, new)
+    shorter_history("all branches without a retention period of their own", old, new)
 }

@@ -269,9 +269,10 @@ fn check_disk(dir: &Path) -> Outcome {
             disk.f_bavail.saturating_mul(disk.f_frsize),
             (disk.f_files > 0).then_some(disk.f_favail),
         ),
-        Err(error) => {
-            Outcome::Trouble(format!("the free space of {} cannot be told: {error}", dir.display()))
-        }
+        Err(error) => Outcome::Trouble(format!(
+            "the free space of {} cannot be determined: {error}",
+            dir.display()
+        )),
     }
 }
 

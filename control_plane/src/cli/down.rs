@@ -109,7 +109,7 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     cluster.delete_copies()?;
     for place in cluster_deletion::delete(cluster)? {
         warn(format_args!(
-            "only the link to {} is deleted: see whether you still need what is there",
+            "only the link to {} is deleted: check whether you still need what is there",
             place.display()
         ));
     }

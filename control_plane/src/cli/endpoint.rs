@@ -181,7 +181,7 @@ impl ConnectionString {
         let (mut url, node) = start(&session, &self.branch, kind)?;
         if node.is_none() && session.block_on(is_password_wrong(&url)) {
             warn(
-                "somebody changed the password that Varve had made: put the new one behind \
+                "the password that Varve generated has been changed: put the new one after \
                  'postgres:'",
             );
             url = without_password(&url);

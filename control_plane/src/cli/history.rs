@@ -35,7 +35,7 @@ impl History {
         // Standard output has only the value, for scripts.
         if self.seconds.is_some() {
             warn(format_args!(
-                "branches without a window of their own keep {} of history",
+                "branches without a retention period of their own keep {} of history",
                 duration::in_words(period.seconds)
             ));
         }

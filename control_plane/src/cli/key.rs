@@ -154,7 +154,7 @@ impl Token {
         } else {
             ensure!(
                 self.branch.is_none(),
-                "an administrator's token opens all branches: for one, say --for replica"
+                "an administrator's token opens all branches: for one, use --for replica"
             );
             cluster.issuer()?.issue(
                 "varve",

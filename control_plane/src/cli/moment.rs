@@ -121,7 +121,7 @@ fn seconds_from(text: &str, now: &Zoned) -> Result<u64, String> {
     let left = end.duration_since(now.timestamp());
     match u64::try_from(left.as_secs() + i64::from(left.subsec_nanos() > 0)) {
         Ok(seconds @ 1..=SECONDS_MAX) => Ok(seconds),
-        Ok(0) | Err(_) => Err(format!("{} has passed: give a time to come", in_words(end))),
+        Ok(0) | Err(_) => Err(format!("{} has passed: give a time in the future", in_words(end))),
         Ok(_) => Err(format!("{} is more than a hundred years away", in_words(end))),
     }
 }

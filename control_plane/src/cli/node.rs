@@ -141,8 +141,8 @@ pub async fn await_nodes(
     while let Some(left) = left().await? {
         if started.elapsed() > TIMEOUT {
             bail!(
-                "{left}. The nodes go on with it: 'varve status' on one of them shows what they \
-                 wait for"
+                "{left}. The nodes continue the operation: 'varve status' on one of them shows \
+                 what they wait for"
             );
         }
 
@@ -200,7 +200,10 @@ impl Add {
         let store = find_roster(&file.object_store).await?;
         let node = store.update(|roster| roster.add(&new)).await?;
         if node.roles != new.roles {
-            warn("another node has the ports for Postgres on that host: this one is no proxy");
+            warn(
+                "another node has the ports for Postgres on that host: this one will not be a \
+                 proxy",
+            );
         }
 
         // The output contains the ticket, and a shell creates a redirected file world-readable.
@@ -264,7 +267,7 @@ impl Named {
                         .map(|work| format!("{work} has not left '{name}' yet")))
                 })
                 .await?;
-                "is drained: its host can be stopped. 'varve node resume' takes that back"
+                "is drained: its host can be stopped. 'varve node resume' undoes that"
             }
             NodeState::Leaving => {
                 let left = format!("'{name}' has not handed over its work and its vote yet");

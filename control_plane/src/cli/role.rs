@@ -103,7 +103,7 @@ impl RunRole {
             RunRole::Compute(arguments) => arguments.run_compute(),
         };
         if let Err(error) = &outcome {
-            tracing::error!("{} ends: {error:#}", role.name());
+            tracing::error!("{} is exiting: {error:#}", role.name());
         }
         ExitCode::from(exit_code(&outcome))
     }
@@ -214,7 +214,7 @@ impl RoleArguments {
     }
 
     fn read_config<C: DeserializeOwned>(&self) -> anyhow::Result<C> {
-        Toml::read(&self.config)?.parse().context("the file is no configuration of this role")
+        Toml::read(&self.config)?.parse().context("the file is not a configuration for this role")
     }
 
     fn record(
@@ -294,9 +294,8 @@ where
 
     // Only a Postgres can be stopped in other ways.
     let is_expected = was_signalled || role == Role::Compute;
-    let outcome = outcome.and_then(|()| {
-        if is_expected { Ok(()) } else { Err(anyhow!("it ended though nobody had asked it to")) }
-    });
+    let outcome = outcome
+        .and_then(|()| if is_expected { Ok(()) } else { Err(anyhow!("it exited unexpectedly")) });
     Ended { outcome, was_signalled }
 }
 
@@ -330,7 +329,7 @@ where
         let signalled = shutdown.clone();
         tokio::spawn(async move {
             tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
-            tracing::info!("asked to end");
+            tracing::info!("asked to stop");
             signalled.cancel();
         });
         start(shutdown).await

@@ -64,7 +64,7 @@ impl Safekeeper {
                 print_all(&all, Some(describe_strength(&all)), options.json)
             }
             Safekeeper::Recover => {
-                let loss = "This gives up the commits that only the lost disks had, for good, \
+                let loss = "This discards the commits that only the lost disks had, for good, \
                             even if those disks come back.";
                 confirm::ask(options, || Ok(Some(loss.into())))?;
                 recover(&session, options.json)
@@ -89,7 +89,7 @@ fn recover(session: &Session, json: bool) -> anyhow::Result<()> {
 
     let rows =
         branches.into_iter().map(|recovered| vec![recovered.branch, recovered.lsn.to_string()]);
-    print_table(&["BRANCH", "GOES ON AT"], &rows.collect::<Vec<_>>())?;
+    print_table(&["BRANCH", "RESUMES AT"], &rows.collect::<Vec<_>>())?;
 
     let start = if session.cluster.settings.node.is_some() {
         "'varve endpoint start'"

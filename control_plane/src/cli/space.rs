@@ -26,7 +26,7 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
         "TO BE FREED",
         "WAL",
         "METADATA",
-        "WINDOW",
+        "RETENTION",
         "BACK TO",
     ];
     print_table(&header, &branches.iter().map(row).collect::<Vec<_>>())?;
@@ -52,10 +52,10 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
             ))?;
         }
         for reason in branch.space.iter().flat_map(|space| &space.held_by) {
-            print(format_args!("{name} keeps more than its window: {reason}"))?;
+            print(format_args!("{name} keeps more than its retention period: {reason}"))?;
         }
         if let Some(reason) = &branch.trouble {
-            print(format_args!("! The space of {name} cannot be told: {reason}"))?;
+            print(format_args!("! The space of {name} cannot be determined: {reason}"))?;
         }
     }
     Ok(())

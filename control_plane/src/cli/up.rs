@@ -87,7 +87,7 @@ impl Up {
             .filter(|process| !process.running && process.record.role == Role::Safekeeper);
         for process in dead_safekeepers {
             warn(format_args!(
-                "{} does not start, and the cluster goes on without it: 'varve status' tells why",
+                "{} does not start, and the cluster continues without it: 'varve status' tells why",
                 process.record.id
             ));
         }
@@ -212,7 +212,7 @@ impl Up {
         let found = postgres::find(cluster.postgres_ids()?, major)
             .with_context(|| format!("{reason:#}"))?
             .dir;
-        warn(format_args!("{reason:#}. Going on with the one in {}", found.display()));
+        warn(format_args!("{reason:#}. Continuing with the one in {}", found.display()));
         Ok(found)
     }
 }

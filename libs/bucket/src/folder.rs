@@ -58,7 +58,7 @@ fn check_key(key: &str) -> Result<(), BucketError> {
     if key.len() <= 1000 && key.split('/').all(plain) {
         Ok(())
     } else {
-        Err(BucketError::Refused(format!("'{key}' is no valid key")))
+        Err(BucketError::Refused(format!("'{key}' is not a valid key")))
     }
 }
 

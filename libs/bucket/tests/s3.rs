@@ -157,7 +157,7 @@ async fn an_upload_that_stands_still_ends() {
     .expect("it ends");
 
     assert!(
-        matches!(&put, Err(BucketError::Unavailable(reason)) if reason.contains("nothing moved")),
+        matches!(&put, Err(BucketError::Unavailable(reason)) if reason.contains("no data was")),
         "{put:?}"
     );
 }

@@ -300,7 +300,7 @@ impl Acceptor {
     /// with the old history, which still describes that log correctly.
     fn on_elected(&mut self, term: Term, history: History) -> Result<Vec<Effect>, Refusal> {
         if history.newest().term != term {
-            return Err(Refusal::Malformed("a leader's newest reign is its own"));
+            return Err(Refusal::Malformed("a leader's newest term is its own"));
         }
 
         let mut effects = Vec::new();

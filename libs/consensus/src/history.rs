@@ -39,10 +39,10 @@ pub struct History(Vec<TermStart>);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
     /// See [`HISTORY_LEN_MAX`].
-    #[error("a history has 1 to {HISTORY_LEN_MAX} reigns, not {0}")]
+    #[error("a history has 1 to {HISTORY_LEN_MAX} terms, not {0}")]
     Length(usize),
     /// Terms must ascend, and starts must not descend.
-    #[error("reign {0} is not older than the next")]
+    #[error("term start {0} is not older than the next")]
     Order(usize),
 }
 
@@ -74,7 +74,7 @@ impl History {
 
     /// The start of the newest term.
     pub fn newest(&self) -> TermStart {
-        self.0.last().copied().unwrap_or_else(|| unreachable!("a history has a reign"))
+        self.0.last().copied().unwrap_or_else(|| unreachable!("a history has a term"))
     }
 
     /// The term of the newest WAL in a log that ends at `flush_lsn`. A term that begins right

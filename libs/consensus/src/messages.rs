@@ -140,7 +140,10 @@ pub enum Refusal {
     },
     /// Obeying would destroy committed WAL: either the quorum has lost data, or this is no honest
     /// leader (hazard H-D15).
-    #[error("WAL up to {commit_lsn} is committed, and the leader's log leaves it at {common_lsn}")]
+    #[error(
+        "WAL up to {commit_lsn} is committed, and the leader's log diverges from it at \
+         {common_lsn}"
+    )]
     WouldLoseCommitted {
         /// How far the acceptor's log is committed.
         commit_lsn: Lsn,
@@ -160,8 +163,8 @@ pub enum Refusal {
     /// timelines (also decided by the driver).
     #[error(
         "the WAL of this branch takes {local_bytes} bytes of the disk, too much for the \
-         {spare_bytes} that are left for all branches. It can go on once WAL is archived or the \
-         disk has more room"
+         {spare_bytes} that are left for all branches. It can continue once WAL is archived or \
+         the disk has more room"
     )]
     DiskShareUsed {
         /// Bytes that this timeline's WAL takes.

@@ -44,7 +44,7 @@ pub struct Slot {
 
 /// A file that is not the state of a slot of any known major.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is no state of a replication slot: {0}")]
+#[error("this is not a valid replication slot state: {0}")]
 pub struct SlotError(&'static str);
 
 /// Reads a state file.

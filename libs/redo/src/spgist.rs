@@ -81,7 +81,7 @@ fn init(page: &mut Page, leaf: bool, nulls: bool) -> Result<(), Fault> {
 fn change_count(page: &mut Page, which: usize, change: i32) -> Result<(), Fault> {
     let at = page::special(page, SPECIAL_SIZE)? + which;
     let new = u16::try_from(i32::from(page.u16_at(at)?) + change)
-        .map_err(|_| Fault::Other("the page has fewer dead tuples than go"))?;
+        .map_err(|_| Fault::Other("the page has fewer dead tuples than the record removes"))?;
     page.put_u16(at, new)
 }
 

@@ -47,7 +47,8 @@ impl Identity {
     pub fn new_secret() -> io::Result<String> {
         let document = Ed25519KeyPair::generate_pkcs8(&ring::rand::SystemRandom::new());
         Ok(BASE64.encode(
-            document.map_err(|_| io::Error::other("this machine gives no random numbers"))?,
+            document
+                .map_err(|_| io::Error::other("this machine cannot generate random numbers"))?,
         ))
     }
 
@@ -177,7 +178,7 @@ impl ServerCertVerifier for Pins {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Signed {
-        Err(Error::General("only TLS 1.3 is spoken here".into()))
+        Err(Error::General("only TLS 1.3 is supported here".into()))
     }
 
     fn verify_tls13_signature(

@@ -206,12 +206,12 @@ pub struct Conventions;
 impl utoipa::Modify for Conventions {
     fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
         const ERRORS: [(&str, &str); 6] = [
-            ("400", "The request is malformed, or asks for something that cannot be"),
+            ("400", "The request is malformed, or asks for something impossible"),
             ("401", "The token is missing, damaged or too old"),
-            ("403", "The token is not good for this"),
-            ("404", "There is no such thing"),
-            ("500", "Something is wrong here: the message and the log say what"),
-            ("503", "Something that is needed does not answer now: try again later"),
+            ("403", "The token does not permit this request"),
+            ("404", "The resource does not exist"),
+            ("500", "An internal error: see the message and the log"),
+            ("503", "A required service is unavailable: try again later"),
         ];
 
         let components = api.components.get_or_insert_default();

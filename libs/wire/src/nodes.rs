@@ -75,7 +75,9 @@ impl Nodes {
         let mut last = self.last.lock();
         match now {
             Ok(nodes) => *last = nodes,
-            Err(error) => tracing::error!("going on with the safekeepers known before: {error}"),
+            Err(error) => {
+                tracing::error!("continuing with the last known list of safekeepers: {error}")
+            }
         }
         last.clone()
     }

@@ -5,7 +5,9 @@
 //! as text, because the other side may be of a newer version.
 
 macro_rules! problem_codes {
-    ($($group:literal { $($name:ident = $code:literal: $meaning:literal, $remedy:literal;)* })*) => {
+    ($($group:literal {
+        $($name:ident = $code:literal: $meaning:literal, $remedy:literal;)*
+    })*) => {
         /// The kind of a [problem](crate::problems::Problem).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum ProblemCode {

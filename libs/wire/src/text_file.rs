@@ -102,7 +102,7 @@ impl Toml {
         } else if let Some((unknown, meant)) = misspelt(error.message()) {
             reason = format!("unknown field `{unknown}`. Did you mean `{meant}`?");
         } else if reason.starts_with("duplicate key") {
-            reason += ". A key or a [section] may stand only once: merge the two";
+            reason += ". A key or a [section] may appear only once: merge the two";
         }
 
         self.mistake(offset, reason)

@@ -227,7 +227,7 @@ pub fn join(first: &Value, second: Value) -> Value {
     let (Value::Whole(old) | Value::Delta(old)) = first;
     debug_assert!(
         old.len() != BLOCK_SIZE || !first.is_whole(),
-        "a record brings a page's image inside of itself, so this is no page"
+        "a page image is stored inside its record, so this is not a page"
     );
 
     let mut out = match old.first() {

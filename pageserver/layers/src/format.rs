@@ -273,7 +273,7 @@ impl Index {
             return Err("the index is cut off".into());
         };
         if &bytes[body + 12..] != MAGIC {
-            return Err("this is no layer file, or one of a newer version".into());
+            return Err("this is not a layer file, or is one of a newer version".into());
         }
         if crc32c::crc32c(&bytes[..body + 8]) != u32_at(bytes, body + 8)
             || u64_at(bytes, body) != index_offset

@@ -125,7 +125,7 @@ impl<'de> Deserialize<'de> for KeyLsn {
         let text = String::deserialize(deserializer)?;
         let mut bytes = [0; KeyLsn::LEN];
         if hex::decode_to_slice(&text, &mut bytes).is_err() {
-            return Err(de::Error::custom(format!("'{text}' is no key with an LSN")));
+            return Err(de::Error::custom(format!("'{text}' is not a key with an LSN")));
         }
         Ok(KeyLsn(bytes))
     }

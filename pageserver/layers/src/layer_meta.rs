@@ -40,7 +40,7 @@ impl FromStr for LayerName {
 
         parsed
             .filter(|name| name.to_string() == text)
-            .ok_or_else(|| format!("'{text}' is no name of a layer"))
+            .ok_or_else(|| format!("'{text}' is not a layer name"))
     }
 }
 

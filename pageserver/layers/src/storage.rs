@@ -334,7 +334,7 @@ impl Storage {
                 .await?;
         let exists = || {
             StorageError::Conflict(format!(
-                "timeline {id} was deleted, or another pageserver makes it: use a new id"
+                "timeline {id} was deleted, or another pageserver is creating it: use a new id"
             ))
         };
 
@@ -423,7 +423,8 @@ impl Storage {
                 .find(|flush| matches!(flush, Err(StorageError::Unavailable(_))))
                 .unwrap_or(Ok(())),
             Err(_) => Err(StorageError::Unavailable(
-                "the object store does not take what is only here: its WAL will be read again"
+                "the object store does not accept the data that exists only here: its WAL will be \
+                 read again"
                     .into(),
             )),
         };
@@ -452,7 +453,9 @@ async fn tick(storage: Weak<Storage>) {
             budget::share_out(&storage.context, &timelines);
         };
         if std::panic::catch_unwind(AssertUnwindSafe(step)).is_err() {
-            tracing::error!("sharing out memory and disk broke: a defect, please report it");
+            tracing::error!(
+                "allocating memory and disk budgets failed: a defect, please report it"
+            );
         }
     }
 }

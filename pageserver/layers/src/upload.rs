@@ -46,7 +46,7 @@ impl Timeline {
             })?;
         if !bucket::put_once(&*self.context.bucket, &layer.object, bytes).await? {
             return Err(StorageError::Corrupt(format!(
-                "something else lies at {}, which was to be a new layer",
+                "another object exists at {}, which was to be a new layer",
                 layer.object
             )));
         }

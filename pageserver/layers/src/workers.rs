@@ -199,6 +199,6 @@ fn defect(panic: &(dyn Any + Send)) -> StorageError {
         .or_else(|| panic.downcast_ref::<&str>().copied());
     StorageError::Invalid(format!(
         "a defect, please report it: {}",
-        message.unwrap_or("it broke without a word")
+        message.unwrap_or("it panicked without a message")
     ))
 }

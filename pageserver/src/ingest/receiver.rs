@@ -69,7 +69,7 @@ pub fn start(context: Arc<Context>, timeline: Arc<Timeline>) {
     context.tasks.spawn(async move {
         if let Err(error) = task.await {
             timeline.stop_ingest(StopReason::Stuck(format!(
-                "the WAL receiver broke: {error}. This is a defect: please report it"
+                "the WAL receiver failed: {error}. This is a defect: please report it"
             )));
         }
     });

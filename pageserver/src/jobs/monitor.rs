@@ -187,7 +187,7 @@ impl Monitor {
         };
 
         for (work, error) in &observation.failing_work {
-            let message = format!("{work} fails and is tried again: {error}");
+            let message = format!("{work} fails and is being retried: {error}");
             found.push(Symptom {
                 code: ProblemCode::StorageWorkFailing,
                 tolerance: TIMEOUT,
@@ -207,15 +207,15 @@ impl Monitor {
         }
         if !observation.held_by.is_empty() {
             let message = format!(
-                "more history is kept than the window asks for: {}",
+                "more history is kept than the retention period requires: {}",
                 observation.held_by.join("; ")
             );
             found.push(Symptom { code: ProblemCode::HistoryHeld, tolerance: HOLD_MAX, message });
         }
         if let Some(error) = &observation.upkeep_trouble {
             let message = format!(
-                "no space is given back: {error}. It is tried again: check that the object store \
-                 answers"
+                "garbage collection frees no space: {error}. Varve keeps retrying: check that the \
+                 object store answers"
             );
             found.push(Symptom { code: ProblemCode::HistoryStuck, tolerance: HOLD_MAX, message });
         }
@@ -233,7 +233,8 @@ impl Monitor {
         }
         if let Some(unreadable) = &observation.unreadable_pages {
             let message = format!(
-                "{unreadable}: drop what the extension made of its own kind, or do without it"
+                "{unreadable}: drop the objects that use the extension's own kind of WAL, or do \
+                 without the extension"
             );
             found.push(Symptom {
                 code: ProblemCode::PagesUnreadable,
@@ -276,8 +277,8 @@ impl Monitor {
             );
             let lag_mib = commit_lsn.bytes_since(ingest_lsn.min(commit_lsn)) >> 20;
             let message = format!(
-                "the pageserver is {lag_mib} MiB of WAL behind, and computes start only when it \
-                 is not. {why}"
+                "the pageserver is {lag_mib} MiB of WAL behind, and computes start only once it \
+                 has caught up. {why}"
             );
             found.push(Symptom {
                 code: ProblemCode::IngestBehind,
@@ -317,7 +318,7 @@ fn stopped(reason: &StopReason, ingest_lsn: Lsn) -> Symptom {
             tolerance: Duration::ZERO,
             message: format!(
                 "{reason}. Nothing is read from it until you have decided which history is right: \
-                 see what the safekeepers' disks were restored from"
+                 check what the safekeepers' disks were restored from"
             ),
         },
         StopReason::Moved(reason) => Symptom {

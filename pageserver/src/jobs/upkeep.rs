@@ -116,8 +116,10 @@ impl Upkeep<'_> {
             .await
             .context("uploading")?;
 
-        let has_moved =
-            timeline.advance_retention(context, is_resting).await.context("moving the window")?;
+        let has_moved = timeline
+            .advance_retention(context, is_resting)
+            .await
+            .context("advancing the retention cutoff")?;
         let comes_to_rest = is_resting && self.rested.replace(usage) != Some(usage);
         if has_moved || comes_to_rest || timeline.store.is_hidden() {
             self.wal_checked_at = None;

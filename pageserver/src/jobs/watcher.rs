@@ -78,7 +78,7 @@ fn start_tasks(timelines: &Arc<Timelines>, entry: &Arc<Entry>) {
     if context.storage.is_fenced(entry.id) && !entry.is_fenced.swap(true, Ordering::Relaxed) {
         if let Some(timeline) = entry.timeline.get() {
             timeline
-                .stop_ingest(StopReason::Moved("somebody else has written its manifest".into()));
+                .stop_ingest(StopReason::Moved("another process has written its manifest".into()));
         }
         context.spawn(reopen_if_ours(timelines.clone(), entry.id));
     }
@@ -107,7 +107,7 @@ async fn reopen_if_ours(timelines: Arc<Timelines>, id: TimelineId) {
     for id in closed {
         tracing::info!(
             timeline = %id,
-            "the process before this one wrote later than it seemed: opening again"
+            "a write of the previous process arrived late: opening the timeline again"
         );
         timelines.close(id);
         timelines.wake(id);

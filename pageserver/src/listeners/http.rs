@@ -313,7 +313,7 @@ async fn put_history(
 
         if let Err(newest) = outcome {
             let message = format!(
-                "timeline {id} has its window from version {newest} of the catalog, and this \
+                "timeline {id} has its retention from version {newest} of the catalog, and this \
                  request is older: try again"
             );
             return Err(ApiError::conflict(ErrorCode::OldCatalog, message));

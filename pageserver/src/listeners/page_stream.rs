@@ -146,7 +146,7 @@ fn decode(message: Option<ClientMessage>) -> Result<Option<Request>, WireError> 
         }
         None | Some(ClientMessage::CopyDone | ClientMessage::Terminate) => Ok(None),
         Some(ClientMessage::CopyFail(reason)) => {
-            Err(WireError::Protocol(format!("the client gave up: {reason}")))
+            Err(WireError::Protocol(format!("the client aborted: {reason}")))
         }
         Some(ClientMessage::Query(_)) => {
             Err(WireError::Protocol("a query inside of a page stream".into()))

@@ -46,7 +46,7 @@ impl Metrics {
         let batch_seconds = Histogram::with_opts(
             HistogramOpts::new(
                 "varve_pageserver_read_batch_seconds",
-                "From taking on a batch of reads to its answer",
+                "Time from accepting a batch of reads to answering it",
             )
             .buckets(buckets),
         )?;

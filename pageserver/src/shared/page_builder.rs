@@ -96,7 +96,7 @@ pub async fn build_pages(pages: Vec<PageVersions>) -> Vec<BuiltPage> {
         .await;
         built.unwrap_or_else(|error| {
             let error = ReadError::unreadable(format!(
-                "redo broke: {error}. This is a defect: please report it"
+                "redo failed: {error}. This is a defect: please report it"
             ));
             (0..page_count)
                 .map(|_| BuiltPage { page: Err(error.clone()), record_count: 0 })
@@ -141,7 +141,7 @@ impl Materialize for PageMaterializer {
             Some(file) if key.kind == KeyKind::Page => {
                 redo(file, key.block, versions.to_vec()).map_err(|error| error.to_string())
             }
-            _ => Err(format!("{key:?} is no page, and nothing else has changes")),
+            _ => Err(format!("{key:?} is not a page, and only pages have deltas")),
         }
     }
 

@@ -233,8 +233,8 @@ impl Timeline {
         let lsn = lsn.max(self.store.gc_cutoff());
         (lsn < oldest).then(|| {
             format!(
-                "'{name}' still reads at {lsn}, and the window begins at {oldest}: let it catch \
-                 up, or restart it"
+                "'{name}' still reads at {lsn}, and the retention period begins at {oldest}: let \
+                 it catch up, or restart it"
             )
         })
     }
@@ -258,8 +258,8 @@ impl Timeline {
         if self.stop_reason().is_some() || !self.store.stats().trouble.is_empty() {
             let uploaded = self.store.lsns().remote_consistent_lsn;
             held_by.push(format!(
-                "the object store has pages only up to {uploaded}, and nothing later is given up: \
-                 see 'varve status'"
+                "the object store has pages only up to {uploaded}, and garbage collection cannot \
+                 pass that point: see 'varve status'"
             ));
         }
 

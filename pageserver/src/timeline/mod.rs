@@ -188,7 +188,9 @@ impl Timeline {
         let id = store.id();
         let retention = store.attributes().get(RETENTION).map(Retention::deserialize).transpose();
         let retention = retention.map_err(|error| {
-            ReadError::unreadable(format!("the manifest of {id} has a damaged window: {error}"))
+            ReadError::unreadable(format!(
+                "the manifest of {id} has damaged retention settings: {error}"
+            ))
         })?;
         let retention = retention.unwrap_or_default();
 

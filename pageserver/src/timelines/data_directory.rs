@@ -64,7 +64,7 @@ pub fn inspect(dir: &Path) -> Result<(Imported, Attributes), DataDirectoryError>
     let refuse = |message: String| Err(DataDirectoryError::Refused(message));
     let control = std::fs::read(dir.join("global/pg_control")).map_err(|error| {
         DataDirectoryError::Refused(format!(
-            "this is no data directory: global/pg_control: {error}"
+            "this is not a data directory: global/pg_control: {error}"
         ))
     })?;
     let control = ControlFile::decode(&control)

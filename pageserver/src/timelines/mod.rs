@@ -335,7 +335,7 @@ impl Timelines {
         let timeline =
             Arc::new(Timeline::new(self.open_store(entry).await?, entry.closing.clone())?);
         if !timeline.store.is_hidden() && !import::is_complete(&timeline).await? {
-            let message = "its first data cannot be found, so it is not opened. Nothing was \
+            let message = "its bootstrap data cannot be found, so it is not opened. Nothing was \
                            deleted: look for objects that the bucket has lost";
             return Err(ReadError::unreadable(message));
         }
@@ -368,7 +368,7 @@ impl Timelines {
             // This must not look as if the timeline itself had been deleted.
             Err(StorageError::NotFound(ancestor)) if ancestor != id => {
                 return Err(ReadError::unreadable(format!(
-                    "it stands on timeline {ancestor}, which the object store does not have"
+                    "it depends on timeline {ancestor}, which the object store does not have"
                 )));
             }
             Err(error @ StorageError::NotFound(_))

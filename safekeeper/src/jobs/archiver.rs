@@ -268,7 +268,8 @@ impl Watched {
         let next_segment_end = archived_lsn.0 + u64::from(self.timeline.identity.wal_segment_size);
         let is_late = next_segment_end <= self.commit_times.commit_lsn_before(now, LATE).0;
         let late = || {
-            "more is written than the object store takes: WAL of five minutes ago is not there yet"
+            "WAL is written faster than the object store accepts it: WAL of five minutes ago is \
+             not there yet"
                 .to_owned()
         };
         let trouble = self.error.clone().or_else(|| is_late.then(late));
@@ -285,8 +286,9 @@ impl Watched {
                     ProblemCode::ArchiveBehind,
                     subject,
                     format!(
-                        "{reason}. WAL stays on this disk until the object store has it: see to \
-                         the store, or make room"
+                        "{reason}. WAL stays on this disk until the object store has it: check \
+                         that the bucket can be reached and that this node's credentials are \
+                         valid, or make room on this disk"
                     ),
                 );
             }

@@ -114,8 +114,8 @@ pub async fn run(
             timelines.stop_all();
             anyhow::bail!(
                 "this disk is no longer the newest of safekeeper {}, or another copy of it is \
-                 running: number {newest} has been taken. The next start makes it a member \
-                 without a vote, which 'varve safekeeper replace' admits",
+                 running: registration number {newest} has been taken. The next start makes it a \
+                 member without a vote, which 'varve safekeeper replace' admits",
                 timelines.member().node_id
             );
         }
@@ -144,7 +144,7 @@ fn report(context: &Context, verdict: &Verdict) {
     };
 
     let consequence = if context.is_listed.load(Ordering::Acquire) {
-        "commits go on; a safekeeper that is restarted now votes only together with all others"
+        "commits continue; a safekeeper that is restarted now votes only together with all others"
     } else {
         "until a compute has started, its vote counts only together with those of all other \
          safekeepers"

@@ -118,7 +118,7 @@ impl Snapshot {
 }
 
 fn malformed(donor: NodeId, error: &dyn std::fmt::Display) -> ApiError {
-    ApiError::internal(format!("safekeeper {donor} gave a strange answer: {error}"))
+    ApiError::internal(format!("safekeeper {donor} sent an invalid response: {error}"))
 }
 
 /// Applies a decided configuration. If the timeline is not here, it is copied from the donor
@@ -136,7 +136,7 @@ pub async fn reconfigure(
     let member = timelines.member();
     if !configuration.contains(member) {
         let message = format!(
-            "safekeeper {} is disk {} now, which is no member of this quorum",
+            "safekeeper {} is disk {} now, which is not a member of this quorum",
             member.node_id, member.incarnation
         );
         return Err(ApiError::conflict(ErrorCode::NotAMember, message));
@@ -151,7 +151,7 @@ pub async fn reconfigure(
     {
         if new.donor.is_none() {
             let message = format!(
-                "safekeeper {} needs a new copy of timeline {id}: from whom?",
+                "safekeeper {} needs a new copy of timeline {id}, but no donor was named",
                 member.node_id
             );
             return Err(ApiError::not_found(ErrorCode::WalBehind, message));

@@ -79,8 +79,9 @@ impl Peers {
                 format!("there is no other safekeeper {donor}"),
             )
         })?;
-        let token = read_token(&self.token_file)
-            .map_err(|error| ApiError::internal(format!("cannot read the own token: {error}")))?;
+        let token = read_token(&self.token_file).map_err(|error| {
+            ApiError::internal(format!("cannot read this safekeeper's token: {error}"))
+        })?;
 
         let failed = |error: reqwest::Error| {
             ApiError::unavailable(

@@ -62,7 +62,8 @@ pub async fn run(
                 {
                     let message = format!(
                         "the WAL that it lacks from {flush_lsn} on has expired, and it cannot \
-                         copy newer WAL: {}. See that safekeepers reach each other and have room",
+                         copy newer WAL: {}. Check that the safekeepers can reach each other and \
+                         have free space",
                         error.message
                     );
                     if problems.set(ProblemCode::MemberBehind, id.to_string(), message.as_str()) {
@@ -129,7 +130,7 @@ async fn skip(
             tracing::info!(
                 timeline = %id,
                 %donor,
-                "WAL from {} on has expired: going on at {}",
+                "WAL from {} on has expired: continuing at {}",
                 own.flush_lsn,
                 snapshot.commit_lsn
             );

@@ -424,7 +424,7 @@ async fn get_wal(
         && Lsn(part.to.0 - 1).segment_number(size) == part.from.segment_number(size);
     if !in_one_segment || part.to > commit_lsn {
         let message = format!(
-            "{} to {} is no part of one segment of WAL that ends at {commit_lsn}",
+            "{} to {} is not within one segment of WAL that ends at {commit_lsn}",
             part.from, part.to
         );
         return Err(ApiError::bad_request(ErrorCode::InvalidPart, message));
@@ -505,7 +505,7 @@ async fn get_archived(
     let (term, _) = writer.ok_or_else(|| {
         ApiError::not_found(
             ErrorCode::NotArchived,
-            "no WAL is archived, as far as anybody noted who wrote it",
+            "the archive has no WAL whose writer is recorded",
         )
     })?;
     Ok(Json(Committed { lsn, term: *term }))

@@ -136,7 +136,7 @@ pub async fn serve(
     })?;
 
     outcome.await.unwrap_or_else(|_| {
-        Err(WireError::Protocol("its thread broke: this is a defect, please report it".into()))
+        Err(WireError::Protocol("its thread failed: this is a defect, please report it".into()))
     })
 }
 

@@ -120,7 +120,7 @@ impl ControlFile {
             || new.prev_record_lsn >= new.start_lsn
         {
             return Err(format!(
-                "{} is no record boundary behind a record that starts at {}",
+                "{} is not a record boundary after a record that starts at {}",
                 new.start_lsn, new.prev_record_lsn
             ));
         }

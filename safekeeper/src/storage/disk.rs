@@ -90,8 +90,8 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
 /// reads what is really there.
 pub fn exit_after_failed_write(what: &str, error: &io::Error) -> ! {
     tracing::error!(
-        "cannot make {what} durable: {error}. The safekeeper ends; what it acknowledged is safe, \
-         and it goes on when it is started again"
+        "cannot make {what} durable: {error}. The safekeeper is exiting; what it acknowledged is \
+         safe, and it continues when it is started again"
     );
     std::process::exit(74)
 }

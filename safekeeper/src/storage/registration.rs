@@ -177,7 +177,10 @@ impl Registration {
         let Some(number) = self.numbers().await?.pop() else { return Ok(None) };
         let content = self.bucket().await?.get(&self.key(number)).await?;
         let pair: Pair = serde_json::from_slice(&content).map_err(|error| {
-            BucketError::Refused(format!("{} is no registration: {error}", self.key(number)))
+            BucketError::Refused(format!(
+                "{} is not a valid registration: {error}",
+                self.key(number)
+            ))
         })?;
         Ok(Some(pair))
     }

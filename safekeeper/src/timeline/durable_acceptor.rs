@@ -85,8 +85,8 @@ impl DurableAcceptor {
         if !control.configuration.contains(context.member) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "this disk is no member of the timeline's quorum: was the directory copied from \
-                 another safekeeper?",
+                "this disk is not a member of the timeline's quorum: was the directory copied \
+                 from another safekeeper?",
             ));
         }
 

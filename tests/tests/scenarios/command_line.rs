@@ -127,7 +127,7 @@ fn first_steps() {
 
     for (time, reason) in [
         ("2020-01-01T00:00:00Z", "there was nothing"),
-        ("2090-01-01 00:00", "still to come"),
+        ("2090-01-01 00:00", "in the future"),
         ("soon", "neither an LSN"),
     ] {
         let (code, message) = cluster.refused(&["branch", "create", "x", "--at", time]);

@@ -113,7 +113,7 @@ impl DiskSpace {
                 if let Some(reserve) = reserve {
                     tracing::error!(
                         directory = %self.directory.display(),
-                        "disk full: writing goes on in the reserve, Postgres has to stop"
+                        "disk full: writes continue in the reserved space, and Postgres must stop"
                     );
                     reserve.set_len(0)?;
                     self.is_low.send_replace(true);

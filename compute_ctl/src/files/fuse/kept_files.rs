@@ -209,9 +209,9 @@ impl KeptFiles {
 
     fn report_waiting(&self, reason: &str) {
         let message = format!(
-            "whoever makes, drops or advances a replication slot, or uses ALTER SYSTEM, waits for \
-             the pageserver, and so do checkpoints: {reason}. See that it runs and reaches the \
-             object store"
+            "checkpoints, ALTER SYSTEM, and creating, dropping or advancing a replication slot \
+             all wait for the pageserver: {reason}. Check that the pageserver is running and can \
+             reach the object store"
         );
         if self.problems.set(ProblemCode::SlotsWait, "", &message) {
             tracing::warn!("{message}");

@@ -239,7 +239,7 @@ impl CatalogStore {
             }
         }
 
-        anyhow::bail!("other control planes change it all the time: try again, or stop them")
+        anyhow::bail!("other control planes keep changing it: try again, or stop them")
     }
 
     /// Reads an object, and the snapshot and edits that it builds on.
@@ -298,7 +298,7 @@ impl CatalogStore {
             let message = format!(
                 "the object store has version {found} of the cluster's catalog, and {seen} was \
                  there before: it is not mounted, or was restored from a copy. Bring the right \
-                 one back; to go on with this one and without what is missing, delete {}",
+                 one back; to continue with this one and without what is missing, delete {}",
                 self.version_file.display()
             );
             return Err(ApiError::unavailable(ErrorCode::ObjectStoreOlder, message));
@@ -366,7 +366,7 @@ impl CatalogStore {
 
         Err(ApiError::conflict(
             ErrorCode::CatalogExists,
-            "another control plane has just made this cluster's first data: try again",
+            "another control plane has just bootstrapped this cluster: try again",
         ))
     }
 
@@ -419,8 +419,7 @@ impl CatalogStore {
         }
         Err(ApiError::unavailable(
             ErrorCode::CatalogContended,
-            "other control planes change this cluster's catalog all the time: try again, or stop \
-             them",
+            "other control planes keep changing this cluster's catalog: try again, or stop them",
         ))
     }
 

@@ -249,9 +249,9 @@ impl RosterStore {
                 Bytes::from(encode(&next)),
             )
             .await;
-            if put.context(
-                "the change may have been stored all the same, so look before you repeat it",
-            )? {
+            if put
+                .context("the change may have been stored anyway, so check before you repeat it")?
+            {
                 self.remember(next);
                 if self.announces {
                     announce(&current, &self.get()).await;
@@ -259,7 +259,7 @@ impl RosterStore {
                 return Ok(result);
             }
         }
-        bail!("others change the list of nodes all the time: try again")
+        bail!("other clients keep changing the list of nodes: try again")
     }
 }
 

@@ -147,7 +147,7 @@ async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), 
         Ok(()) => state.problems.clear(code, name),
         Err(error) => {
             tracing::warn!("{meaning}: {error}");
-            state.problems.set(code, name, format!("{meaning}. It is tried again: {error}"));
+            state.problems.set(code, name, format!("{meaning}. Varve keeps retrying: {error}"));
         }
     }
 
@@ -217,7 +217,7 @@ fn problem_of(step: Step, name: &str) -> (ProblemCode, String) {
     match step {
         Step::Complete => (
             ProblemCode::BranchIncomplete,
-            format!("the storage of '{name}' is not complete ('varve branch delete' gives it up)"),
+            format!("the storage of '{name}' is not complete ('varve branch delete' abandons it)"),
         ),
         Step::GiveUp | Step::FreeName | Step::Delete | Step::Reduce | Step::MergeGone => (
             ProblemCode::Deletion,

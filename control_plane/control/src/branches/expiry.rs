@@ -71,7 +71,7 @@ async fn poll(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
             Verdict::Expired => match delete(state, branch).await {
                 Ok(()) => continue,
                 Err(error) => {
-                    format!("'{name}' has expired, and its deletion is tried again: {error}")
+                    format!("'{name}' has expired, and its deletion is being retried: {error}")
                 }
             },
         };

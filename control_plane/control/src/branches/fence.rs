@@ -97,7 +97,7 @@ async fn ask_for_vote(
         )? {
             FromSafekeeper::Hello { member, .. } => speaker = Some(member),
             FromSafekeeper::Reply(Reply::Vote { .. }) => {
-                return speaker.context("a safekeeper has not said who it is");
+                return speaker.context("a safekeeper has not identified itself");
             }
             FromSafekeeper::Reply(Reply::Refused(refusal)) => bail!(refusal),
             _ => {}

@@ -53,7 +53,7 @@ pub async fn keep_collecting(state: Arc<SharedState>) {
             }
             Err(error) => {
                 let message = format!(
-                    "remains of deleted branches cannot be removed, which is tried again: \
+                    "remains of deleted branches cannot be removed, and Varve keeps retrying: \
                      {error:#}"
                 );
                 if state.problems.set(ProblemCode::GarbageCollection, "", &message) {

@@ -124,7 +124,7 @@ fn check_time(time: Timestamp, beginning: Timestamp, now: Timestamp) -> Result<(
     if time > now {
         return Err(ApiError::bad_request(
             ErrorCode::MomentInFuture,
-            format!("{time} is still to come: it is {now:.0} now"),
+            format!("{time} is in the future: it is {now:.0} now"),
         ));
     }
     // People type whole seconds.

@@ -105,8 +105,8 @@ async fn find(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     if branch.ephemeral {
         let message = format!(
-            "'{name}' is only a look at the past: 'varve branch create NAME --from {name}' makes \
-             a branch that stays"
+            "'{name}' is only a temporary view of the past: 'varve branch create NAME --from \
+             {name}' makes a branch that stays"
         );
         return Err(ApiError::conflict(ErrorCode::BranchIsEphemeral, message));
     }

@@ -213,7 +213,8 @@ pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
             continue;
         };
         let message = format!(
-            "the new window of history of '{name}' does not count yet. It is tried again: {error}"
+            "the new retention period of '{name}' is not in effect yet. Varve keeps retrying: \
+             {error}"
         );
         if state.problems.set(ProblemCode::HistoryPending, name, &message) {
             tracing::warn!("{message}");
@@ -331,7 +332,7 @@ fn all_done(outcome: Result<Failures, ApiError>) -> Result<(), ApiError> {
 }
 
 fn not_changed(error: ApiError) -> ApiError {
-    ApiError { message: format!("the window stays as it was: {error}"), ..error }
+    ApiError { message: format!("the retention period is unchanged: {error}"), ..error }
 }
 
 /// Adds to an error that the catalog, or the cluster's configuration, has the new retention period
@@ -339,7 +340,8 @@ fn not_changed(error: ApiError) -> ApiError {
 fn only_noted(error: ApiError) -> ApiError {
     ApiError {
         message: format!(
-            "the new window is noted, and counts only once the pageserver has it: {error}"
+            "the new retention period is saved, and takes effect only once the pageserver has it: \
+             {error}"
         ),
         ..error
     }

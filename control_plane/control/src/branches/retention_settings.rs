@@ -100,7 +100,7 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
     let late = |_| {
         ApiError::unavailable(
             ErrorCode::StorageUnreachable,
-            "the new window is noted, and counts once a pageserver runs",
+            "the new retention period is saved, and takes effect once a pageserver runs",
         )
     };
     tokio::time::timeout(STOP_TIMEOUT, counts).await.map_err(late)

@@ -79,7 +79,7 @@ async fn attempt(state: &SharedState, node: &Node, due: &Due) {
                 state.problems.set(
                     ProblemCode::MoveFailed,
                     &due.id,
-                    format!("{} cannot be moved, and that is tried again: {error}", due.id),
+                    format!("{} cannot be moved, and Varve keeps retrying: {error}", due.id),
                 );
             }
             tokio::time::sleep(DELAY_MIN).await;

@@ -53,8 +53,8 @@ pub fn describe_loss(quorum: &Configuration, disks: &[Member]) -> Option<String>
         .map(|member| safekeeper_id(member.node_id));
     Some(format!(
         "{} lost their disks, or have old copies of them: too few are left to know what was \
-         committed. Bring the real disks back, or go on without what only they had: 'varve \
-         safekeeper recover'",
+         committed. Bring the real disks back, or continue without the commits that only they \
+         had: 'varve safekeeper recover'",
         lost.collect::<Vec<_>>().join(", ")
     ))
 }
@@ -192,7 +192,7 @@ async fn recover_branch(
 
     if !is_recovered {
         let message = format!(
-            "not all safekeepers have got '{}': repeat the command once they answer",
+            "not all safekeepers have received '{}': repeat the command once they answer",
             branch.name
         );
         return Err(ApiError::unavailable(ErrorCode::NoQuorum, message));

@@ -162,8 +162,8 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
         members.retain(|member| member.node_id != node_id);
         if members.len() < MEMBERS_MIN {
             let message = format!(
-                "without safekeeper {node_id} the quorum would have {} members and stop with the \
-                 next that fails: add one first, with 'varve safekeeper add'",
+                "without safekeeper {node_id} the quorum would have {} members and would stop if \
+                 one more failed: add one first, with 'varve safekeeper add'",
                 members.len()
             );
             return Err(ApiError::conflict(ErrorCode::TooFewSafekeepers, message));

@@ -33,12 +33,13 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         match step(&state, &node, &mut repaired_with).await {
             Ok(()) => state.problems.clear(ProblemCode::QuorumUnfinished, ""),
             Err(error) => {
-                tracing::warn!("the quorum is not what it should be: {error}");
+                tracing::warn!("the quorum does not match its intended membership: {error}");
                 state.problems.set(
                     ProblemCode::QuorumUnfinished,
                     "",
                     format!(
-                        "the quorum is not what it should be, and that is tried again: {error}"
+                        "the quorum does not match its intended membership, and Varve keeps \
+                         retrying: {error}"
                     ),
                 );
                 sleep(ERROR_DELAY).await;
@@ -110,7 +111,7 @@ async fn bootstrap_when_ready(
     let _changing = state.change_lock.lock().await;
     state.catalog.refresh().await?;
     if !state.catalog.exists().await {
-        tracing::info!("making the first data");
+        tracing::info!("bootstrapping the cluster");
         bootstrap::create(state, members).await?;
     }
     Ok(())

@@ -55,8 +55,8 @@ pub fn protect_objects(state: &SharedState) {
         Ok(()) => state.problems.clear(ProblemCode::ObjectsReadable, ""),
         Err(error) => {
             let message = format!(
-                "other users of this machine may be able to read all data in {}: {error:#}. Take \
-                 their rights to that folder away",
+                "other users of this machine may be able to read all data in {}: {error:#}. \
+                 Revoke their access to that folder",
                 state.cluster.settings.object_store
             );
             state.problems.set(ProblemCode::ObjectsReadable, "", message);

@@ -168,7 +168,7 @@ fn check_disk(state: &SharedState, findings: &mut Findings) {
             CONTROL_PLANE,
             ProblemCode::DiskUnknown,
             "",
-            format!("the free space of {dir} cannot be told: {error}"),
+            format!("the free space of {dir} cannot be determined: {error}"),
         ),
     }
 }

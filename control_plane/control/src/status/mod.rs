@@ -286,8 +286,8 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
         );
     }
 
-    text += "# HELP varve_process_failures Ends within the last hour that nobody had asked for\n# \
-             TYPE varve_process_failures gauge\n";
+    text += "# HELP varve_process_failures Unexpected exits within the last hour\n# TYPE \
+             varve_process_failures gauge\n";
     for process in &processes {
         let mut failures = state.processes.failures(&process.record.id);
         planner::restarts::forget_old(&mut failures, jiff::Timestamp::now());
@@ -296,8 +296,8 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
     }
 
     if !status.nodes.is_empty() {
-        text += "# HELP varve_node_ready 1 while a node is heard and does all that it should\n# \
-                 TYPE varve_node_ready gauge\n";
+        text += "# HELP varve_node_ready 1 while a node is reachable and ready\n# TYPE \
+                 varve_node_ready gauge\n";
     }
     for node in &status.nodes {
         let _ = writeln!(
@@ -392,8 +392,8 @@ fn check_safekeepers(
 
                 for timeline in status.quarantined {
                     let message = format!(
-                        "files of this branch are damaged here, and the other safekeepers go on \
-                         without them: {}. Treat the disk as lost: {}",
+                        "files of this branch are damaged here, and the other safekeepers \
+                         continue without them: {}. Treat the disk as lost: {}",
                         timeline.reason,
                         state.cluster.deployment().wipe_safekeeper(node_id, &state.cluster.dir)
                     );
@@ -417,7 +417,7 @@ fn check_safekeepers(
             ProblemCode::SafekeepersChanging,
             "",
             format!(
-                "a change of the safekeepers has not ended: {}",
+                "a change of the safekeepers has not finished: {}",
                 state.cluster.deployment().retry_repair()
             ),
         );
@@ -439,7 +439,7 @@ fn check_missing_wal(
             let name = &branch.name;
             let message = format!(
                 "most safekeepers lack the branch '{name}': {}, and 'varve branch delete {name}' \
-                 takes it away",
+                 removes it",
                 deployment.retry_repair()
             );
             findings.add(CONTROL_PLANE, ProblemCode::BranchIncomplete, name, message);
@@ -525,7 +525,7 @@ fn check_lags(
 
         if let Some(pages) = timeline.positions() {
             let consequence = "endpoints and branches that start now wait for it. Its log tells \
-                               why it stands still";
+                               why it makes no progress";
             check_lag(Follower::Ingest, PAGESERVER, pages.ingest_lsn, commit_lsn, consequence);
             let consequence = "the object store may not answer; until it does, what is missing \
                                there exists only here and in the WAL";
@@ -547,8 +547,8 @@ fn check_lags(
             .filter(|lsn| lsn.0 != 0)
         {
             let consequence = "commits that are not in the archive are lost if a majority of \
-                               safekeepers is, and their disks fill. See whether the object store \
-                               answers";
+                               safekeepers is lost, and the safekeepers' disks fill up. Check \
+                               that the object store can be reached";
             check_lag(Follower::Archive, "safekeepers", archived_lsn, commit_lsn, consequence);
         }
     }

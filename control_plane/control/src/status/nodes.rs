@@ -81,7 +81,7 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
                 ProblemCode::NodeCutOff,
                 &other,
                 format!(
-                    "it does not reach {other}, which is running: look at the network between them"
+                    "it does not reach {other}, which is running: check the network between them"
                 ),
             );
         }
@@ -96,8 +96,8 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
     }
 
     if view.controller().is_none() {
-        let message = "no node with the role control has a majority and the object store: nothing \
-                       is moved until one has";
+        let message = "no node with the role control can reach both a majority and the object \
+                       store: nothing is moved until one can";
         findings.add("nodes", ProblemCode::NoControl, "", message);
     } else {
         moves::stranded(view)

@@ -57,7 +57,7 @@ impl NodeConfig {
             Err(mistake) => {
                 let Some((config, copy)) = read_good_copy(&toml) else { return Err(mistake) };
                 tracing::error!(
-                    "{mistake:#}. Going on with the last good version: {}",
+                    "{mistake:#}. Continuing with the last good version: {}",
                     copy.file.display()
                 );
                 (config, copy.text)
@@ -70,10 +70,7 @@ impl NodeConfig {
             let closed =
                 std::fs::set_permissions(file, std::fs::Permissions::from_mode(mode & 0o770));
             closed.with_context(|| {
-                format!(
-                    "everybody can read {}: take that right away with chmod 600",
-                    file.display()
-                )
+                format!("all users can read {}: restrict it with chmod 600", file.display())
             })?;
         }
         Ok((config, Toml { file: file.to_owned(), text }))
@@ -88,7 +85,7 @@ impl NodeConfig {
         let config: NodeConfig = config_file::parse(toml)?;
         if config.configuration.pageserver.contains_key(HISTORY_KEY) {
             let reason =
-                "the window of history belongs to the whole cluster: 'varve history' sets it";
+                "the retention period belongs to the whole cluster: 'varve history' sets it";
             return Err(toml.mistake(toml.text.find(HISTORY_KEY), reason).into());
         }
 

@@ -204,7 +204,7 @@ fn read_for_running_cluster(dir: &Path) -> anyhow::Result<(Settings, Toml)> {
         let start = if old.node.is_some() {
             "change node.toml instead"
         } else {
-            "it counts after 'varve down' and 'varve up'"
+            "it takes effect after 'varve down' and 'varve up'"
         };
         return Err(config_file::mistake_at(
             &toml,
@@ -261,7 +261,8 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
+    const GOOD: &str =
+        "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
          = '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\nnode_id = \
          1\nlisten_pg = 'a'\nlisten_http = 'b'\n[configuration.pageserver]\nhistory_seconds = 99\n";
 

@@ -83,7 +83,7 @@ async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Re
         Ok(()) => node.problems.clear(ProblemCode::StoreAway, ""),
         Err(error) => {
             if node.problems.set(ProblemCode::StoreAway, "", format!("{error:#}")) {
-                tracing::warn!("nothing starts here, and nothing moves here: {error:#}");
+                tracing::warn!("nothing can be started on this node or moved to it: {error:#}");
             }
         }
     }
@@ -131,7 +131,7 @@ pub async fn keep_viewing(state: Arc<SharedState>, node: Arc<Node>) {
             node.problems.set(
                 ProblemCode::KeysOutdated,
                 "",
-                format!("its roles do not hear of new and retired keys: {error:#}"),
+                format!("its roles cannot be told about new and retired keys: {error:#}"),
             );
             sleep(SHORT_INTERVAL).await;
             continue;

@@ -66,8 +66,8 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
         .filter(|entry| entry.ticket_hash == ticket_hash(&config.ticket));
     let entry = entry.with_context(|| {
         format!(
-            "this file is that of no node: '{}' was removed or replaced. 'varve node add' makes a \
-             new one",
+            "this configuration matches no registered node: '{}' was removed or replaced. 'varve \
+             node add' makes a new one",
             config.name
         )
     })?;
@@ -111,8 +111,9 @@ async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterS
             .await
             .map_err(Into::into)
             .flatten();
-        let refreshed = refreshed
-            .inspect_err(|error| tracing::warn!("going on with the nodes known before: {error:#}"));
+        let refreshed = refreshed.inspect_err(|error| {
+            tracing::warn!("continuing with the last known list of nodes: {error:#}")
+        });
         return Ok((store, refreshed.is_ok()));
     }
 
@@ -173,7 +174,7 @@ async fn register_start(numbers: &Registration, dir: &Path, name: &str) -> anyho
 
     ensure!(
         !matches!(verdict, Verdict::Superseded { .. }),
-        "another copy of the node '{name}' has just started: this one ends"
+        "another copy of the node '{name}' has just started: this copy is exiting"
     );
     write_private(&dir.join(PLACE_FILE), &fingerprint)?;
     Ok(verdict)
@@ -184,7 +185,7 @@ async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()>
     let Some(newest) = numbers.newest_number().await? else { return Ok(()) };
     let timeout = WATCH_TIME.as_secs();
     tracing::warn!(
-        "this folder is new, or a copy: looking for {timeout} s whether '{name}' runs elsewhere"
+        "this folder is new, or a copy: checking for {timeout} s whether '{name}' runs elsewhere"
     );
 
     for _ in 0..timeout {

@@ -56,13 +56,14 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
     require(!view.own().is_stopping, "it is stopping")?;
     require(
         view.has_majority(),
-        "it hears no majority of the safekeepers' nodes, so nothing can be committed here",
+        "it can reach no majority of the safekeepers' nodes, so nothing can be committed here",
     )?;
 
     let Some(catalog) = &view.catalog else {
         require(!state.catalog.exists().await, "it is reading the catalog")?;
         let new = format!(
-            "the first data is made once {SAFEKEEPERS_MIN} nodes with a safekeeper are running"
+            "the cluster is bootstrapped once {SAFEKEEPERS_MIN} nodes with a safekeeper are \
+             running"
         );
         return Err(state.catalog.trouble().await.unwrap_or(new));
     };
@@ -104,6 +105,6 @@ fn notify(message: &str) {
     if let Err(error) = address
         .and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address))
     {
-        tracing::warn!(%error, "the service manager is not told");
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }

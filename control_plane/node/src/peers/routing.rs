@@ -208,7 +208,7 @@ impl Routing {
                     _ = self.node.problems.set(
                         ProblemCode::RoutesOutdated,
                         "",
-                        format!("its roles do not hear of new nodes: {error:#}"),
+                        format!("its roles cannot be told about new nodes: {error:#}"),
                     )
                 }
             }

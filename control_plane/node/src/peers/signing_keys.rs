@@ -40,7 +40,7 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
             node.problems.set(
                 ProblemCode::KeyNotExchanged,
                 "",
-                format!("its signing key is not exchanged, and that is tried again: {error:#}"),
+                format!("its signing key cannot be rotated, and Varve keeps retrying: {error:#}"),
             );
             tokio::time::sleep(ERROR_DELAY).await;
             continue;

@@ -93,7 +93,7 @@ pub fn watch(cluster_dir: PathBuf, own_id: String) {
     };
 
     if let Err(error) = std::thread::Builder::new().name("watch".into()).spawn(watch) {
-        tracing::error!(%error, "nobody here watches the control plane");
+        tracing::error!(%error, "the control plane is not supervised here");
     }
 }
 
@@ -174,7 +174,7 @@ fn start_again(cluster_dir: &Path, processes: &Processes, own_id: &str) -> anyho
         if let Some(status) = child.try_wait()? {
             ensure!(
                 processes.is_running(CONTROL_PLANE),
-                "it ends at once ({status}):\n{}",
+                "it exits immediately ({status}):\n{}",
                 log_tail(&log)
             );
         }

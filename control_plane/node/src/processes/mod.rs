@@ -157,7 +157,7 @@ impl Registration {
         let mut file = self.file.lock();
         if let Some(Err(error)) = file.take().map(|mut file| write_record(&mut file, &self.record))
         {
-            tracing::warn!(%error, "cannot write down how this process ends");
+            tracing::warn!(%error, "cannot record how this process exits");
         }
     }
 }
@@ -351,7 +351,7 @@ impl Processes {
 
         let text = serde_json::to_string_pretty(&failures).unwrap_or_default();
         if let Err(error) = write_private(&self.failures_file(&record.id), &text) {
-            tracing::warn!("a failure is not written down: {error:#}");
+            tracing::warn!("cannot record a failure: {error:#}");
         }
         failures
     }
@@ -423,7 +423,7 @@ impl Processes {
             let Some(process) = self.find(id).filter(|process| process.running) else {
                 return Ok(());
             };
-            let pid = i32::try_from(process.record.pid).context("a process id that is none")?;
+            let pid = i32::try_from(process.record.pid).context("an invalid process id")?;
             // SAFETY: plain system call; the pid is the lock holder's.
             unsafe { libc::kill(pid, signal) };
 
@@ -435,7 +435,7 @@ impl Processes {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
-        bail!("{id} does not end")
+        bail!("{id} does not exit")
     }
 }
 

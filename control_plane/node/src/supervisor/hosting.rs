@@ -140,7 +140,7 @@ impl Hosted {
                 self.node.problems.set(
                     ProblemCode::StartFailed,
                     &self.id,
-                    format!("{} does not start, and is tried again: {error}", self.id),
+                    format!("{} does not start, and is being retried: {error}", self.id),
                 );
                 self.report(|report| report.failure = Some(error.message));
             } else {

@@ -89,7 +89,7 @@ async fn supervise(
 
     // If the pageserver has moved, it must not fence its successor by a new start.
     if node.roster.refresh().await.map_err(internal)?.pageserver == Some(node.id()) {
-        tracing::info!(is_fenced, "the pageserver is started anew");
+        tracing::info!(is_fenced, "the pageserver is being restarted");
         let processes = state.processes.clone();
         blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
     }

@@ -173,7 +173,7 @@ impl Supervisor {
                 self.state.problems.set(
                     ProblemCode::StartFailed,
                     &id,
-                    format!("{id} does not start, and is tried again: {reason}"),
+                    format!("{id} does not start, and is being retried: {reason}"),
                 );
                 tokio::time::sleep(ERROR_DELAY).await;
             }

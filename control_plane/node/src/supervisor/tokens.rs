@@ -159,7 +159,7 @@ pub async fn keep_renewing(state: Arc<SharedState>) {
                 _ = state.problems.set(
                     ProblemCode::TokensNotRenewed,
                     "",
-                    format!("tokens are not renewed, and run out within days: {error}"),
+                    format!("tokens are not renewed, and expire within days: {error}"),
                 )
             }
         }

@@ -110,7 +110,7 @@ impl HttpConnector for Route {
                 let silence = progress.lock().silence_left(timeout);
                 let Some(left) = silence else {
                     return Err(ConnectorError::timeout(
-                        format!("nothing moved for {timeout:?}").into(),
+                        format!("no data was transferred for {timeout:?}").into(),
                     ));
                 };
                 tokio::select! {

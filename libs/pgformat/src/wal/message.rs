@@ -40,7 +40,7 @@ impl LogicalMessage {
 
         let prefix = prefix.strip_suffix(&[0]).and_then(|prefix| std::str::from_utf8(prefix).ok());
         let prefix = prefix
-            .ok_or(WalError::Malformed("the prefix of a logical message is no text"))?
+            .ok_or(WalError::Malformed("the prefix of a logical message is not text"))?
             .to_owned();
         Ok(LogicalMessage { database, transactional, prefix, content: main.slice_ref(content) })
     }

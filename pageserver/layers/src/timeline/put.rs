@@ -107,7 +107,7 @@ impl Timeline {
         }
         let depth = self.depth_to_merge();
         (depth > backpressure::SLOW_DEPTH).then(|| {
-            format!("merges are behind, and a read may have to look through {depth} layers")
+            format!("compaction is behind, and a read may have to look through {depth} layers")
         })
     }
 
