@@ -35,11 +35,9 @@ pub fn check(root: &Path) -> anyhow::Result<()> {
             .filter(|dependency| dependency["kind"].is_null())
             .filter_map(|dependency| dependency["name"].as_str());
         for dependency in normal {
-            if CORE.contains(&name)
-                && !CORE.contains(&dependency)
-                && !PURE_LIBRARIES.contains(&dependency)
-                && !(name == "planner" && FOR_PLANNER.contains(&dependency))
-            {
+            let is_pure = CORE.contains(&dependency) || PURE_LIBRARIES.contains(&dependency);
+            let is_allowed = is_pure || (name == "planner" && FOR_PLANNER.contains(&dependency));
+            if CORE.contains(&name) && !is_allowed {
                 broken.push(format!("{name} is a core crate and must not depend on {dependency}"));
             }
             if DRIVERS.contains(&name) && DRIVERS.contains(&dependency) {

@@ -111,6 +111,7 @@ impl BranchTree {
     }
 
     /// How many there are.
+    #[expect(clippy::len_without_is_empty, reason = "a catalog always has the branch main")]
     pub fn len(&self) -> usize {
         self.by_timeline.len()
     }

@@ -29,12 +29,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use ::node::directory::cluster::Cluster;
+use ::node::directory::mistakes;
+use ::node::processes::Processes;
+use ::node::processes::api_client::{ApiClient, CallError};
 use catalog::roles::CONTROL_PLANE;
 use clap::Args;
-use node::directory::cluster::Cluster;
-use node::directory::mistakes;
-use node::processes::Processes;
-use node::processes::api_client::{ApiClient, CallError};
 use serde::Serialize;
 
 /// Starting a cluster or an endpoint may take a while; a command never waits longer than this.

@@ -45,7 +45,6 @@ mod transactions;
 mod files;
 mod ingest;
 
-
 pub use changes::FileCopy;
 pub use clock_steps::{ClockSteps, CommitIndex, Searched};
 pub use commit_times::{boundary_before, commit_time, commits_until};

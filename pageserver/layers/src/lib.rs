@@ -22,15 +22,15 @@ mod retention;
 mod search;
 
 mod layer_meta;
-mod tree;
 mod manifest;
+mod tree;
 
 mod cache;
-mod format;
 mod context;
+mod format;
 
-mod layer;
 mod files;
+mod layer;
 mod memory;
 
 mod timeline;
@@ -43,7 +43,6 @@ mod compaction;
 mod workers;
 
 mod storage;
-
 
 pub use config::StorageConfig;
 pub use error::StorageError;

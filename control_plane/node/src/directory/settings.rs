@@ -261,8 +261,7 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
 mod tests {
     use super::*;
 
-    const GOOD: &str =
-        "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
+    const GOOD: &str = "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
          = '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\nnode_id = \
          1\nlisten_pg = 'a'\nlisten_http = 'b'\n[configuration.pageserver]\nhistory_seconds = 99\n";
 
