@@ -36,7 +36,7 @@ use crate::endpoint::standstill::sleep_awake;
 /// cancelled, so there must be a limit. This one is long enough for a restart of the pageserver.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// The limit once the pageserver has been unreachable for that long: more waiting would not help.
-const DEADLINE_AWAY: Duration = Duration::from_secs(5);
+const DEADLINE_UNREACHABLE: Duration = Duration::from_secs(5);
 /// Delay before the first retry. It doubles up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_millis(5);
 const DELAY_MAX: Duration = Duration::from_secs(1);
@@ -148,7 +148,10 @@ impl PageClient {
         if matches!(question, Question::Pages { file, .. } if file.as_slru().is_some()) {
             return pending().await;
         }
-        sleep_awake(DEADLINE.saturating_sub(self.pageserver.away_for()).max(DEADLINE_AWAY)).await;
+        sleep_awake(
+            DEADLINE.saturating_sub(self.pageserver.unreachable_for()).max(DEADLINE_UNREACHABLE),
+        )
+        .await;
     }
 
     /// Retries until there is a final answer or the deadline has passed.

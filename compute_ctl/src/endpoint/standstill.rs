@@ -22,16 +22,16 @@ pub async fn sleep_awake(time: Duration) {
 
 /// Notices that this process, or the whole machine, was suspended.
 pub struct StandstillDetector {
-    pause_max: Duration,
+    gap_max: Duration,
     /// Time of the last check, on a clock that keeps running while the machine sleeps.
     asked_at: Duration,
 }
 
 impl StandstillDetector {
-    /// Creates a detector for a caller that checks regularly. A gap of more than `pause_max`
+    /// Creates a detector for a caller that checks regularly. A gap of more than `gap_max`
     /// between two checks means that the process was suspended.
-    pub fn new(pause_max: Duration) -> StandstillDetector {
-        StandstillDetector { pause_max, asked_at: boot_time() }
+    pub fn new(gap_max: Duration) -> StandstillDetector {
+        StandstillDetector { gap_max, asked_at: boot_time() }
     }
 
     /// Whether this process was suspended since the last call.
@@ -39,7 +39,7 @@ impl StandstillDetector {
         let now = boot_time();
         let pause = now.saturating_sub(self.asked_at);
         self.asked_at = now;
-        pause > self.pause_max
+        pause > self.gap_max
     }
 }
 

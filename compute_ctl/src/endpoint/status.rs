@@ -78,7 +78,7 @@ impl Board {
     }
 
     /// Resets the status for another start in the same process.
-    pub fn start_anew(&self) {
+    pub fn start_again(&self) {
         *self.last_step.lock() = Instant::now();
         self.update(|status| (status.state, status.start) = (State::Starting, Vec::new()));
     }

@@ -267,7 +267,7 @@ mod tests {
 
     /// Repairing a database without a name would open any other one, and skip that one's numbers.
     #[tokio::test]
-    async fn only_databases_that_exist_are_mended() {
+    async fn only_databases_that_exist_are_repaired() {
         let mut snapshot = stock_initdb().snapshot();
         let sequence = |db: Oid| FileTag::new(FileTag::DEFAULT_TABLESPACE, db, 16_390, Fork::Main);
         snapshot.files.extend([(sequence(5), 1), (sequence(99_999), 1)]);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_empty_catalog_needs_no_look() {
+    async fn an_empty_catalog_needs_no_check() {
         const PG_FOREIGN_SERVER: Oid = 1417;
         let mut snapshot = stock_initdb().snapshot();
         let pages: Arc<dyn PageSource> = Arc::new(StockFiles(stock_initdb().0.clone()));

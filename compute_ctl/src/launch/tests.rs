@@ -83,7 +83,7 @@ fn addresses_as_postgres_wants_them() {
 /// The next compute gets the user's settings from this file, so the content that single-user mode
 /// needed must not remain in it.
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_mending_leaves_the_users_settings() {
+async fn failed_repair_leaves_the_users_settings() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
     let auto_conf = "# mine\nwork_mem = '7MB'\n";
     let mut nowhere = Repairs::default();

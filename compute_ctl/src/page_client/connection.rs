@@ -192,7 +192,7 @@ impl Destination {
     }
 
     /// How long there has been no connection.
-    pub fn away_for(&self) -> Duration {
+    pub fn unreachable_for(&self) -> Duration {
         self.lost_at().map_or(Duration::ZERO, |since| since.elapsed())
     }
 

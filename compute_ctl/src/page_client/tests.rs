@@ -196,7 +196,7 @@ async fn without_a_pageserver_reads_fail_soon_and_transactions_wait() {
     };
 
     assert!(fails_after().await >= DEADLINE, "it may be restarting");
-    assert!(fails_after().await < 2 * DEADLINE_AWAY);
+    assert!(fails_after().await < 2 * DEADLINE_UNREACHABLE);
     assert_eq!(problems.list()[0].code, "pageserver-away");
 
     let states = FileTag::slru(SlruKind::ALL[0], 0);

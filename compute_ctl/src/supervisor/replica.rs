@@ -67,7 +67,7 @@ pub async fn live(
 
         tracing::warn!("this replica is restarting: {reason}");
         compute.end().await;
-        compute.board.start_anew();
+        compute.board.start_again();
     }
 }
 

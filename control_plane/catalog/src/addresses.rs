@@ -105,7 +105,7 @@ impl Loopback {
     }
 
     /// Leads to the management API of the node that is in control.
-    pub fn way_to_api(self) -> String {
+    pub fn route_to_api(self) -> String {
         self.at(7400)
     }
 
@@ -125,7 +125,7 @@ impl Loopback {
     }
 
     /// Leads to the pageserver, wherever it is.
-    pub fn way_to_pageserver(self) -> Node {
+    pub fn route_to_pageserver(self) -> Node {
         self.role_at(7406)
     }
 }

@@ -12,7 +12,7 @@ use catalog::addresses::REPORTS;
 use catalog::roles::{CONTROL_PLANE, PAGESERVER, safekeeper_id};
 use node::directory::config::NodeConfig;
 use node::peers::joining::{self, Joined};
-use node::peers::polling::{NUMBER_INTERVAL, SHORT_INTERVAL, must_list_numbers};
+use node::peers::polling::{REGISTRATION_INTERVAL, SHORT_INTERVAL, must_list_registrations};
 use node::peers::routing::Routing;
 use node::peers::{following, readiness, reports, signing_keys};
 use node::processes::{CLUSTER, Processes};
@@ -133,7 +133,7 @@ async fn control(state: Arc<SharedState>, node: Arc<Node>) {
     }
 }
 
-/// Renews the node's registration every [`NUMBER_INTERVAL`]. Returns when a copy of this node has
+/// Renews the node's registration every [`REGISTRATION_INTERVAL`]. Returns when a copy of this node has
 /// taken a start number (hazard H-N2).
 async fn keep_renewing_registration(
     node: &Node,
@@ -149,7 +149,7 @@ async fn keep_renewing_registration(
         let started = (Instant::now(), SystemTime::now());
         let last_age = last
             .map(|(instant, time)| instant.elapsed().max(time.elapsed().unwrap_or(Duration::MAX)));
-        let lists = must_list_numbers(last_age, unlisted, node.view().is_degraded());
+        let lists = must_list_registrations(last_age, unlisted, node.view().is_degraded());
         let renewing = async {
             match (is_registered, lists) {
                 (false, _) => numbers.check().await.ok(),
@@ -174,7 +174,7 @@ async fn keep_renewing_registration(
             Some(Verdict::Newest | Verdict::StoreOutdated(_)) => {
                 (is_registered, last) = (true, Some(started));
                 unlisted = if lists { 0 } else { unlisted + 1 };
-                sleep_until(started.0 + NUMBER_INTERVAL).await;
+                sleep_until(started.0 + REGISTRATION_INTERVAL).await;
             }
         }
     }

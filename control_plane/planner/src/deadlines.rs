@@ -16,7 +16,7 @@ use std::time::Duration;
 use catalog::branch::{Branch, BranchId};
 use jiff::Timestamp;
 
-/// The interval between two calls of [`Deadlines::look`] for one branch.
+/// The interval between two calls of [`Deadlines::poll`] for one branch.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The grace period of an overdue branch, unless the branch's whole lifetime was shorter. It is
 /// long enough for a clock to be corrected.
@@ -70,15 +70,15 @@ impl Deadlines {
     }
 
     /// Checks a branch, [`POLL_INTERVAL`] after its last poll.
-    pub fn look(&mut self, branch: &Branch, now: Now) -> Verdict {
+    pub fn poll(&mut self, branch: &Branch, now: Now) -> Verdict {
         if branch.ephemeral {
             *self.silence.entry(branch.branch_id).or_default() += POLL_INTERVAL;
         }
-        self.judge(branch, now)
+        self.verdict(branch, now)
     }
 
     /// Checks a branch between two polls, without counting any time as unused.
-    pub fn judge(&mut self, branch: &Branch, now: Now) -> Verdict {
+    pub fn verdict(&mut self, branch: &Branch, now: Now) -> Verdict {
         let lease = branch.lease_seconds.map_or(UNUSED_MAX, Duration::from_secs);
         if self.silence.get(&branch.branch_id).is_some_and(|silence| *silence > lease) {
             return Verdict::Expired;
@@ -134,21 +134,21 @@ mod tests {
         };
         let mut deadlines = Deadlines::default();
 
-        assert_eq!(deadlines.look(&branch, now(0, 0)), Verdict::Keep);
+        assert_eq!(deadlines.poll(&branch, now(0, 0)), Verdict::Keep);
         assert_eq!(
-            deadlines.look(&branch, now(YEAR, 1)),
+            deadlines.poll(&branch, now(YEAR, 1)),
             Verdict::Overdue(Duration::from_secs(4999))
         );
-        assert_eq!(deadlines.look(&branch, now(5000, 5000)), Verdict::Expired);
+        assert_eq!(deadlines.poll(&branch, now(5000, 5000)), Verdict::Expired);
 
         let mut started_wrong = Deadlines::default();
-        assert_eq!(started_wrong.look(&branch, now(YEAR, 0)), Verdict::Overdue(GRACE));
+        assert_eq!(started_wrong.poll(&branch, now(YEAR, 0)), Verdict::Overdue(GRACE));
         assert_eq!(
-            started_wrong.look(&branch, now(1000, 1000)),
+            started_wrong.poll(&branch, now(1000, 1000)),
             Verdict::Keep,
             "the clock was set meanwhile"
         );
-        assert_eq!(started_wrong.look(&branch, now(5000, 5000)), Verdict::Expired);
+        assert_eq!(started_wrong.poll(&branch, now(5000, 5000)), Verdict::Expired);
     }
 
     #[test]
@@ -163,14 +163,14 @@ mod tests {
         for _ in 0..3 {
             deadlines.renew(&branch);
             assert_eq!(
-                [deadlines.look(&branch, now(0, 0)), deadlines.look(&branch, now(YEAR, 9999))],
+                [deadlines.poll(&branch, now(0, 0)), deadlines.poll(&branch, now(YEAR, 9999))],
                 [Verdict::Keep; 2]
             );
         }
 
-        assert_eq!(deadlines.look(&branch, now(0, 0)), Verdict::Expired);
+        assert_eq!(deadlines.poll(&branch, now(0, 0)), Verdict::Expired);
         assert_eq!(
-            deadlines.look(&Branch { lease_seconds: None, ..branch }, now(0, 0)),
+            deadlines.poll(&Branch { lease_seconds: None, ..branch }, now(0, 0)),
             Verdict::Keep,
             "its client promised nothing"
         );

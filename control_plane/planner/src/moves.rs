@@ -152,7 +152,7 @@ mod tests {
 
     /// Hazard H-N9.
     #[test]
-    fn pauses_double_while_hosts_only_stand_still() {
+    fn delays_double_while_hosts_only_stand_still() {
         let mut backoff = MoveBackoff::default();
         let mut view = view(1, 3, &[]);
         let start = Duration::ZERO;

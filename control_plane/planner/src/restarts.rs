@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_failure_is_mended_at_once_and_later_ones_after_growing_pauses() {
+    fn the_first_failure_is_repaired_at_once_and_later_ones_after_growing_delays() {
         let mut failures = Vec::new();
         let mut now = 0;
         let mut delays = Vec::new();

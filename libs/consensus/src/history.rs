@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_are_equal_until_one_leaves_the_common_reign() {
+    fn logs_are_equal_until_one_leaves_the_common_term() {
         let ours = history(&[(0, 10), (1, 10), (3, 50)]);
         let end = |leader: &[(u64, u64)], flush: u64| {
             ours.common_end(Lsn(flush), &history(leader)).map(|lsn| lsn.0)
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reign_counts_from_its_very_beginning() {
+    fn a_term_counts_from_its_very_beginning() {
         let log = history(&[(0, 10), (2, 30), (5, 60)]);
         assert_eq!(log.last_log_term(Lsn(29)), Term(0));
         assert_eq!(log.last_log_term(Lsn(30)), Term(2));

@@ -216,7 +216,7 @@ impl Relay {
                     Err(error) => Err(error),
                 };
                 if let Err(error) = served {
-                    tracing::debug!(%error, "a caller is turned away");
+                    tracing::debug!(%error, "a caller was rejected");
                 }
             });
         }
@@ -287,7 +287,7 @@ impl Relay {
         // Check before confirming. A caller that is refused holds its client and tries again,
         // whereas confirming and then closing would give that client an error.
         if !is_wanted(&self.routes.borrow()) {
-            return Err(io::Error::other("this node still misses the caller"));
+            return Err(io::Error::other("the caller is still marked unreachable"));
         }
 
         let server = self.open(service, &route.target).await?;

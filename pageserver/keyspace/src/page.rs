@@ -371,7 +371,7 @@ mod tests {
     const FILE: FileTag = FileTag::new(1663, 5, 16384, Fork::Fsm);
 
     #[test]
-    fn a_whole_version_starts_anew_and_deltas_follow() {
+    fn a_whole_version_starts_again_and_deltas_follow() {
         let whole = Bytes::from(vec![0xFF; BLOCK_SIZE]);
         let versions = [
             (Lsn(1), Value::Whole(whole.clone())),

@@ -14,7 +14,7 @@ const DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The delay before a batch, if reads meet `depth` layers and merges have computed for `busy` since
 /// the batch before. Each further layer halves the time that is left for ingest.
-pub fn pause(depth: usize, busy: Duration) -> Duration {
+pub fn delay(depth: usize, busy: Duration) -> Duration {
     let halvings = (depth + 1).saturating_sub(SLOW_DEPTH).min(16);
     (busy - busy / (1 << halvings)).min(DELAY_MAX)
 }
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn ingest_slows_down_step_by_step_and_only_for_merges_that_compute() {
-        let millis = |depth, busy| pause(depth, Duration::from_millis(busy)).as_millis();
+        let millis = |depth, busy| delay(depth, Duration::from_millis(busy)).as_millis();
         assert_eq!([0, 10, 11, 12, 13].map(|depth| millis(depth, 80)), [0, 0, 40, 60, 70]);
         assert_eq!(millis(1000, 60_000), 250);
         assert_eq!(millis(1000, 0), 0);

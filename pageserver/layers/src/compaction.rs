@@ -82,7 +82,7 @@ impl Timeline {
 
         let retry_at = retry_at
             .into_iter()
-            .chain(inheritance.as_ref().and_then(Inheritance::paused_until))
+            .chain(inheritance.as_ref().and_then(Inheritance::retry_time))
             .min();
         self.change(|state| {
             state.compaction.done = asked;
@@ -99,9 +99,9 @@ impl Timeline {
 
         for (name, layer) in &self.files().layers {
             for damage in layer.damage() {
-                let is_paused = damage.retry_at > now;
-                retry_times.extend(is_paused.then_some(damage.retry_at));
-                unreadable.push(Unreadable { layer: *name, span: damage.span, is_paused });
+                let is_backing_off = damage.retry_at > now;
+                retry_times.extend(is_backing_off.then_some(damage.retry_at));
+                unreadable.push(Unreadable { layer: *name, span: damage.span, is_backing_off });
             }
         }
         (unreadable, retry_times.into_iter().min())

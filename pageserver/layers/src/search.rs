@@ -33,7 +33,7 @@ impl Search {
     }
 
     /// Whether older versions up to `at` may still count.
-    pub fn goes_on(&self, at: Lsn) -> bool {
+    pub fn continues(&self, at: Lsn) -> bool {
         !self.is_done() && self.floor < at
     }
 

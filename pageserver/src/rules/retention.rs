@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upgraded_timeline_keeps_all_for_one_window() {
+    fn an_upgraded_timeline_keeps_all_for_one_retention() {
         let mut retention: Retention = serde_json::from_str("{}").unwrap();
         retention.add(mark(5000, 700), 60);
         retention.move_to(5060, 60);

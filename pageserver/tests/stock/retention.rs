@@ -151,7 +151,7 @@ async fn a_lease_holds_history_across_a_restart() {
 
 /// Hazard H-S81.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_late_request_does_not_shorten_the_window() {
+async fn a_late_request_does_not_shorten_the_retention() {
     let set = async |world: &World, query: &str, seconds: u64| {
         let (status, _) = world
             .call(Method::PUT, &format!("{TIMELINE}/history{query}"), json!({ "seconds": seconds }))
@@ -195,7 +195,7 @@ async fn times_are_found_after_a_commit_from_the_future() {
 
 /// Hazards H-P50 and H-S14.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_from_the_future_leaves_the_window_like_any_other() {
+async fn a_commit_from_the_future_leaves_the_retention_like_any_other() {
     let world = World::new(1).await;
     let start = world.stock.end_lsn();
     let early = jiff::Timestamp::now();

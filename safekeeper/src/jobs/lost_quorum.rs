@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_begins_again_keeps_the_true_start_of_its_last_reign() {
+    fn a_log_that_begins_again_keeps_the_true_start_of_its_last_term() {
         let applied = Applied { lsn: Lsn(128), prev_record_lsn: Lsn(96), term: Term(3) };
         let terms = [(Term(2), Lsn(8)), (Term(3), Lsn(64)), (Term(4), Lsn(128))];
         let resumed = resumed_history(&History::new(Lsn(8)), &terms, applied).unwrap();

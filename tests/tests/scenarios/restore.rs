@@ -268,7 +268,7 @@ fn branches_expire_unless_somebody_keeps_them() {
 }
 
 #[test]
-fn beyond_the_window_the_oldest_moment_is_named() {
+fn beyond_the_retention_the_oldest_moment_is_named() {
     let cluster = Cluster::start(&[]);
     let early = insert(&cluster, "main", 1);
     let early_time = jiff::Timestamp::now().to_string();

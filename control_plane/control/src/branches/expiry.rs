@@ -60,7 +60,7 @@ async fn poll(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
             state.deadlines().renew(branch);
         }
 
-        let verdict = state.deadlines().look(branch, now);
+        let verdict = state.deadlines().poll(branch, now);
         let message = match verdict {
             Verdict::Overdue(left) if left > SOON => format!(
                 "'{name}' expired while the cluster was down, or the clock has jumped. It is \
@@ -90,7 +90,7 @@ async fn delete(state: &SharedState, seen: &Branch) -> Result<(), ApiError> {
         state.catalog.update(|catalog| Ok(catalog.branches.live(seen.branch_id).cloned())).await?;
 
     let Some(branch) =
-        branch.filter(|branch| state.deadlines().judge(branch, now()) == Verdict::Expired)
+        branch.filter(|branch| state.deadlines().verdict(branch, now()) == Verdict::Expired)
     else {
         return Ok(());
     };

@@ -80,7 +80,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
 pub async fn collect_all(state: &SharedState) -> MachineStatus {
     let Some(node) = &state.node else { return collect(state).await };
     let view = node.view();
-    let routes = node.ways_to_apis().clone();
+    let routes = node.routes_to_apis().clone();
 
     let asked = view.reports.keys().map(async |id| {
         let Some(address) = routes.get(id) else {

@@ -477,7 +477,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_window_is_added_once() {
+    fn the_retention_is_added_once() {
         let text = with_history(&with_history("a = 1 # one", 5), 6);
         assert_eq!(text, "a = 1 # one\n\n[configuration.pageserver]\nhistory_seconds = 6\n");
     }

@@ -256,9 +256,9 @@ fn prepare_dir(
         data_checksums: false,
         postgres_user,
         hydrate,
-        api: node.loopback.way_to_api(),
+        api: node.loopback.route_to_api(),
         node: Some(config.name.clone()),
-        pageserver: node.loopback.way_to_pageserver(),
+        pageserver: node.loopback.route_to_pageserver(),
         configuration: config.configuration.clone(),
     };
 

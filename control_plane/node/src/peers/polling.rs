@@ -26,7 +26,7 @@ const FULL_INTERVAL: Duration = Duration::from_secs(3600);
 pub const WATCH_TIME: Duration = Duration::from_secs(22);
 /// From the start of one renewal of the registration to that of the next. The rest of
 /// [`WATCH_TIME`] is for a slow put, or a second attempt.
-pub const NUMBER_INTERVAL: Duration = Duration::from_secs(18);
+pub const REGISTRATION_INTERVAL: Duration = Duration::from_secs(18);
 /// A copy that has taken the next number leaves it in the store for at least this long.
 const NUMBER_LIFETIME: Duration = Duration::from_secs(20);
 /// Renewals between two listings of the start numbers. A listing also deletes the old ones.
@@ -148,7 +148,11 @@ impl Polls {
 /// `last_age` is the time since its last renewal started, `None` if that failed. `unlisted` counts
 /// the renewals since the last listing. A machine that was resumed from a snapshot may have seen no
 /// time pass, but it finds the other nodes unreachable.
-pub fn must_list_numbers(last_age: Option<Duration>, unlisted: u32, is_degraded: bool) -> bool {
+pub fn must_list_registrations(
+    last_age: Option<Duration>,
+    unlisted: u32,
+    is_degraded: bool,
+) -> bool {
     last_age.is_none_or(|age| age >= NUMBER_LIFETIME)
         || unlisted >= NUMBERS_PER_LISTING
         || is_degraded
@@ -192,8 +196,9 @@ mod tests {
         };
 
         let (mut numbers, mut unlisted) = (0, 0);
-        for _ in 0..DAY / NUMBER_INTERVAL.as_secs() {
-            let lists = must_list_numbers(Some(NUMBER_INTERVAL + TICK), unlisted, false);
+        for _ in 0..DAY / REGISTRATION_INTERVAL.as_secs() {
+            let lists =
+                must_list_registrations(Some(REGISTRATION_INTERVAL + TICK), unlisted, false);
             (numbers, unlisted) =
                 if lists { (numbers + 3, 0) } else { (numbers + 1, unlisted + 1) };
         }
@@ -238,9 +243,9 @@ mod tests {
     /// Hazard H-N73.
     #[test]
     fn a_node_that_a_copy_may_have_overtaken_lists_the_numbers() {
-        assert!(!must_list_numbers(Some(NUMBER_INTERVAL), 0, false));
-        assert!(must_list_numbers(None, 0, false));
-        assert!(must_list_numbers(Some(WATCH_TIME), 0, false));
-        assert!(must_list_numbers(Some(NUMBER_INTERVAL), 0, true));
+        assert!(!must_list_registrations(Some(REGISTRATION_INTERVAL), 0, false));
+        assert!(must_list_registrations(None, 0, false));
+        assert!(must_list_registrations(Some(WATCH_TIME), 0, false));
+        assert!(must_list_registrations(Some(REGISTRATION_INTERVAL), 0, true));
     }
 }

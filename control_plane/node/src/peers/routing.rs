@@ -119,10 +119,10 @@ fn inner_port(node: &Node, service: String) -> Port {
 
 /// The ports that should be open.
 fn wanted_ports(node: &Node, view: &View) -> BTreeSet<Port> {
-    let pageserver = node.loopback.way_to_pageserver();
+    let pageserver = node.loopback.route_to_pageserver();
     let mut ports = BTreeSet::from([
         Port {
-            address: node.loopback.way_to_api(),
+            address: node.loopback.route_to_api(),
             service: API.into(),
             time_limit: CLIENT_TIMEOUT,
             is_for_roles: true,
@@ -286,7 +286,7 @@ impl Routing {
             .nodes
             .iter()
             .filter_map(|other| Some((other.node_id, address(api_service(other.node_id))?)));
-        *self.node.ways_to_apis() = apis.collect();
+        *self.node.routes_to_apis() = apis.collect();
 
         let safekeepers =
             view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)).filter_map(

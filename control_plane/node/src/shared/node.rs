@@ -30,7 +30,7 @@ pub struct Node {
     pub problems: Problems,
     started_at: Instant,
     view: watch::Sender<View>,
-    ways_to_apis: Mutex<BTreeMap<NodeId, String>>,
+    routes_to_apis: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl Node {
@@ -54,7 +54,7 @@ impl Node {
             problems: Problems::default(),
             started_at: Instant::now(),
             view,
-            ways_to_apis: Mutex::default(),
+            routes_to_apis: Mutex::default(),
         }
     }
 
@@ -119,7 +119,7 @@ impl Node {
     }
 
     /// By node, the port on loopback that leads to that node's own management API.
-    pub fn ways_to_apis(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.ways_to_apis.lock()
+    pub fn routes_to_apis(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
+        self.routes_to_apis.lock()
     }
 }

@@ -60,7 +60,7 @@ pub struct Inheritance {
 
 impl Inheritance {
     /// When the copy goes on, if it is backing off after damage.
-    pub fn paused_until(&self) -> Option<Instant> {
+    pub fn retry_time(&self) -> Option<Instant> {
         self.retry_at.filter(|until| *until > Instant::now())
     }
 
@@ -148,7 +148,7 @@ impl Timeline {
             *current = self.check_ancestry().await?;
             return Ok(current.is_some());
         };
-        if inheritance.paused_until().is_some() {
+        if inheritance.retry_time().is_some() {
             return Ok(false);
         }
 

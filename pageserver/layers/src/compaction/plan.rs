@@ -157,7 +157,7 @@ pub struct Unreadable {
     /// Their range of keys and LSNs.
     pub span: Span,
     /// Whether it is too early to try again.
-    pub is_paused: bool,
+    pub is_backing_off: bool,
 }
 
 /// What is known about garbage under one retention.
@@ -226,7 +226,7 @@ impl Planner<'_> {
     /// How many of a partition's oldest runs cannot be merged now.
     fn blocked(&self, runs: &[Run]) -> usize {
         runs.iter()
-            .rposition(|run| self.damage_in(run).any(|damage| damage.is_paused))
+            .rposition(|run| self.damage_in(run).any(|damage| damage.is_backing_off))
             .map_or(0, |newest| newest + 1)
     }
 

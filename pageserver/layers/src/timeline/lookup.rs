@@ -25,7 +25,7 @@ const ANCESTOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// On whose behalf a search runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Looker {
+pub enum Lookup {
     /// A reader, which is refused at LSNs that are no longer retained.
     Reader,
     /// The timeline's own background work, which knows what has been dropped so far.
@@ -41,15 +41,15 @@ impl Timeline {
         &'a self,
         searches: &'a mut [Search],
         at: Lsn,
-        looker: Looker,
+        lookup: Lookup,
     ) -> BoxFuture<'a, Result<(), StorageError>> {
         async move {
-            let mut below = self.search_here(searches, at, looker).await?;
+            let mut below = self.search_here(searches, at, lookup).await?;
             while let Some((ancestor, at)) =
-                below.filter(|(_, at)| searches.iter().any(|search| search.goes_on(*at)))
+                below.filter(|(_, at)| searches.iter().any(|search| search.continues(*at)))
             {
                 ancestor.wait_for_lsn(at).await?;
-                below = ancestor.search_here(searches, at, Looker::Reader).await?;
+                below = ancestor.search_here(searches, at, Lookup::Reader).await?;
             }
             Ok(())
         }
@@ -66,7 +66,7 @@ impl Timeline {
     ) -> Result<Vec<Version>, StorageError> {
         let mut search = [Search::new(key, floor)];
         self.wait_for_lsn(at).await?;
-        self.search(&mut search, at, Looker::Owner).await?;
+        self.search(&mut search, at, Lookup::Owner).await?;
         let [search] = search;
         Ok(search.into_versions())
     }
@@ -75,11 +75,11 @@ impl Timeline {
         &self,
         searches: &mut [Search],
         at: Lsn,
-        looker: Looker,
+        lookup: Lookup,
     ) -> Result<Below, StorageError> {
         let (files, below) = {
             let state = self.state();
-            if looker == Looker::Reader {
+            if lookup == Lookup::Reader {
                 state.check_kept(at)?;
             }
             searches
@@ -89,7 +89,7 @@ impl Timeline {
             (state.files.clone(), below(&state, at))
         };
 
-        let unfinished = searches.iter_mut().filter(|search| search.goes_on(at));
+        let unfinished = searches.iter_mut().filter(|search| search.continues(at));
         let reads: FuturesUnordered<_> =
             unfinished.map(|search| files.search(search, at)).collect();
         reads.try_collect::<()>().await?;

@@ -64,7 +64,7 @@ impl Timeline {
         let now = self.context.merge_clock.nanos();
         let merges_busy =
             Duration::from_nanos(now.saturating_sub(self.merge_nanos.swap(now, Relaxed)));
-        let delay = backpressure::pause(self.depth_to_merge(), merges_busy);
+        let delay = backpressure::delay(self.depth_to_merge(), merges_busy);
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }

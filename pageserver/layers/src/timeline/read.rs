@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use types::{Key, Lsn};
 
 use super::Timeline;
-use super::lookup::Looker;
+use super::lookup::Lookup;
 use super::whole::{SHORT_TIMEOUT, WholeValues};
 use crate::retention::EVERYTHING;
 use crate::search::Search;
@@ -51,7 +51,7 @@ impl Timeline {
     ) -> Result<Vec<Vec<Version>>, StorageError> {
         let mut searches: Vec<Search> =
             keys.iter().map(|(key, floor)| Search::new(*key, *floor)).collect();
-        self.search(&mut searches, at, Looker::Reader).await?;
+        self.search(&mut searches, at, Lookup::Reader).await?;
         let found: Vec<Vec<Version>> = searches.into_iter().map(Search::into_versions).collect();
 
         for ((key, _), versions) in keys.iter().zip(&found) {

@@ -300,14 +300,14 @@ async fn die_while_inheriting(puts: u32, leaves: bool) -> bool {
     site.expire(&[&old]).await;
     inheriting.flush().await.unwrap();
 
-    site.bucket.puts_until_away.store(puts, Relaxed);
+    site.bucket.puts_until_outage.store(puts, Relaxed);
     let outcome = site.storage.advance_cutoff(&inheriting, Lsn::MAX).await;
     tokio::time::sleep(Duration::from_secs(10)).await;
     drop((inheriting, sibling));
 
     let (dir, bucket) = site.die(old);
-    bucket.puts_until_away.store(0, Relaxed);
-    let has_died = bucket.is_away.swap(false, Relaxed);
+    bucket.puts_until_outage.store(0, Relaxed);
+    let has_died = bucket.is_unreachable.swap(false, Relaxed);
     assert!(has_died || outcome.is_ok());
     let site = Site { storage: open(dir.path(), &bucket).await, dir, bucket };
 

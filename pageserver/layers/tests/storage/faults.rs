@@ -36,11 +36,11 @@ async fn ingest_never_stands_still() {
         }
     });
 
-    site.bucket.is_away.store(true, Relaxed);
+    site.bucket.is_unreachable.store(true, Relaxed);
     let mut lsn = 1;
     for round in 0..300 {
         if round == 100 {
-            site.bucket.is_away.store(false, Relaxed);
+            site.bucket.is_unreachable.store(false, Relaxed);
             site.bucket.failing_percent.store(20, Relaxed);
         }
         let batch: Vec<_> = (1..=100).map(|step| delta(step as u32 % 7, lsn + step)).collect();
@@ -70,7 +70,7 @@ async fn ingest_never_stands_still() {
 #[tokio::test(start_paused = true)]
 async fn layers_that_wait_for_the_object_store_outlive_their_files() {
     let (site, timeline) = Site::new().await;
-    site.bucket.is_away.store(true, Relaxed);
+    site.bucket.is_unreachable.store(true, Relaxed);
     timeline
         .put(Lsn(2), vec![(page(0), Lsn(2), Value::Whole(vec![b'x'; 5000].into()))])
         .await
@@ -86,7 +86,7 @@ async fn layers_that_wait_for_the_object_store_outlive_their_files() {
     std::fs::remove_file(&files[0]).unwrap();
     assert_eq!(read(&timeline, 0, Lsn(2)).await, [b'x'; 5000]);
 
-    site.bucket.is_away.store(false, Relaxed);
+    site.bucket.is_unreachable.store(false, Relaxed);
     until("the layer is uploaded", || timeline.lsns().remote_consistent_lsn == Lsn(2)).await;
 }
 
@@ -193,7 +193,7 @@ async fn without_an_object_store_reads_and_the_disk_keep_their_bounds() {
     const DISK: u64 = 2_000_000;
     let (site, timeline) =
         Site::with(|config| (config.unsent_bytes, config.file_bytes) = (DISK, DISK)).await;
-    site.bucket.is_away.store(true, Relaxed);
+    site.bucket.is_unreachable.store(true, Relaxed);
 
     let put = |lsn: u64| {
         timeline.put(
@@ -213,7 +213,7 @@ async fn without_an_object_store_reads_and_the_disk_keep_their_bounds() {
     assert!((DISK..DISK + 50_000).contains(&local), "{local}");
     assert!(timeline.stats().slowed.unwrap().contains("wait for the object store"));
 
-    site.bucket.is_away.store(false, Relaxed);
+    site.bucket.is_unreachable.store(false, Relaxed);
     put(lsn).await.unwrap();
     timeline.flush().await.unwrap();
     for block in 2..=lsn {

@@ -25,13 +25,13 @@ async fn sleep_through(manifests: u64, unresolved: bool) {
             tokio::time::timeout(std::time::Duration::from_secs(5), old.flush()).await.is_err()
         );
         assert!(bucket.objects.lock().len() >= before + 2, "a layer and a manifest");
-        bucket.is_away.store(true, Relaxed);
+        bucket.is_unreachable.store(true, Relaxed);
         bucket.loses_manifest_answers.store(false, Relaxed);
     }
 
     // The old writer does nothing while the new one works. Its timers are far in the future or fail
     // on the first request.
-    bucket.is_away.store(false, Relaxed);
+    bucket.is_unreachable.store(false, Relaxed);
     let new_dir = tempfile::tempdir().unwrap();
     let new_storage = open(new_dir.path(), &bucket).await;
     let new = new_storage.open_timeline(id(1)).await.unwrap();

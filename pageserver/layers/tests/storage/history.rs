@@ -180,7 +180,7 @@ async fn wrong_versions_of_the_first_release_are_not_inherited() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
+async fn a_child_waits_for_a_damaged_ancestor_to_be_repaired() {
     let (site, old) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
     let child = site.branch(2, &old, write(&old, 10..20, 0).await).await;
     old.hide().await.unwrap();
@@ -207,7 +207,7 @@ async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
 /// H-S11. While the child reads its ancestor's files, the ancestor merges the pages of a dropped
 /// file away, and then the partition with that file's size.
 #[tokio::test(start_paused = true)]
-async fn a_slow_heir_inherits_no_page_of_a_dropped_file() {
+async fn a_slow_child_inherits_no_page_of_a_dropped_file() {
     let (site, old) = Site::with(|config| config.disk_bytes = 0).await;
     let mut size = Size { blocks: Some(1), ..Size::default() };
     put(&old, [(SIZE, size.encode())]).await;

@@ -448,17 +448,17 @@ impl World {
             };
             wal.cutoff = wal.cutoff.max(end);
             let outcome = self.storage.advance_cutoff(timeline, end).await;
-            assert!(outcome.is_ok() || self.bucket.is_away.load(Relaxed), "{outcome:?}");
+            assert!(outcome.is_ok() || self.bucket.is_unreachable.load(Relaxed), "{outcome:?}");
         }
     }
 
     async fn interrupt(&mut self, puts: u32) {
         let cutoffs = self.wals.len() as u32;
-        self.forget_all(|bucket| bucket.puts_until_away.store(cutoffs / 2 + puts, Relaxed)).await;
+        self.forget_all(|bucket| bucket.puts_until_outage.store(cutoffs / 2 + puts, Relaxed)).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
 
-        self.bucket.puts_until_away.store(0, Relaxed);
-        self.bucket.is_away.store(false, Relaxed);
+        self.bucket.puts_until_outage.store(0, Relaxed);
+        self.bucket.is_unreachable.store(false, Relaxed);
         self.crash(false, false).await;
         self.check_all([100]).await;
     }

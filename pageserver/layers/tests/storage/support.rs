@@ -28,10 +28,10 @@ pub struct FaultyBucket {
     /// The percentage of requests that fail. Half of those take effect all the same.
     pub failing_percent: AtomicU32,
     /// All requests fail, and none takes effect.
-    pub is_away: AtomicBool,
+    pub is_unreachable: AtomicBool,
     /// The store becomes unreachable after this many more puts, of which the last takes effect
     /// without an answer. Zero for never.
-    pub puts_until_away: AtomicU32,
+    pub puts_until_outage: AtomicU32,
     /// Puts of manifests take effect, but no answer comes back.
     pub loses_manifest_answers: AtomicBool,
     /// Puts of manifests take effect, but their requests never end.
@@ -128,8 +128,9 @@ impl FaultyBucket {
         request: impl FnOnce(&mut BTreeMap<String, Bytes>) -> Result<T, BucketError>,
     ) -> Result<T, BucketError> {
         let dice = self.roll();
-        let fails = self.is_away.load(Relaxed) || dice % 100 < self.failing_percent.load(Relaxed);
-        if self.is_away.load(Relaxed) || (fails && dice.is_multiple_of(2)) {
+        let fails =
+            self.is_unreachable.load(Relaxed) || dice % 100 < self.failing_percent.load(Relaxed);
+        if self.is_unreachable.load(Relaxed) || (fails && dice.is_multiple_of(2)) {
             return Err(FaultyBucket::trouble());
         }
 
@@ -161,9 +162,10 @@ impl Bucket for FaultyBucket {
             Ok(Put::Created)
         });
 
-        if self.puts_until_away.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1)
+        if self.puts_until_outage.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            == Ok(1)
         {
-            self.is_away.store(true, Relaxed);
+            self.is_unreachable.store(true, Relaxed);
             return Err(FaultyBucket::trouble());
         }
         if self.holds_manifest_puts.load(Relaxed) && key.contains("/manifests/") {

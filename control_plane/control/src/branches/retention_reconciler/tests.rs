@@ -446,7 +446,7 @@ fn a_damaged_branch_prevents_only_a_longer_retention_and_is_named() {
 /// H-S81. The first request has timed out, so the catalog does not change before the longer period
 /// is sent.
 #[test]
-fn a_short_window_that_arrives_after_a_long_one_is_refused() {
+fn a_short_retention_that_arrives_after_a_long_one_is_refused() {
     let world = World::new();
     world.cluster_seconds.set(1);
     world.unanswered.set(Some(0));
