@@ -404,18 +404,26 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
             .unwrap();
         };
 
-        let started = std::time::Instant::now();
+        // The clock moves by turns of the scheduler, so that a batch of 4 ms gathers several
+        // commits however slow the machine is.
+        tokio::time::pause();
+        let clock = tokio::spawn(async {
+            loop {
+                tokio::time::advance(Duration::from_micros(20)).await;
+            }
+        });
         for _ in 0..COMMITS {
             commit().await;
         }
 
-        // A batch waits for 4 ms. On a machine so busy that each commit takes about as long, there
-        // is nothing to gather.
-        let commits_are_slow = started.elapsed() > Duration::from_millis(3) * COMMITS as u32;
+        clock.abort();
+        let _ = clock.await;
+        tokio::time::resume();
+
         let requests: usize =
             safekeepers.iter().map(|safekeeper| safekeeper.memory.lock().requests).sum();
         assert!(
-            requests < 3 * COMMITS || commits_are_slow,
+            requests < 3 * COMMITS,
             "{requests} requests: everybody got each commit on its own"
         );
 
