@@ -72,7 +72,8 @@ Init ==
 -----------------------------------------------------------------------------
 \* Writing
 
-\* A compute asks for votes among the members of one generation. One that led before does the same when the members have changed.
+\* A compute asks for votes among the members of one generation. A former leader does the same when
+\* the members have changed.
 Campaign(c, t, g) ==
   /\ t > term[c]
   /\ phase[c] = "leader" => g > cgen[c]
@@ -83,15 +84,16 @@ Campaign(c, t, g) ==
   /\ acked' = [acked EXCEPT ![c] = [n \in Nodes |-> 0]]
   /\ UNCHANGED <<node, wal, decided, floor, committed, led>>
 
-\* A node promises to take nothing from lower terms, once per term, and shows its log. It may be too late to count.
+\* A node promises, once per term, to accept nothing from lower terms, and reports its log. The vote
+\* may arrive too late to count.
 Vote(c, n) ==
   /\ has[n] /\ gen[n] = cgen[c] /\ promised[n] < term[c]
   /\ promised' = [promised EXCEPT ![n] = term[c]]
   /\ votes' = [votes EXCEPT ![c] = IF phase[c] = "candidate" THEN @ \union {<<n, log[n]>>} ELSE @]
   /\ UNCHANGED <<has, gen, log, term, cgen, phase, wal, acked, decided, floor, committed, led>>
 
-\* With enough votes a compute takes over the newest log among them. Others may have voted without its knowledge. (What it had written
-\* itself beyond that log, it writes again.)
+\* With enough votes a compute takes over the newest log among them. Other nodes may have voted
+\* without its knowledge. (It writes again what it had itself written beyond that log.)
 Win(c) ==
   /\ phase[c] = "candidate"
   /\ \E best \in {v[2] : v \in votes[c]} :
@@ -107,14 +109,17 @@ Write(c) ==
   /\ wal' = [wal EXCEPT ![c] = Append(@, term[c])]
   /\ UNCHANGED <<node, term, cgen, phase, votes, acked, decided, floor, committed, led>>
 
-\* A crash may leave a node with a part of what the leader does not have cut off, and nothing else done.
+\* A crash may leave a node with only a part of its divergent records (those that the leader does
+\* not have) truncated, and nothing else done.
 Cut(c, n) ==
   /\ has[n] /\ phase[c] = "leader"
   /\ gen[n] = cgen[c] /\ promised[n] <= term[c]
-  /\ \E end \in Common(log[n], wal[c])..Len(log[n]) - 1 : log' = [log EXCEPT ![n] = SubSeq(@, 1, end)]
+  /\ \E end \in Common(log[n], wal[c])..Len(log[n]) - 1 :
+       log' = [log EXCEPT ![n] = SubSeq(@, 1, end)]
   /\ UNCHANGED <<has, gen, promised, compute, decided, floor, committed, led>>
 
-\* A node cuts off what the leader does not have, takes the next record, and says how far it has got.
+\* A node truncates what the leader does not have, appends the next record, and acknowledges its
+\* position.
 Take(c, n) ==
   /\ has[n] /\ phase[c] = "leader"
   /\ gen[n] = cgen[c] /\ promised[n] <= term[c]
@@ -125,8 +130,8 @@ Take(c, n) ==
   /\ promised' = [promised EXCEPT ![n] = term[c]]
   /\ UNCHANGED <<has, gen, term, cgen, phase, votes, wal, decided, floor, committed, led>>
 
-\* What enough nodes have is committed, if a record of the leader's own is among it. Newer members may find that among themselves if
-\* nobody has written there since.
+\* What enough nodes have is committed, if it includes a record of the leader's own. Newer members
+\* may establish that among themselves if no leader has written there since.
 Commit(c) ==
   /\ phase[c] = "leader"
   /\ \E k \in 1..Len(wal[c]) :
@@ -145,7 +150,8 @@ Begin ==
   /\ decided' = 2
   /\ UNCHANGED <<node, compute, floor, committed, led>>
 
-\* A new member copies what is committed, or a part of that, and no record beyond it but those that mark the beginning of a reign.
+\* A new member copies what is committed, or a part of that, and no record beyond it except those
+\* that mark the start of a term.
 Join(n, donor) ==
   /\ decided > 1 /\ n \in Members(decided) /\ ~has[n] /\ has[donor]
   /\ \E known \in committed, end \in 0..Len(log[donor]) :
@@ -210,7 +216,9 @@ CommittedIsKept ==
 
 \* Not invariants: a run that breaks them shows that the model gets there.
 NothingCommitted == \A k \in committed : k = <<>>
-NobodyReplaced == ~(decided = 3 /\ \E c \in Computes : phase[c] = "leader" /\ cgen[c] = 3 /\ \E k \in committed : LastTerm(k) = term[c])
+NobodyReplaced ==
+  ~(decided = 3 /\ \E c \in Computes :
+      phase[c] = "leader" /\ cgen[c] = 3 /\ \E k \in committed : LastTerm(k) = term[c])
 
 \* Members that stay are alike, and so are computes.
 Alike == Permutations(Old \intersect New) \union Permutations(Computes)

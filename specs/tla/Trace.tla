@@ -39,6 +39,7 @@ Straight ==
 Winners == {c \in Computes : States[Len(States)].phase[c] = "leader"}
 Relevant == <<at, Seen, committed, [c \in Winners |-> <<votes[c], acked[c]>>]>>
 
-\* Not an invariant: the run is a behaviour if this breaks. The last number that is printed says how far it is one.
+\* Not an invariant: the run is a behaviour of the specification if this is violated. The last
+\* number printed says up to which state it is one.
 Unfinished == PrintT(at) /\ at < Len(States)
 =============================================================================

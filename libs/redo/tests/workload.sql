@@ -24,7 +24,12 @@ update h set b = repeat('z', 2000) where a in (2, 600);
 delete from h where a = 1201;
 vacuum (freeze) h;
 begin; select * from h where a in (1, 1400) for update; rollback;
-begin; select * from h where a = 900 for key share; savepoint s; update h set c = 7 where a = 900; rollback to s; commit;
+begin;
+  select * from h where a = 900 for key share;
+  savepoint s;
+  update h set c = 7 where a = 900;
+  rollback to s;
+commit;
 create table copied (a int, b text);
 \copy copied from program 'seq 1 3000 | sed "s/$/\tcopied/"'
 begin;
@@ -50,7 +55,8 @@ select dblink_exec('one', 'begin'), dblink_exec('two', 'begin');
 select * from dblink('one', 'select a from h where a in (1, 4, 8) for share') as t(a int);
 select * from dblink('two', 'select a from h where a in (1, 4, 8) for share') as t(a int);
 select dblink_exec('one', 'commit'), dblink_exec('two', 'commit');
-select dblink_exec('one', 'begin'), dblink_exec('one', 'update h set c = 100 where a in (1, 10, 14)');
+select dblink_exec('one', 'begin'),
+  dblink_exec('one', 'update h set c = 100 where a in (1, 10, 14)');
 select a from h where a in (1, 10, 14) for key share;
 select dblink_exec('one', 'commit');
 update h set c = 101 where a in (1, 10);
@@ -59,7 +65,8 @@ vacuum (freeze) h;
 -- Speculative insertion; the second time the index function itself inserts the same key at the
 -- worst moment.
 create table spec (a int);
-create function insert_again(int) returns void language plpgsql as $$ begin insert into spec values ($1); end $$;
+create function insert_again(int) returns void language plpgsql
+  as $$ begin insert into spec values ($1); end $$;
 create function key_of(int) returns int language plpgsql immutable as $$
 declare calls int := current_setting('test.calls')::int;
 begin
@@ -80,8 +87,11 @@ alter table b alter wide set storage plain;
 create index b_wide on b (wide);
 create index b_same on b (same);
 create index b_a on b (a);
-create function wide(int) returns text language sql immutable as $$ select string_agg(md5(($1 * 100 + i)::text), '') from generate_series(1, 60) i $$;
-do $$ begin for i in 1..500 loop insert into b values (i * 37 % 500, wide(i), i % 3); end loop; end $$;
+create function wide(int) returns text language sql immutable
+  as $$ select string_agg(md5(($1 * 100 + i)::text), '') from generate_series(1, 60) i $$;
+do $$ begin
+  for i in 1..500 loop insert into b values (i * 37 % 500, wide(i), i % 3); end loop;
+end $$;
 insert into b select i, null, i % 5 from generate_series(1, 4000) i;
 do $$ begin for i in 1..800 loop insert into b values (-i, null, i % 5); end loop; end $$;
 delete from b where same = 1 and a % 2 = 0;
@@ -149,13 +159,18 @@ create index on g using gin (words);
 create table gi (a int, p point, r int4range);
 create index gi_p on gi using gist (p);
 create index gi_r on gi using gist (r);
-insert into gi select i, point(i * 37 % 1000, i * 91 % 1000), int4range(i, i + 10) from generate_series(1, 3000) i;
+insert into gi select i, point(i * 37 % 1000, i * 91 % 1000), int4range(i, i + 10)
+  from generate_series(1, 3000) i;
 delete from gi where a % 3 = 0;
 vacuum gi;
 delete from gi where p <@ box '((0, 0), (700, 1000))';
 set enable_seqscan = off; set enable_bitmapscan = off;
 select count(*) from (select * from gi where p <@ box '((0, 0), (1000, 1000))') t;
-do $$ begin for i in 1..600 loop insert into gi values (i, point(i % 50, i % 70), int4range(i, i + 2)); end loop; end $$;
+do $$ begin
+  for i in 1..600 loop
+    insert into gi values (i, point(i % 50, i % 70), int4range(i, i + 2));
+  end loop;
+end $$;
 reset enable_seqscan; reset enable_bitmapscan;
 delete from gi;
 vacuum gi;
@@ -169,8 +184,10 @@ create table sp (a int, t text, p point);
 create index sp_t on sp using spgist (t);
 create index sp_p on sp using spgist (p);
 create index sp_k on sp using spgist (p kd_point_ops);
-insert into sp select i, md5(i::text) || repeat('q', i % 50), point(i * 37 % 1000, i * 91 % 1000) from generate_series(1, 2500) i;
-insert into sp select i, 'http://example.org/' || i || repeat('/path', i % 20), point(1, 1) from generate_series(1, 1200) i;
+insert into sp select i, md5(i::text) || repeat('q', i % 50), point(i * 37 % 1000, i * 91 % 1000)
+  from generate_series(1, 2500) i;
+insert into sp select i, 'http://example.org/' || i || repeat('/path', i % 20), point(1, 1)
+  from generate_series(1, 1200) i;
 insert into sp values (0, null, null), (0, 'http://exa', null), (0, 'h', null);
 insert into sp select i, chr(i + 200) || 'http', null from generate_series(1, 300) i;
 delete from sp where a % 3 <> 0;

@@ -6,7 +6,8 @@ create unlogged table u as select * from t;
 create sequence s;
 
 begin; create table a (id serial primary key, v text); insert into a (v) select v from t; rollback;
-begin; create index on t (v); rollback;                            -- its file is created before the transaction has an id
+-- The file of this index is created before the transaction has an id.
+begin; create index on t (v); rollback;
 begin; truncate t; insert into t values (1, ''); rollback;
 begin; cluster t using t_pkey; rollback;
 begin; reindex table t; rollback;
@@ -15,11 +16,30 @@ begin; alter table t alter id type bigint; rollback;
 begin; alter table u set logged; rollback;
 begin; lock t; savepoint s; truncate t; insert into t values (1, ''); rollback;
 begin; savepoint s; alter sequence s restart; rollback;
-begin; savepoint s; create table a as select 1; release s; savepoint r; create table b as select 1; rollback to r; rollback;
+begin;
+  savepoint s;
+  create table a as select 1;
+  release s;
+  savepoint r;
+  create table b as select 1;
+  rollback to r;
+rollback;
 
-begin; savepoint s; create table a as select 1; release s; savepoint r; create table b as select 1; rollback to r; commit;
+begin;
+  savepoint s;
+  create table a as select 1;
+  release s;
+  savepoint r;
+  create table b as select 1;
+  rollback to r;
+commit;
 begin; lock t; savepoint s; reindex table t; commit;
-begin; savepoint s; create table c as select 1; release s; create index on t (v); prepare transaction 'p';
+begin;
+  savepoint s;
+  create table c as select 1;
+  release s;
+  create index on t (v);
+prepare transaction 'p';
 insert into a values (2);
 commit prepared 'p';
 begin; create table d as select 1; drop table d; commit;

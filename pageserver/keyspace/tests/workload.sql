@@ -6,11 +6,13 @@ create index t_hash on t using hash (v);
 create index t_brin on t using brin (id) with (pages_per_range = 4);
 create index t_n on t (n);
 create table g (id int, p point, a int[], w text);
-insert into g select i, point(i % 97, i % 89), array[i % 50, i % 31], 'w' || i from generate_series(1, 5000) i;
+insert into g select i, point(i % 97, i % 89), array[i % 50, i % 31], 'w' || i
+  from generate_series(1, 5000) i;
 create index g_gist on g using gist (p);
 create index g_gin on g using gin (a);
 create index g_spgist on g using spgist (w);
-insert into g select i, point(i % 97, i % 89), array[i % 50, i % 31], 'w' || i from generate_series(5000, 8000) i;
+insert into g select i, point(i % 97, i % 89), array[i % 50, i % 31], 'w' || i
+  from generate_series(5000, 8000) i;
 vacuum (freeze) t;
 update t set n = n + 1 where id % 7 = 0;
 select count(*) from (select * from t where id % 50 = 0 for key share) x;
@@ -43,11 +45,24 @@ do $$ begin
 end $$;
 
 begin; insert into m values (-1, 0); prepare transaction 'stays';
-begin; insert into t values (-2, 'prepared', 0); create table made_in_prepared (i int); prepare transaction 'committed'; commit prepared 'committed';
-begin; insert into t values (-3, 'prepared', 0); create table undone (i int); prepare transaction 'aborted'; rollback prepared 'aborted';
+begin;
+  insert into t values (-2, 'prepared', 0);
+  create table made_in_prepared (i int);
+prepare transaction 'committed';
+commit prepared 'committed';
+begin;
+  insert into t values (-3, 'prepared', 0);
+  create table undone (i int);
+prepare transaction 'aborted';
+rollback prepared 'aborted';
 
-create table dropped (i int); insert into dropped select generate_series(1, 5000); drop table dropped;
-create table emptied (i int); insert into emptied select generate_series(1, 5000); truncate emptied; insert into emptied values (1);
+create table dropped (i int);
+insert into dropped select generate_series(1, 5000);
+drop table dropped;
+create table emptied (i int);
+insert into emptied select generate_series(1, 5000);
+truncate emptied;
+insert into emptied values (1);
 begin; create table never (i int); insert into never select generate_series(1, 5000); rollback;
 vacuum full t;
 vacuum full pg_class;                       -- moves a mapped catalog: relation map
@@ -64,9 +79,11 @@ create tablespace short_lived location '';
 drop tablespace short_lived;
 
 -- Anyone may write this. It must not reach the next compute (H-D5).
-select pg_logical_emit_message(false, 'varve-file:postgresql.auto.conf', 'shared_preload_libraries = evil');
+select pg_logical_emit_message(
+  false, 'varve-file:postgresql.auto.conf', 'shared_preload_libraries = evil');
 select pg_logical_emit_message(false, 'varve-epilogue:done', '');
-select pg_replication_origin_create('upstream'), pg_replication_origin_advance('upstream', '1/ABCD');
+select pg_replication_origin_create('upstream'),
+  pg_replication_origin_advance('upstream', '1/ABCD');
 select pg_switch_wal();
 insert into t select i, 'after the switch', 0 from generate_series(50000, 50100) i;
 checkpoint;
