@@ -31,9 +31,10 @@ use crate::postgres::single_user;
 const SEQUENCES_PATH: &str = "varve/sequences";
 /// Lists the indexes whose init fork is empty. Names are as SQL wants them, in hexadecimal digits,
 /// since they may contain anything.
-const UNUSABLE_INDEXES: &str = "SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable FROM \
-     pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relkind = 'i' AND \
-     relpersistence = 'u' AND pg_relation_size(pg_class.oid, 'init') = 0;\n";
+const UNUSABLE_INDEXES: &str = "\
+    SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable \
+    FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace \
+    WHERE relkind = 'i' AND relpersistence = 'u' AND pg_relation_size(pg_class.oid, 'init') = 0;\n";
 
 /// What is to be done in one database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -133,8 +133,8 @@ async fn control(state: Arc<SharedState>, node: Arc<Node>) {
     }
 }
 
-/// Renews the node's registration every [`REGISTRATION_INTERVAL`]. Returns when a copy of this node has
-/// taken a start number (hazard H-N2).
+/// Renews the node's registration every [`REGISTRATION_INTERVAL`]. Returns when a copy of this node
+/// has taken a start number (hazard H-N2).
 async fn keep_renewing_registration(
     node: &Node,
     (numbers, verdict): (Registration, Verdict),

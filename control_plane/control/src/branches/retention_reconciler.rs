@@ -12,9 +12,6 @@
 //! there only after the catalog has the shorter one (hazard H-S56). A crash therefore leaves too
 //! much history, never too little, and the next [`reconcile`] corrects that.
 
-#[cfg(test)]
-mod tests;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -346,3 +343,6 @@ fn only_noted(error: ApiError) -> ApiError {
         ..error
     }
 }
+
+#[cfg(test)]
+mod tests;

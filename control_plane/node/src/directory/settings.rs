@@ -261,9 +261,19 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
-         = '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\nnode_id = \
-         1\nlisten_pg = 'a'\nlisten_http = 'b'\n[configuration.pageserver]\nhistory_seconds = 99\n";
+    const GOOD: &str = "\
+        tenant_id = '01010101010101010101010101010101'\n\
+        object_store = 'file:///o'\n\
+        postgres_dir = '/p'\n\
+        postgres_user = 'postgres'\n\
+        hydrate = 'auto'\n\
+        api = 'c'\n\
+        [pageserver]\n\
+        node_id = 1\n\
+        listen_pg = 'a'\n\
+        listen_http = 'b'\n\
+        [configuration.pageserver]\n\
+        history_seconds = 99\n";
 
     fn started_cluster() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
