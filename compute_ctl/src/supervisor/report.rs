@@ -56,7 +56,8 @@ fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &
              b\""
         ),
         Source::AlterSystem => format!(
-            ". Postgres treats a quoted list as one name, so write ALTER SYSTEM SET {name} = a, b"
+            ". Postgres treats a list in quotes as one name, so write ALTER SYSTEM SET {name} = a, \
+             b"
         ),
     };
     format!(
