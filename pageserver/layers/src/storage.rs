@@ -199,7 +199,7 @@ impl Storage {
                 let is_abandoned = |timeline: &Arc<Timeline>| {
                     matches!(timeline.state().halted, Some(StorageError::Unavailable(_)))
                 };
-                if timeline.lineage().iter().skip(1).any(is_abandoned) {
+                if timeline.dependencies().iter().any(is_abandoned) {
                     // Its ancestor was abandoned while this one was being opened on it.
                     self.abandon(timeline).await;
                 }
@@ -383,7 +383,7 @@ impl Storage {
         let mut ids = vec![id];
         for timeline in open {
             if !ids.contains(&timeline.id())
-                && timeline.lineage().iter().any(|ancestor| Arc::ptr_eq(ancestor, &overtaken))
+                && timeline.dependencies().iter().any(|other| Arc::ptr_eq(other, &overtaken))
             {
                 self.abandon(&timeline).await;
                 ids.push(timeline.id());

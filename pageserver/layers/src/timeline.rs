@@ -209,6 +209,24 @@ impl Timeline {
         self.holders(Lsn::INVALID)
     }
 
+    /// The timelines that must be running for this one to work: its ancestor, its former ancestor,
+    /// and theirs.
+    pub(crate) fn dependencies(&self) -> Vec<Arc<Timeline>> {
+        let direct = |timeline: &Timeline| {
+            let state = timeline.state();
+            [state.ancestor.clone(), state.former_ancestor.clone()].into_iter().flatten()
+        };
+
+        let mut found = BTreeMap::new();
+        let mut pending: Vec<_> = direct(self).collect();
+        while let Some(timeline) = pending.pop() {
+            if found.insert(Arc::as_ptr(&timeline), timeline.clone()).is_none() {
+                pending.extend(direct(&timeline));
+            }
+        }
+        found.into_values().collect()
+    }
+
     /// The timelines in which a branch at `lsn` of this one needs a pin: itself, and if `lsn` is
     /// before its base its ancestors, too.
     pub(crate) fn holders(self: &Arc<Timeline>, lsn: Lsn) -> Vec<Arc<Timeline>> {

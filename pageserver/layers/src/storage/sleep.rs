@@ -21,6 +21,7 @@ impl Storage {
             let Ok(_exclusive) = self.opening.try_write() else { return false };
             let Some(timeline) = self.open_one(id) else { return true };
 
+            // Its pins do not tell: a former ancestor loses its pin first (hazard H-S82).
             let needs_it = |other: &Timeline| {
                 let state = other.state();
                 state
@@ -29,9 +30,7 @@ impl Storage {
                     .chain(&state.former_ancestor)
                     .any(|ancestor| ancestor.id() == id)
             };
-            let has_open_branches = timeline.highest_pin().is_some()
-                && self.open_timelines().iter().any(|other| needs_it(other));
-            if has_open_branches || !timeline.is_idle() {
+            if !timeline.is_idle() || self.open_timelines().iter().any(|other| needs_it(other)) {
                 return false;
             }
 

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use layers::{Origin, StorageError};
+use tempfile::TempDir;
 use types::Lsn;
 
-use crate::support::{FaultyBucket, ROOT, Site, delta, id, open, read, until};
+use crate::support::{FaultyBucket, ROOT, Site, delta, id, open, read, settle, until};
 
 /// The old writer sleeps while the new one writes `manifests` manifests, then wakes up and
 /// continues.
@@ -193,6 +194,45 @@ async fn a_predecessors_late_manifest_is_no_end() {
     );
 
     assert_eq!(storage.close_overtaken(id(1)).await.unwrap(), []);
+}
+
+/// The process has died after `id(2)` had left `id(1)`, and before its manifest forgot that.
+async fn die_with_a_former_ancestor() -> (TempDir, Arc<FaultyBucket>) {
+    let (site, former) = Site::new().await;
+    site.storage.create(id(2), ROOT, serde_json::Value::Null).await.unwrap();
+    let (dir, bucket) = site.die(former);
+    bucket.land_next_manifest(id(2), |head| head["former_ancestor"] = id(1).to_string().into());
+    (dir, bucket)
+}
+
+/// H-S82. The former ancestor has already lost the pin, so it does not know that it is needed.
+#[tokio::test(start_paused = true)]
+async fn a_former_ancestor_stays_open_until_it_is_forgotten() {
+    let (dir, bucket) = die_with_a_former_ancestor().await;
+    let storage = open(dir.path(), &bucket).await;
+    settle(&[storage.open_timeline(id(1)).await.unwrap()]).await;
+
+    let child = storage.open_timeline(id(2)).await.unwrap();
+    assert!(!storage.sleep(id(1)).await);
+    settle(&[child]).await;
+    assert!(storage.sleep(id(1)).await);
+}
+
+/// H-S82.
+#[tokio::test(start_paused = true)]
+async fn a_late_manifest_of_a_former_ancestor_does_not_stop_merges() {
+    let (dir, bucket) = die_with_a_former_ancestor().await;
+    bucket.refuses_manifests.store(true, Relaxed);
+    let storage = open(dir.path(), &bucket).await;
+    let former = storage.open_timeline(id(1)).await.unwrap();
+    storage.open_timeline(id(2)).await.unwrap();
+
+    bucket.land_next_manifest(id(1), |_| ());
+    bucket.refuses_manifests.store(false, Relaxed);
+    assert!(matches!(former.flush().await, Err(StorageError::Fenced { .. })));
+    storage.close_overtaken(id(1)).await.unwrap();
+
+    settle(&[storage.open_timeline(id(2)).await.unwrap()]).await;
 }
 
 /// The call that opened the timeline was cancelled while its attaching manifest was in flight. That
