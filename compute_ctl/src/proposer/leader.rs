@@ -33,6 +33,14 @@ pub struct Leader {
 /// When this returns, everything that any earlier compute acknowledged to a client is committed,
 /// and the safekeepers have been told so.
 pub async fn elect(config: Config) -> Result<Leader, ProposerError> {
+    elect_with(config, start_thread).await
+}
+
+/// As [`elect`], with the driver running wherever `start` puts it.
+pub(super) async fn elect_with(
+    config: Config,
+    start: impl FnOnce(Driver) -> Result<(), ProposerError>,
+) -> Result<Leader, ProposerError> {
     let time_limit = config.time_limit;
     let (commands, commands_receiver) = mpsc::channel(COMMANDS_MAX);
     let (outlets, won) = Outlets::new();
@@ -46,7 +54,7 @@ pub async fn elect(config: Config) -> Result<Leader, ProposerError> {
     };
 
     let waiting = outlets.waiting.subscribe();
-    start_thread(Driver::new(config, commands_receiver, outlets))?;
+    start(Driver::new(config, commands_receiver, outlets))?;
 
     match timeout(time_limit.unwrap_or(Duration::MAX), won).await {
         Ok(Ok(start_lsn)) => Ok(Leader { start_lsn, ..leader }),

@@ -386,7 +386,11 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
     const COMMITS: usize = 600;
     for frozen in 0..3 {
         let (safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
-        let leader = elect(config).await.unwrap();
+        let in_this_thread = |driver: driver::Driver| {
+            tokio::spawn(driver.run());
+            Ok(())
+        };
+        let leader = leader::elect_with(config, in_this_thread).await.unwrap();
         let mut all = Vec::new();
         let mut prev = Lsn(8);
 
@@ -404,8 +408,8 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
             .unwrap();
         };
 
-        // The clock moves by turns of the scheduler, so that a batch of 4 ms gathers several
-        // commits however slow the machine is.
+        // This thread's clock moves by turns of the scheduler, so that a batch of 4 ms gathers
+        // several commits however slow the machine is.
         tokio::time::pause();
         let clock = tokio::spawn(async {
             loop {
