@@ -60,17 +60,13 @@ fn what_was_stored_for_another_major_opens_whole() {
 /// What is stored only after rare events. `tests/released/make-extras` says how each came about.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_rare_events_have_stored_is_understood() {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("released/extras-1");
-    let facts = std::fs::read_to_string(folder.join("facts.tsv")).expect("facts");
-    let facts: BTreeMap<&str, &str> =
-        facts.lines().filter_map(|line| line.split_once('\t')).collect();
-    let cluster = Cluster::unpack(&folder.join("cluster.tar.zst"));
+    let (cluster, facts) = open_with_facts("extras-1");
     let main = cluster.timeline_of("main");
     let middle = cluster.timeline_of("middle");
 
     // The second row was committed in the future.
     assert_eq!(
-        cluster.sql_at("main", facts["time"], "SELECT array_agg(id ORDER BY id) FROM t"),
+        cluster.sql_at("main", &facts["time"], "SELECT array_agg(id ORDER BY id) FROM t"),
         "{1,2,3}"
     );
 
@@ -101,7 +97,7 @@ async fn what_rare_events_have_stored_is_understood() {
     assert_eq!(late["code"], "old_catalog");
 
     // This pageserver has attached with a new writer epoch, and has kept `checked_since`.
-    let recorded_catalog = cluster.dir.join(facts["newest_catalog"]);
+    let recorded_catalog = cluster.dir.join(&facts["newest_catalog"]);
     let store = recorded_catalog.ancestors().nth(2).expect("the cluster's folder");
     let manifest = json_file(&files(&store.join(format!("timelines/{main}/manifests")))[0]);
     let stamp = &manifest["edit"]["stamp"];
@@ -120,6 +116,82 @@ async fn what_rare_events_have_stored_is_understood() {
         );
     }
     assert_eq!(cluster.sql("restored", "SELECT count(*) FROM t"), "6");
+}
+
+/// Three branches have a manifest of format 3, because they were interrupted while they moved their
+/// pins (hazard H-S80). `tests/released/make-overlaps` says at which step.
+#[test]
+fn what_was_stored_with_an_overlap_opens_whole() {
+    let (cluster, facts) = open_with_facts("overlaps-1");
+
+    let rows = "SELECT md5(string_agg(t::text, ',' ORDER BY id)) FROM t";
+    for branch in ["main", "copied", "pinned", "lasting"] {
+        assert_eq!(cluster.sql(branch, rows), facts[&format!("{branch}.rows")], "{branch}");
+    }
+
+    // Opening a branch completes its move. The move that was given up leaves its overlap.
+    let check_indexes = "CREATE EXTENSION amcheck; SELECT count(bt_index_check(indexrelid, true)) \
+                         > 100 FROM pg_index";
+    for (branch, format, overlap) in
+        [("copied", 2, None), ("pinned", 2, None), ("lasting", 3, Some("lasting"))]
+    {
+        let base = facts[&format!("{branch}.base")].as_str();
+        let manifest = &manifests(&cluster, branch)[0];
+        let head = &manifest["edit"]["head"];
+        assert_eq!(manifest["format"], format, "{branch}");
+        assert_eq!(head["overlap"], json!(overlap), "{branch}");
+        assert_eq!(head["base"]["branch"]["lsn"], base, "{branch}");
+        assert_eq!(pin_in_main(&cluster, branch), base, "{branch}");
+
+        // This reads every table that has an index, the system catalogs included.
+        assert_eq!(cluster.sql(branch, check_indexes), "t", "{branch}");
+    }
+}
+
+/// Starts the cluster in a folder of `tests/released`, and returns it with the facts that were
+/// recorded about it.
+fn open_with_facts(name: &str) -> (Cluster, BTreeMap<String, String>) {
+    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("released").join(name);
+    let facts = std::fs::read_to_string(folder.join("facts.tsv")).expect("facts");
+    let facts = facts
+        .lines()
+        .filter_map(|line| line.split_once('\t'))
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect();
+
+    (Cluster::unpack(&folder.join("cluster.tar.zst")), facts)
+}
+
+/// The manifests of a branch, the newest first.
+fn manifests(cluster: &Cluster, branch: &str) -> Vec<Value> {
+    let below_tenant = format!("timelines/{}/manifests", cluster.timeline_of(branch));
+    let folder = files(&cluster.dir.join("objects"))
+        .into_iter()
+        .map(|tenant| tenant.join(&below_tenant))
+        .find(|folder| folder.is_dir())
+        .expect("a folder of manifests");
+
+    // A new snapshot deletes older manifests, possibly right after the listing.
+    loop {
+        let read: Result<Vec<Vec<u8>>, _> = files(&folder).iter().map(std::fs::read).collect();
+        match read {
+            Ok(all) => {
+                return all.iter().map(|one| serde_json::from_slice(one).expect("JSON")).collect();
+            }
+            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}"),
+        }
+    }
+}
+
+/// The LSN of the newest edit of `main` that names the pin of `branch`.
+fn pin_in_main(cluster: &Cluster, branch: &str) -> Value {
+    let child = cluster.timeline_of(branch);
+    manifests(cluster, "main")
+        .iter()
+        .flat_map(|manifest| manifest["edit"]["changes"].as_array().expect("changes"))
+        .find(|change| change["pin"][0] == child)
+        .map(|change| change["pin"][1].clone())
+        .expect("a pin")
 }
 
 /// Asks the API of a storage role, with an empty object as the body.
