@@ -4,6 +4,8 @@
 //! what its settings switch off. So it has every setting of the user's on which stored state
 //! depends (hazard H-P40), and none of the others, which could make it fail.
 
+use std::ffi::OsString;
+
 use tokio::task::spawn_blocking;
 
 use super::{KEEP_ALL_WAL, Launch};
@@ -38,6 +40,16 @@ impl Launch<'_> {
     /// streamed with the rest when Postgres runs. A setting that prevents the run is left out, also
     /// for the start that follows.
     pub async fn single_user(&mut self, databases: &[String], sql: &str) -> anyhow::Result<String> {
+        let databases: Vec<OsString> = databases.iter().map(OsString::from).collect();
+        self.single_user_in(&databases, sql).await
+    }
+
+    /// As [`Launch::single_user`], for names in any encoding.
+    pub async fn single_user_in(
+        &mut self,
+        databases: &[OsString],
+        sql: &str,
+    ) -> anyhow::Result<String> {
         let error = match self.run_single_user(databases, sql).await {
             Err(error) if !error.is::<Locked>() => error,
             outcome => return outcome,
@@ -72,7 +84,7 @@ impl Launch<'_> {
         self.write_file(AUTO_CONF, self.auto_conf.clone()).await
     }
 
-    async fn run_single_user(&self, databases: &[String], sql: &str) -> anyhow::Result<String> {
+    async fn run_single_user(&self, databases: &[OsString], sql: &str) -> anyhow::Result<String> {
         let needed = self
             .settings
             .iter()

@@ -68,7 +68,8 @@ impl Repairs {
 /// Names of the indexes that the statements of [`Repairs::sql`] or [`reindex`] found unusable.
 /// `output` is what Postgres printed.
 pub fn unusable_indexes(output: &str) -> Vec<String> {
-    single_user::hex_values(output, "unusable")
+    let names = single_user::hex_values(output, "unusable");
+    names.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect()
 }
 
 /// Statements that rebuild these indexes, and then list those that are still unusable.

@@ -12,7 +12,9 @@
 //! can be repeated, and the caller repeats all of them until their WAL is committed.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
@@ -69,10 +71,11 @@ impl Launch<'_> {
         check_safe(&output)?;
 
         for database in single_user::hex_values(&output, "database") {
-            let output = self.single_user(std::slice::from_ref(&database), FORGET_COPIES).await;
+            let database = OsString::from_vec(database);
+            let output = self.single_user_in(std::slice::from_ref(&database), FORGET_COPIES).await;
             output
                 .and_then(|output| check_safe(&output))
-                .with_context(|| format!("in database '{database}'"))?;
+                .with_context(|| format!("in database '{}'", database.display()))?;
         }
 
         let owner = self.local.owner();

@@ -376,6 +376,22 @@ async fn dropping_an_inherited_subscription_leaves_the_slots_of_its_parents_firs
     assert_eq!(value(&mut client, "SELECT count(*) FROM pg_replication_origin").await, "0");
 }
 
+/// H-P6c. A database's name has the encoding of the database from which it was created.
+#[tokio::test(flavor = "multi_thread")]
+async fn subscriptions_are_detached_in_a_database_whose_name_is_not_utf8() {
+    let create = "CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'";
+    let stock = stock_after("", &[create]).await;
+    let mut launch = relaunch(&stock, "");
+    let sql = "CREATE SUBSCRIPTION s CONNECTION '' PUBLICATION p WITH (connect = false)\n\
+               UPDATE pg_database SET datname = E'b\\374cher' WHERE datname = 'latin'\n\
+               SELECT 'subscriptions: ' || count(*) FROM pg_subscription, pg_database d \
+               WHERE subdbid = d.oid AND datname <> 'latin'\n";
+    let output = launch.single_user(&["latin".into()], sql).await.unwrap();
+    assert!(output.contains("subscriptions: 1"), "{output}");
+
+    launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap();
+}
+
 /// H-P48: after `COMMIT PREPARED` the job would run on the parent's port.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_that_a_prepared_transaction_scheduled_does_not_count_as_moved() {

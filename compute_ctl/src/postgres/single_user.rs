@@ -6,6 +6,7 @@
 //! depends. The remaining requirement is that the database must exist. A user may have dropped or
 //! renamed the usual ones, so the names are looked up in the files of `pg_database`.
 
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
@@ -33,17 +34,17 @@ pub struct Locked;
 pub fn run(
     command: impl Fn() -> std::io::Result<Command>,
     data_dir: &Path,
-    databases: &[String],
+    databases: &[OsString],
     sql: &str,
 ) -> anyhow::Result<String> {
     let is_any = databases.is_empty();
     let mut names = if is_any {
-        vec!["template1".to_owned()]
+        vec![OsString::from("template1")]
     } else {
         databases.iter().rev().cloned().collect()
     };
 
-    let mut tried: Vec<String> = Vec::new();
+    let mut tried: Vec<OsString> = Vec::new();
     let mut errors = String::new();
     loop {
         let Some(name) = names.pop() else {
@@ -63,17 +64,18 @@ pub fn run(
         // `template1` may have been dropped. There is always some database: dropping one requires a
         // connection to another.
         if is_any && tried.is_empty() {
-            names = find_databases(data_dir)?;
+            names = find_databases(data_dir)?.into_iter().map(OsString::from).collect();
         }
         tried.push(name);
         names.retain(|name| !tried.contains(name));
     }
 }
 
-fn run_in(mut command: Command, database: &str, sql: &str) -> anyhow::Result<Output> {
+fn run_in(mut command: Command, database: &OsStr, sql: &str) -> anyhow::Result<Output> {
     // A database's name may begin with a dash.
     command
-        .args(["--", database])
+        .arg("--")
+        .arg(database)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
@@ -90,12 +92,11 @@ fn run_in(mut command: Command, database: &str, sql: &str) -> anyhow::Result<Out
     Ok(output?)
 }
 
-/// The texts that Postgres printed for the column `name`. The query must give them in hexadecimal
+/// The bytes that Postgres printed for the column `name`. The query must give them in hexadecimal
 /// digits, since they may contain anything.
-pub fn hex_values(output: &str, name: &str) -> Vec<String> {
+pub fn hex_values(output: &str, name: &str) -> Vec<Vec<u8>> {
     let label = format!("{name} = \"");
-    let values = output.split(&label).skip(1).filter_map(|rest| parse_hex(rest.split('"').next()?));
-    values.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).collect()
+    output.split(&label).skip(1).filter_map(|rest| parse_hex(rest.split('"').next()?)).collect()
 }
 
 fn parse_hex(text: &str) -> Option<Vec<u8>> {
@@ -153,16 +154,15 @@ mod tests {
     fn many_statements_may_have_many_answers() {
         let sql = "SELECT 1;\n".repeat(100_000);
         assert!(
-            run(|| Ok(shell("exec cat")), Path::new("/"), &["any".to_owned()], &sql).unwrap()
-                == sql
+            run(|| Ok(shell("exec cat")), Path::new("/"), &["any".into()], &sql).unwrap() == sql
         );
     }
 
     #[test]
     fn a_statement_that_met_a_lock_has_failed() {
         let script = "echo 'ERROR:  canceling statement due to lock timeout' >&2";
-        let error = run(|| Ok(shell(script)), Path::new("/"), &["any".to_owned()], "SELECT 1;\n")
-            .unwrap_err();
+        let error =
+            run(|| Ok(shell(script)), Path::new("/"), &["any".into()], "SELECT 1;\n").unwrap_err();
         assert!(error.is::<Locked>(), "{error}");
     }
 }
