@@ -145,7 +145,11 @@ impl Safekeeper {
     }
 
     async fn client(&self, scope: Scope) -> Client {
-        let token = self.issuer.issue("test", scope, TENANT, Some(TIMELINE), 60);
+        self.client_of(TIMELINE, scope).await
+    }
+
+    async fn client_of(&self, id: TimelineId, scope: Scope) -> Client {
+        let token = self.issuer.issue("test", scope, TENANT, Some(id), 60);
         Client::connect(
             &Address::Tcp(self.config.listen_pg.clone()),
             &[("user", "test"), ("replication", "true")],

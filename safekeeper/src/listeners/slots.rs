@@ -230,6 +230,8 @@ async fn follow(
     first_outcome: oneshot::Sender<Option<String>>,
 ) {
     let problems = &timeline.context().problems;
+    // Other timelines may have slots with the same name.
+    let subject = format!("{}/{name}", timeline.id);
     let missing = format!(
         "replication slot \"{name}\" does not exist at the safekeepers of timeline {}, so no WAL \
          is kept for the reader that names it: create it there with 'pg_receivewal --create-slot \
@@ -248,8 +250,8 @@ async fn follow(
         .await;
 
         match &moved {
-            Ok(true) => problems.clear(ProblemCode::SlotMissing, &name),
-            Ok(false) => _ = problems.set(ProblemCode::SlotMissing, &name, &missing),
+            Ok(true) => problems.clear(ProblemCode::SlotMissing, &subject),
+            Ok(false) => _ = problems.set(ProblemCode::SlotMissing, &subject, &missing),
             Err(error) => {
                 tracing::warn!(
                     timeline = %timeline.id,
@@ -266,7 +268,7 @@ async fn follow(
         }
 
         if is_last {
-            return problems.clear(ProblemCode::SlotMissing, &name);
+            return problems.clear(ProblemCode::SlotMissing, &subject);
         }
 
         backoff = if matches!(moved, Ok(true)) { None } else { Some(next_backoff(backoff)) };

@@ -347,3 +347,22 @@ async fn pieces_stay_until_their_segment_was_read_back() {
         assert!(!has_pieces || read_all(node, end).await == wal);
     }
 }
+
+/// The standby of a branch was configured like that of its parent, but slots are not carried over.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_slot_is_reported_although_another_timeline_has_one_of_that_name() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    let branch = TimelineId([3; 16]);
+    assert_eq!(node.create_after(Term(0), branch, &cluster.members().await).await.0, 200);
+    cluster.archive().await.create_slot(TIMELINE, "standby").await.unwrap();
+
+    let mut streams = Vec::new();
+    for id in [branch, TIMELINE] {
+        let client = node.client_of(id, Scope::Storage).await;
+        streams.push(client.copy_both("START_REPLICATION SLOT standby 0/1000000").await.unwrap());
+    }
+
+    let status = node.get("status").await.1.to_string();
+    assert!(status.contains(&format!("does not exist at the safekeepers of timeline {branch}")));
+}
