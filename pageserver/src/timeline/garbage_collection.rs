@@ -35,20 +35,26 @@ impl Timeline {
     }
 
     /// Changes the retention state, durably. Writes nothing if `change` leaves it as it is.
+    ///
+    /// A change that fails or is cancelled may still reach the object store. So the next call
+    /// writes in any case, before it confirms anything (hazard H-S81).
     pub async fn change_retention(
         &self,
         context: &Context,
         change: impl FnOnce(&mut Retention),
     ) -> Result<(), StorageError> {
-        let _turn = self.changing_retention.lock().await;
+        let mut is_in_doubt = self.changing_retention.lock().await;
         let mut retention = self.retention.borrow().clone();
         change(&mut retention);
-        if retention == *self.retention.borrow() {
+        if retention == *self.retention.borrow() && !*is_in_doubt {
             return Ok(());
         }
 
         context.agenda.begin_work(self.id).await?;
+
+        *is_in_doubt = true;
         self.store.set_attributes(self.attributes.to_json(&retention)).await?;
+        *is_in_doubt = false;
         self.retention.send_replace(retention);
         Ok(())
     }

@@ -164,8 +164,9 @@ pub struct Timeline {
     pub retention: watch::Sender<Retention>,
     /// [`Retention::slots_lsn`] as the primary has named it last.
     pub slots_lsn: watch::Sender<Lsn>,
-    /// Held while a change of the retention is made durable.
-    pub changing_retention: tokio::sync::Mutex<()>,
+    /// Held while a change of the retention is made durable. The value says that the last change
+    /// did not finish, so storage may have another retention than this timeline.
+    pub changing_retention: tokio::sync::Mutex<bool>,
     progress: watch::Sender<IngestProgress>,
     receiver_status: Mutex<ReceiverStatus>,
     copy_progress: Mutex<Option<CopyProgress>>,

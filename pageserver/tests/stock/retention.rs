@@ -170,6 +170,31 @@ async fn a_late_request_does_not_shorten_the_retention() {
     assert_eq!(set(&world, "?catalog_version=2", 6000).await, (200, 6000));
 }
 
+/// Hazard H-S81. An earlier release sends no version, so its second request changes nothing that
+/// the pageserver knows to be durable.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_request_does_not_shorten_the_retention_later() {
+    let world = World::new(3600).await;
+    let path = format!("{TIMELINE}/history");
+    let set =
+        async |seconds: u64| world.call(Method::PUT, &path, json!({ "seconds": seconds })).await;
+    let keeps_awake = world.pageserver.page_stream().await;
+    assert_eq!(set(9000).await.0, 200);
+
+    let manifests = world.objects().join(format!("timelines/{TIMELINE}/manifests"));
+    let aside = world.objects().join("aside");
+    std::fs::rename(&manifests, &aside).unwrap();
+    std::fs::write(&manifests, "").unwrap();
+    assert_ne!(set(60).await.0, 200);
+    std::fs::remove_file(&manifests).unwrap();
+    std::fs::rename(&aside, &manifests).unwrap();
+
+    assert_eq!(set(9000).await.0, 200);
+    drop(keeps_awake);
+    let world = world.restart(|_| ()).await;
+    assert_eq!(world.get(&path).await.1["seconds"], 9000);
+}
+
 /// Hazard H-P50.
 #[tokio::test(flavor = "multi_thread")]
 async fn times_are_found_after_a_commit_from_the_future() {
