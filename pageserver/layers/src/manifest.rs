@@ -63,7 +63,7 @@ pub enum Overlap {
     /// The timeline has a copy of its ancestor's versions after this LSN. The overlap ends when its
     /// base has moved here.
     Lowering(Lsn),
-    /// It has a copy from a move that was abandoned.
+    /// It has a copy from a move that was abandoned, or has inherited such a copy.
     Lasting,
 }
 

@@ -360,8 +360,13 @@ impl Timeline {
             base = Origin::Branch { ancestor: below.id(), lsn: *lsn };
         }
 
+        // The copy includes the ancestor's own copies of what lies below it (hazard H-S80).
+        let may_overlap = new_base.is_some() && inheritance.ancestor.state().overlap.is_some();
         self.change(|state| {
             put_below(state, inheritance);
+            if may_overlap && state.files.tree.has_versions_until(base.lsn()) {
+                state.overlap = Some(Overlap::Lasting);
+            }
             state.base = base;
             state.ancestor = new_base.map(|(below, _)| below);
             state.former_ancestor = Some(inheritance.ancestor.clone());

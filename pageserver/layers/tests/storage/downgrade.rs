@@ -146,6 +146,34 @@ async fn an_earlier_release_refuses_a_branch_whose_pin_is_being_lowered() {
     }
 }
 
+/// The branch's move was given up, so it keeps copies of its ancestor's deltas. Its own child then
+/// takes those over, and stands on that ancestor.
+#[tokio::test(start_paused = true)]
+async fn an_earlier_release_refuses_a_branch_that_has_inherited_an_overlap() {
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = Arc::new(FaultyBucket::default());
+    let has_copy = |state: &BTreeMap<String, Bytes>| {
+        *bucket.objects.lock() = state.clone();
+        read_format_2(&bucket, id(3)).is_none()
+    };
+    assert!(states_while_lowering().await.iter().any(has_copy));
+
+    // A third branch keeps the ancestor from being left altogether.
+    let site = Site { storage: open(dir.path(), &bucket).await, dir, bucket };
+    let old = site.storage.open_timeline(id(1)).await.unwrap();
+    let base = old.pins()[&id(3)];
+    site.branch(5, &old, base).await;
+    site.storage.delete(id(2)).await.unwrap();
+
+    let middle = site.storage.open_timeline(id(3)).await.unwrap();
+    let child = site.branch(4, &middle, middle.lsns().ingest_lsn).await;
+    middle.hide().await.unwrap();
+    site.expire(&[&child]).await;
+
+    assert_eq!(child.ancestor().map(|(ancestor, lsn)| (ancestor.id(), lsn)), Some((id(1), base)));
+    assert!(!opens_and_is_plain(&site.bucket, id(4)));
+}
+
 /// The earlier release has copied up to the last key of the hidden timeline. Anything that the
 /// hidden timeline inherited now would never reach the child.
 #[tokio::test(start_paused = true)]
