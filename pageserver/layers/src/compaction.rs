@@ -64,18 +64,23 @@ impl Timeline {
         }
 
         let retention = self.state().retention();
-        let survey = match survey {
+        let current = match &mut *survey {
             Some(survey) if survey.retention == retention => survey,
             stale => stale.insert(self.survey(&tree, retention).await?),
         };
-        if let Some(merge) = planner.for_garbage(survey) {
+        if let Some(merge) = planner.for_garbage(current) {
             let written = self.merge(&merge, sizes).await?;
             if let Merge::Partition { .. } = merge {
-                survey.rewritten.extend(written);
+                current.rewritten.extend(written);
             }
             return Ok(());
         }
 
+        // The copy enters the tree now. It may have pages of files that were dropped while it was
+        // made, and only a new survey finds those (hazard H-S61).
+        if inheritance.as_ref().is_some_and(Inheritance::is_copied) {
+            *survey = None;
+        }
         if self.inherit_next(inheritance).await? {
             return Ok(());
         }

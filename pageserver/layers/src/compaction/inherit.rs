@@ -64,6 +64,11 @@ impl Inheritance {
         self.retry_at.filter(|until| *until > Instant::now())
     }
 
+    /// Whether all keys have been copied, so that step 3 is next.
+    pub fn is_copied(&self) -> bool {
+        self.next >= KeyLsn::END
+    }
+
     /// Where the child stands afterwards; `None` if it becomes a root.
     fn new_base(&self) -> Option<(Arc<Timeline>, Lsn)> {
         match self.goal {
@@ -152,7 +157,7 @@ impl Timeline {
             return Ok(false);
         }
 
-        if inheritance.next < KeyLsn::END {
+        if !inheritance.is_copied() {
             let outcome = self.copy_next(inheritance).await;
             if let Err(StorageError::Corrupt(_)) = outcome {
                 inheritance.retry_at = Some(Instant::now() + inheritance.backoff.next_delay());

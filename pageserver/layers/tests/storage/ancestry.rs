@@ -10,7 +10,7 @@ use layers::{Origin, Timeline, Value};
 use types::{Key, Lsn, TimelineId};
 
 use crate::pages::{PAGE, assert_content, content, put, site, write};
-use crate::support::{SIZE, Site, Size, id, open, page, read, settle};
+use crate::support::{SIZE, Site, Size, id, open, page, read, settle, until};
 
 fn depth(timeline: &Arc<Timeline>) -> usize {
     std::iter::successors(timeline.ancestor(), |(ancestor, _)| ancestor.ancestor()).count()
@@ -281,6 +281,28 @@ async fn what_was_inherited_for_a_grandchild_goes_with_it() {
     site.storage.delete(id(3)).await.unwrap();
     site.expire(&[&restored]).await;
     site.assert_pages(40);
+}
+
+/// H-S61. The cutoff passes the drop before the copy is in the branch, and never moves again.
+#[tokio::test(start_paused = true)]
+async fn a_file_that_is_dropped_while_it_is_inherited_goes() {
+    let (site, old) = site().await;
+    let restored = site.branch(2, &old, create_file(&old, 60).await).await;
+    old.hide().await.unwrap();
+    site.expire(&[&old]).await;
+    site.take_pages_written();
+
+    // An outage holds the copy up.
+    site.bucket.puts_until_outage.store(6, Relaxed);
+    site.storage.advance_cutoff(&restored, Lsn::MAX).await.unwrap();
+    until("the copy fails", || !restored.stats().trouble.is_empty()).await;
+    assert!(restored.ancestor().is_some() && site.take_pages_written() > 5);
+    site.bucket.is_unreachable.store(false, Relaxed);
+
+    drop_file(&restored).await;
+    site.expire(&[&restored]).await;
+    site.storage.delete(id(1)).await.unwrap();
+    assert_eq!(site.bucket.sizes("/layers/").iter().sum::<usize>() / PAGE, 0);
 }
 
 /// Lets the restored branch inherit, and kills the process at one put of that. Returns whether
