@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use bucket::guard::Guard;
 use serde::{Deserialize, Serialize};
 use types::{NodeId, TenantId};
 use wire::sockets::Sockets;
@@ -36,6 +37,10 @@ pub struct Config {
     pub socket_dir: Option<PathBuf>,
     /// URL of the object store that keeps the layers: `file:///...` or `s3://bucket/prefix`.
     pub object_store: String,
+    /// File with the newest version of the catalog that this machine has seen. An object store that
+    /// is older counts as unreachable, see `bucket::guard`.
+    #[serde(default)]
+    pub catalog_version_file: Option<PathBuf>,
     /// The process that starts the pageserver has already checked that this store honours
     /// conditional puts. That check takes seconds, which would delay a failover.
     #[serde(default)]
@@ -55,6 +60,12 @@ impl Config {
     /// How it listens, and reaches other roles.
     pub fn sockets(&self) -> Sockets {
         Sockets::new(self.socket_dir.clone())
+    }
+
+    /// What keeps it away from an object store that is not mounted, or is an old copy.
+    pub fn store_guard(&self) -> Option<Guard> {
+        let file = self.catalog_version_file.as_deref()?;
+        Some(Guard::new(&self.tenant_id.to_string(), file))
     }
 }
 

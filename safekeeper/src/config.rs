@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use bucket::guard::Guard;
 use serde::{Deserialize, Serialize};
 use types::{NodeId, TenantId};
 use wire::sockets::Sockets;
@@ -40,6 +41,10 @@ pub struct Config {
     /// until that is full.
     #[serde(default)]
     pub object_store: Option<String>,
+    /// File with the newest version of the catalog that this machine has seen. An object store that
+    /// is older counts as unreachable, see `bucket::guard`.
+    #[serde(default)]
+    pub catalog_version_file: Option<PathBuf>,
     /// Bytes of committed WAL of each timeline that stay on this disk after they have been
     /// archived, for readers that are a little behind.
     #[serde(default = "Config::default_wal_keep_bytes")]
@@ -58,6 +63,12 @@ impl Config {
     /// How the safekeeper listens, and reaches other roles.
     pub fn sockets(&self) -> Sockets {
         Sockets::new(self.socket_dir.clone())
+    }
+
+    /// What keeps it away from an object store that is not mounted, or is an old copy.
+    pub fn store_guard(&self) -> Option<Guard> {
+        let file = self.catalog_version_file.as_deref()?;
+        Some(Guard::new(&self.tenant_id.to_string(), file))
     }
 
     /// Sixteen segments of the usual size.

@@ -197,6 +197,7 @@ impl Cluster {
                 socket_dir: None,
                 safekeepers_file: safekeepers_file.clone(),
                 object_store: Some(dir.path().join("store").display().to_string()),
+                catalog_version_file: None,
                 wal_keep_bytes: 0,
                 disk_reserve_bytes: 0,
                 idle_seconds: 600,

@@ -132,7 +132,7 @@ impl Timelines {
         let archive = config
             .object_store
             .as_deref()
-            .map(|url| Arc::new(WalArchive::new(url, config.tenant_id)));
+            .map(|url| Arc::new(WalArchive::new(url, config.store_guard(), config.tenant_id)));
         let context = Context::new(data_dir.member, config.disk_reserve_bytes, archive)?;
         context.is_listed.store(standing > Standing::Unknown, Ordering::Release);
 

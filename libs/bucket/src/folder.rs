@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -42,6 +43,11 @@ pub struct Folder {
 
 struct Shared {
     root: PathBuf,
+    /// The folder was missing or empty when it was opened, and has not been seen with content
+    /// since. It reads as an empty store, and the first put makes it.
+    is_new: AtomicBool,
+    /// Whether a put of this process has made sure that the folder for temporary files exists.
+    is_prepared: AtomicBool,
     /// Directories whose names are durable in the directories above them.
     durable_dirs: Mutex<BTreeSet<PathBuf>>,
     /// When this process last swept for temporary files that are left over.
@@ -63,17 +69,22 @@ fn check_key(key: &str) -> Result<(), BucketError> {
 }
 
 impl Folder {
-    /// Opens the folder and makes it if needed.
+    /// Opens the folder, and changes nothing there: it may be the bare mount point of a store.
     pub async fn open(root: &Path) -> Result<Folder, BucketError> {
         let shared = Arc::new(Shared {
             root: root.into(),
+            is_new: AtomicBool::new(false),
+            is_prepared: AtomicBool::new(false),
             durable_dirs: Mutex::default(),
             swept_at: Mutex::default(),
         });
         let mut folder = Folder { shared, is_on_local_disk: false };
-        folder.is_on_local_disk = folder
-            .run("", |shared, _| shared.prepare().map(|()| cached::is_on_local_disk(&shared.root)))
-            .await?;
+        let inspect = |shared: &Shared, _: &str| {
+            shared.is_new.store(!shared.has_content()?, Ordering::Relaxed);
+            let nearest = shared.root.ancestors().find(|dir| dir.exists());
+            Ok(nearest.is_some_and(cached::is_on_local_disk))
+        };
+        folder.is_on_local_disk = folder.run("", inspect).await?;
         Ok(folder)
     }
 
@@ -121,21 +132,47 @@ impl Shared {
         }
     }
 
+    fn has_content(&self) -> io::Result<bool> {
+        match fs::read_dir(&self.root) {
+            Ok(mut entries) => Ok(entries.next().is_some()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Whether the folder was moved away, or is a bare mount point. In that case "no such object"
-    /// would be a lie. An open store is never empty: it holds at least the folder for temporary
-    /// files.
+    /// would be a lie. A store that was written to is never empty: it holds at least the folder for
+    /// temporary files.
     fn is_gone(&self) -> bool {
-        !fs::read_dir(&self.root).is_ok_and(|mut entries| entries.next().is_some())
+        // In this order: the flag falls only after a first put has made the folder.
+        let is_new = self.is_new.load(Ordering::Acquire);
+        match self.has_content() {
+            Ok(true) => {
+                self.is_new.store(false, Ordering::Release);
+                false
+            }
+            Ok(false) => !is_new,
+            Err(_) => true,
+        }
     }
 
     fn gone(&self) -> BucketError {
         BucketError::Unavailable(Cause::FolderGone.sentence(&self.root.display().to_string(), ""))
     }
 
-    /// Makes the folder with the one for temporary files.
+    /// Before the first put, makes the folder with the one for temporary files. If that is missing
+    /// later, the whole store is gone, and nothing must be created in its place.
     fn prepare(&self) -> io::Result<()> {
         let temporary = self.root.join(TEMPORARY);
+        if self.is_prepared.load(Ordering::Acquire) {
+            return fs::metadata(&temporary).map(drop);
+        }
+        if self.is_gone() {
+            return Err(ErrorKind::NotFound.into());
+        }
+
         fs::create_dir_all(&temporary)?;
+        self.is_new.store(false, Ordering::Release);
 
         // The folders above an object decide who may read it, but temporary files lie in none of
         // those, so this folder is made private. If other users may write to it, it is shared on
@@ -145,6 +182,8 @@ impl Shared {
             // Another user's folder is that user's to guard.
             let _ = fs::set_permissions(&temporary, fs::Permissions::from_mode(0o700));
         }
+
+        self.is_prepared.store(true, Ordering::Release);
         Ok(())
     }
 
@@ -195,16 +234,14 @@ impl Shared {
     /// too many.
     fn check_durable_dirs(&self, path: &Path) {
         let mut dirs = self.durable_dirs.lock();
-        // If the folder for temporary files is missing too, the whole store is gone, and nothing
-        // must be created in its place.
-        let was_removed =
-            dirs.contains(path) && !path.is_dir() && self.root.join(TEMPORARY).is_dir();
+        let was_removed = dirs.contains(path) && !path.is_dir();
         if was_removed || dirs.len() > DURABLE_DIRS_MAX {
             dirs.clear();
         }
     }
 
     fn put(&self, key: &str, bytes: &[u8]) -> io::Result<Put> {
+        self.prepare()?;
         self.sweep();
 
         let path = self.root.join(key);
@@ -371,6 +408,20 @@ impl Bucket for Folder {
             Ok(Bytes::from(bytes))
         })
         .await
+    }
+
+    /// Not counted as a request: a guard asks around each of them.
+    async fn contains(&self, key: &str) -> Result<bool, BucketError> {
+        check_key(key)?;
+        if self.is_on_local_disk && self.shared.root.join(key).exists() {
+            return Ok(true);
+        }
+
+        match self.run(key, |shared, key| fs::metadata(shared.root.join(key))).await {
+            Ok(_) => Ok(true),
+            Err(BucketError::NotFound(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {

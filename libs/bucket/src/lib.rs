@@ -17,6 +17,7 @@ use bytes::Bytes;
 pub mod cached;
 mod folder;
 pub mod format;
+pub mod guard;
 pub mod outage;
 mod probe;
 pub mod requests;
@@ -77,6 +78,14 @@ pub trait Bucket: Send + Sync {
     async fn get(&self, key: &str) -> Result<Bytes, BucketError>;
     /// The bytes in `range`, which must lie inside the object.
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError>;
+    /// Whether there is an object with this key. The object must not be empty.
+    async fn contains(&self, key: &str) -> Result<bool, BucketError> {
+        match self.get_range(key, 0..1).await {
+            Ok(_) => Ok(true),
+            Err(BucketError::NotFound(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
     /// The first `limit` keys that start with `prefix`. Those in one folder come in the order of
     /// their bytes; about the order of folders stores disagree (`a-b/` and `a/`).
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError>;
@@ -120,7 +129,7 @@ pub trait Bucket: Send + Sync {
 }
 
 /// Opens the object store at `url`: a folder (a path or `file://`), or `s3://BUCKET[/PREFIX]` with
-/// credentials and settings from where Amazon's own tools take them.
+/// credentials and settings from where Amazon's own tools take them. Creates nothing.
 pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
     #[cfg(feature = "s3")]
     if let Some(place) = url.strip_prefix("s3://") {

@@ -71,6 +71,9 @@ causes! {
         "check the address and its port";
     FolderGone: "the folder is missing or empty",
         "mount it again, or put it back";
+    Older: "it is not mounted, or was emptied or restored from a copy",
+        "bring the right one back; to continue with this one and without what is missing, delete \
+         the file catalog.version in Varve's directory";
     FolderDenied: "the folder's permissions do not allow it",
         "let Varve's user read and write there";
     FolderReadOnly: "its file system is read-only",

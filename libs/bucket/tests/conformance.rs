@@ -119,6 +119,7 @@ async fn a_folder_conforms() {
 async fn seaweedfs_conforms() {
     let weed = bucket::testing::Weed::start().await;
     conforms(Arc::new(weed.bucket("suite"))).await;
+    is_guarded(Arc::new(weed.bucket("guarded"))).await;
 }
 
 #[tokio::test]
@@ -162,6 +163,59 @@ async fn a_folder_that_is_gone_is_an_outage_and_not_an_empty_store() {
         assert_eq!(folder.put_if_absent("a/c", Bytes::new()).await.err(), gone);
         assert_eq!(folder.delete("a/b").await.err(), gone);
     }
+}
+
+#[tokio::test]
+async fn a_reader_creates_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    for root in [dir.path().to_owned(), dir.path().join("missing")] {
+        let folder = Folder::open(&root).await.unwrap();
+        assert_eq!(folder.list("a/", 1).await, Ok(Vec::new()));
+        assert_eq!(folder.get("a/b").await, Err(BucketError::NotFound("a/b".into())));
+    }
+
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+}
+
+/// Hazard H-N4.
+async fn is_guarded(store: Arc<dyn Bucket>) {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join(bucket::guard::VERSION_FILE);
+    let restart = || bucket::guard::Guard::new("t", &file).protect(store.clone());
+    let put_catalog = async |version: u64| {
+        let key = format!("t/catalog/{:016x}", u64::MAX - version);
+        store.put_if_absent(&key, "{}".into()).await.unwrap();
+    };
+    let is_refused = |error: Option<BucketError>| matches!(error, Some(BucketError::Unavailable(text)) if text.contains("5 was there before"));
+
+    restart().put_if_absent("t/new", "x".into()).await.expect("a new cluster");
+
+    std::fs::write(&file, "5").unwrap();
+    let running = restart();
+    for stored in [None, Some(4)] {
+        if let Some(version) = stored {
+            put_catalog(version).await;
+        }
+        assert!(is_refused(running.put_if_absent("t/a", "x".into()).await.err()));
+        assert!(is_refused(running.delete("t/new").await.err()));
+        assert!(is_refused(running.get("t/a").await.err()));
+        assert!(is_refused(running.list("t/", 1).await.err()));
+        assert_eq!(store.contains("t/a").await, Ok(false));
+        assert_eq!(store.contains("t/new").await, Ok(true));
+    }
+
+    std::fs::remove_file(&file).unwrap();
+    running.put_if_absent("t/a", "x".into()).await.expect("an operator has decided");
+
+    std::fs::write(&file, "5").unwrap();
+    put_catalog(70).await;
+    restart().put_if_absent("t/b", "x".into()).await.expect("a snapshot has replaced version 5");
+}
+
+#[tokio::test]
+async fn a_folder_that_is_older_than_was_seen_is_an_outage() {
+    let dir = tempfile::tempdir().unwrap();
+    is_guarded(Arc::new(Folder::open(dir.path()).await.unwrap())).await;
 }
 
 /// A store that breaks its promise, as some did (hazard H-D11). It ignores the condition of a put
@@ -256,6 +310,7 @@ async fn one_of_many_writers_wins_a_folder() {
 async fn a_put_removes_what_failed_ones_have_left() {
     let dir = tempfile::tempdir().unwrap();
     let folder = Folder::open(dir.path()).await.unwrap();
+    std::fs::create_dir(dir.path().join(".tmp")).unwrap();
     let paths = ["failed", "slow"].map(|name| dir.path().join(".tmp").join(name));
     let files = paths.each_ref().map(|path| std::fs::File::create(path).unwrap());
     let a_minute_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(60);

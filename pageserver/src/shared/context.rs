@@ -142,7 +142,7 @@ async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, Cluste
     let mut backoff = OBJECT_STORE_BACKOFF;
     loop {
         let probed = async {
-            let bucket = bucket::open(url).await?;
+            let bucket = bucket::guard::open(url, config.store_guard()).await?;
             bucket::format::check(&*bucket, &config.tenant_id.to_string()).await?;
             if !config.object_store_is_probed {
                 bucket::probe(&*bucket).await?;

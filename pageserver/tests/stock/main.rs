@@ -86,6 +86,7 @@ impl Pageserver {
             auth_public_key: issuer.verifier(TENANT).to_hex(),
             auth_keys_file: None,
             socket_dir: None,
+            catalog_version_file: None,
             object_store_is_probed: false,
             token_file: dir.join("token"),
             data_dir: dir.join("local"),

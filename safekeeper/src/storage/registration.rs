@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bucket::guard::{self, Guard};
 use bucket::{Bucket, BucketError, put_once};
 use bytes::Bytes;
 use consensus::Standing;
@@ -98,6 +99,7 @@ impl Verdict {
 /// The numbers of one safekeeper.
 pub struct Registration {
     object_store: Option<String>,
+    guard: Option<Guard>,
     /// Beginning of the keys of all its numbers.
     folder: String,
     data_dir: PathBuf,
@@ -115,6 +117,7 @@ impl Registration {
         let folder = format!("{tenant_id}/nodes/safekeeper-{node_id}/");
         Registration {
             object_store: object_store.map(str::to_owned),
+            guard: None,
             folder,
             data_dir: data_dir.into(),
             bucket: OnceCell::new(),
@@ -130,6 +133,7 @@ impl Registration {
     ) -> Registration {
         Registration {
             folder: format!("{tenant_id}/nodes/node-{node_id}/"),
+            guard: Some(Guard::new(&tenant_id.to_string(), &dir.join(guard::VERSION_FILE))),
             ..Registration::new(Some(object_store), tenant_id, node_id, dir)
         }
     }
@@ -144,7 +148,8 @@ impl Registration {
             .object_store
             .as_deref()
             .ok_or_else(|| BucketError::Refused("no object store is configured".into()))?;
-        self.bucket.get_or_try_init(|| bucket::open(url)).await.map(AsRef::as_ref)
+        let open = || guard::open(url, self.guard.clone());
+        self.bucket.get_or_try_init(open).await.map(AsRef::as_ref)
     }
 
     fn key(&self, number: u64) -> String {
@@ -356,12 +361,11 @@ pub async fn admit(config: &Config) -> anyhow::Result<Admitted> {
     let settings = config.clone();
     let mut data_dir = tokio::task::spawn_blocking(move || DataDir::open(&settings)).await??;
 
-    let registration = Registration::new(
-        config.object_store.as_deref(),
-        config.tenant_id,
-        config.node_id,
-        data_dir.path(),
-    );
+    let url = config.object_store.as_deref();
+    let registration = Registration {
+        guard: config.store_guard(),
+        ..Registration::new(url, config.tenant_id, config.node_id, data_dir.path())
+    };
 
     let mut verdict = registration.check().await?;
     if let Verdict::Superseded { newest } = verdict {

@@ -5,6 +5,7 @@ use std::io;
 use std::num::NonZeroUsize;
 
 use archive::{Archive, ArchiveError, Segment};
+use bucket::guard::{self, Guard};
 use bytes::Bytes;
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ const CACHED_SEGMENTS: NonZeroUsize = NonZeroUsize::new(4).unwrap();
 /// The archive of all timelines of a tenant.
 pub struct WalArchive {
     object_store: String,
+    guard: Option<Guard>,
     tenant_id: TenantId,
     archive: OnceCell<Archive>,
     /// Segments, or as much of their beginnings as was archived.
@@ -26,15 +28,23 @@ pub struct WalArchive {
 impl WalArchive {
     /// The archive in the object store at the URL `object_store`. Does not connect: a safekeeper
     /// works without it for as long as its disk has room.
-    pub fn new(object_store: &str, tenant_id: TenantId) -> WalArchive {
+    pub fn new(object_store: &str, guard: Option<Guard>, tenant_id: TenantId) -> WalArchive {
         let cache = Mutex::new(LruCache::new(CACHED_SEGMENTS));
-        WalArchive { object_store: object_store.into(), tenant_id, archive: OnceCell::new(), cache }
+        WalArchive {
+            object_store: object_store.into(),
+            guard,
+            tenant_id,
+            archive: OnceCell::new(),
+            cache,
+        }
     }
 
     /// The archive without the cache. The first call opens the object store.
     pub async fn open(&self) -> Result<&Archive, ArchiveError> {
-        let open =
-            async { Ok(Archive::new(bucket::open(&self.object_store).await?, self.tenant_id)) };
+        let open = async {
+            let bucket = guard::open(&self.object_store, self.guard.clone()).await?;
+            Ok(Archive::new(bucket, self.tenant_id))
+        };
         self.archive.get_or_try_init(|| open).await
     }
 

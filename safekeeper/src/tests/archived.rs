@@ -366,3 +366,29 @@ async fn a_missing_slot_is_reported_although_another_timeline_has_one_of_that_na
     let status = node.get("status").await.1.to_string();
     assert!(status.contains(&format!("does not exist at the safekeepers of timeline {branch}")));
 }
+
+/// Hazard H-N4.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_safekeeper_that_starts_without_its_store_writes_nothing_there() {
+    let mut cluster = Cluster::start(1).await;
+    let [store, away, file] =
+        ["store", "away", "version"].map(|name| cluster.dir.path().join(name));
+    let node = &mut cluster.nodes[0];
+    node.stop().await;
+
+    let catalog = store.join(format!("{TENANT}/catalog"));
+    std::fs::create_dir(&catalog).unwrap();
+    std::fs::write(catalog.join("fffffffffffffffe"), "{}").unwrap();
+    std::fs::write(&file, "1").unwrap();
+    node.config.catalog_version_file = Some(file);
+
+    std::fs::rename(&store, &away).unwrap();
+    node.restart().await;
+    node.commit(&records(&[100]).0).await;
+    assert_eq!(node.get(&format!("timelines/{TIMELINE}/slots")).await.0, 503);
+    assert!(!store.exists());
+    assert!(node.get("status").await.1.to_string().contains("not-registered"));
+
+    std::fs::rename(&away, &store).unwrap();
+    eventually(async || !node.get("status").await.1.to_string().contains("not-registered")).await;
+}
