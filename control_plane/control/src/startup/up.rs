@@ -1,6 +1,9 @@
 //! What `varve up` does in the control plane: it starts the storage roles, bootstraps the cluster
 //! if it has no data, and finishes interrupted operations.
 
+use std::time::Duration;
+
+use bucket::guard::{self, Guard};
 use catalog::branch::{Branch, Stage};
 use catalog::roles::EndpointKind;
 use catalog::{Catalog, MAIN};
@@ -17,6 +20,8 @@ use crate::startup::bootstrap;
 
 /// Longest that an ephemeral branch may wait for the first start of its endpoint.
 const FIRST_START_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
+/// Longest that a start waits to learn whether the object store is the right one.
+const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts what is not running, bootstraps the cluster if it has no data, and finishes interrupted
 /// operations. Safe to repeat.
@@ -28,6 +33,7 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
         return repair(state).await;
     }
 
+    refuse_older_store(state).await?;
     let storage = storage_roles::all(state);
     storage_roles::start_all(state, &storage).await?;
     if storage_roles::refresh_catalog(state).await? {
@@ -46,6 +52,17 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     bootstrap::create(state, state.storage.members().await?).await?;
     protect_objects(state);
     Ok(())
+}
+
+/// Fails if the object store is older than this machine has seen: the pageserver would wait for the
+/// right one. A store that does not answer must not delay the safekeepers.
+async fn refuse_older_store(state: &SharedState) -> Result<(), ApiError> {
+    let file = state.cluster.dir.join(guard::VERSION_FILE);
+    let guard = Guard::new(&state.cluster.settings.tenant_id.to_string(), &file);
+    match tokio::time::timeout(STORE_CHECK_TIMEOUT, guard.find_older(&*state.bucket)).await {
+        Ok(Ok(Some(_))) => state.catalog.refresh().await,
+        _ => Ok(()),
+    }
 }
 
 /// Keeps the machine's other users out of an object store that is a folder. A failure is reported
