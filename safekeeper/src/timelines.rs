@@ -33,6 +33,7 @@ use crate::storage::disk;
 use crate::storage::wal_archive::WalArchive;
 use crate::storage::wal_reader::WalReader;
 use crate::storage::wal_segments::WalSegments;
+use crate::timeline::readers::Ending;
 use crate::timeline::{Stopped, Timeline};
 
 /// Timelines that are opened at the same time at a start. Each waits for the disk a few times.
@@ -444,6 +445,7 @@ impl Timelines {
     /// deletes the archived WAL if that failed before. Blocks on the disk and on the object store.
     pub fn delete(&self, id: TimelineId) -> Result<(), ApiError> {
         let lock = self.lock_for_change(id);
+        self.end_readers(id, Ending::NoBranch);
         self.stop(id);
         self.set_entry(id, Entry::Deleted);
         self.data_dir
@@ -477,6 +479,7 @@ impl Timelines {
                 .unwrap_or_default(),
         };
 
+        self.end_readers(id, Ending::Retired);
         self.stop(id);
         let retired = self.data_dir.retire(id, generation);
         retired.map_err(|error| {
@@ -494,6 +497,14 @@ impl Timelines {
     fn stop(&self, id: TimelineId) {
         if let Some(Entry::Open(timeline)) = self.entry(id) {
             timeline.stop();
+        }
+    }
+
+    /// Tells the connected readers of a timeline that no more WAL will come. One that sleeps has
+    /// none.
+    pub fn end_readers(&self, id: TimelineId, ending: Ending) {
+        if let Some(Entry::Open(timeline)) = self.entry(id) {
+            timeline.readers.end(ending);
         }
     }
 

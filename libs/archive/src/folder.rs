@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bucket::Bucket;
+use bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use types::{Lsn, TenantId, Term, TimelineId};
 
@@ -55,6 +55,26 @@ impl Archive {
             ))
         };
         Ok(self.bucket.list(&prefix, usize::MAX).await?.iter().filter_map(parse).collect())
+    }
+
+    fn hidden_key(&self, id: TimelineId) -> String {
+        format!("{}marks/hidden", self.folder(id))
+    }
+
+    /// Notes that a timeline belongs to no branch any more, and stays only for its descendants.
+    /// Repeating it changes nothing.
+    pub async fn hide(&self, id: TimelineId) -> Result<(), ArchiveError> {
+        self.bucket.put_if_absent(&self.hidden_key(id), Bytes::new()).await?;
+        Ok(())
+    }
+
+    /// Whether [`Archive::hide`] was called for this timeline.
+    pub async fn is_hidden(&self, id: TimelineId) -> Result<bool, ArchiveError> {
+        match self.bucket.get(&self.hidden_key(id)).await {
+            Ok(_) => Ok(true),
+            Err(BucketError::NotFound(_)) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Removes everything of a timeline. Repeating it is harmless, and removes what an interrupted

@@ -167,6 +167,10 @@ impl Timelines {
         timeline.wait_for(highest_pin).await?;
         timeline.store.hide().await.map_err(change_failed)?;
         timeline.set_following(false);
+
+        // For the safekeepers, which tell stock readers. After a crash before this, the control
+        // plane repeats the call.
+        self.context.archive.hide(id).await.map_err(ReadError::from)?;
         Ok(())
     }
 

@@ -29,6 +29,7 @@ use crate::listeners::metrics;
 use crate::storage::record_boundary;
 use crate::storage::wal_archive::expired_before;
 use crate::timeline::Timeline;
+use crate::timeline::readers::Ending;
 use crate::timelines::{Timelines, on_disk};
 
 #[derive(Clone)]
@@ -98,6 +99,7 @@ struct Slot {
         get_timeline,
         create_timeline,
         delete_timeline,
+        hide_timeline,
         list_tombstones,
         forget_tombstones,
         get_boundary,
@@ -130,6 +132,7 @@ pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Ro
         .route("/v1/tombstones/forget", post(forget_tombstones))
         .route("/v1/timelines", get(list_timelines))
         .route("/v1/timelines/{id}", get(get_timeline).put(create_timeline).delete(delete_timeline))
+        .route("/v1/timelines/{id}/hidden", put(hide_timeline))
         .route("/v1/timelines/{id}/boundary", get(get_boundary))
         .route("/v1/timelines/{id}/membership", put(set_membership).delete(retire_copy))
         .route("/v1/timelines/{id}/snapshot", get(get_snapshot))
@@ -268,6 +271,21 @@ async fn delete_timeline(
 ) -> Answer<serde_json::Value> {
     on_disk(move || state.timelines.delete(id)).await?;
     Ok(Json(serde_json::json!({})))
+}
+
+/// Disconnects the stock readers of a timeline that the pageserver has hidden. Repeating it changes
+/// nothing.
+#[utoipa::path(
+    put, path = "/v1/timelines/{id}/hidden",
+    responses((status = 200), (status = 403, body = ErrorBody))
+)]
+async fn hide_timeline(
+    _: Admin,
+    State(state): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Json<serde_json::Value> {
+    state.timelines.end_readers(id, Ending::NoBranch);
+    Json(serde_json::json!({}))
 }
 
 /// The timelines that are remembered as deleted.

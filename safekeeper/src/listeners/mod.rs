@@ -2,7 +2,8 @@
 //!
 //! - [`wal_server`] speaks Postgres's replication protocol: [`replication_command`] parses what
 //!   clients ask for, [`proposer_session`] takes WAL from a compute, [`slots`] keeps replication
-//!   slots, and [`wal_sender`] streams committed WAL to readers
+//!   slots, [`wal_sender`] streams committed WAL to readers, and [`stock_readers`] tells standbys
+//!   when their timeline has ended
 //! - [`http`] is the management API, with [`metrics`] for Prometheus
 
 pub mod http;
@@ -10,5 +11,6 @@ mod metrics;
 mod proposer_session;
 mod replication_command;
 mod slots;
+mod stock_readers;
 mod wal_sender;
 pub mod wal_server;

@@ -1,6 +1,7 @@
 //! Streams committed WAL to one reader, as Postgres's walsender does. Readers never get WAL that is
 //! only on this disk.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::BufMut as _;
@@ -13,6 +14,7 @@ use wire::replication::{FromSender, HotStandbyFeedback, StandbyStatus};
 use wire::server::{ClientMessage, CopyReader, Server, put_error};
 
 use crate::listeners::slots::ActiveSlot;
+use crate::listeners::stock_readers;
 use crate::storage::wal_archive::expired_before;
 use crate::storage::wal_reader::WalReader;
 use crate::timeline::Timeline;
@@ -70,11 +72,13 @@ impl<'a> WalSender<'a> {
     }
 
     /// Streams until the reader ends the copy, leaves, or the newest term changes. In the first
-    /// case the connection can go on, and is returned.
+    /// case the connection can go on, and is returned. A reader that `is_stock` gets an error when
+    /// the timeline ends.
     pub async fn run<S>(
         mut self,
         mut messages: CopyReader<S>,
         mut writer: MessageWriter<WriteHalf<S>>,
+        is_stock: bool,
     ) -> Result<Option<Server<S>>, WireError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -89,6 +93,7 @@ impl<'a> WalSender<'a> {
         let mut interval = STORE_INTERVAL;
         // No new WAL is sent before this.
         let mut pause_end = None;
+        let mut refusal = pin!(stock_readers::await_refusal(self.timeline));
 
         loop {
             let (commit_lsn, newest_term_start) = {
@@ -105,13 +110,8 @@ impl<'a> WalSender<'a> {
             if has_more {
                 if let Err(error) = self.send_chunk(&wal, commit_lsn, &mut writer) {
                     // As in Postgres: `undefined_file` and `io_error`.
-                    put_error(
-                        &mut writer,
-                        "FATAL",
-                        if expired_before(&error).is_some() { "58P01" } else { "58030" },
-                        &error.to_string(),
-                    );
-                    writer.flush().await?;
+                    let code = if expired_before(&error).is_some() { "58P01" } else { "58030" };
+                    send_fatal(&mut writer, code, &error.to_string()).await?;
                     return Err(error.into());
                 }
                 writer.flush().await?;
@@ -120,6 +120,10 @@ impl<'a> WalSender<'a> {
 
             tokio::select! {
                 biased;
+                message = &mut refusal, if is_stock => {
+                    send_fatal(&mut writer, stock_readers::SQLSTATE, &message).await?;
+                    return Ok(None);
+                }
                 message = messages.next() => match message? {
                     Some(ClientMessage::CopyData(body)) => {
                         let Some(status) = self.take_message(&body) else { continue };
@@ -144,14 +148,8 @@ impl<'a> WalSender<'a> {
                 () = std::future::ready(()), if has_more => {}
                 () = sleep_until(pause_end.unwrap_or_else(Instant::now)),
                     if pause_end.is_some() => pause_end = None,
-                changed = published.changed(), if pause_end.is_none() => {
-                    if changed.is_err() {
-                        let message = "the timeline is no longer served here";
-                        put_error(&mut writer, "FATAL", "57P01", message);
-                        writer.flush().await?;
-                        return Ok(None);
-                    }
-                }
+                // This cannot fail: the sender lives as long as the timeline.
+                _ = published.changed(), if pause_end.is_none() => {}
                 () = tokio::time::sleep(KEEPALIVE_INTERVAL) => {
                     // The answer renews the reader's feedback.
                     let reply = self.feedback.holds_rows();
@@ -197,6 +195,17 @@ impl<'a> WalSender<'a> {
         self.reader.has_received(self.sent_lsn);
         Ok(())
     }
+}
+
+/// Sends the error that ends a connection.
+async fn send_fatal<W: AsyncWrite + Unpin>(
+    writer: &mut MessageWriter<W>,
+    code: &str,
+    message: &str,
+) -> Result<(), WireError> {
+    put_error(writer, "FATAL", code, message);
+    writer.flush().await?;
+    Ok(())
 }
 
 /// Queues a `NoticeResponse`, which stock clients write into their log.

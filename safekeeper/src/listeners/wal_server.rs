@@ -24,7 +24,7 @@ use wire::server::{ClientMessage, ColumnType, Server, Startup};
 use crate::listeners::replication_command::Command;
 use crate::listeners::slots::ActiveSlot;
 use crate::listeners::wal_sender::WalSender;
-use crate::listeners::{proposer_session, slots};
+use crate::listeners::{proposer_session, slots, stock_readers};
 use crate::timeline::{Published, Timeline};
 use crate::timelines::Timelines;
 
@@ -78,6 +78,7 @@ async fn serve(
 
     // Set once the client has asked for the terms: then it wants to know when they change.
     let mut term_start_told = None;
+    let is_stock = stock_readers::is_stock(&startup.claims);
     loop {
         let query = match server.next().await? {
             None | Some(ClientMessage::Terminate) => return Ok(()),
@@ -85,8 +86,8 @@ async fn serve(
             Some(_) => return Err(WireError::Protocol("copy data outside of a copy".into())),
         };
 
-        match Command::parse(&query) {
-            Err(message) => server.error("42601", &message).await?,
+        match parse(&query, &timeline, is_stock).await {
+            Err((code, message)) => server.error(code, &message).await?,
             Ok(Command::StartProposer) => {
                 if !startup.claims.can_write() {
                     server
@@ -108,12 +109,8 @@ async fn serve(
                     continue;
                 }
 
-                let slot = match OptionFuture::from(
-                    slot.map(|name| ActiveSlot::begin(&timeline, name, lsn)),
-                )
-                .await
-                .transpose()
-                {
+                let slot = slot.map(|name| ActiveSlot::begin(&timeline, name, lsn));
+                let slot = match OptionFuture::from(slot).await.transpose() {
                     Ok(slot) => slot,
                     Err(error) => {
                         server.error(error.code, &error.message).await?;
@@ -124,7 +121,9 @@ async fn serve(
                 let (reader, writer) = server.copy_both().await?;
                 let sender =
                     WalSender::new(&timeline, reader_name(&startup), lsn, term_start_told, slot);
-                let Some(same_server) = sender.run(reader, writer).await? else { return Ok(()) };
+                let Some(same_server) = sender.run(reader, writer, is_stock).await? else {
+                    return Ok(());
+                };
                 server = same_server;
                 server.complete("COPY 0").await?;
             }
@@ -136,6 +135,27 @@ async fn serve(
                 answer(&mut server, &timeline, &published, command).await?;
             }
         }
+    }
+}
+
+/// The command in `query`, if this client may give it; an error is an SQLSTATE and a message.
+async fn parse(
+    query: &str,
+    timeline: &Timeline,
+    is_stock: bool,
+) -> Result<Command, (&'static str, String)> {
+    let command = Command::parse(query).map_err(|message| ("42601", message))?;
+    if !is_stock || command == Command::StartProposer {
+        return Ok(command);
+    }
+
+    // Only these commands wait for the object store anyway. A stream checks while it runs.
+    if matches!(command, Command::Slot(_)) {
+        stock_readers::check_archive(timeline).await;
+    }
+    match stock_readers::refusal(timeline) {
+        Some(message) => Err((stock_readers::SQLSTATE, message)),
+        None => Ok(command),
     }
 }
 

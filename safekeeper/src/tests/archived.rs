@@ -392,3 +392,56 @@ async fn a_safekeeper_that_starts_without_its_store_writes_nothing_there() {
     std::fs::rename(&away, &store).unwrap();
     eventually(async || !node.get("status").await.1.to_string().contains("not-registered")).await;
 }
+
+/// The error that ends a stream.
+async fn last_words(mut reader: CopyReader) -> String {
+    let read_all = async {
+        loop {
+            match reader.next().await {
+                Ok(Some(_)) => {}
+                Ok(None) => return "the stream ends without an error".to_owned(),
+                Err(error) => return error.to_string(),
+            }
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), read_all).await.expect("the stream ends")
+}
+
+/// Hazard H-P90.
+#[tokio::test(flavor = "multi_thread")]
+async fn stock_readers_are_told_when_their_timeline_ends() {
+    const START_STREAM: &str = "START_REPLICATION 0/1000000";
+    const NO_BRANCH: &str = "its branch was restored, reset or deleted";
+    let mut cluster = Cluster::start(1).await;
+    let (archive, members) = (cluster.archive().await, cluster.members().await);
+    let node = &mut cluster.nodes[0];
+
+    for (byte, method, path, said) in [
+        (3, reqwest::Method::PUT, "/hidden", NO_BRANCH),
+        (4, reqwest::Method::DELETE, "", NO_BRANCH),
+        (5, reqwest::Method::DELETE, "/membership", "has left the quorum"),
+    ] {
+        let id = TimelineId([byte; 16]);
+        node.create_after(Term(0), id, &members).await;
+        let client = node.client_of(id, Scope::Replica).await;
+        let (reader, _writer) = client.copy_both(START_STREAM).await.unwrap();
+
+        assert_eq!(node.call(method, &format!("timelines/{id}{path}"), None).await.0, 200);
+        assert!(last_words(reader).await.contains(said), "{path}");
+    }
+
+    // This safekeeper has missed the call.
+    let (wal, end) = records(&[100]);
+    node.commit(&wal).await;
+    archive.hide(TIMELINE).await.unwrap();
+    let (reader, _writer) =
+        node.client(Scope::Replica).await.copy_both(START_STREAM).await.unwrap();
+    assert!(last_words(reader).await.contains(NO_BRANCH));
+
+    node.restart().await;
+    for command in ["CREATE_REPLICATION_SLOT s PHYSICAL", "READ_REPLICATION_SLOT s"] {
+        let answer = node.client(Scope::Admin).await.query(command).await;
+        assert!(answer.is_err_and(|error| error.to_string().contains(NO_BRANCH)), "{command}");
+    }
+    assert!(read_all(node, end).await == wal, "Varve's own roles still read it");
+}

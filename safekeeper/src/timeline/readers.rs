@@ -36,6 +36,15 @@ impl Feedbacks {
     }
 }
 
+/// Why no more WAL will come for a timeline at this safekeeper.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// The timeline was deleted or hidden: no branch has it any more.
+    NoBranch,
+    /// This safekeeper has left the timeline's quorum.
+    Retired,
+}
+
 /// The connected readers of one timeline, by a number that each gets when it connects.
 #[derive(Default)]
 pub struct Readers {
@@ -47,6 +56,7 @@ pub struct Readers {
     feedbacks: watch::Sender<Feedbacks>,
     /// The replication slots that are in use at this safekeeper.
     slots: watch::Sender<BTreeSet<String>>,
+    ending: watch::Sender<Option<Ending>>,
 }
 
 impl Readers {
@@ -57,6 +67,16 @@ impl Readers {
         let reader = Reader { all: self.clone(), number, feedback_id: rand::random() };
         reader.has_received(lsn);
         reader
+    }
+
+    /// Tells readers that no more WAL will come.
+    pub fn end(&self, ending: Ending) {
+        self.ending.send_replace(Some(ending));
+    }
+
+    /// Why no more WAL will come, now and whenever that changes.
+    pub fn ending(&self) -> watch::Receiver<Option<Ending>> {
+        self.ending.subscribe()
     }
 
     /// Where the slowest reader is, if there are any.
