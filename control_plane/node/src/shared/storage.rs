@@ -294,11 +294,15 @@ impl Storage {
     /// Lets the pageserver permanently drop every part of a timeline that its known children do not
     /// need. Repeating the call changes nothing.
     pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
-        self.pageserver
-            .put::<IgnoredAny>(&format!("/v1/timelines/{id}/hidden"), &())
-            .await
-            .map(drop)
-            .map_err(relay)
+        let path = format!("/v1/timelines/{id}/hidden");
+        self.pageserver.put::<IgnoredAny>(&path, &()).await.map_err(relay)?;
+
+        // Safekeepers disconnect stock readers. One that misses this call finds the pageserver's
+        // mark in the WAL archive.
+        let safekeepers = self.safekeepers();
+        let calls = safekeepers.iter().map(|one| one.api.put::<IgnoredAny>(&path, &()));
+        let _ = tokio::time::timeout(Duration::from_secs(2), join_all(calls)).await;
+        Ok(())
     }
 
     /// Those of these timelines that the pageserver has deleted. None of them wakes up.
