@@ -49,6 +49,13 @@ pub enum PageClientError {
     /// Another compute writes this timeline now. Final: this one has to stop.
     #[error("another compute has taken over this timeline: {0}")]
     Fenced(String),
+    /// Garbage collection has passed the position at which this compute reads. Final: it has to
+    /// stop.
+    #[error(
+        "this compute reads at a position that has left the branch's history: {0}. A new start \
+         begins at the branch's current end"
+    )]
+    Expired(String),
     /// The pageserver cannot answer this question, now or later.
     #[error("the pageserver refuses {question}: {message}")]
     Refused {
@@ -186,8 +193,11 @@ impl PageClient {
                     Reason::Fenced => return Err(PageClientError::Fenced(message)),
                     Reason::Busy => self.pageserver.set_last_error(message),
                     // The retry carries a fresher commit LSN. If that is too old as well, the
-                    // timeline has advanced without this compute.
-                    Reason::Expired if was_expired => return Err(PageClientError::Fenced(message)),
+                    // timeline has advanced without this compute. A successor would have been
+                    // reported first, by its term.
+                    Reason::Expired if was_expired => {
+                        return Err(PageClientError::Expired(message));
+                    }
                     Reason::Expired => was_expired = true,
                     // Another question in the same request may be at fault.
                     Reason::NotFound | Reason::Unreadable | Reason::Invalid if was_merged => {

@@ -84,11 +84,15 @@ pub fn reindex(indexes: &[String]) -> String {
 }
 
 /// Whether an error of [`plan`] means that nothing else of a start can work either: the pageserver
-/// is unreachable, or another compute has taken over.
+/// is unreachable, the start position has expired, or another compute has taken over.
 pub fn prevents_start(error: &anyhow::Error) -> bool {
     matches!(
         error.downcast_ref(),
-        Some(PageClientError::Fenced(_) | PageClientError::Unreachable { .. })
+        Some(
+            PageClientError::Fenced(_)
+                | PageClientError::Expired(_)
+                | PageClientError::Unreachable { .. }
+        )
     )
 }
 

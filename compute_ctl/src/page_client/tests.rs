@@ -144,13 +144,16 @@ async fn the_interval_ends_at_the_own_commit_lsn() {
 
 #[tokio::test]
 async fn a_successor_is_final() {
-    for reason in [Reason::Fenced, Reason::Expired] {
-        let fake = fake(Arc::new(move |_: &Request| error(reason))).await;
-        assert_eq!(
-            fake.client.get_pages(FILE, &[1], BASE).await,
-            Err(PageClientError::Fenced("so".into()))
-        );
-    }
+    let fake = fake(Arc::new(|_: &Request| error(Reason::Fenced))).await;
+    let answer = fake.client.get_pages(FILE, &[1], BASE).await;
+    assert_eq!(answer, Err(PageClientError::Fenced("so".into())));
+}
+
+#[tokio::test]
+async fn an_expired_position_is_final_and_no_takeover() {
+    let fake = fake(Arc::new(|_: &Request| error(Reason::Expired))).await;
+    let answer = fake.client.get_pages(FILE, &[1], BASE).await;
+    assert_eq!(answer, Err(PageClientError::Expired("so".into())));
 }
 
 #[tokio::test]

@@ -195,7 +195,7 @@ impl KeptFiles {
             };
             match outcome {
                 Ok(()) => break,
-                Err(error @ PageClientError::Fenced(_)) => {
+                Err(error @ (PageClientError::Fenced(_) | PageClientError::Expired(_))) => {
                     return self.health.fail(error.to_string());
                 }
                 Err(error) => self.report_waiting(&error.to_string()),

@@ -162,7 +162,9 @@ async fn read_remote(
     match outcome {
         Ok(None) => answer(&health, &file, &range, reply),
         Ok(Some(buffer)) => reply.data(&buffer),
-        Err(ReadError::Remote(error @ PageClientError::Fenced(_))) => {
+        Err(ReadError::Remote(
+            error @ (PageClientError::Fenced(_) | PageClientError::Expired(_)),
+        )) => {
             health.fail(error.to_string());
             reply.error(Errno::EIO);
         }
