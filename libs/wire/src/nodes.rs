@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 
@@ -36,6 +37,26 @@ struct Content {
     safekeepers: Vec<Node>,
 }
 
+/// The keys of a [`Node`], for finding unknown ones. [`Node`] itself ignores those, since released
+/// versions did.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeKeys {
+    #[serde(rename = "node_id")]
+    _node_id: Option<IgnoredAny>,
+    #[serde(rename = "listen_pg")]
+    _listen_pg: Option<IgnoredAny>,
+    #[serde(rename = "listen_http")]
+    _listen_http: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ContentKeys {
+    #[serde(rename = "safekeepers")]
+    _safekeepers: Option<Vec<NodeKeys>>,
+}
+
 /// The safekeepers that a file lists.
 #[derive(Clone, Debug)]
 pub struct Nodes {
@@ -45,7 +66,12 @@ pub struct Nodes {
 }
 
 fn read(file: &Path) -> Result<Vec<Node>> {
-    Ok(Toml::read(file)?.parse::<Content>()?.safekeepers)
+    let toml = Toml::read(file)?;
+    match toml.parse::<Content>() {
+        Ok(content) => Ok(content.safekeepers),
+        // A key that seems to be missing may be misspelt, and that mistake has a line.
+        Err(mistake) => Err(toml.parse::<ContentKeys>().err().unwrap_or(mistake)),
+    }
 }
 
 impl Nodes {
@@ -58,6 +84,11 @@ impl Nodes {
     /// Fails if the file itself cannot be used now.
     pub fn check(file: &Path) -> Result<()> {
         read(file).map(drop)
+    }
+
+    /// Fails if the file has a key that is ignored.
+    pub fn check_keys(file: &Path) -> Result<()> {
+        Toml::read(file)?.parse::<ContentKeys>().map(drop)
     }
 
     /// The content of a file for [`Nodes::open`]. Put it in place by renaming, so that no reader
@@ -119,5 +150,26 @@ mod tests {
 
         std::fs::write(&file, "safekeepers = 3").unwrap();
         assert_eq!(nodes.all(), [node(1), node(2)]);
+    }
+
+    #[test]
+    fn an_unknown_key_is_named_and_stops_nothing() {
+        const GOOD: &str = "[[safekeepers]]\nnode_id = 1\nlisten_pg = 'a'\nlisten_http = 'b'\n";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let file = file.path();
+
+        for (line, text) in [(5, format!("{GOOD}zone = 1\n")), (1, format!("zone = 1\n{GOOD}"))] {
+            std::fs::write(file, text).unwrap();
+            assert_eq!(Nodes::open(file).unwrap().all().len(), 1);
+            let message = Nodes::check_keys(file).unwrap_err().to_string();
+            assert!(message.contains(&format!("line {line}: unknown field `zone`")), "{message}");
+        }
+
+        std::fs::write(file, GOOD.replace("http", "htp")).unwrap();
+        let message = Nodes::check(file).unwrap_err().to_string();
+        assert!(
+            message.contains("line 4: ") && message.contains("mean `listen_http`"),
+            "{message}"
+        );
     }
 }

@@ -8,21 +8,54 @@
 use std::path::Path;
 
 use parking_lot::Mutex;
+use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
+use wire::nodes::NodeKeys;
 use wire::text_file::{self, Toml};
 
 use crate::directory::private_files::{sync_dir, write_private};
 
+/// Where the keys for every compute are.
+const COMPUTE: [&str; 2] = ["configuration", "compute"];
+
 /// The value that `toml` describes, if the roles would take their keys in it too.
 pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
-    let value = toml.parse()?;
+    let value = match toml.parse() {
+        Ok(value) => value,
+        // A key that seems to be missing may be misspelt, and that mistake has a line.
+        Err(mistake) if mistake.to_string().contains("missing field") => {
+            return Err(check_pageserver_keys(toml).err().unwrap_or_else(|| mistake.into()));
+        }
+        Err(mistake) => return Err(mistake.into()),
+    };
+
     check::<compute_ctl::Hydrate>(toml, &["hydrate"])?;
-    check::<compute_ctl::Config>(toml, &["configuration", "compute"])?;
+    check::<compute_ctl::Config>(toml, &COMPUTE)?;
     check::<pageserver::Config>(toml, &["configuration", "pageserver"])?;
     check::<safekeeper::Config>(toml, &["configuration", "safekeeper"])?;
+    check_history(toml)?;
     Ok(value)
+}
+
+/// Fails if the section `[pageserver]` has a key that is ignored.
+pub fn check_pageserver_keys(toml: &Toml) -> anyhow::Result<()> {
+    check::<NodeKeys>(toml, &["pageserver"])
+}
+
+/// People may take a retention period of zero for "no limit", and it would delete all history.
+fn check_history(toml: &Toml) -> anyhow::Result<()> {
+    let Some(value) = find(toml, &["configuration", "pageserver", "history_seconds"]) else {
+        return Ok(());
+    };
+
+    let offset = value.span().start;
+    if u64::deserialize(ValueDeserializer::from(value)).is_ok_and(|seconds| seconds == 0) {
+        let reason = "history_seconds = 0 would keep no history: give at least 1";
+        return Err(toml.mistake(Some(offset), reason).into());
+    }
+    Ok(())
 }
 
 /// Fails unless the value at `path` can be a `T`, or a part of one.
@@ -39,8 +72,24 @@ fn check<T: DeserializeOwned>(toml: &Toml, path: &[&str]) -> anyhow::Result<()> 
         {
             Ok(())
         }
+        Err(error) if path == COMPUTE => Err(explain_for_compute(toml, &error).into()),
         Err(error) => Err(toml.explain(&error).into()),
     }
+}
+
+/// An unknown key of the compute that resembles none of Varve's is most likely one of Postgres's.
+fn explain_for_compute(toml: &Toml, error: &toml::de::Error) -> std::io::Error {
+    let explained = toml.explain(error);
+    let Some((unknown, expected)) = error.message().split_once(", expected one of ") else {
+        return explained;
+    };
+    if !expected.contains("`settings`") || explained.to_string().contains("Did you mean") {
+        return explained;
+    }
+
+    let advice = "Settings of Postgres belong under [configuration.compute.settings]";
+    let reason = format!("{:.200}. {advice}", unknown.escape_debug().to_string());
+    toml.mistake(error.span().map(|span| span.start), reason)
 }
 
 fn find<'a>(toml: &'a Toml, path: &[&str]) -> Option<Spanned<DeValue<'a>>> {
@@ -65,4 +114,29 @@ pub fn update(file: &Path, text: &str) -> anyhow::Result<()> {
     }
     write_private(file, text)?;
     file.parent().map_or(Ok(()), sync_dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, serde::Deserialize)]
+    struct File {
+        #[serde(rename = "pageserver")]
+        _pageserver: Option<wire::nodes::Node>,
+    }
+
+    #[test]
+    fn a_mistake_has_its_line_and_the_next_step() {
+        for (text, said) in [
+            ("[pageserver]\nlisten_htp = 'a'", "Did you mean `listen_http`?"),
+            ("[configuration.pageserver]\nhistory_seconds = 0", "give at least 1"),
+            ("[configuration.compute]\nshared_buffers = '1GB'", "[configuration.compute.settings]"),
+            ("[configuration.compute]\nhydrat = 'lazy'", "Did you mean `hydrate`?"),
+        ] {
+            let toml = Toml { file: "f".into(), text: text.into() };
+            let message = parse::<File>(&toml).unwrap_err().to_string();
+            assert!(message.starts_with("f, line 2: ") && message.ends_with(said), "{message}");
+        }
+    }
 }
