@@ -52,6 +52,12 @@ pub fn seconds_or(word: &'static str) -> impl Fn(&str) -> Result<Choice, String>
 /// Reads a length of time, and keeps months and days apart from hours: a calendar may give them
 /// other lengths. It is negative after `ago`.
 pub fn span(text: &str) -> Result<Span, String> {
+    if has_ambiguous_comma(text) {
+        return Err("a comma before three digits may separate thousands, or begin a fraction: \
+                    write 86400s, or 86.4s"
+            .into());
+    }
+
     // ISO 8601, which is also Postgres's style `iso_8601`, and jiff's own spellings.
     if let Ok(span) = text.trim().parse() {
         return Ok(span);
@@ -61,6 +67,17 @@ pub fn span(text: &str) -> Result<Span, String> {
     let is_past = words.pop_if(|word| word.eq_ignore_ascii_case("ago")).is_some();
     let span = read_interval(&words)?.to_span().ok_or(ADVICE)?;
     Ok(if is_past { span.negate() } else { span })
+}
+
+/// Whether a number is written like `3,600`. The seconds in `1:02:03,456` have no thousands.
+fn has_ambiguous_comma(text: &str) -> bool {
+    let is_digit = |letter: char| letter.is_ascii_digit();
+    text.match_indices(',').any(|(at, _)| {
+        let (before, after) = (&text[..at], &text[at + 1..]);
+        let is_in_clock = before.trim_end_matches(is_digit).ends_with(':');
+        let digits_after = after.len() - after.trim_start_matches(is_digit).len();
+        before.ends_with(is_digit) && digits_after == 3 && !is_in_clock
+    })
 }
 
 /// Splits at blanks and commas, and between digits and letters. Leaves out what has no meaning,
@@ -238,6 +255,9 @@ mod tests {
             ("2w", "14 days"),
             ("1.5 days", "1 day 12 hours"),
             ("an hour and 5 Minutes", "1 hour 5 minutes"),
+            ("1,5h", "1 hour 30 minutes"),
+            ("1d,100s", "1 day 1 minute 40 seconds"),
+            ("01:00:00,500", "1 hour"),
             ("1mo", "30 days"),
             ("1y", "365 days"),
             ("12 months", "365 days"),
@@ -268,6 +288,9 @@ mod tests {
             "d",
         ] {
             assert!(seconds(text).is_err(), "{text}");
+        }
+        for text in ["86,400s", "3,600 seconds", "1h 1,000m", "PT86,400S", "1,000,000s"] {
+            assert!(seconds(text).unwrap_err().contains("thousands"), "{text}");
         }
         assert!(seconds("1M").unwrap_err().contains("'min' or 'mo'"));
         assert!(seconds("1:30").unwrap_err().contains("1h 30m"));

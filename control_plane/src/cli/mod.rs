@@ -57,14 +57,17 @@ pub struct Options {
     #[arg(long, global = true)]
     pub json: bool,
     /// Do not ask before data is deleted. Without a terminal there is no question.
-    #[arg(
-        long,
-        short,
-        global = true,
-        env = "VARVE_YES",
-        value_parser = clap::builder::BoolishValueParser::new()
-    )]
+    #[arg(long, short, global = true, env = "VARVE_YES", value_parser = yes_or_no)]
     pub yes: bool,
+}
+
+/// Reads `VARVE_YES`. An empty variable counts as one that is not set.
+fn yes_or_no(text: &str) -> Result<bool, String> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "1" | "y" | "yes" | "t" | "true" | "on" => Ok(true),
+        "" | "0" | "n" | "no" | "f" | "false" | "off" => Ok(false),
+        _ => Err("set VARVE_YES to 1 or 0".into()),
+    }
 }
 
 /// The cluster is there, but its management API is not.
@@ -229,5 +232,16 @@ pub fn exit_with(outcome: anyhow::Result<ExitCode>) -> ExitCode {
         Some(CallError::Unreachable { .. }) => ExitCode::from(4),
         _ if error.is::<NotRunning>() => ExitCode::from(4),
         _ => ExitCode::FAILURE,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_clear_yes_skips_questions() {
+        let read = ["1", "TRUE", "", "off", "maybe"].map(|text| yes_or_no(text).ok());
+        assert_eq!(read, [Some(true), Some(true), Some(false), Some(false), None]);
     }
 }
