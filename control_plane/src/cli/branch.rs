@@ -21,7 +21,7 @@ use serde_json::json;
 use wire::pageserver::{History, SetHistory};
 
 use crate::cli::duration::{self, Choice};
-use crate::cli::moment::{self, At};
+use crate::cli::moment::{self, At, Expires};
 use crate::cli::{Options, Session, confirm, print, print_json, print_table, space, warn};
 
 /// The end of the questions before a restore and a reset.
@@ -117,7 +117,14 @@ pub struct Settings {
     history: Option<Choice>,
     /// Delete it after this duration or at this time, even if it is in use: 90min, 3d, 2026-12-31.
     #[arg(long, value_name = "DURATION|TIME|never", value_parser = moment::expiry)]
-    expires: Option<Choice>,
+    expires: Option<Expires>,
+}
+
+impl Settings {
+    /// Says how a value was read that has two meanings.
+    fn explain(&self) {
+        self.expires.iter().flat_map(|expires| &expires.remark).for_each(warn);
+    }
 }
 
 impl Branch {
@@ -163,6 +170,31 @@ fn fetch(session: &Session, name: &str) -> anyhow::Result<BranchRecord> {
     session.wait(session.api.get(&path_of(name)?, &[]))
 }
 
+/// Asks about a loss on the branch `name`. The answer may take long, and counts only if the name
+/// still stands for the same data.
+fn confirm_for(
+    session: &Session,
+    name: &str,
+    options: &Options,
+    loss: impl FnOnce() -> anyhow::Result<Option<String>>,
+) -> anyhow::Result<()> {
+    let mut asked_about = None;
+    confirm::ask(options, || {
+        asked_about = Some(fetch(session, name)?.timeline_id);
+        loss()
+    })?;
+
+    if let Some(timeline_id) = asked_about
+        && fetch(session, name)?.timeline_id != timeline_id
+    {
+        bail!(
+            "nothing was changed: '{name}' was restored, reset or replaced by another branch \
+             after the question. Check the branch, and repeat the command if it is still right"
+        );
+    }
+    Ok(())
+}
+
 fn create(
     session: &Session,
     name: String,
@@ -171,13 +203,14 @@ fn create(
     settings: &Settings,
     options: &Options,
 ) -> anyhow::Result<()> {
+    settings.explain();
     let new = NewBranch {
         name,
         from: Some(from.to_owned()),
         at: at.for_api(),
         ephemeral: false,
         history_seconds: settings.history.and_then(|choice| choice.0),
-        expires_seconds: settings.expires.and_then(|choice| choice.0),
+        expires_seconds: settings.expires.as_ref().and_then(|expires| expires.seconds),
     };
     let branch: BranchRecord = session.wait(session.api.post("/v1/branches", &new))?;
     if options.json {
@@ -214,7 +247,7 @@ fn restore(
         || session.wait(session.api.get::<BranchLsn>(&format!("{path}/lsn"), &query_for(at)));
 
     if keep_as.is_none() {
-        confirm::ask(options, || {
+        confirm_for(session, name, options, || {
             // Resolve the moment first, so that an invalid one fails before the question.
             let lsn = find()?.lsn;
             let moment =
@@ -249,7 +282,7 @@ fn reset(
     options: &Options,
 ) -> anyhow::Result<()> {
     if keep_as.is_none() {
-        confirm::ask(options, || {
+        confirm_for(session, name, options, || {
             // The API refuses a branch without a parent.
             let branch = fetch(session, name)?;
             let all: Vec<BranchRecord> = session.wait(session.api.get("/v1/branches", &[]))?;
@@ -307,11 +340,12 @@ fn set(
     let path = path_of(name)?;
     let say = |line: String| if options.json { Ok(()) } else { print(line) };
 
+    settings.explain();
     let asked_at = Instant::now();
-    confirm::ask(options, || loss_by_settings(session, name, settings))?;
+    confirm_for(session, name, options, || loss_by_settings(session, name, settings))?;
 
     // The expiry goes first, since it is the setting that may be refused.
-    if let Some(Choice(seconds)) = settings.expires {
+    if let Some(Expires { seconds, .. }) = settings.expires {
         // The question has named a time, and the answer may have taken long.
         let seconds =
             seconds.map(|seconds| seconds.saturating_sub(asked_at.elapsed().as_secs()).max(1));
@@ -333,6 +367,13 @@ fn set(
         say(format!(
             "Branch '{name}' keeps {period} of history. Its oldest moment now is {oldest}."
         ))?;
+        if let Some(asked) = seconds.filter(|asked| *asked < set.seconds) {
+            say(format!(
+                "Its own period is {}. It also holds the history of a branch that was restored or \
+                 reset with --keep-as, and keeps that for the longer period of the two.",
+                duration::in_words(asked)
+            ))?;
+        }
         history = Some(set);
     }
 
@@ -354,7 +395,7 @@ fn loss_by_settings(
     let branch = fetch(session, name)?;
     let mut losses = Vec::new();
 
-    if let Some(Choice(Some(seconds))) = settings.expires {
+    if let Some(Expires { seconds: Some(seconds), .. }) = settings.expires {
         let time = Timestamp::now().checked_add(Duration::from_secs(seconds))?;
         if name != MAIN && branch.expires_at.is_none_or(|present| time < present) {
             losses.push(format!(
@@ -376,7 +417,7 @@ fn loss_by_settings(
 fn delete(session: &Session, name: &str, options: &Options) -> anyhow::Result<()> {
     // The API refuses to delete `main`.
     if name != MAIN {
-        confirm::ask(options, || {
+        confirm_for(session, name, options, || {
             let made = moment::in_words(fetch(session, name)?.created_at);
             Ok(Some(format!(
                 "This deletes the branch '{name}' (made at {made}) with its data and history, for \

@@ -88,14 +88,33 @@ pub fn seconds_until(text: &str) -> Result<u64, String> {
     seconds_from(text, &Zoned::now())
 }
 
+/// The value of `--expires`.
+#[derive(Clone)]
+pub struct Expires {
+    /// From now; `None` for never.
+    pub seconds: Option<u64>,
+    /// How the value was read, if its writer may have meant something else.
+    pub remark: Option<String>,
+}
+
 /// Reads [`seconds_until`], or the word for never.
-pub fn expiry(text: &str) -> Result<duration::Choice, String> {
+pub fn expiry(text: &str) -> Result<Expires, String> {
     if ["never", "infinity"].contains(&text.trim().to_ascii_lowercase().as_str()) {
-        return Ok(duration::Choice(None));
+        return Ok(Expires { seconds: None, remark: None });
     }
-    seconds_until(text)
-        .map(|seconds| duration::Choice(Some(seconds)))
-        .map_err(|advice| format!("{advice}; or 'never'"))
+    let seconds = seconds_until(text).map_err(|advice| format!("{advice}; or 'never'"))?;
+
+    let text = text.trim();
+    let is_like_time_of_day =
+        jiff::civil::Time::strptime("%H:%M:%S", text).is_ok() && duration::seconds(text).is_ok();
+    let remark = is_like_time_of_day.then(|| {
+        format!(
+            "'{text}' is read as a length of time, {} from now. For that time of day, write \
+             \"today {text}\"",
+            duration::in_words(seconds)
+        )
+    });
+    Ok(Expires { seconds: Some(seconds), remark })
 }
 
 fn seconds_from(text: &str, now: &Zoned) -> Result<u64, String> {
@@ -166,5 +185,12 @@ mod tests {
         ] {
             assert_eq!(At::read(Some(&at.to_string())).unwrap(), at);
         }
+    }
+
+    #[test]
+    fn a_length_that_looks_like_a_time_of_day_is_explained() {
+        let remark = |text| expiry(text).unwrap().remark;
+        assert!(remark("23:00:00").unwrap().contains("23 hours from now"));
+        assert_eq!(["23h", "36:00:00", "1 day 12:00:00"].map(remark), [None, None, None]);
     }
 }

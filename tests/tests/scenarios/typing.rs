@@ -14,6 +14,15 @@ const QUESTION: &str = "[y/N]";
 /// Runs a command on a pseudo-terminal of its own, and types `answer` if it asks. Returns its exit
 /// code and all that the terminal shows.
 fn at_terminal(cluster: &Cluster, arguments: &str, answer: &str) -> (i32, String) {
+    at_terminal_with(cluster, arguments, || answer)
+}
+
+/// As [`at_terminal`]. `answer` is called while the question waits.
+fn at_terminal_with<'a>(
+    cluster: &Cluster,
+    arguments: &str,
+    answer: impl Fn() -> &'a str,
+) -> (i32, String) {
     let (mut master, mut slave) = (0, 0);
     // SAFETY: openpty fills in two new descriptors, which the files then own.
     let (mut master, slave) = unsafe {
@@ -60,7 +69,7 @@ fn at_terminal(cluster: &Cluster, arguments: &str, answer: &str) -> (i32, String
     while master.read_exact(&mut byte).is_ok() {
         shown.push(byte[0]);
         if shown.ends_with(QUESTION.as_bytes()) {
-            master.write_all(answer.as_bytes()).expect("a terminal");
+            master.write_all(answer().as_bytes()).expect("a terminal");
         }
     }
 
@@ -133,6 +142,16 @@ fn at_a_terminal_what_deletes_data_asks_first() {
     ] {
         let (code, shown) = at_terminal(&cluster, arguments, "n\n");
         assert!(code == 0 && !shown.contains(QUESTION), "{arguments}: {code} {shown}");
+    }
+
+    // The answer counts only for the branch that the question was about.
+    for command in ["delete dev", "reset dev", "restore dev --at now", "set dev --expires 1h"] {
+        let (code, shown) = at_terminal_with(&cluster, &format!("branch {command}"), || {
+            cluster.varve(&["branch", "delete", "dev"]);
+            cluster.varve(&["branch", "create", "dev"]);
+            "y\n"
+        });
+        assert!(code == 1 && shown.contains("after the question"), "{command}: {code} {shown}");
     }
 
     assert_eq!(at_terminal(&cluster, "branch delete dev", "Y\n").0, 0);
