@@ -5,21 +5,27 @@ use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use archive::{Lineage, Stretch};
+use bucket::Bucket;
 use catalog::store::catalog_store::CatalogStore;
+use catalog::{Catalog, CatalogError};
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 use node::directory::settings::StoreLocation;
 use pgformat::segment;
 use serde::Serialize;
-use types::Lsn;
+use types::{Lsn, TenantId};
+use wire::http::ErrorCode;
 
 use crate::cli::{Options, block_on, exit_with, print, print_json, print_table, warn};
 
 /// The file is not archived. For Postgres that is the end of the WAL.
 const EXIT_NOT_ARCHIVED: u8 = 3;
+/// There is no such branch. `verify` keeps its released code for that, which is 1.
+const EXIT_NO_BRANCH: u8 = 3;
 /// Any other failure of `fetch`. Only a code above 125 keeps Postgres from mistaking the failure
 /// for the end of the WAL and opening for writes.
 const EXIT_STOP_RECOVERY: u8 = 200;
@@ -92,9 +98,13 @@ impl Archive {
             Archive::Verify { branch } => {
                 exit_with(block_on(verify(options, branch)).map(|()| ExitCode::SUCCESS))
             }
-            Archive::Slots { branch } => {
-                exit_with(block_on(list_slots(options, &branch)).map(|()| ExitCode::SUCCESS))
-            }
+            Archive::Slots { branch } => match block_on(list_slots(options, &branch)) {
+                Err(error) if matches!(error.downcast_ref(), Some(CatalogError::NoBranch(_))) => {
+                    warn(error);
+                    ExitCode::from(EXIT_NO_BRANCH)
+                }
+                outcome => exit_with(outcome.map(|()| ExitCode::SUCCESS)),
+            },
             Archive::Fetch { branch, file, path } => {
                 block_on(fetch(options, &branch, &file, path.as_deref().unwrap_or(file.as_ref())))
                     .unwrap_or_else(|error| {
@@ -106,14 +116,31 @@ impl Archive {
     }
 }
 
+/// The newest catalog in `bucket`, if it has one. Writes nothing there, and remembers no version.
+pub async fn read_catalog(
+    bucket: Arc<dyn Bucket>,
+    tenant_id: TenantId,
+) -> anyhow::Result<Option<Arc<Catalog>>> {
+    let catalogs = CatalogStore::open(bucket, tenant_id, "/dev/null".into()).await;
+    match catalogs.get().await {
+        Ok(catalog) => Ok(Some(catalog)),
+        Err(error) if error.code == ErrorCode::NotInitialised => Ok(None),
+        Err(error) => Err(anyhow!(error.message)),
+    }
+}
+
 /// The cluster's archive, and the timelines that hold the WAL of the branch `name`.
 async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive, Lineage)> {
     let store = StoreLocation::read(&options.dir)?;
     let bucket = bucket::open(&store.object_store).await?;
-    // No version is remembered: an older copy of the object store may be just what people want to
-    // read.
-    let catalogs = CatalogStore::open(bucket.clone(), store.tenant_id, "/dev/null".into()).await;
-    let catalog = catalogs.get().await.map_err(|error| anyhow!(error.message))?;
+    // An older copy of the object store may be just what people want to read.
+    let Some(catalog) = read_catalog(bucket.clone(), store.tenant_id).await? else {
+        bail!(
+            "the object store {} has no catalog of this cluster: check that it is mounted, and \
+             that the cluster's first start has finished",
+            bucket.address()
+        );
+    };
 
     let mut stretches: Vec<Stretch> = catalog
         .branches

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
+use anyhow::bail;
+use bucket::guard::{self, Guard};
 use control::status::ClusterStatus;
 use node::directory::advice::Deployment;
 use node::directory::cluster::{Cluster, FREE_BYTES_MIN, POSTGRES_USER};
@@ -10,11 +13,14 @@ use node::directory::{local_dirs, mistakes, postgres, settings};
 use node::processes::{CLUSTER, Processes};
 use planner::restarts;
 use serde::Serialize;
+use wire::problems::ProblemCode;
 
-use crate::cli::{Options, Session, print, print_json};
+use crate::cli::{DEFAULT_DIR, Options, Session, archive, block_on, print, print_json};
 
 /// With fewer free inodes, Postgres's next data directory may have no room.
 const FREE_FILES_MIN: u64 = 5000;
+/// Longest wait for the object store, if the cluster does not run.
+const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a check found, with a description or advice.
 #[derive(Debug)]
@@ -42,6 +48,12 @@ pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let mut outcomes = Vec::new();
     let mut report = |what: &str, outcome: Outcome| outcomes.push((what.to_owned(), outcome));
     match Cluster::open(&options.dir) {
+        // A directory that was named and has no cluster is more likely a mistake.
+        Err(_) if options.dir == Path::new(DEFAULT_DIR) && !options.dir.exists() => {
+            let message = format!("there is none in {DEFAULT_DIR} yet: 'varve up' makes one");
+            report("cluster", Outcome::Note(message));
+            check_before_first_start(&mut report);
+        }
         Err(error) => {
             report("cluster", Outcome::Trouble(format!("{error:#}")));
             if !Cluster::exists(&options.dir) {
@@ -129,6 +141,13 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
 
     let error = match status {
         Ok(status) => {
+            // Trouble with the store is among the cluster's problems.
+            let mut codes = status.problem_details.iter().map(|found| &found.problem.code);
+            if !codes.any(|code| {
+                *code == ProblemCode::StoreAway || *code == ProblemCode::CatalogUnreadable
+            }) {
+                report("object store", Outcome::Ok(cluster.settings.object_store.clone()));
+            }
             report(
                 "processes",
                 Outcome::Ok(format!(
@@ -149,12 +168,16 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
         report("settings", Outcome::Trouble(mistake.message));
     }
 
+    let store = check_store(cluster);
+    let advice = match store {
+        Outcome::Trouble(_) => "put the object store right, then start it with 'varve up'",
+        Outcome::Ok(_) | Outcome::Note(_) => "start it with 'varve up'",
+    };
+    report("object store", store);
+
     let processes = Processes::new(&cluster.dir);
     if processes.is_stopped(CLUSTER) && cluster.deployment() == Deployment::OneMachine {
-        return report(
-            "processes",
-            Outcome::Trouble("the cluster is stopped: start it with 'varve up'".into()),
-        );
+        return report("processes", Outcome::Trouble(format!("the cluster is stopped: {advice}")));
     }
     report("management API", Outcome::Trouble(format!("{error:#}")));
     for process in processes.list() {
@@ -163,6 +186,31 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
         {
             report(&process.record.id, Outcome::Trouble(problem));
         }
+    }
+}
+
+/// Reads the catalog as a start would, and writes nothing.
+fn check_store(cluster: &Cluster) -> Outcome {
+    let (url, tenant_id) = (&cluster.settings.object_store, cluster.settings.tenant_id);
+    let guard = Guard::new(&tenant_id.to_string(), &cluster.dir.join(guard::VERSION_FILE));
+    let read = async {
+        let bucket = bucket::open(url).await?;
+        if let Some(sentence) = guard.find_older(&*bucket).await? {
+            bail!(sentence);
+        }
+        archive::read_catalog(bucket, tenant_id).await
+    };
+
+    let read_in_time = async {
+        let late = |_| anyhow::anyhow!(bucket::outage::no_answer(url, STORE_TIMEOUT));
+        tokio::time::timeout(STORE_TIMEOUT, read).await.map_err(late)?
+    };
+    match block_on(read_in_time) {
+        Ok(Some(_)) => Outcome::Ok(url.clone()),
+        Ok(None) => Outcome::Note(format!(
+            "{url} has no data of this cluster: the next start creates an empty database there"
+        )),
+        Err(error) => Outcome::Trouble(format!("{error:#}")),
     }
 }
 

@@ -104,6 +104,45 @@ fn an_outage_is_one_problem_and_a_deletion_that_it_fails_does_not_happen() {
     assert_eq!(cluster.sql("dev", "SELECT 1"), "1");
 }
 
+/// Hazard H-N4.
+#[test]
+fn a_store_that_is_not_mounted_gets_no_writes() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1");
+    let store = cluster.dir.join("objects");
+    let away = cluster.dir.join("away");
+    let doctor = || String::from_utf8_lossy(&cluster.output(&["doctor"]).stdout).into_owned();
+    assert!(doctor().contains("ok       object store: "), "{}", doctor());
+
+    std::fs::rename(&store, &away).expect("a folder");
+    std::fs::create_dir(&store).expect("a mount point");
+    for command in ["verify", "slots"] {
+        let (_, message) = cluster.refused(&["archive", command]);
+        assert_eq!(files_in(&store), 0, "{command} creates nothing");
+        assert!(message.contains("is mounted"), "{message}");
+    }
+
+    // As an earlier version's `varve archive` has left it. The roles write when they stop.
+    std::fs::create_dir(store.join(".tmp")).expect("a folder");
+    cluster.sql("main", "INSERT INTO t VALUES (2)");
+    cluster.varve(&["down"]);
+    assert_eq!(files_in(&store), 1, "running roles write nothing");
+
+    std::fs::remove_dir(store.join(".tmp")).expect("an empty folder");
+    assert!(doctor().contains("TROUBLE  object store: "), "{}", doctor());
+    let (code, message) = cluster.refused(&["up"]);
+    assert!(code == 4 && message.contains("catalog.version"), "{code} {message}");
+    assert_eq!(files_in(&store), 0, "starting roles write nothing");
+
+    std::fs::remove_dir(&store).expect("an empty folder");
+    std::fs::rename(&away, &store).expect("a folder");
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", "SELECT count(*) FROM t"), "2");
+    eventually("all is well", || cluster.problems() == "[]");
+    cluster.varve(&["archive", "verify"]);
+    assert_eq!(cluster.refused(&["archive", "slots", "nosuch"]).0, 3);
+}
+
 #[test]
 fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
     in_own_network(async {
