@@ -45,6 +45,12 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
                 "{name} was deleted or replaced. What is left of it stays for: {}.",
                 branch.kept_for.join(", ")
             ))?;
+            if stored(branch).wal_bytes > 0 {
+                print(format_args!(
+                    "{name} keeps its WAL, also what no branch reads, until its last branch point \
+                     has left the retention period."
+                ))?;
+            }
         } else if !branch.kept_for.is_empty() {
             print(format_args!(
                 "{name} also holds data of: {}. That stays if it is deleted.",

@@ -179,8 +179,8 @@ impl Timeline {
 
         let redo_lsn = self.redo_lsn(oldest_reader).await?;
         let why = format!(
-            "a replica starts from the checkpoint at {redo_lsn}, and needs the WAL since then: \
-             the next checkpoint ends that"
+            "the WAL since the last checkpoint, at {redo_lsn}, always stays, so that a replica \
+             could be started: the next checkpoint releases it"
         );
         let mut needs = vec![WalNeed { lsn: redo_lsn, why, is_lasting: false }];
 
