@@ -186,7 +186,10 @@ async fn is_guarded(store: Arc<dyn Bucket>) {
         let key = format!("t/catalog/{:016x}", u64::MAX - version);
         store.put_if_absent(&key, "{}".into()).await.unwrap();
     };
-    let is_refused = |error: Option<BucketError>| matches!(error, Some(BucketError::Unavailable(text)) if text.contains("5 was there before"));
+    let is_refused = |error: Option<BucketError>| {
+        let Some(BucketError::Unavailable(text)) = error else { return false };
+        text.contains("5 was there before")
+    };
 
     restart().put_if_absent("t/new", "x".into()).await.expect("a new cluster");
 

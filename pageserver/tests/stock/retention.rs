@@ -295,6 +295,7 @@ async fn a_hidden_timeline_goes_when_nobody_stands_on_it() {
     for id in [middle, TIMELINE, TIMELINE, TimelineId([9; 16])] {
         assert_eq!(world.call(Method::PUT, &format!("{id}/hidden"), Value::Null).await.0, 200);
     }
+    assert_eq!(world.names(&format!("wal/{middle}/marks")).len(), 1, "for the safekeepers");
     for route in ["history", "space"] {
         assert_eq!(world.get(&format!("{TIMELINE}/{route}")).await.0, 200, "{route}");
     }
