@@ -57,8 +57,8 @@ enum Command {
     Endpoint(cli::endpoint::Endpoint),
     /// Print how to connect to a branch, starting its endpoint if needed.
     ///
-    /// The password is the generated one. It is left out if it was changed since, and in a cluster
-    /// of several hosts.
+    /// The password is the generated one. It is left out if it was changed since, or if no node has
+    /// its key.
     ConnectionString(cli::endpoint::ConnectionString),
     /// Open psql on a branch, or on its past.
     ///
@@ -74,6 +74,12 @@ enum Command {
     /// Show or set how far back branches without a retention period of their own can be read and
     /// restored.
     History(cli::history::History),
+    /// Set and list Postgres's settings, for the whole cluster or for one branch.
+    #[command(subcommand)]
+    Config(cli::config::Config),
+    /// Move the cluster's data to another object store.
+    #[command(subcommand)]
+    Store(cli::store::Store),
     /// Make a cluster for several hosts in an object store, and print its password.
     Init(cli::init::Init),
     /// Run one host's node of such a cluster; add, drain and remove nodes.
@@ -143,6 +149,8 @@ fn main() -> ExitCode {
         Command::Reference { page } => cli::print(page.render(&Arguments::command())),
         Command::Completion { shell } => completion(shell),
         Command::History(history) => history.run(&options),
+        Command::Config(config) => config.run(&options),
+        Command::Store(store) => store.run(&options),
         Command::Init(init) => init.run(&options),
         Command::Node(node) => return node.run(&options),
         Command::Token(token) => token.run(&options),

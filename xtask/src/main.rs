@@ -32,10 +32,10 @@ enum Task {
     Tidy,
     /// Which crate may depend on which.
     Deps,
-    /// Look for ways in which the WAL quorum could lose something, by model checking and
-    /// simulation.
+    /// Look for ways in which the WAL quorum could lose something, or the planner go wrong, by
+    /// model checking and simulation.
     Check {
-        /// A million simulated worlds, and all orders of many more events: half an hour or more.
+        /// A million simulated worlds, and all orders of many more events: some hours.
         #[arg(long)]
         large: bool,
     },
@@ -193,6 +193,8 @@ fn check(large: bool) -> anyhow::Result<()> {
         "--locked",
         "-p",
         "check",
+        "-p",
+        "simulation",
         "--",
         "--nocapture",
         "--test-threads=1",

@@ -46,6 +46,9 @@ impl Socket {
 /// them.
 const DATABASES: [&str; 2] = ["postgres", "template1"];
 
+/// Libraries that users attach to every connection do not belong in compute_ctl's.
+const WITHOUT_LIBRARIES: &str = "-c session_preload_libraries= -c local_preload_libraries=";
+
 /// SQLSTATE of a database that does not exist.
 const NO_SUCH_DATABASE: &str = "3D000";
 /// The class of SQLSTATEs with which a Postgres that is going down answers.
@@ -96,13 +99,17 @@ pub async fn connect_for_sql(
     role: &str,
     options: &str,
 ) -> Result<Client, WireError> {
-    // Libraries that users attach to every connection do not belong here.
-    open_session(
-        socket,
-        role,
-        &format!("{options} -c session_preload_libraries= -c local_preload_libraries="),
-    )
-    .await
+    open_session(socket, role, &format!("{options} {WITHOUT_LIBRARIES}")).await
+}
+
+/// As [`connect_for_sql`], to one database.
+pub async fn connect_to_database(
+    socket: &Socket,
+    role: &str,
+    database: &str,
+    options: &str,
+) -> Result<Client, WireError> {
+    open_session_in(socket, role, database, &format!("{options} {WITHOUT_LIBRARIES}")).await
 }
 
 /// The error with which the libraries that every session loads keep sessions from starting. `None`
@@ -139,17 +146,26 @@ pub async fn unknown_settings<'a>(
     Ok(unknown)
 }
 
-async fn open_session(socket: &Socket, role: &str, options: &str) -> Result<Client, WireError> {
+async fn open_session_in(
+    socket: &Socket,
+    role: &str,
+    database: &str,
+    options: &str,
+) -> Result<Client, WireError> {
     let options = format!("{} {options}", socket.options());
+    let parameters = [
+        ("user", role),
+        ("database", database),
+        ("application_name", "compute_ctl"),
+        ("options", options.as_str()),
+    ];
+    Client::connect(&socket.address, &parameters, "").await
+}
+
+async fn open_session(socket: &Socket, role: &str, options: &str) -> Result<Client, WireError> {
     let mut errors = Vec::new();
     for database in DATABASES {
-        let parameters = [
-            ("user", role),
-            ("database", database),
-            ("application_name", "compute_ctl"),
-            ("options", options.as_str()),
-        ];
-        match Client::connect(&socket.address, &parameters, "").await {
+        match open_session_in(socket, role, database, options).await {
             Ok(client) => return Ok(client),
             Err(error) => errors.push(error),
         }

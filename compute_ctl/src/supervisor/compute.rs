@@ -16,6 +16,7 @@ use crate::configuration::access::Socket;
 use crate::endpoint::status::Board;
 use crate::files::fuse::Mounted;
 use crate::postgres::postmaster::Postmaster;
+use crate::supervisor::extensions::Extensions;
 
 /// How often the number of fetched pages is published.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,12 +35,22 @@ pub struct Compute {
     pub mount: Option<Mounted>,
     /// Its Postgres, once that was started.
     pub postmaster: Option<Postmaster>,
+    /// Lets the management API ask that Postgres for its extensions.
+    pub extensions: Extensions,
 }
 
 impl Compute {
     /// A compute of which nothing runs yet.
     pub fn new(config: Config, board: Arc<Board>, stop: CancellationToken) -> Compute {
-        Compute { config, board, stop, installed_major: None, mount: None, postmaster: None }
+        Compute {
+            config,
+            board,
+            stop,
+            installed_major: None,
+            mount: None,
+            postmaster: None,
+            extensions: Extensions::default(),
+        }
     }
 
     /// The major of the branch's data. Fails if the installed Postgres has another major, since it

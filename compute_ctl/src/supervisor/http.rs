@@ -20,6 +20,7 @@ use wire::listener::Listener;
 
 use crate::endpoint::status::Board;
 use crate::files::handover::Asked;
+use crate::supervisor::extensions::Extensions;
 
 /// See [`StatusQuery::wait`].
 const START_WAIT: Duration = Duration::from_secs(1);
@@ -31,6 +32,7 @@ struct AppState {
     stop: CancellationToken,
     /// Passes handover requests to the replica. `None` in a primary.
     handovers: Option<mpsc::Sender<Asked>>,
+    extensions: Extensions,
 }
 
 impl FromRef<AppState> for Verifier {
@@ -49,7 +51,7 @@ struct StatusQuery {
 #[derive(OpenApi)]
 #[openapi(
     info(title = "Varve compute", description = "One Postgres on Varve's storage."),
-    paths(get_status, stop, hand_over),
+    paths(get_status, list_extensions, stop, hand_over),
     modifiers(&Conventions)
 )]
 struct ApiDoc;
@@ -68,15 +70,17 @@ pub async fn serve(
     verifier: Verifier,
     stop: CancellationToken,
     handovers: Option<mpsc::Sender<Asked>>,
+    extensions: Extensions,
 ) {
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(get_status))
+        .route("/v1/extensions", get(list_extensions))
         .route("/v1/stop", post(self::stop));
     let routes = routes.route("/v1/handover", post(hand_over));
 
     wire::http_server::serve(
         listener,
-        with_errors(routes).with_state(AppState { board, verifier, stop, handovers }),
+        with_errors(routes).with_state(AppState { board, verifier, stop, handovers, extensions }),
         CancellationToken::new(),
     )
     .await;
@@ -104,6 +108,22 @@ async fn get_status(
         let _ = tokio::time::timeout(START_WAIT, state.board.started()).await;
     }
     Ok(Json(state.board.status()))
+}
+
+/// The names of the extensions that exist in some database.
+#[utoipa::path(
+    get,
+    path = "/v1/extensions",
+    responses((status = 200, body = Vec<String>), (status = 503, body = ErrorBody))
+)]
+async fn list_extensions(
+    _: Admin,
+    State(state): State<AppState>,
+) -> Result<Json<Vec<String>>, ApiError> {
+    let names = state.extensions.in_use().await.map_err(|error| {
+        ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}"))
+    })?;
+    Ok(Json(names.into_iter().collect()))
 }
 
 /// Stops Postgres cleanly, and then this process. Answers at once. The API disappears when the stop

@@ -5,24 +5,12 @@
 //! because one that lost its term would fight its successor for ever (hazard H-D26). A new compute
 //! must be started with a new generation.
 //!
-//! # Files, from the bottom up
-//! Each uses only those above it in this list.
-//! ```text
-//! outcome    how a compute ended: exit codes
-//! compute    one compute: its configuration, and its running parts
-//! report     what users are told about a start that could not do everything
-//! lease      how much history the compute still needs
-//! inherited  jobs and foreign servers that would act on another branch
-//! start      the start of a primary, step by step
-//! primary    the lifecycle of a primary: election, start, stop, epilogue
-//! replica    the lifecycle of a read replica
-//! ```
-//!
 //! # After a crash
 //! The `notes` are the only local state that is read again, so a crash is harmless at any point.
 
 mod compute;
 pub mod epilogue;
+mod extensions;
 pub mod http;
 mod inherited;
 mod lease;
@@ -65,9 +53,10 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let handovers = config.replica.then_some(handovers);
     let mut compute = Compute::new(config, board.clone(), stop.clone());
 
+    let extensions = compute.extensions.clone();
     let outcome = tokio::select! {
         outcome = live(&mut compute, requests) => outcome,
-        () = http::serve(listener, board.clone(), verifier, stop, handovers) => {
+        () = http::serve(listener, board.clone(), verifier, stop, handovers, extensions) => {
             Err(anyhow!("the management API ended"))
         }
     };

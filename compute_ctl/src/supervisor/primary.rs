@@ -186,6 +186,7 @@ async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
         Notes::of(&compute.config).forget_inherited_subscriptions();
     }
 
+    compute.extensions.set_postgres(&started.socket, &started.role);
     compute.board.update(|status| status.state = State::Running);
     tracing::info!(
         listen = compute.config.listen_pg,

@@ -30,8 +30,9 @@ pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
 
 fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &str) -> String {
     let remedy = match source {
-        Source::Configuration => "change or remove it under [configuration.compute.settings] in \
-                                  cluster.toml, or in each node.toml"
+        Source::Configuration => "change or remove it with 'varve config', or under \
+                                  [configuration.compute.settings] in cluster.toml or in each \
+                                  node.toml"
             .into(),
         Source::AlterSystem => format!(
             "change it with ALTER SYSTEM SET {name}, or drop it with ALTER SYSTEM RESET {name}"

@@ -23,9 +23,13 @@ pub const NODE_PORT: u16 = 7432;
 pub const PORTS_PER_NODE: u16 = 2;
 /// Other endpoints get ports from here on.
 pub const FIRST_BRANCH_PORT: u16 = 7600;
+/// Linux gives the ports above this one to outgoing connections.
+pub const LAST_BRANCH_PORT: u16 = 32_767;
 
 /// The service at which nodes ask each other for their health reports.
 pub const REPORTS: &str = "reports";
+/// As [`REPORTS`], with answers that hold only what has changed. Earlier versions lack it.
+pub const HEARTBEATS: &str = "heartbeats";
 /// The management API of the node that is in control.
 pub const API: &str = "api";
 
@@ -102,6 +106,12 @@ impl Loopback {
 
     fn role_at(self, port: u16) -> Node {
         Node { node_id: self.node_id, listen_pg: self.at(port), listen_http: self.at(port + 1) }
+    }
+
+    /// Whether `safekeeper` is a port of the relay, which leads to another node.
+    pub fn is_relayed(self, safekeeper: &Node) -> bool {
+        let host = safekeeper.listen_pg.rsplit_once(':').map(|(host, _)| host);
+        host == Some(&self.address.to_string()) && *safekeeper != self.safekeeper()
     }
 
     /// Leads to the management API of the node that is in control.

@@ -3,6 +3,8 @@
 //! A branch is the user's name for a timeline; restoring it gives the name to another one. Its
 //! endpoint is the compute that serves it; it may have a read replica besides.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
@@ -63,7 +65,7 @@ impl Retention {
     }
 }
 
-/// Where an endpoint runs in a cluster of several hosts.
+/// Whether an endpoint should run, and on which node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The endpoint was started and has not been stopped since.
@@ -74,6 +76,10 @@ pub struct Placement {
     /// The version of the catalog that decided this placement. It distinguishes successive
     /// placements on the same node.
     pub placed_at: u64,
+    /// The generation with which a primary starts for as long as this placement lasts (hazard
+    /// H-V3). Earlier versions drop this field; the node then takes a generation itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<Generation>,
 }
 
 impl Placement {
@@ -107,7 +113,7 @@ pub struct Branch {
     pub created_at: Timestamp,
     /// Created for a temporary view of the past, and deleted once it is no longer in use.
     pub ephemeral: bool,
-    /// How often its compute was started: each start is a new generation (hazard H-D26).
+    /// Rises each time its endpoint is started on request, or moves (hazard H-D26).
     #[schema(value_type = u32)]
     pub generation: Generation,
     /// Every term up to this one may have had a leader before the quorum last changed. Members
@@ -170,11 +176,14 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_standby: bool,
     /// No start has confirmed yet that the subscriptions which the branch inherited are disabled.
-    /// Only clusters of nodes record this here, because the next start may be on another host
+    /// The catalog records this, because the next start may be on another host
     /// (hazard H-P6c).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub may_inherit_subscriptions: bool,
+    /// Postgres's settings for its endpoints, where they differ from the cluster's.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten)]
     #[schema(ignore, value_type = Object)]
@@ -218,6 +227,7 @@ impl Branch {
             replica_placement: Placement::default(),
             has_standby: false,
             may_inherit_subscriptions: false,
+            settings: BTreeMap::new(),
             unknown: serde_json::Map::new(),
         }
     }
@@ -238,7 +248,7 @@ impl Branch {
         }
     }
 
-    /// Where an endpoint runs, if the cluster has several hosts.
+    /// Where an endpoint runs.
     pub fn placement(&self, kind: EndpointKind) -> Placement {
         match kind {
             EndpointKind::Primary => self.placement,
@@ -252,6 +262,14 @@ impl Branch {
             EndpointKind::Primary => self.placement = placement,
             EndpointKind::Replica => self.replica_placement = placement,
         }
+    }
+
+    /// Takes the generation after its own and after `seen`, for a start of its primary or a fence.
+    pub fn take_generation(&mut self, seen: Generation) -> Generation {
+        let is_first = self.generation == Generation(0);
+        self.may_inherit_subscriptions |= is_first && self.ancestor.is_some();
+        self.generation = Generation(self.generation.max(seen).0.saturating_add(1));
+        self.generation
     }
 
     /// Whether a restore or reset has given it its timeline.
@@ -296,10 +314,10 @@ impl Branch {
         self.note_retention(known);
     }
 
-    /// A replica begins at a checkpoint of its own timeline, which a restored branch lacks until
-    /// its primary has run.
+    /// A replica begins at a checkpoint of its own timeline, which a new or restored branch lacks
+    /// until its primary has run.
     pub fn lacks_checkpoint(&self) -> bool {
-        self.was_switched() && self.generation == Generation(0)
+        self.ancestor.is_some() && self.generation == Generation(0)
     }
 
     /// Deletes it for users, and frees its name. No endpoint of it may be left.

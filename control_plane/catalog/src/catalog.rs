@@ -1,8 +1,10 @@
 //! What the cluster consists of, as a value: branches, their endpoints, the quorum's members. No
 //! IO: `catalog_store` keeps it in the object store.
 
+use std::collections::BTreeMap;
+
 use axum::http::StatusCode;
-use consensus::Configuration;
+use consensus::{Configuration, ConfigurationError, Member};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Major, PgTimelineId, TenantId, TimelineId};
@@ -40,9 +42,13 @@ pub struct Catalog {
     /// branch.
     #[serde(default, skip_serializing_if = "Major::is_implied")]
     pub postgres_version: Major,
-    /// The first superuser's password as generated; a user may have changed it since. Empty in a
-    /// cluster of nodes.
+    /// Empty. Earlier versions of `varve up` kept the first superuser's password here, and no
+    /// placements: see [`Catalog::predates_nodes`].
     pub password: String,
+    /// The oldest format in which this catalog may be written. It keeps programs out that would
+    /// misunderstand the cluster (hazard H-N16).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format_min: Option<u64>,
     /// The WAL quorum of every timeline. Deciding a change of it is putting the next catalog.
     pub quorum: Configuration,
     /// Generation of the last quorum that a recovery started to form. Safekeepers may have seen
@@ -51,6 +57,12 @@ pub struct Catalog {
     pub recovery_generation: Option<Generation>,
     /// The highest number that a branch ever got, so that none is used twice.
     pub pg_timeline_id_last: PgTimelineId,
+    /// The port that an endpoint got last. Absent in catalogs of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_last: Option<u16>,
+    /// Postgres's settings for all endpoints.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
     /// All branches. `catalog_file` stores those that changed.
     #[serde(skip)]
     pub branches: BranchTree,
@@ -81,6 +93,9 @@ pub enum CatalogError {
          branch, and repeat the command if it is still right"
     )]
     Changed(String),
+    /// Every port belongs to an endpoint.
+    #[error("all ports for endpoints belong to branches: delete some")]
+    NoPort,
     /// Other branches were made from it.
     #[error(
         "the branch '{name}' has children: delete {} first, or delete it alone with \
@@ -104,6 +119,7 @@ impl CatalogError {
             CatalogError::BadName(_) => ErrorCode::BranchNameInvalid,
             CatalogError::Changed(_) => ErrorCode::BranchChanged,
             CatalogError::MainStays => ErrorCode::BranchIsMain,
+            CatalogError::NoPort => ErrorCode::NoPort,
             CatalogError::HasChildren { .. } => ErrorCode::BranchHasChildren,
         }
     }
@@ -116,6 +132,7 @@ impl From<CatalogError> for ApiError {
             CatalogError::BranchExists(_)
             | CatalogError::Changed(_)
             | CatalogError::MainStays
+            | CatalogError::NoPort
             | CatalogError::HasChildren { .. } => StatusCode::CONFLICT,
             CatalogError::BadName(_) => StatusCode::BAD_REQUEST,
         };
@@ -124,6 +141,31 @@ impl From<CatalogError> for ApiError {
 }
 
 impl Catalog {
+    /// Whether an earlier version of `varve up` has written this catalog. Files in the cluster's
+    /// directory then say which endpoints should run.
+    pub fn predates_nodes(&self) -> bool {
+        !self.password.is_empty()
+    }
+
+    /// Decides on a joint quorum of the present members and `successors`.
+    pub fn begin_quorum_change(
+        &mut self,
+        successors: Vec<Member>,
+    ) -> Result<(), ConfigurationError> {
+        let joint = self.quorum.joint(successors)?;
+        self.quorum = Configuration { generation: self.next_generation(), ..joint };
+        Ok(())
+    }
+
+    /// Goes back from a joint quorum to its old members.
+    ///
+    /// That needs no handover: each vote and each commit of the joint quorum had a majority of the
+    /// old members, and the successors have never decided alone (hazard H-N84).
+    pub fn abort_quorum_change(&mut self) {
+        self.quorum.generation = self.next_generation();
+        self.quorum.successors.clear();
+    }
+
     /// A generation for the next quorum that no safekeeper can have seen. Two quorums with the same
     /// generation could make conflicting decisions.
     pub fn next_generation(&self) -> Generation {
@@ -267,9 +309,13 @@ impl Catalog {
         };
         new.note_retention(draft.known_retention());
 
-        EndpointKind::ALL
-            .into_iter()
-            .for_each(|kind| old.set_placement(kind, Placement::default()));
+        for kind in EndpointKind::ALL {
+            // A compute that was placed meanwhile belongs to the old timeline.
+            let should_run = old.placement(kind).should_run;
+            let placed_at = self.version + 1;
+            new.set_placement(kind, Placement { should_run, placed_at, ..Placement::default() });
+            old.set_placement(kind, Placement::default());
+        }
         match keep_as {
             Some(name) => {
                 self.check_new_name(name)?;

@@ -11,7 +11,9 @@ pub mod roles;
 pub mod branch;
 pub mod branch_tree;
 mod catalog;
+pub mod placement;
 pub mod roster;
+pub mod settings;
 
 pub mod store;
 

@@ -65,7 +65,7 @@ pub fn has_directory(id: &str) -> bool {
 }
 
 /// A branch may have two endpoints: one that writes, and a read replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndpointKind {
     /// It writes.
     Primary,

@@ -1,6 +1,6 @@
 //! Which nodes a cluster has, as a value. No IO: `roster_store` keeps it in the object store.
 //!
-//! It holds no secret: only public keys, and hashes of the password and of tickets.
+//! It holds no secret: only public keys, hashes, and the password in encrypted form.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,14 +63,21 @@ pub enum NodeState {
 /// One node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeEntry {
-    /// Its number, which is also its safekeeper's. None is used twice.
+    /// Its number. Nodes and safekeepers share one sequence, and no number is used twice.
     pub node_id: NodeId,
     /// Its owner's name for it.
     pub name: String,
     /// The name or IP address at which clients and other nodes reach its host.
     pub address: String,
-    /// The port at which other nodes reach it.
+    /// The port at which other nodes reach it; 0 if it is [standalone](Roster::is_standalone).
     pub port: u16,
+    /// Its folder on its host, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dir: Option<String>,
+    /// Its safekeepers, if it can have several. Commands then add, remove and admit them.
+    /// Otherwise it has one with its own number, which is admitted automatically.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub safekeepers: Option<Vec<NodeId>>,
     /// Hosts that may fail together are in one zone.
     pub zone: Option<String>,
     /// What it does.
@@ -104,11 +111,20 @@ impl NodeEntry {
         self.roles.contains(&role)
     }
 
+    /// The numbers of its safekeepers.
+    pub fn safekeeper_ids(&self) -> &[NodeId] {
+        match &self.safekeepers {
+            Some(listed) => listed,
+            None if self.is(NodeRole::Safekeeper) => std::slice::from_ref(&self.node_id),
+            None => &[],
+        }
+    }
+
     /// How to call it, once it has started.
     pub fn peer(&self) -> Option<Peer> {
         Some(Peer {
             address: addresses::with_port(&self.address, self.port),
-            key: self.key.clone()?,
+            key: self.key.clone().filter(|_| self.port != 0)?,
         })
     }
 
@@ -125,6 +141,8 @@ pub struct NewNode {
     pub name: String,
     /// See [`NodeEntry::address`].
     pub address: String,
+    /// See [`NodeEntry::dir`].
+    pub dir: Option<String>,
     /// See [`NodeEntry::zone`].
     pub zone: Option<String>,
     /// See [`NodeEntry::roles`].
@@ -149,6 +167,12 @@ pub struct Roster {
     pub tenant_id: TenantId,
     /// What Postgres keeps of the first superuser's password (SCRAM-SHA-256).
     pub password_verifier: String,
+    /// That password, encrypted with a key that only nodes have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypted_password: Option<String>,
+    /// Whether bootstrap enables page checksums.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub data_checksums: bool,
     /// The cluster's retention period.
     pub history_seconds: u64,
     /// By rising number.
@@ -158,6 +182,9 @@ pub struct Roster {
     /// The node whose pageserver serves the branches. They all descend from `main`, and a tree has
     /// one owner.
     pub pageserver: Option<NodeId>,
+    /// Endpoints are to move until the nodes have about the same number.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rebalancing: bool,
     /// The generation of keys with which all nodes are to sign tokens.
     pub key_generation: u32,
     /// Keys of lower generations are no longer accepted.
@@ -179,6 +206,9 @@ impl Roster {
             nodes: vec![],
             node_id_last: NodeId(0),
             pageserver: None,
+            encrypted_password: None,
+            data_checksums: false,
+            is_rebalancing: false,
             key_generation: 1,
             key_generation_min: 1,
             unknown: serde_json::Map::new(),
@@ -188,6 +218,18 @@ impl Roster {
     /// The node with this number.
     pub fn node(&self, id: NodeId) -> Option<&NodeEntry> {
         self.nodes.iter().find(|node| node.node_id == id)
+    }
+
+    /// Whether the cluster is one node that no other can call.
+    pub fn is_standalone(&self) -> bool {
+        matches!(self.nodes.as_slice(), [only] if only.port == 0)
+    }
+
+    /// The number of the node that has this safekeeper.
+    pub fn node_of_safekeeper(&self, id: NodeId) -> NodeId {
+        let has_it =
+            |node: &&NodeEntry| self.is_standalone() || node.safekeeper_ids().contains(&id);
+        self.nodes.iter().find(has_it).map_or(id, |node| node.node_id)
     }
 
     /// The node with this number, to be changed.
@@ -231,7 +273,8 @@ impl Roster {
     /// Adds a node that has not started yet. One that replaces another gets its number, and so its
     /// seat in the quorum, but none of its keys.
     pub fn add(&mut self, new: &NewNode) -> anyhow::Result<NodeEntry> {
-        let NewNode { name, address, zone, mut roles, ticket_hash, force, replace } = new.clone();
+        let NewNode { name, address, dir, zone, mut roles, ticket_hash, force, replace } =
+            new.clone();
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         ensure!(
             name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
@@ -241,8 +284,18 @@ impl Roster {
              beginning with a letter or digit"
         );
 
+        ensure!(
+            !self.is_standalone(),
+            "other hosts cannot reach this cluster yet: run 'varve up --address HOST' on its \
+             machine first"
+        );
+
         let former = if replace { Some(self.named(&name)?.clone()) } else { None };
         if let Some(former) = &former {
+            ensure!(
+                former.safekeepers.is_none(),
+                "'{name}' was made by 'varve up': add a node with another name, and remove this one"
+            );
             let keeps_vote =
                 former.is(NodeRole::Safekeeper) == roles.contains(&NodeRole::Safekeeper);
             ensure!(
@@ -290,6 +343,8 @@ impl Roster {
             name,
             address,
             port,
+            dir,
+            safekeepers: None,
             zone,
             roles,
             state: NodeState::Active,

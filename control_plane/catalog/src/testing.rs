@@ -47,6 +47,9 @@ pub fn catalog() -> Catalog {
         wal_segment_size: 16 << 20,
         postgres_version: Major::V17,
         password: String::new(),
+        format_min: None,
+        settings: crate::settings::Settings::new(),
+        port_last: Some(crate::addresses::FIRST_BRANCH_PORT - 1),
         quorum: Configuration { generation: Generation(1), members: vec![], successors: vec![] },
         recovery_generation: None,
         pg_timeline_id_last: PgTimelineId(3),
@@ -75,6 +78,7 @@ pub fn new_node(name: &str, address: &str) -> NewNode {
     NewNode {
         name: name.into(),
         address: address.into(),
+        dir: None,
         zone: None,
         roles,
         ticket_hash: String::new(),

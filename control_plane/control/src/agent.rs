@@ -1,34 +1,39 @@
-//! `varve node`: the control plane of one host among several, from its start to its end.
+//! A node's control plane, from its start to its end. `varve up` and `varve node` both run this,
+//! and differ in how they make the node, and in its
+//! [`Profile`](node::directory::settings::Profile).
 //!
-//! Its roles reach other hosts only through it, so they end with it. That makes a killed node the
-//! same as a lost host, and one start enough to bring all of it to a new version.
+//! It has three sets of threads: one for heartbeats, one for the relay, and one for everything
+//! else, which may wait for a disk.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{anyhow, bail};
-use catalog::addresses::REPORTS;
+use node::directory::cluster::Cluster;
+use node::directory::password::PasswordKey;
+use node::shared::threads::Threads;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+
 use catalog::roles::{CONTROL_PLANE, PAGESERVER, safekeeper_id};
 use node::directory::config::NodeConfig;
 use node::peers::joining::{self, Joined};
 use node::peers::polling::{REGISTRATION_INTERVAL, SHORT_INTERVAL, must_list_registrations};
 use node::peers::routing::Routing;
-use node::peers::{following, readiness, reports, signing_keys};
+use node::peers::{following, founding, readiness, reports, signing_keys};
 use node::processes::{CLUSTER, Processes};
 use node::shared::blocking;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
-use node::supervisor::{hosting, pages};
-use planner::view::View;
+use node::supervisor::{hosting, pages, probes, supervision, tokens};
+use planner::observed::view::View;
 use safekeeper::{Registration, Verdict};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::endpoints::failover;
-use crate::server;
-use crate::startup::quorum;
+use crate::{executor, server};
 
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,66 +44,118 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nodes that are asked to end together get their signals within this time.
 const SIGNAL_SPREAD: Duration = Duration::from_millis(500);
 
-/// Runs a node in `dir` until `shutdown`, or until it is removed from the cluster. No other process
-/// uses that directory.
-pub async fn run(
+/// Runs the node of a cluster that `varve up` has made, until `shutdown`.
+pub async fn run_founder(cluster: Cluster, shutdown: CancellationToken) -> anyhow::Result<()> {
+    run(founding::found(cluster).await?, shutdown).await
+}
+
+/// Runs a node that `varve node add` has added, in `dir`, until `shutdown`. No other process uses
+/// that directory.
+pub async fn run_member(
     config: NodeConfig,
     dir: &Path,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     forget_processes(&Processes::new(dir))?;
-    let Some(joined) = shutdown.run_until_cancelled(Box::pin(joining::join(&config, dir))).await
-    else {
-        return Ok(());
-    };
-    let Joined { node, cluster, listener, numbers } = joined?;
+    match shutdown.run_until_cancelled(Box::pin(joining::join(&config, dir))).await {
+        Some(joined) => run(joined?, shutdown).await,
+        None => Ok(()),
+    }
+}
 
+/// Runs a node until `shutdown`, or until it is removed from the cluster.
+async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> {
+    let Joined { node, cluster, listener, numbers } = joined;
     let node = Arc::new(node);
-    // Without the object store the old key has to do, if there is one.
-    let exchanged = bucket::within(
-        &**node.roster.bucket(),
-        STORE_TIMEOUT,
-        signing_keys::exchange(&cluster, &node),
-    )
-    .await;
-    let exchanged = exchanged.map_err(anyhow::Error::from).flatten();
-    exchanged.or_else(|error| cluster.admin_token().map(drop).map_err(|_| error))?;
-    let state = Arc::new(SharedState::open(cluster, Some(node.clone())).await?);
+    prepare_keys(&cluster, &node).await?;
+    let state = Arc::new(SharedState::new(cluster, node.clone()));
 
-    let mut tasks = JoinSet::new();
-    tasks.spawn(Routing::start(state.clone(), node.clone()).await?.run());
-    tasks.spawn(node.relay.clone().accept_peers(listener, REPORTS, reports::handler(node.clone())));
-    tasks.spawn(reports::keep_asking(node.clone()));
-    tasks.spawn(following::keep_viewing(state.clone(), node.clone()));
-    tasks.spawn(following::keep_reading(state.clone(), node.clone()));
-    tasks.spawn(signing_keys::run(state.clone(), node.clone()));
-    tasks.spawn(pages::run(state.clone(), node.clone()));
-    tasks.spawn(hosting::run(state.clone(), node.clone()));
-    tasks.spawn(hosting::keep_sweeping(state.clone(), node.clone()));
-    tasks.spawn(readiness::run(state.clone(), node.clone()));
-    tasks.spawn(control(state.clone(), node.clone()));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let heartbeats = Threads::start("heartbeats", 1)?;
+    let relay = Threads::start("relay", if node.is_standalone() { 1 } else { cores })?;
+    let mut tasks = start_tasks(&state, listener, &heartbeats.handle, &relay.handle).await?;
 
+    let closing = CancellationToken::new();
     let living = async {
-        let is_removed = node.until(|view| {
-            view.roster
-                .node(view.own_id)
-                .is_none_or(|now| now.ticket_hash != node.entry.ticket_hash)
-                .then_some(())
-        });
-        if shutdown.run_until_cancelled(is_removed).await.is_some() {
+        let is_gone = |view: &View| {
+            let entry = view.roster.node(view.own_id);
+            entry.is_none_or(|now| now.ticket_hash != node.entry.ticket_hash).then_some(())
+        };
+        let is_removed = shutdown.run_until_cancelled(node.until(is_gone)).await.is_some();
+        if is_removed {
             tracing::info!("this node was removed from the cluster, or replaced");
         }
-        stop(&state, &node).await
+        if is_removed || !state.profile().roles_outlive_node {
+            stop(&state).await?;
+        }
+        closing.cancel();
+        Ok(())
     };
 
+    let serving = async { tokio::try_join!(living, server::serve(state.clone(), closing.clone())) };
+
+    // Background work must not fail silently. If it fails, this process exits, and is started
+    // again.
     tokio::select! {
-        stopped = living => stopped,
-        served = server::serve(state.clone(), node.loopback.api(), CancellationToken::new()) => {
-            served
-        }
+        ended = serving => ended.map(drop),
         overtaken = keep_renewing_registration(&node, numbers) => overtaken,
         ended = tasks.join_next() => Err(anyhow!("background work failed: {ended:?}")),
     }
+}
+
+/// Gives the node the keys that its roles need from their start on.
+async fn prepare_keys(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
+    // Without the object store the old key has to do, if there is one.
+    let exchanging = signing_keys::exchange(cluster, node);
+    let exchanged = bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, exchanging).await;
+    exchanged
+        .map_err(anyhow::Error::from)
+        .flatten()
+        .or_else(|error| cluster.admin_token().map(drop).map_err(|_| error))?;
+
+    tokens::accept_keys(cluster, &node.roster.get().token_keys())?;
+    tokens::renew(cluster)?;
+
+    let mut password_key = node.password_key.lock();
+    *password_key = password_key.or_else(|| PasswordKey::read(&cluster.dir));
+    Ok(())
+}
+
+/// Starts all that a node does in the background. It goes on until the set is dropped.
+async fn start_tasks(
+    state: &Arc<SharedState>,
+    listener: Option<std::net::TcpListener>,
+    heartbeats: &Handle,
+    relay: &Handle,
+) -> anyhow::Result<JoinSet<()>> {
+    let node = &state.node;
+    let mut tasks = JoinSet::new();
+
+    let routing = relay.spawn(Routing::start(state.clone())).await?;
+    tasks.spawn(routing.publish_safekeepers()?);
+    tasks.spawn_on(routing.run(), relay);
+    tasks.spawn_on(probes::run(state.clone(), Handle::current()), heartbeats);
+
+    if let Some(listener) = listener {
+        let listener = relay.spawn(async { TcpListener::from_std(listener) }).await??;
+        let services = reports::services(node.clone(), heartbeats.clone());
+        tasks.spawn_on(node.relay.clone().accept_peers(listener, services), relay);
+        tasks.spawn_on(reports::keep_asking(node.clone()), heartbeats);
+        tasks.spawn(signing_keys::keep_password_key(state.clone()));
+        tasks.spawn(probes::report_disks(state.clone()));
+        tasks.spawn(readiness::run(state.clone()));
+    }
+
+    tasks.spawn(following::keep_viewing(state.clone()));
+    tasks.spawn(following::keep_reading(state.clone()));
+    tasks.spawn(signing_keys::run(state.clone()));
+    tasks.spawn(tokens::keep_renewing(state.clone()));
+    tasks.spawn(supervision::supervise(state.clone()));
+    tasks.spawn(pages::run(state.clone()));
+    tasks.spawn(hosting::run(state.clone()));
+    tasks.spawn(hosting::keep_sweeping(state.clone()));
+    tasks.spawn(executor::run(state.clone()));
+    Ok(tasks)
 }
 
 /// Kills and forgets the processes of the node's last start. They exited with the node, so their
@@ -111,34 +168,13 @@ fn forget_processes(processes: &Processes) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Does the work of the whole cluster whenever this node is in control. Losing control in the
-/// middle of a step has the same effect as a crash there.
-async fn control(state: Arc<SharedState>, node: Arc<Node>) {
-    loop {
-        node.until(|view| view.is_in_control().then_some(())).await;
-        tracing::info!("this node is in control");
-        let mut tasks = server::start_cluster_work(&state);
-        tasks.spawn(failover::run(state.clone(), node.clone()));
-        tasks.spawn(quorum::run(state.clone(), node.clone()));
-        tokio::select! {
-            () = node.until(|view| (!view.is_in_control()).then_some(())) => {
-                tracing::info!("this node is not in control any more")
-            }
-            ended = tasks.join_next() => {
-                return tracing::error!("background work failed: {ended:?}");
-            }
-        }
-        tasks.shutdown().await;
-        state.problems.clear_all();
-    }
-}
-
 /// Renews the node's registration every [`REGISTRATION_INTERVAL`]. Returns when a copy of this node
 /// has taken a start number (hazard H-N2).
 async fn keep_renewing_registration(
     node: &Node,
-    (numbers, verdict): (Registration, Verdict),
+    numbers: Option<(Registration, Verdict)>,
 ) -> anyhow::Result<()> {
+    let Some((numbers, verdict)) = numbers else { return std::future::pending().await };
     let mut is_registered = !matches!(verdict, Verdict::Unknown(_));
     // When the last renewal started, by both clocks: only the wall clock counts the time in which
     // a machine was suspended.
@@ -182,7 +218,8 @@ async fn keep_renewing_registration(
 
 /// Stops computes first, so that their last WAL finds its quorum, and the safekeeper last (hazard
 /// H-N21).
-async fn stop(state: &SharedState, node: &Node) -> anyhow::Result<()> {
+async fn stop(state: &SharedState) -> anyhow::Result<()> {
+    let node = &state.node;
     node.report(|report| (report.is_stopping, report.is_ready) = (true, false));
 
     // Also wait for the computes of other nodes that stop at the same time: they need this node's
@@ -198,7 +235,8 @@ async fn stop(state: &SharedState, node: &Node) -> anyhow::Result<()> {
     let _ = timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await;
 
     let processes = state.processes.clone();
-    let ids = [PAGESERVER.to_owned(), safekeeper_id(node.id())];
+    let safekeepers = state.own_safekeepers().into_iter().map(|own| safekeeper_id(own.node_id));
+    let ids: Vec<String> = std::iter::once(PAGESERVER.to_owned()).chain(safekeepers).collect();
     let stop = move || {
         processes.keep_stopped(CLUSTER)?;
         ids.iter().try_for_each(|id| processes.stop(id, STORAGE_TIMEOUT))

@@ -25,6 +25,7 @@ use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
 use crate::branches::retention_settings::{self, Period};
 use crate::branches::space::{self, BranchSpace};
 use crate::branches::{self, Deleted, Expiry, NewBranch};
+use crate::endpoints::config::{self, ConfigChanged, SetConfig, Setting};
 use crate::endpoints::{self, Endpoint};
 use crate::safekeepers::lost_quorum::{self, Recovered};
 use crate::safekeepers::membership::{self, Safekeeper};
@@ -119,6 +120,14 @@ impl EndpointQuery {
     }
 }
 
+/// Whose settings are listed.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct ConfigQuery {
+    /// Only those that count for this branch.
+    branch: Option<String>,
+}
+
 /// One page.
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -164,6 +173,8 @@ struct PageQuery {
         stop_endpoint,
         restart_endpoint,
         endpoint_problems,
+        list_config,
+        set_config,
         list_safekeepers,
         add_safekeeper,
         remove_safekeeper,
@@ -207,6 +218,7 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/endpoints/{branch}/stop", post(stop_endpoint))
         .route("/v1/endpoints/{branch}/restart", post(restart_endpoint))
         .route("/v1/endpoints/{branch}/problems", get(endpoint_problems))
+        .route("/v1/config", get(list_config).put(set_config))
         .route("/v1/safekeepers", get(list_safekeepers).post(add_safekeeper))
         .route("/v1/safekeepers/recover", post(recover_safekeepers))
         .route("/v1/safekeepers/{node_id}", axum::routing::delete(remove_safekeeper))
@@ -463,7 +475,7 @@ async fn cluster_space(_: Admin, State(state): Shared) -> Answer<Vec<BranchSpace
 /// The retention period of branches that have none of their own.
 #[utoipa::path(get, path = "/v1/history", responses((status = 200, body = Period)))]
 async fn cluster_history(_: Admin, State(state): Shared) -> Answer<Period> {
-    retention_settings::of_cluster(&state).map(Json)
+    Ok(Json(retention_settings::of_cluster(&state)))
 }
 
 /// Sets the cluster's retention period, which restarts the pageserver. Answers once it is in
@@ -550,9 +562,9 @@ async fn branch_page(
 async fn list_endpoints(_: Admin, State(state): Shared) -> Answer<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     for branch in state.catalog.get().await?.live_branches() {
-        endpoints.push(endpoints::describe(&state, branch, EndpointKind::Primary).await?);
+        endpoints.push(endpoints::describe(&state, branch, EndpointKind::Primary));
         if branch.port_of(EndpointKind::Replica) != 0 {
-            endpoints.push(endpoints::describe(&state, branch, EndpointKind::Replica).await?);
+            endpoints.push(endpoints::describe(&state, branch, EndpointKind::Replica));
         }
     }
     Ok(Json(endpoints))
@@ -649,6 +661,42 @@ async fn endpoint_problems(
     let all = machine_status::collect_all(&state).await.problems.into_iter();
     let own = all.filter(|found| found.process.split(' ').next() == Some(id.as_str()));
     Ok(Json(own.map(|found| found.problem).collect()))
+}
+
+/// Postgres's settings that are set for the cluster and for branches. Those in a host's files and
+/// by `ALTER SYSTEM` are not listed.
+#[utoipa::path(
+    get,
+    path = "/v1/config",
+    params(ConfigQuery),
+    responses((status = 200, body = Vec<Setting>), (status = 404, body = ErrorBody))
+)]
+async fn list_config(
+    _: Admin,
+    State(state): Shared,
+    Query(query): Query<ConfigQuery>,
+) -> Answer<Vec<Setting>> {
+    config::list(&state, query.branch.as_deref()).await.map(Json)
+}
+
+/// Sets or removes one of Postgres's settings. Endpoints take it at their next start.
+#[utoipa::path(
+    put,
+    path = "/v1/config",
+    request_body = SetConfig,
+    responses(
+        (status = 200, body = ConfigChanged),
+        (status = 400, body = ErrorBody),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn set_config(
+    _: Admin,
+    State(state): Shared,
+    Json(change): Json<SetConfig>,
+) -> Answer<ConfigChanged> {
+    to_the_end(async move { config::set(&state, &change).await }).await.map(Json)
 }
 
 /// All safekeepers, and whether they belong to the quorum.

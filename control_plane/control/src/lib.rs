@@ -1,13 +1,13 @@
 //! What is done for the whole cluster: operations on branches, endpoints and the quorum, the
 //! status, and the management API.
 //!
-//! [`server`] runs all of it on one machine, and [`agent`] on each of several hosts
-//! (`docs/rfcs/0007-hosts.md`).
+//! [`agent`] runs all of it on one node. Commands come in through [`api`]. What happens by itself
+//! is decided by [`planner::plan`], and carried out by [`executor`] on the node that is in control.
 //!
 //! # A host is lost
 //! 1. Its reports stop, and the other nodes say so in theirs (`node::peers::reports`).
-//! 2. When a majority cannot reach it, its endpoints and its pageserver have to move
-//!    ([`planner::moves`]). The node in control writes their new places (`endpoints::failover`).
+//! 2. When a majority cannot reach it, the plan moves its endpoints and its pageserver
+//!    ([`planner::decisions::moves`]). The executor writes their new places.
 //! 3. The chosen nodes read that in the catalog and the roster, and start them
 //!    (`node::supervisor`).
 //! 4. Every node's ports lead to the new places (`node::peers::routing`). Clients that connected
@@ -25,6 +25,7 @@ pub mod startup;
 pub mod status;
 
 pub mod api;
+pub mod executor;
 
 pub mod agent;
 pub mod server;

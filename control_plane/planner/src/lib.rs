@@ -1,23 +1,28 @@
-//! Decisions about what happens in a cluster by itself. They are pure functions of the catalog, the
-//! nodes' reports and the time. The crates `node` and `control` carry them out.
+//! Decides everything that happens in a cluster by itself. No IO, no clock, no randomness.
+//!
+//! [`plan`] takes what should be (the roster and the catalog), what is (the nodes' reports, and for
+//! how long each trouble has lasted) and the time. It returns what to do, and what cannot be done.
+//! The node in control carries that out (`control::executor`), and may fail or die at any point:
+//! the next plan follows from the states alone. `control_plane/simulation` runs all of this through
+//! the faults of real hosts.
 //!
 //! | question | function |
 //! |---|---|
-//! | Which node is in control? | [`view::View::controller`] |
-//! | Does an endpoint or the pageserver move? | [`moves::due`] |
-//! | To which node does an endpoint go? | [`view::View::node_for_endpoint`] |
-//! | Which safekeepers should the quorum have? | [`members::wanted_members`] |
-//! | What is left of creating or deleting a branch? | [`steps::due`] |
-//! | How much history does a timeline keep? | [`retention::updates`] |
-//! | Has a branch expired? | [`deadlines::Deadlines`] |
-//! | When is a failed process started again? | [`restarts::decide`] |
+//! | Which node is in control? | [`observed::view::View::controller`] |
+//! | Does an endpoint move? | [`decisions::moves::plan_endpoint`] |
+//! | To which node does it go? | [`decisions::placement::Placer::choose`] |
+//! | Which safekeepers should the quorum have? | [`decisions::quorum::wanted_members`] |
+//! | What is left of creating or deleting a branch? | [`decisions::steps::due`] |
+//! | How much history does a timeline keep? | [`decisions::retention::updates`] |
+//! | Has a branch expired? | [`observed::deadlines::Deadlines`] |
+//! | What does one node run, and whom does it let in? | [`host::duties`] |
+//! | When is a failed process started again? | [`host::restarts::decide`] |
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
-pub mod deadlines;
-pub mod members;
-pub mod restarts;
-pub mod retention;
-pub mod steps;
-pub mod view;
+pub mod actions;
+pub mod observed;
 
-pub mod moves;
+pub mod decisions;
+pub mod host;
+
+pub use decisions::plan;

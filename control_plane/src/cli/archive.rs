@@ -121,7 +121,7 @@ pub async fn read_catalog(
     bucket: Arc<dyn Bucket>,
     tenant_id: TenantId,
 ) -> anyhow::Result<Option<Arc<Catalog>>> {
-    let catalogs = CatalogStore::open(bucket, tenant_id, "/dev/null".into()).await;
+    let catalogs = CatalogStore::open(bucket, tenant_id, None).await;
     match catalogs.get().await {
         Ok(catalog) => Ok(Some(catalog)),
         Err(error) if error.code == ErrorCode::NotInitialised => Ok(None),

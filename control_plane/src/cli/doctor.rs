@@ -11,7 +11,7 @@ use node::directory::advice::Deployment;
 use node::directory::cluster::{Cluster, FREE_BYTES_MIN, POSTGRES_USER};
 use node::directory::{local_dirs, mistakes, postgres, settings};
 use node::processes::{CLUSTER, Processes};
-use planner::restarts;
+use planner::host::restarts;
 use serde::Serialize;
 use wire::problems::ProblemCode;
 

@@ -8,7 +8,7 @@ use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
 use clap::Args;
 use node::directory::cluster::{Cluster, OBJECTS_DIR};
 use node::directory::{local_dirs, mistakes};
-use node::peers::joining::NODE_KEY_FILE;
+use node::peers::joining::PLACE_FILE;
 use node::processes::{CLUSTER, Processes};
 use node::supervisor::cluster_deletion;
 use serde_json::json;
@@ -70,7 +70,7 @@ impl Down {
         warn(format_args!("{mistake:#}"));
         let dir = options.dir.canonicalize()?;
         ensure!(
-            !dir.join(NODE_KEY_FILE).exists(),
+            !dir.join(PLACE_FILE).exists(),
             "{} belongs to a node: SIGTERM stops it",
             dir.display()
         );
@@ -138,7 +138,7 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 /// After the first step no process is restarted, by the control plane or by the storage roles that
 /// watch it. A crash in the middle leaves some processes running, and repeating the command stops
 /// them.
-fn stop_all(processes: &Processes) -> anyhow::Result<()> {
+pub fn stop_all(processes: &Processes) -> anyhow::Result<()> {
     processes.keep_stopped(CLUSTER)?;
     processes.await_deleted_records();
     processes.stop(CONTROL_PLANE, TIMEOUT)?;

@@ -178,8 +178,8 @@ impl ConnectionString {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
-        let (mut url, node) = start(&session, &self.branch, kind)?;
-        if node.is_none() && session.block_on(is_password_wrong(&url)) {
+        let (mut url, _) = start(&session, &self.branch, kind)?;
+        if without_password(&url) != url && session.block_on(is_password_wrong(&url)) {
             warn(
                 "the password that Varve generated has been changed: put the new one after \
                  'postgres:'",

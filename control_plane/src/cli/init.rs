@@ -6,8 +6,8 @@ use std::path::Path;
 use catalog::roster::{Roster, SAFEKEEPERS_MIN};
 use catalog::store::roster_store::RosterStore;
 use clap::Args;
-use control::startup::bootstrap::new_password;
 use node::directory::cluster::object_store_url;
+use node::directory::password::{self, PasswordKey};
 use serde_json::json;
 use types::TenantId;
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;
@@ -25,19 +25,21 @@ pub struct Init {
     /// 30d [default: 7d]
     #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
     history: Option<u64>,
+    /// Gives the cluster checksums in its pages, which Postgres checks at each read
+    #[arg(long)]
+    data_checksums: bool,
 }
 
 impl Init {
-    /// Makes a cluster without nodes, and prints its password, which is not stored anywhere.
+    /// Makes a cluster without nodes, and prints its password. The store gets that only in
+    /// encrypted form.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let url = object_store_url(&self.object_store)?;
-        let password = new_password();
-        let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
-        let roster = Roster::new(
-            TenantId(rand::random()),
-            verifier,
-            self.history.unwrap_or(HISTORY_SECONDS_DEFAULT),
-        );
+        let (password, key) = (password::generate(), PasswordKey::generate());
+        let history_seconds = self.history.unwrap_or(HISTORY_SECONDS_DEFAULT);
+        let mut roster = Roster::new(TenantId(rand::random()), String::new(), history_seconds);
+        roster.data_checksums = self.data_checksums;
+        key.store(&password, &mut roster)?;
 
         block_on(async {
             let bucket = bucket::open(&url).await?;
@@ -57,6 +59,7 @@ impl Init {
                 "tenant_id": roster.tenant_id,
                 "user": "postgres",
                 "password": password,
+                "password_key": key.to_hex(),
             }));
         }
 
@@ -64,6 +67,11 @@ impl Init {
             "The cluster is made in {url}, and keeps {} of history.\nKeep the password of its \
              user postgres: it is shown only now.\n\n  {password}\n",
             duration::in_words(roster.history_seconds)
+        ))?;
+        print(format_args!(
+            "If commands are to print it in connection strings, add this line to one node's \
+             file:\n\n  password_key = \"{}\"\n",
+            key.to_hex()
         ))?;
         print(format_args!("Give it {SAFEKEEPERS_MIN} nodes or more, one on each host:"))?;
         print(format_args!(

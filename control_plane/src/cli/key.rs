@@ -5,15 +5,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use catalog::branch::Branch;
+use catalog::roles::CONTROL_PLANE;
 use catalog::roster::Roster;
+use catalog::store::catalog_store::CatalogStore;
 use catalog::store::roster_store::RosterStore;
 use clap::{Args, Subcommand, ValueEnum};
 use node::directory::cluster::Cluster;
+use node::peers::joining::Joined;
+use node::peers::{founding, signing_keys};
+use node::processes::Processes;
 use node::supervisor::tokens;
 use serde_json::json;
 use wire::auth::Scope;
 
-use crate::cli::node::{Store, await_nodes};
+use crate::cli::node::{Store, await_nodes, tell_own_node};
 use crate::cli::{Options, Session, block_on, branch, duration, moment, print, print_json, warn};
 
 /// A node that has no new key after this time is taken to be down. It makes one before anything
@@ -49,18 +54,19 @@ impl Key {
 
         let cluster =
             store.object_store.is_none().then(|| Cluster::open(&options.dir)).transpose()?;
-        if let Some(cluster) = cluster.filter(|cluster| cluster.settings.node.is_none()) {
-            if rotates {
-                tokens::rotate(&cluster)?;
+        let is_down = |cluster: &Cluster| {
+            cluster.settings.profile().roles_outlive_node
+                && !Processes::new(&cluster.dir).is_running(CONTROL_PLANE)
+        };
+        block_on(async {
+            match cluster.filter(is_down) {
+                Some(cluster) => change_in_place_of_node(cluster, options, rotates, retires).await,
+                None => {
+                    change(&store.open(options).await?, options, rotates, retires, async || Ok(()))
+                        .await
+                }
             }
-            if retires {
-                tokens::retire(&cluster)?;
-            }
-        } else {
-            block_on(async {
-                change_on_nodes(&store.open(options).await?, rotates, retires).await
-            })?;
-        }
+        })?;
 
         if options.json {
             return print_json(&json!({ "rotated": rotates, "retired": retires }));
@@ -73,12 +79,43 @@ impl Key {
     }
 }
 
-async fn change_on_nodes(store: &RosterStore, rotates: bool, retires: bool) -> anyhow::Result<()> {
+/// Does the node's part too. Its roles may run without it, and `varve token` needs only its files.
+async fn change_in_place_of_node(
+    cluster: Cluster,
+    options: &Options,
+    rotates: bool,
+    retires: bool,
+) -> anyhow::Result<()> {
+    let Joined { node, cluster, .. } = founding::found(cluster).await?;
+    let bucket = node.roster.bucket().clone();
+    CatalogStore::unread(bucket, cluster.settings.tenant_id, cluster.catalog_version_file())
+        .catch_up()
+        .await?;
+    founding::register(&cluster, &node).await?;
+
+    change(&node.roster, options, rotates, retires, async || {
+        signing_keys::exchange(&cluster, &node).await
+    })
+    .await?;
+    tokens::accept_keys(&cluster, &node.roster.get().token_keys())
+}
+
+/// Asks all nodes for new keys, and retires the old ones. `exchange` runs once the roster asks for
+/// them.
+async fn change(
+    store: &RosterStore,
+    options: &Options,
+    rotates: bool,
+    retires: bool,
+    exchange: impl AsyncFnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let begin = |roster: &mut Roster| {
         roster.key_generation += u32::from(rotates);
         Ok(roster.key_generation)
     };
     let generation = store.update(begin).await?;
+    tell_own_node(options);
+    exchange().await?;
 
     let behind = |roster: &Roster| {
         let behind =
@@ -106,6 +143,7 @@ async fn change_on_nodes(store: &RosterStore, rotates: bool, retires: bool) -> a
             Ok(())
         };
         store.update(retire).await?;
+        tell_own_node(options);
         tokio::time::sleep(SPREAD_TIME).await;
     }
     Ok(())

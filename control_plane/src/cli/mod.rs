@@ -2,6 +2,7 @@
 
 pub mod archive;
 pub mod branch;
+pub mod config;
 mod confirm;
 pub mod doctor;
 pub mod down;
@@ -14,11 +15,13 @@ mod moment;
 pub mod node;
 pub mod psql;
 pub mod reference;
+mod restore;
 pub mod role;
 pub mod safekeeper;
 mod space;
 pub mod spelling;
 pub mod status;
+pub mod store;
 mod timestamp;
 pub mod up;
 mod waiting;

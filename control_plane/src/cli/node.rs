@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use catalog::roles::EndpointKind;
 use catalog::roster::{NewNode, NodeRole, NodeState};
+use catalog::roster::{NodeEntry, Roster};
 use catalog::store::catalog_store::CatalogStore;
 use catalog::store::roster_store::RosterStore;
 use clap::{Args, Subcommand, ValueEnum as _};
@@ -16,6 +17,7 @@ use control::status::nodes::NodeInfo;
 use indicatif::ProgressBar;
 use node::directory::cluster::{Cluster, object_store_url};
 use node::directory::config::ticket_hash;
+use node::processes::Processes;
 use serde::Serialize;
 use types::NodeId;
 
@@ -51,6 +53,10 @@ enum Change {
     Drain(Named),
     /// Let a drained node take endpoints and the pageserver again.
     Resume(Named),
+    /// Move endpoints, one at a time, until all nodes run about the same number.
+    ///
+    /// Each move ends the sessions of its endpoint.
+    Rebalance(Store),
     /// Go on without a node, dead or alive. Its keys and tokens are invalid afterwards.
     Remove(Named),
 }
@@ -92,6 +98,7 @@ struct Add {
     #[arg(long)]
     force: bool,
     /// Let it take the place of the node with this name, whose file and keys are void from now on.
+    /// It keeps that node's folder, zone and roles unless it is given others.
     #[arg(long)]
     replace: bool,
 }
@@ -111,7 +118,12 @@ impl Store {
         let url = match &self.object_store {
             Some(given) => object_store_url(given)?,
             None if Cluster::exists(&options.dir) => {
-                Cluster::open(&options.dir)?.settings.object_store
+                let settings = Cluster::open(&options.dir)?.settings;
+                let bucket = bucket::open(&settings.object_store).await?;
+                let store = RosterStore::of_tenant(bucket, settings.tenant_id).await;
+                let advice = "if an earlier version runs this cluster, 'varve down' and 'varve up' \
+                              come first";
+                return Ok(store.context(advice)?.announcing());
             }
             None => bail!(
                 "name the cluster: with --object-store, or on one of its hosts with the node's \
@@ -130,6 +142,30 @@ async fn find_roster(url: &str) -> anyhow::Result<RosterStore> {
         bail!("there is no folder {folder}: name the one that 'varve init' was given");
     }
     Ok(RosterStore::find(bucket::open(url).await?).await?.announcing())
+}
+
+/// Tells the node in `--dir`, if there is one, that the roster has changed. A standalone node has
+/// no port at which a command could call it.
+pub fn tell_own_node(options: &Options) {
+    // Other nodes find the change with their next poll.
+    let _ = std::fs::write(Processes::new(&options.dir).roster_signal(), "changed");
+}
+
+async fn rebalance(store: &Store, options: &Options) -> anyhow::Result<()> {
+    let store = store.open(options).await?;
+    let begin = |roster: &mut Roster| {
+        roster.is_rebalancing = true;
+        Ok(())
+    };
+    store.update(begin).await?;
+    tell_own_node(options);
+
+    let left = "the endpoints are not spread evenly yet";
+    await_nodes(async || Ok(store.refresh().await?.is_rebalancing.then(|| left.into()))).await?;
+    if options.json {
+        return print_json(&serde_json::json!({ "rebalanced": true }));
+    }
+    print("The endpoints are spread evenly: 'varve endpoint list' shows where they run.")
 }
 
 /// Polls until `left` reports no remaining work, and shows the remaining work meanwhile.
@@ -162,6 +198,7 @@ impl Node {
             Some(Change::List(store)) => block_on(list(&store, options)),
             Some(Change::Drain(node)) => block_on(node.set(NodeState::Drained, options)),
             Some(Change::Resume(node)) => block_on(node.set(NodeState::Active, options)),
+            Some(Change::Rebalance(store)) => block_on(rebalance(&store, options)),
             Some(Change::Remove(node)) => block_on(node.set(NodeState::Leaving, options)),
         };
         exit_with(outcome.map(|()| ExitCode::SUCCESS))
@@ -172,22 +209,22 @@ impl Add {
     async fn run(self, options: &Options) -> anyhow::Result<()> {
         let Add { name, address, zone, force, replace, .. } = self;
         let object_store = object_store_url(&self.object_store)?;
-        let is_default = options.dir.as_os_str() == DEFAULT_DIR;
-        let dir = if is_default {
-            PathBuf::from("/var/lib/varve").join(&name)
-        } else {
-            std::path::absolute(&options.dir)?
-        };
+        let store = find_roster(&object_store).await?;
+        let roster = store.get();
+        let former = roster.named(&name).ok().filter(|_| replace);
 
+        let dir = folder_for(&name, former, &roster, options)?;
+        let roles = match former {
+            _ if !self.roles.is_empty() => self.roles.into_iter().collect(),
+            Some(former) => former.roles.clone(),
+            None => NodeRole::value_variants().iter().copied().collect(),
+        };
         let ticket = format!("{:032x}", rand::random::<u128>());
-        let roles = if self.roles.is_empty() { NodeRole::value_variants() } else { &self.roles }
-            .iter()
-            .copied()
-            .collect();
         let new = NewNode {
             name: name.clone(),
             address,
-            zone,
+            dir: dir.to_str().map(Into::into),
+            zone: zone.or_else(|| former?.zone.clone()),
             roles,
             ticket_hash: ticket_hash(&ticket),
             force,
@@ -197,7 +234,6 @@ impl Add {
         let file = NodeFile { name, object_store, dir, ticket };
         let text =
             toml::to_string(&file).context("the node's folder has a name that is not UTF-8")?;
-        let store = find_roster(&file.object_store).await?;
         let node = store.update(|roster| roster.add(&new)).await?;
         if node.roles != new.roles {
             warn(
@@ -221,6 +257,35 @@ impl Add {
             text.trim_end()
         ))
     }
+}
+
+/// The folder of a new node, which may replace `former`.
+///
+/// On a host of the cluster, `VARVE_DIR` names the folder of that host's own node. A replacement
+/// for another node would leave its WAL behind there.
+fn folder_for(
+    name: &str,
+    former: Option<&NodeEntry>,
+    roster: &Roster,
+    options: &Options,
+) -> anyhow::Result<PathBuf> {
+    let given = std::path::absolute(&options.dir)?;
+    let is_from_environment =
+        std::env::var_os("VARVE_DIR").is_some_and(|named| named == options.dir);
+    let is_of_another = Cluster::open(&given)
+        .is_ok_and(|cluster| cluster.settings.node.as_deref() != Some(name))
+        || roster
+            .nodes
+            .iter()
+            .any(|node| node.name != name && node.dir.as_deref() == given.to_str());
+
+    let is_meant = options.dir.as_os_str() != DEFAULT_DIR
+        && !(former.is_some() && is_from_environment && is_of_another);
+    if is_meant {
+        return Ok(given);
+    }
+    let known = former.and_then(|former| former.dir.as_deref()).map(PathBuf::from);
+    Ok(known.unwrap_or_else(|| PathBuf::from("/var/lib/varve").join(name)))
 }
 
 fn names(node: &NodeInfo) -> String {
@@ -251,12 +316,8 @@ impl Named {
         let name = &self.name;
         let store = self.store.open(options).await?;
         let id = store.update(|roster| roster.set_state(name, state)).await?;
-        let scratch = tempfile::tempdir()?;
-        let catalog = CatalogStore::unread(
-            store.bucket().clone(),
-            store.get().tenant_id,
-            scratch.path().join("version"),
-        );
+
+        let catalog = CatalogStore::unread(store.bucket().clone(), store.get().tenant_id, None);
 
         let outcome = match state {
             NodeState::Active => "takes endpoints and the pageserver again",

@@ -1,15 +1,16 @@
 //! `varve psql`
 
 use std::fs::Permissions;
+use std::io::Write as _;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use catalog::addresses::socket_service;
 use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
@@ -112,6 +113,20 @@ impl Psql {
         session.wait(session.api.delete(&format!("/v1/branches/{name}?keep_children=true")))?;
         outcome
     }
+}
+
+/// Runs one statement on a branch as its first superuser, starting its endpoint if needed.
+pub fn run_sql(session: &Session, branch: &str, sql: &str) -> anyhow::Result<()> {
+    let mut command = Command::new(session.cluster.settings.postgres_dir.join("bin/psql"));
+    command.args(["-Xq", "-v", "ON_ERROR_STOP=1"]).stdin(Stdio::piped()).stderr(Stdio::piped());
+    let _route = prepare_connection(session, branch, EndpointKind::Primary, &mut command)?;
+
+    // Not as an argument, which all users of the machine could see.
+    let mut psql = command.spawn().context("cannot run psql")?;
+    psql.stdin.take().context("psql has no input")?.write_all(sql.as_bytes())?;
+    let output = psql.wait_with_output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
 /// Runs psql while this process goes on, and returns its exit code. An interrupt is for psql alone.

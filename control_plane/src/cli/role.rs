@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, anyhow, ensure};
 use catalog::roles::{CONTROL_PLANE, Role};
 use clap::{Args, Subcommand};
-use control::{agent, api, server};
+use control::{agent, api};
 use node::directory::cluster::{Cluster, LOG_FILE, SOCKETS_DIR};
 use node::directory::config::{NodeConfig, keep_good_copy};
 use node::directory::settings;
@@ -156,7 +156,7 @@ pub fn run_node(config_file: &Path) -> ExitCode {
         keep_good_copy(&toml, &dir)?;
 
         let outcome = run_in_runtime(Role::ControlPlane, CancellationToken::new(), |shutdown| {
-            Box::pin(agent::run(config, &dir, shutdown))
+            Box::pin(agent::run_member(config, &dir, shutdown))
         });
         registration.end(exit_code(&outcome));
         outcome
@@ -181,10 +181,12 @@ fn run_control_plane(dir: &Path) -> anyhow::Result<()> {
         &cluster.dir,
     );
     let registration = register(&cluster.dir, record)?;
+    raise_open_files()?;
     role_log::keep_rotating(control_plane_process::log_file(&cluster.dir))?;
 
-    let Ended { outcome, .. } =
-        run_until_signalled(Role::ControlPlane, |shutdown| server::run(cluster, shutdown));
+    let Ended { outcome, .. } = run_until_signalled(Role::ControlPlane, |shutdown| {
+        Box::pin(agent::run_founder(cluster, shutdown))
+    });
     registration.end(exit_code(&outcome));
     outcome
 }
@@ -254,7 +256,8 @@ impl RoleArguments {
         own_files::keep(cluster_dir, &[&self.config, &token_file])?;
         role_log::keep_rotating(cluster_dir.join(&id).join(LOG_FILE))?;
 
-        if settings::read(cluster_dir).is_ok_and(|settings| settings.node.is_some()) {
+        if settings::read(cluster_dir).is_ok_and(|settings| !settings.profile().roles_outlive_node)
+        {
             control_plane_process::end_with_node(cluster_dir)?;
         } else if role != Role::Compute {
             control_plane_process::watch(cluster_dir.clone(), id.clone());

@@ -7,7 +7,10 @@ use types::Lsn;
 
 use crate::cli::{Options, Session, print, print_json, print_table};
 
-/// Prints processes, timelines and problems.
+/// Most lines that each part of the plan takes.
+const PLAN_LINES_MAX: usize = 20;
+
+/// Prints processes, timelines, the plan and problems.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     let session = Session::connect(options)?;
     let status: ClusterStatus = session.wait(session.api.get("/v1/status", &[]))?;
@@ -50,6 +53,20 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         ],
         &status.timelines.iter().map(timeline_row).collect::<Vec<_>>(),
     )?;
+    for (heading, entries) in
+        [("Doing", &status.plan.actions), ("Waiting to", &status.plan.waiting)]
+    {
+        if !entries.is_empty() {
+            print(format_args!("\n{heading}:"))?;
+        }
+        for entry in entries.iter().take(PLAN_LINES_MAX) {
+            print(format_args!("  {}: {}", entry.what, entry.reason))?;
+        }
+        if entries.len() > PLAN_LINES_MAX {
+            print(format_args!("  and {} more: --json lists all", entries.len() - PLAN_LINES_MAX))?;
+        }
+    }
+
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {problem}")))
 }
 

@@ -1,12 +1,16 @@
 //! `varve up`
 
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::ensure;
 use anyhow::{Context as _, bail};
+use catalog::roles::CONTROL_PLANE;
 use catalog::roles::{PAGESERVER, Role};
 use catalog::{MAIN, branch_name};
 use clap::Args;
+use control::branches::retention_settings::Period;
 use control::endpoints::Endpoint;
 use control::status::ClusterStatus;
 use futures::StreamExt as _;
@@ -16,15 +20,18 @@ use node::directory::postgres;
 use node::processes::{Process, Processes, control_plane_process};
 use node::supervisor::process_start;
 use serde::Serialize;
-use types::Major;
+use types::{Major, TenantId};
 
+use crate::cli::restore::{self, RestoredBranch};
 use crate::cli::{Options, Session, confirm, duration, print, print_json, waiting, warn};
 
 /// Endpoints that start at the same time.
 const PARALLEL: usize = 8;
+/// Longest that the control plane may take to stop before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of `varve up`.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct Up {
     /// Where a new cluster keeps its data for the long term: a folder or s3://BUCKET/PREFIX
     /// [default: DIR/objects]
@@ -49,29 +56,75 @@ pub struct Up {
     /// 30d [default: as it is; 7d at first]
     #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
     history: Option<u64>,
+    /// The name or IP address at which other hosts reach this one. Then 'varve node add' can add
+    /// hosts, while the cluster runs
+    #[arg(long, value_name = "HOST", value_parser = parse_address)]
+    address: Option<String>,
+    /// Bring back the cluster that --object-store has, on a machine that has nothing else of it.
+    /// The old one must not run any more
+    #[arg(long, value_name = "TENANT", requires = "object_store")]
+    #[arg(num_args = 0..=1, require_equals = true)]
+    restore: Option<Option<TenantId>>,
+}
+
+fn parse_address(text: &str) -> anyhow::Result<String> {
+    let address = catalog::addresses::check_host(text)?;
+    ensure!(!["127.0.0.1", "localhost"].contains(&&*address), "other hosts cannot reach {address}");
+    Ok(address)
 }
 
 /// What `varve up --json` prints.
 #[derive(Serialize)]
-struct Ready {
+pub struct Ready {
     api: String,
     connection_string: Option<String>,
     dir: PathBuf,
+    /// After `--restore`, how far each branch has come back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restored: Option<Vec<RestoredBranch>>,
 }
 
 impl Up {
     /// Returns once `main` accepts connections, and every other endpoint that ran before was
     /// started or failed to start.
-    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+    pub fn run(mut self, options: &Options) -> anyhow::Result<()> {
+        let restored = self
+            .restore
+            .map(|tenant| restore::run(options, self.new_cluster(), tenant))
+            .transpose()?;
+        self.object_store.take_if(|_| restored.is_some());
+        ensure!(
+            !restore::is_unfinished(&options.dir),
+            "a restore into {} was interrupted: repeat that command",
+            options.dir.display()
+        );
+
+        let ready = Ready { restored, ..self.start(options)? };
+        if options.json {
+            return print_json(&ready);
+        }
+
+        ready.restored.as_deref().map_or(Ok(()), restore::print_branches)?;
+        print(format_args!("Varve is up in {}.", ready.dir.display()))?;
+        print(format_args!("  Postgres  {}", ready.connection_string.unwrap_or_default()))?;
+        print(format_args!("  API       {}", ready.api))?;
+        self.history.map_or(Ok(()), |seconds| {
+            print(format_args!("  History   {}", duration::in_words(seconds)))
+        })
+    }
+
+    /// Starts the cluster, and prints only warnings.
+    pub fn start(&self, options: &Options) -> anyhow::Result<Ready> {
         let cluster = self.open_or_create(options)?;
         let spinner = ProgressBar::new_spinner();
         spinner.enable_steady_tick(Duration::from_millis(100));
-        if let Some(seconds) = self.history {
+        let has_retention_in_file = cluster.settings.profile().has_retention_in_file;
+        if let Some(seconds) = self.history.filter(|_| has_retention_in_file) {
             cluster.set_history(seconds)?;
         }
 
         spinner.set_message("starting the safekeepers and the pageserver");
-        let session = Session::new(cluster)?;
+        let mut session = Session::new(cluster)?;
         session.block_on(control_plane_process::start(&session.cluster))?;
 
         // Also without a terminal: a start that hangs in CI should leave its reason in the log.
@@ -81,6 +134,17 @@ impl Up {
             report,
             session.api.post("/v1/up", &()),
         ))?;
+        if let Some(seconds) = self.history.filter(|_| !has_retention_in_file) {
+            session.block_on(session.api.put::<Period>("/v1/history", &Period { seconds }))?;
+        }
+        if let Some(address) = self
+            .address
+            .as_ref()
+            .filter(|new| session.cluster.settings.address.as_ref() != Some(new))
+        {
+            session = open_to_other_hosts(&session.cluster, address)?;
+        }
+
         let dead_safekeepers = status
             .processes
             .iter()
@@ -100,34 +164,30 @@ impl Up {
         ))?;
         spinner.finish_and_clear();
 
-        let ready = Ready {
+        let Cluster { dir, .. } = session.cluster.clone();
+        Ok(Ready {
             api: session.cluster.api_url(),
             connection_string: main.connection_string,
-            dir: session.cluster.dir.clone(),
-        };
-        if options.json {
-            return print_json(&ready);
-        }
-
-        print(format_args!("Varve is up in {}.", ready.dir.display()))?;
-        print(format_args!("  Postgres  {}", ready.connection_string.unwrap_or_default()))?;
-        print(format_args!("  API       {}", ready.api))?;
-        self.history.map_or(Ok(()), |seconds| {
-            print(format_args!("  History   {}", duration::in_words(seconds)))
+            dir,
+            restored: None,
         })
+    }
+
+    fn new_cluster(&self) -> NewCluster {
+        NewCluster {
+            object_store: self.object_store.clone(),
+            postgres_dir: self.postgres_dir.clone(),
+            postgres_version: self.postgres_version,
+            data_checksums: self.data_checksums,
+            hydrate: self.hydrate.clone(),
+            stored: None,
+        }
     }
 
     fn open_or_create(&self, options: &Options) -> anyhow::Result<Cluster> {
         let dir = &options.dir;
         if !Cluster::exists(dir) {
-            let new = NewCluster {
-                object_store: self.object_store.clone(),
-                postgres_dir: self.postgres_dir.clone(),
-                postgres_version: self.postgres_version,
-                data_checksums: self.data_checksums,
-                hydrate: self.hydrate.clone(),
-            };
-            return Cluster::create(dir, &new);
+            return Cluster::create(dir, &self.new_cluster());
         }
 
         let cluster = Cluster::open_as_edited(dir)?;
@@ -136,7 +196,7 @@ impl Up {
             let present = &cluster.settings.object_store;
             bail!(
                 "the cluster in {} exists and keeps its data in {present}: leave --object-store \
-                 out, or name another --dir for a new cluster",
+                 out, or name another --dir for a new cluster. 'varve store move' moves its data",
                 dir.display()
             );
         }
@@ -215,6 +275,23 @@ impl Up {
         warn(format_args!("{reason:#}. Continuing with the one in {}", found.display()));
         Ok(found)
     }
+}
+
+/// Starts the control plane again with an address. All other processes go on meanwhile.
+fn open_to_other_hosts(cluster: &Cluster, address: &str) -> anyhow::Result<Session> {
+    TcpListener::bind((address, 0))
+        .with_context(|| format!("{address} is not an address of this machine"))?;
+
+    // Its roles would start it again before the new file counts.
+    let processes = Processes::new(&cluster.dir);
+    processes.keep_stopped(CONTROL_PLANE)?;
+    processes.stop(CONTROL_PLANE, STOP_TIMEOUT)?;
+    cluster.set_address(address)?;
+
+    let session = Session::new(Cluster::adopt_edits(&cluster.dir)?)?;
+    session.block_on(control_plane_process::start(&session.cluster))?;
+    session.block_on(session.api.post::<ClusterStatus>("/v1/up", &()))?;
+    Ok(session)
 }
 
 /// Starts `main`, and whatever else ran before 'varve down'. Only `main` must succeed; what is

@@ -20,18 +20,20 @@ mod routes;
 mod tls;
 
 use std::io;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_rustls::server::TlsStream;
 use wire::client::{Stream, connect_unix};
-use wire::listener::Listener;
+use wire::listener::{Listener, Socket};
 use wire::tcp::make_relayed;
 
 pub use routes::{Peer, Route, Routes, Target};
@@ -46,6 +48,9 @@ const HANDSHAKES_MAX: usize = 256;
 /// Connections of one port: more than any Postgres takes, and few enough to leave descriptors for
 /// the other ports.
 const CLIENTS_MAX: usize = 10_000;
+/// Clients of one port that are connected to their service at the same time. A burst of them then
+/// takes neither all of a core for TLS, nor all the room for handshakes on the other node.
+const OPENINGS_MAX: usize = 8;
 /// Longest name of a service.
 const NAME_LEN_MAX: usize = 255;
 /// What is copied in one go in each direction: two records of TLS.
@@ -58,8 +63,21 @@ const ACCEPTED: u8 = b'+';
 /// A connection to a service, wherever that is.
 pub type Connection = Box<dyn Stream>;
 
-/// Serves a connection that is for the node itself.
-pub type Handler = Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>;
+/// Serves a connection that is for the node itself. It gets the name of the service, and the
+/// caller's key.
+pub type Handler =
+    Arc<dyn Fn(&str, &PublicKey, Connection) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// The services of the node itself.
+#[derive(Clone)]
+pub struct OwnServices {
+    /// Their names.
+    pub names: &'static [&'static str],
+    /// Where their connections are served. No relayed connection can delay them there.
+    pub runtime: Handle,
+    /// What serves them.
+    pub handler: Handler,
+}
 
 /// One node's end of all connections between hosts. Clones share everything.
 #[derive(Clone)]
@@ -133,14 +151,38 @@ impl Relay {
     /// Forwards every connection of `listener` to `service`, for as long as the task runs. While
     /// the service has no route or does not answer, a client is held for up to `time_limit`.
     pub async fn forward(self, listener: Listener, service: String, time_limit: Duration) {
+        self.forward_with(listener, service, time_limit, None).await;
+    }
+
+    /// As [`Relay::forward`], for a port that anybody can call, with a protocol in which the client
+    /// speaks first. A client costs the service nothing until it does, and only a few are connected
+    /// at a time (hazard H-N87).
+    pub async fn forward_clients(self, listener: Listener, service: String, time_limit: Duration) {
+        let openings = Arc::new(Semaphore::new(OPENINGS_MAX));
+        self.forward_with(listener, service, time_limit, Some(openings)).await;
+    }
+
+    async fn forward_with(
+        self,
+        listener: Listener,
+        service: String,
+        time_limit: Duration,
+        openings: Option<Arc<Semaphore>>,
+    ) {
         let mut listener = listener.for_relay();
         let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
+
         // The semaphore is never closed.
         while let Ok(turn) = clients.clone().acquire_owned().await {
             // Logging in is the service's business.
             let client = listener.accept().await.socket;
-            let carrying = self.clone().carry(Box::new(client), service.clone(), time_limit);
-            tokio::spawn(carrying.map(|()| drop(turn)));
+            let (relay, service, openings) = (self.clone(), service.clone(), openings.clone());
+            tokio::spawn(async move {
+                if openings.is_none() || has_spoken(&client, time_limit).await {
+                    relay.carry(Box::new(client), service, time_limit, openings).await;
+                }
+                drop(turn);
+            });
         }
     }
 
@@ -152,21 +194,34 @@ impl Relay {
         time_limit: Duration,
     ) {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(self.clone().carry(Box::new(client), service.clone(), time_limit));
+            tokio::spawn(self.clone().carry(Box::new(client), service.clone(), time_limit, None));
         }
     }
 
     /// Connects one client to `service`. Nothing is read from the client until the service has
     /// accepted the connection, so a retry repeats no byte.
-    async fn carry(self, client: Connection, service: String, time_limit: Duration) {
+    async fn carry(
+        self,
+        client: Connection,
+        service: String,
+        time_limit: Duration,
+        openings: Option<Arc<Semaphore>>,
+    ) {
         let deadline = Instant::now() + time_limit;
         loop {
             let mut changes = self.routes.subscribe();
             let found = changes.borrow_and_update().find(&service);
             if let Some((name, route)) = found {
                 let is_current = |routes: &Routes| routes.services.get(&name) == Some(&route);
+                let opening = async {
+                    let _turn = match &openings {
+                        Some(openings) => timeout_at(deadline, openings.acquire()).await?.ok(),
+                        None => None,
+                    };
+                    self.open(&name, &route.target).await
+                };
                 let opened = tokio::select! {
-                    opened = self.open(&name, &route.target) => opened,
+                    opened = opening => opened,
                     () = self.as_long_as(is_current) => continue,
                 };
 
@@ -187,32 +242,26 @@ impl Relay {
         }
     }
 
-    /// Accepts the connections of other nodes, for as long as the task runs. Those that ask for
-    /// `own_service` go to `handler`.
-    pub async fn accept_peers(
-        self,
-        listener: TcpListener,
-        own_service: &'static str,
-        handler: Handler,
-    ) {
+    /// Accepts the connections of other nodes, for as long as the task runs.
+    pub async fn accept_peers(self, listener: TcpListener, own: OwnServices) {
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+
         // The semaphore is never closed.
         while let Ok(turn) = handshakes.clone().acquire_owned().await {
             let stream = accept(&listener).await;
-            let relay = self.clone();
-            let handler = handler.clone();
+            let (relay, own) = (self.clone(), own.clone());
             tokio::spawn(async move {
-                let greeted = timeout(HANDSHAKE_TIMEOUT, relay.greet(stream))
-                    .await
-                    .map_err(io::Error::from)
-                    .flatten();
+                let greeted = timeout(HANDSHAKE_TIMEOUT, relay.greet(stream)).await;
                 drop(turn);
 
-                let served = match greeted {
-                    Ok((caller, key, service)) if service == own_service => {
-                        relay.serve_own(caller, &key, &handler).await
+                let served = match greeted.map_err(io::Error::from).flatten() {
+                    Ok((caller, key, service)) if own.names.contains(&service.as_str()) => {
+                        own.runtime.spawn(relay.serve_own(caller, key, service, own.handler));
+                        Ok(())
                     }
-                    Ok((caller, key, service)) => relay.serve(caller, &key, &service).await,
+                    Ok((caller, key, service)) => {
+                        relay.serve(Box::new(caller), &key, &service).await
+                    }
                     Err(error) => Err(error),
                 };
                 if let Err(error) = served {
@@ -223,7 +272,10 @@ impl Relay {
     }
 
     /// Returns the connection of a trusted caller, its key, and the service that it asks for.
-    async fn greet(&self, stream: TcpStream) -> io::Result<(Connection, PublicKey, String)> {
+    async fn greet(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<(TlsStream<TcpStream>, PublicKey, String)> {
         let trusted = self.routes.borrow().trusted.clone();
         let accepted = self.identity.accept(stream, trusted).await;
         if accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
@@ -236,11 +288,7 @@ impl Relay {
         while name.len() <= NAME_LEN_MAX {
             match stream.read_u8().await? {
                 b'\n' => {
-                    return Ok((
-                        Box::new(stream),
-                        key,
-                        String::from_utf8_lossy(&name).into_owned(),
-                    ));
+                    return Ok((stream, key, String::from_utf8_lossy(&name).into_owned()));
                 }
                 byte => name.push(byte),
             }
@@ -250,15 +298,21 @@ impl Relay {
     }
 
     async fn serve_own(
-        &self,
-        mut caller: Connection,
-        key: &PublicKey,
-        handler: &Handler,
+        self,
+        mut caller: TlsStream<TcpStream>,
+        key: PublicKey,
+        service: String,
+        handler: Handler,
     ) -> io::Result<()> {
+        // A socket is polled by the runtime that has made it, so make it again in this one.
+        let (socket, _) = caller.get_mut();
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+
+        let mut caller: Connection = Box::new(caller);
         confirm(&mut caller).await?;
         tokio::select! {
-            () = handler(caller) => Ok(()),
-            () = self.as_long_as(|routes| routes.trusted.contains(key)) => Ok(()),
+            () = handler(&service, &key, caller) => Ok(()),
+            () = self.as_long_as(|routes| routes.trusted.contains(&key)) => Ok(()),
         }
     }
 
@@ -295,6 +349,12 @@ impl Relay {
         copy_until(caller, server, self.as_long_as(is_wanted)).await;
         Ok(())
     }
+}
+
+/// Whether a client sends something within `time_limit`.
+async fn has_spoken(client: &Socket, time_limit: Duration) -> bool {
+    let Socket::Left(client) = client else { return true };
+    matches!(timeout(time_limit, client.peek(&mut [0])).await, Ok(Ok(1..)))
 }
 
 async fn confirm(caller: &mut Connection) -> io::Result<()> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use relay::{Identity, Peer, Relay, Route, Routes, Target};
+use relay::{Identity, OwnServices, Peer, Relay, Route, Routes, Target};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use wire::listener::Listener;
@@ -42,7 +42,12 @@ async fn server_for(caller: &Relay) -> (Relay, Routes, Peer) {
         ..routes_to(Target::Tcp(echo_address).into())
     };
     relay.set_routes(routes.clone());
-    tokio::spawn(relay.clone().accept_peers(listener, "own", Arc::new(|_| Box::pin(async {}))));
+    let own = OwnServices {
+        names: &["own"],
+        runtime: tokio::runtime::Handle::current(),
+        handler: Arc::new(|_, _, _| Box::pin(async {})),
+    };
+    tokio::spawn(relay.clone().accept_peers(listener, own));
 
     let peer = Peer { address, key: relay.public_key().clone() };
     (relay, routes, peer)
@@ -169,4 +174,23 @@ async fn a_client_is_held_while_the_other_node_still_misses_this_one() {
 
     server.set_routes(routes);
     assert!(is_echoed(&mut client).await);
+}
+
+/// Hazard H-N87.
+#[tokio::test]
+async fn a_silent_client_costs_the_service_no_connection() {
+    let (service, service_address) = listen().await;
+    let relay = new_relay();
+    relay.set_routes(routes_to(Target::Tcp(service_address).into()));
+    let listener = Listener::bind("127.0.0.1:0", &Sockets::default()).await.expect("a port");
+    let address = listener.address().to_owned();
+    tokio::spawn(relay.forward_clients(listener, SERVICE.into(), Duration::from_secs(60)));
+
+    let _silent = TcpStream::connect(&address).await.expect("a connection");
+    let mut speaker = TcpStream::connect(&address).await.expect("a connection");
+    speaker.write_u8(7).await.expect("room for a byte");
+
+    let (mut first, _) = service.accept().await.expect("a client");
+    let heard = tokio::time::timeout(Duration::from_secs(20), first.read_u8()).await;
+    assert_eq!(heard.expect("the first connection is the speaker's").ok(), Some(7));
 }

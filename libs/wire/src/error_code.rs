@@ -47,6 +47,8 @@ error_codes! {
     CatalogContended = "catalog_contended",
     /// Another control plane has just bootstrapped the cluster.
     CatalogExists = "catalog_exists",
+    /// That cannot be the name or the value of a setting of Postgres.
+    SettingInvalid = "setting_invalid",
     /// In this cluster the quorum changes with its nodes.
     ClusterHasNodes = "cluster_has_nodes",
     /// The request contradicts what the pageserver has stored.

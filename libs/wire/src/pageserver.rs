@@ -204,6 +204,10 @@ pub struct History {
     pub oldest_lsn: Lsn,
     /// The oldest moment that can be read, in RFC 3339; absent if it is not known.
     pub oldest_time: Option<String>,
+    /// The time of the last commit that the pageserver has applied, in RFC 3339 and to the second;
+    /// absent if there was none.
+    #[serde(default)]
+    pub last_commit_time: Option<String>,
 }
 
 /// `GET /v1/timelines/{id}/space`: what a timeline holds in the object store, without its

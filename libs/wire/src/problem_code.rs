@@ -273,6 +273,24 @@ problem_codes! {
         NotReady = "not-ready":
             "the message says what the node lacks",
             "do what the message says";
+        DiskHangs = "disk-hangs":
+            "writes to a node's disk hang or fail; its work moves to other nodes",
+            "check the disk; `dmesg`";
+        NodeStalled = "node-stalled":
+            "a node sends heartbeats, and does nothing else; its work moves to other nodes",
+            "check its disk and its log; restart it";
+        PostgresMissing = "postgres-missing":
+            "a node has no PostgreSQL of the cluster's major, and gets no endpoints",
+            "install that major there";
+        ExtensionMissing = "extension-missing":
+            "a node lacks extensions that another one has; endpoints that use them avoid it",
+            "install the same extensions on all hosts";
+        ClockWrong = "clock-wrong":
+            "a node's clock differs from most others by more than 30 seconds",
+            "set its clock, and keep it in step with NTP";
+        ListensOnLoopback = "listens-on-loopback":
+            "a node's own name leads to a loopback address, where other hosts cannot reach it",
+            "restart the node, or set `listen` in its file";
         NodeLeaving = "node-leaving":
             "the node is being removed",
             "wait";

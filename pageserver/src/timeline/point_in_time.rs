@@ -83,7 +83,17 @@ fn check_is_kept(time: Timestamp, oldest: Edge, now: Timestamp) -> Result<(), Ap
 pub async fn history(lineage: &[InUse], context: &Context) -> Result<History, ReadError> {
     let (oldest, _leases) = hold_oldest(lineage).await?;
     let oldest_time = oldest.time.map(|time| time.to_string());
+    let timeline = &lineage[0];
+    let state = if timeline.store.is_hidden() {
+        None
+    } else {
+        Some(timeline.cluster_state(timeline.ingest_lsn()).await?)
+    };
+    let last_commit =
+        state.and_then(|state| Timestamp::from_microsecond(state.latest_commit_time()?).ok());
+
     Ok(History {
+        last_commit_time: last_commit.map(|time| format!("{time:.0}")),
         seconds: lineage[0].history_seconds(context),
         oldest_lsn: oldest.lsn,
         oldest_time,

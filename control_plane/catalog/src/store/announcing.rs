@@ -30,7 +30,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// they are void.
 pub async fn announce(before: &Roster, after: &Roster) {
     let keys = |roster: &Roster| (roster.key_generation, roster.key_generation_min);
-    let has_nodes = after.nodes.iter().any(|node| node.key.is_some());
+    let has_nodes = after.nodes.iter().any(|node| node.peer().is_some());
     if !call_nodes(after).await && has_nodes && keys(before) != keys(after) {
         // Only commands announce, and they have no log. If this cannot be written, there is nowhere
         // else to say it.

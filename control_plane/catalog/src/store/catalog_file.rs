@@ -28,8 +28,11 @@ use crate::branch::{Branch, BranchId, Stage};
 use crate::branch_tree::BranchTree;
 use crate::catalog::Catalog;
 
-/// The newest format that this program understands: [`FORMAT_FOR_17`] with a `postgres_version`.
-const FORMAT: u64 = 3;
+/// The newest format that this program understands. It has no new fields, and keeps earlier
+/// versions of `varve up` away from a cluster whose endpoints the catalog places (hazard H-N16).
+pub const FORMAT: u64 = 4;
+/// [`FORMAT_FOR_17`] with a `postgres_version`.
+const FORMAT_WITH_MAJOR: u64 = 3;
 /// The format written for a cluster of PostgreSQL 17. Programs that know no other major version can
 /// still use it.
 const FORMAT_FOR_17: u64 = 2;
@@ -143,7 +146,7 @@ impl Object {
         let content: Content = match parse::<Head>(bytes)?.format {
             Some(newer) if newer > FORMAT => return Err(CatalogFileError::Newer(newer)),
             Some(_) if checked.is_none() => return Err(damaged("it has no checksum")),
-            Some(FORMAT_FOR_17 | FORMAT) => parse(bytes)?,
+            Some(FORMAT_FOR_17..=FORMAT) => parse(bytes)?,
             _ => from_format_1(parse(bytes)?)?,
         };
         let cluster = Catalog::deserialize(&content.cluster).map_err(damaged)?;
@@ -260,7 +263,9 @@ impl CatalogFile {
     /// The object that makes `catalog` the version after `before`, and what reading it will give.
     pub fn write(before: Option<&CatalogFile>, mut catalog: Catalog) -> (CatalogFile, Bytes) {
         let unknown = before.map(|before| before.unknown.clone()).unwrap_or_default();
-        let format = if catalog.postgres_version.is_implied() { FORMAT_FOR_17 } else { FORMAT };
+        let format =
+            if catalog.postgres_version.is_implied() { FORMAT_FOR_17 } else { FORMAT_WITH_MAJOR };
+        let format = format.max(catalog.format_min.unwrap_or_default());
         let mut content = Content {
             format,
             version: format!("the catalog has format {format}, and needs a newer Varve"),
@@ -277,7 +282,7 @@ impl CatalogFile {
             before.map(|before| before.replaceable_with(&catalog)).unwrap_or_default();
         let edits_max = EDITS_MIN.max(catalog.branches.len() as u64 / BRANCHES_PER_EDIT);
         let replaced = match before.filter(|before| {
-            !before.has_old_format() && catalog.version - before.snapshot <= edits_max
+            before.format == format && catalog.version - before.snapshot <= edits_max
         }) {
             Some(before) => {
                 content.snapshot = before.snapshot;
@@ -329,6 +334,11 @@ impl CatalogFile {
     /// Whether older programs can still read this version.
     pub fn has_old_format(&self) -> bool {
         self.format < FORMAT_FOR_17
+    }
+
+    /// The version of the snapshot that it builds on.
+    pub fn snapshot_version(&self) -> u64 {
+        self.snapshot
     }
 
     /// Whether its last object has all branches.
@@ -535,8 +545,8 @@ pub(crate) mod tests {
         }
 
         assert!(read(None, &written.as_bytes()[..written.len() - 1]).is_err());
-        let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 4,");
+        let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 5,");
         let message = read(None, newer.as_bytes()).unwrap_err().to_string();
-        assert!(message.contains("format is 4") && message.contains("newer"), "{message}");
+        assert!(message.contains("format is 5") && message.contains("newer"), "{message}");
     }
 }

@@ -71,13 +71,16 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A put that is under way for longer is reported as unsettled.
 const SLOW_PUT: Duration = Duration::from_secs(5);
 
+/// Why there is no catalog before the first attempt to read it.
+pub const UNREAD: &str = "the catalog has not been read yet";
+
 /// The newest catalog, and the only way to change it.
 pub struct CatalogStore {
     bucket: Arc<dyn Bucket>,
     tenant_id: TenantId,
     /// A file on this machine with the number of the newest version that was seen. It may be
-    /// behind.
-    version_file: PathBuf,
+    /// behind. Without a file, only what this process has read counts as seen.
+    version_file: Option<PathBuf>,
     /// The newest catalog that was read or written, `None` before the cluster has data, or why it
     /// cannot be read.
     current: RwLock<Result<Option<Arc<CatalogFile>>, String>>,
@@ -120,12 +123,11 @@ impl CatalogStore {
     pub async fn open(
         bucket: Arc<dyn Bucket>,
         tenant_id: TenantId,
-        version_file: PathBuf,
+        version_file: impl Into<Option<PathBuf>>,
     ) -> CatalogStore {
         let store = CatalogStore::unread(bucket, tenant_id, version_file);
         if let Err(error) = store.reload().await {
             tracing::error!("{}", error.message);
-            *store.current.write().await = Err(error.message);
         }
         store
     }
@@ -135,13 +137,13 @@ impl CatalogStore {
     pub fn unread(
         bucket: Arc<dyn Bucket>,
         tenant_id: TenantId,
-        version_file: PathBuf,
+        version_file: impl Into<Option<PathBuf>>,
     ) -> CatalogStore {
-        let current = RwLock::new(Err("the catalog has not been read yet".into()));
+        let current = RwLock::new(Err(UNREAD.into()));
         CatalogStore {
             bucket,
             tenant_id,
-            version_file,
+            version_file: version_file.into(),
             current,
             changed: watch::Sender::default(),
             writer: Mutex::default(),
@@ -284,6 +286,16 @@ impl CatalogStore {
 
     /// Reads the newest catalog. If that fails, the one that was read before stays.
     async fn reload(&self) -> Result<(), ApiError> {
+        let outcome = self.try_reload().await;
+        if let Err(error) = &outcome
+            && let Err(trouble) = &mut *self.current.write().await
+        {
+            trouble.clone_from(&error.message);
+        }
+        outcome
+    }
+
+    async fn try_reload(&self) -> Result<(), ApiError> {
         let newest = self.read_newest().await;
         let newest = newest.map_err(|error| {
             ApiError::unavailable(
@@ -293,13 +305,13 @@ impl CatalogStore {
         })?;
 
         let found = newest.as_ref().map_or(0, |file| file.catalog.version);
-        let seen = self.version_seen();
+        let seen = self.version_seen().await;
         if found < seen {
             let message = format!(
                 "the object store has version {found} of the cluster's catalog, and {seen} was \
                  there before: it is not mounted, or was restored from a copy. Bring the right \
                  one back; to continue with this one and without what is missing, delete {}",
-                self.version_file.display()
+                self.version_file.as_deref().unwrap_or("catalog.version".as_ref()).display()
             );
             return Err(ApiError::unavailable(ErrorCode::ObjectStoreOlder, message));
         }
@@ -313,16 +325,18 @@ impl CatalogStore {
     }
 
     fn remember_version(&self, version: u64) {
-        if let Err(error) = std::fs::write(&self.version_file, version.to_string()) {
+        let Some(file) = &self.version_file else { return };
+        if let Err(error) = std::fs::write(file, version.to_string()) {
             tracing::warn!(%error, "cannot remember the catalog's version");
         }
     }
 
-    fn version_seen(&self) -> u64 {
-        std::fs::read_to_string(&self.version_file)
-            .ok()
-            .and_then(|text| text.trim().parse().ok())
-            .unwrap_or_default()
+    async fn version_seen(&self) -> u64 {
+        let Some(file) = &self.version_file else {
+            return self.get().await.map_or(0, |catalog| catalog.version);
+        };
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        text.trim().parse().unwrap_or_default()
     }
 
     async fn file(&self) -> Result<Arc<CatalogFile>, ApiError> {
@@ -421,6 +435,20 @@ impl CatalogStore {
             ErrorCode::CatalogContended,
             "other control planes keep changing this cluster's catalog: try again, or stop them",
         ))
+    }
+
+    /// Deletes all versions before the newest snapshot, also those that fence earlier writers.
+    ///
+    /// That is safe only where no other control plane can exist. It removes the password that
+    /// earlier versions of `varve up` wrote into each version.
+    pub async fn delete_history(&self) -> Result<(), ApiError> {
+        let file = self.file().await?;
+        let listed = self.bucket.list(&format!("{}/catalog/", self.tenant_id), usize::MAX).await;
+        let mut keys = listed.map_err(|error| not_written(&error))?;
+
+        let oldest_needed = key(self.tenant_id, file.snapshot_version());
+        keys.retain(|key| *key > oldest_needed);
+        self.bucket.delete_all(&keys).await.map_err(|error| not_written(&error))
     }
 
     /// Changes the branch with this timeline, if it is still there.

@@ -2,6 +2,6 @@
 //! conditional put decides which of two writers wins.
 
 pub mod announcing;
-pub(crate) mod catalog_file;
+pub mod catalog_file;
 pub mod catalog_store;
 pub mod roster_store;

@@ -31,9 +31,12 @@ use crate::store::announcing::announce;
 
 /// The copy, below a node's directory.
 pub const COPY_FILE: &str = "roster";
+/// The version of a roster that a standalone node has made, and not stored yet.
+pub const UNSTORED: u64 = 0;
 const TENANT_KEY: &str = "cluster";
-/// Raised when older programs would misunderstand a roster.
-const FORMAT: u64 = 1;
+/// Raised when older programs would misunderstand a roster. In format 2, a node may list its
+/// safekeepers.
+const FORMAT: u64 = 2;
 /// How often a change is retried because other writers were faster. All nodes of a new cluster
 /// start at once.
 const ATTEMPTS: usize = 200;
@@ -45,7 +48,9 @@ fn key(tenant_id: TenantId, version: u64) -> String {
 fn encode(roster: &Roster) -> String {
     let json = serde_json::to_string_pretty(roster)
         .unwrap_or_else(|error| unreachable!("a roster is plain data: {error}"));
-    format!("{FORMAT} {:08x}\n{json}", crc32c::crc32c(json.as_bytes()))
+    let has_lists = roster.nodes.iter().any(|node| node.safekeepers.is_some());
+    let format = if has_lists { FORMAT } else { 1 };
+    format!("{format} {:08x}\n{json}", crc32c::crc32c(json.as_bytes()))
 }
 
 fn decode(bytes: &[u8]) -> anyhow::Result<Roster> {
@@ -92,6 +97,28 @@ async fn newest_key(
     Ok(bucket.list(&format!("{tenant_id}/roster/"), 1).await?.pop())
 }
 
+/// The cluster that `varve node` finds in `bucket`, if there is one.
+pub async fn find_tenant(bucket: &dyn Bucket) -> anyhow::Result<Option<TenantId>> {
+    match bucket.get(TENANT_KEY).await {
+        Err(BucketError::NotFound(_)) => Ok(None),
+        found => {
+            let tenant_id = String::from_utf8_lossy(&found?).parse().ok();
+            tenant_id.map(Some).with_context(|| format!("the object '{TENANT_KEY}' is damaged"))
+        }
+    }
+}
+
+/// Makes `tenant_id` the cluster that `varve node` finds in `bucket`. Safe to repeat.
+pub async fn claim(bucket: &dyn Bucket, tenant_id: TenantId) -> anyhow::Result<()> {
+    ensure!(
+        bucket::put_once(bucket, TENANT_KEY, tenant_id.to_string().into()).await?,
+        "the object store {} has another cluster of several hosts: move this one to a prefix of \
+         its own first",
+        bucket.address()
+    );
+    Ok(())
+}
+
 /// The newest roster that was seen, and the only way to change it.
 pub struct RosterStore {
     bucket: Arc<dyn Bucket>,
@@ -125,16 +152,18 @@ impl RosterStore {
 
     /// Reads the newest roster of the cluster in `bucket`.
     pub async fn find(bucket: Arc<dyn Bucket>) -> anyhow::Result<RosterStore> {
-        let tenant_id: TenantId = match bucket.get(TENANT_KEY).await {
-            Err(BucketError::NotFound(_)) => {
-                bail!("there is no cluster of nodes in that object store: 'varve init' makes one")
-            }
-            found => String::from_utf8_lossy(&found?)
-                .parse()
-                .ok()
-                .with_context(|| format!("the object '{TENANT_KEY}' is damaged"))?,
-        };
+        let tenant_id = find_tenant(&*bucket).await?.context(
+            "there is no cluster of nodes in that object store: 'varve init' makes one, and \
+             'varve up --address HOST' opens a cluster on one machine to other hosts",
+        )?;
+        RosterStore::of_tenant(bucket, tenant_id).await
+    }
 
+    /// Reads the newest roster of one of the clusters in `bucket`.
+    pub async fn of_tenant(
+        bucket: Arc<dyn Bucket>,
+        tenant_id: TenantId,
+    ) -> anyhow::Result<RosterStore> {
         let key = newest_key(&*bucket, tenant_id)
             .await?
             .context("the object store has lost the list of nodes")?;
@@ -220,11 +249,45 @@ impl RosterStore {
         if let Some(Err(error)) = self
             .copy_file
             .as_ref()
+            .filter(|_| roster.version != UNSTORED)
             .map(|file| wire::durable_file::write(file, encode(&roster).as_bytes()))
         {
             tracing::warn!("the list of nodes is not copied to this disk: {error:#}");
         }
         self.current.send_replace(Arc::new(roster));
+    }
+
+    /// As [`RosterStore::update`], for a standalone node. No other node can know a roster that
+    /// this one lacks, so where the store has none, or an older one, the known roster takes its
+    /// place. The caller has made sure, by the catalog, that this is the right store.
+    pub async fn publish(&self, change: impl Fn(&mut Roster)) -> anyhow::Result<()> {
+        let _turn = self.turn.lock().await;
+        for _ in 0..ATTEMPTS {
+            let known = self.get();
+            let stored = match newest_key(&*self.bucket, known.tenant_id).await? {
+                Some(key) => Some(read(&*self.bucket, &key).await?),
+                None => None,
+            };
+
+            let is_newer = |stored: &&Roster| stored.version > known.version;
+            let mut next = stored.as_ref().filter(is_newer).unwrap_or(&known).clone();
+            change(&mut next);
+            if stored.as_ref() == Some(&next) {
+                if next != *known {
+                    self.remember(next);
+                }
+                return Ok(());
+            }
+
+            (next.version, next.nonce) = (next.version + 1, rand::random());
+            let key = key(next.tenant_id, next.version);
+            if bucket::put_once(&*self.bucket, &key, encode(&next).into()).await? {
+                self.remember(next);
+                return Ok(());
+            }
+        }
+
+        bail!("other clients keep changing the list of nodes: try again")
     }
 
     /// Changes the newest roster. `change` is called again if another writer was faster; if it
@@ -347,7 +410,7 @@ mod tests {
                 .contains("damaged")
         );
         assert!(
-            decode(format!("2{}", &text[1..]).as_bytes())
+            decode(format!("3{}", &text[1..]).as_bytes())
                 .unwrap_err()
                 .to_string()
                 .contains("newer Varve")

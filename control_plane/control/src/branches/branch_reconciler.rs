@@ -1,4 +1,4 @@
-//! Reconciles storage with the branches in the catalog, and retries until the two agree.
+//! Carries out the steps that make storage agree with the branches in the catalog.
 //!
 //! The catalog alone says what is left to do, so a branch at rest costs no request. Each step is
 //! idempotent and is recorded in the catalog after it has been done. After a crash, the next
@@ -9,14 +9,14 @@
 //! exist there. Its WAL goes with its last child, or earlier if the pageserver has handed all its
 //! pages down and deleted it: `garbage` notices that.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::branch::{Branch, Stage};
-use futures::StreamExt as _;
+
 use node::shared::state::SharedState;
-use planner::steps::{Step, due};
+use planner::actions::Step;
+use planner::decisions::steps::due;
 use tokio::time::{Instant, sleep};
 use types::TimelineId;
 use wire::http::ApiError;
@@ -28,48 +28,20 @@ use crate::safekeepers::membership;
 
 /// How long a request to delete a branch waits for the branch's data to be gone.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay between two attempts.
-const DELAY: Duration = Duration::from_secs(10);
-/// The number of steps that run at the same time.
-const PARALLEL: usize = 16;
 
-/// Runs the steps that are due, until the control plane exits.
-///
-/// The loop also polls without being woken: a change whose put seemed to have failed may appear in
-/// the catalog later.
-pub async fn keep_reconciling(state: Arc<SharedState>) {
-    loop {
-        if let Err(error) = state.catalog.settle().await {
-            tracing::warn!("a change of the catalog is still open: {error}");
-        }
-
-        let due = state.catalog.get().await.map(|catalog| due(&catalog)).unwrap_or_default();
-        let attempts =
-            futures::stream::iter(due).map(|(id, step)| attempt_in_background(&state, id, step));
-        let succeeded: Vec<bool> = attempts.buffer_unordered(PARALLEL).collect().await;
-
-        if let Err(error) = retention_reconciler::reconcile_in_background(&state).await {
-            // The failure is already listed as a problem of the branch or of the object store.
-            tracing::debug!("retention is reconciled later: {error}");
-        }
-
-        // One step may unblock the next: a parent is deleted after its children.
-        let delay = if succeeded.contains(&true) { Duration::ZERO } else { DELAY };
-        tokio::select! {
-            () = state.reconciler_wakeup.notified() => {}
-            () = sleep(delay) => {}
-        }
-    }
-}
-
-async fn attempt_in_background(state: &SharedState, id: TimelineId, step: Step) -> bool {
+/// Runs a step for the planner.
+pub async fn attempt_in_background(
+    state: &SharedState,
+    id: TimelineId,
+    step: Step,
+) -> Result<(), ApiError> {
     // These two may take long, and concern nothing that users can still change.
     let _changing = if matches!(step, Step::Delete | Step::Reduce) {
         None
     } else {
         Some(state.change_lock.lock().await)
     };
-    attempt(state, id, step).await.is_ok()
+    attempt(state, id, step).await
 }
 
 /// Creates what storage lacks of a branch. Needs the change lock.
@@ -86,7 +58,7 @@ pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
     let _ = retention_reconciler::reconcile_and_report(state).await;
 }
 
-/// Deletes a branch for its users, and leaves its data to [`keep_reconciling`]. Needs the change
+/// Deletes a branch for its users, and leaves its data to the planner. Needs the change
 /// lock.
 ///
 /// The branch is marked first, and loses its name when no process of it is left.
@@ -95,9 +67,7 @@ pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), 
         |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?);
     state.catalog.update(mark).await?;
     state.problems.clear_subject(&branch.name);
-    let freed = attempt(state, branch.timeline_id, Step::FreeName).await;
-    state.reconciler_wakeup.notify_one();
-    freed
+    attempt(state, branch.timeline_id, Step::FreeName).await
 }
 
 /// Waits briefly until no step is left for a branch and its ancestors. Returns whether that

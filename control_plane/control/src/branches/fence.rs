@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Deposes every compute of a branch that was started so far. Returns the branch with the
 /// generation that this took.
 pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Branch, ApiError> {
-    let next_start = |branch: &mut Branch| branch.generation = Generation(branch.generation.0 + 1);
+    let next_start = |branch: &mut Branch| _ = branch.take_generation(Generation(0));
     let branch =
         state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await?;
 

@@ -1,9 +1,5 @@
 //! Removes what deleted timelines leave behind: the WAL of parents that the pageserver has dropped,
 //! and tombstones.
-//!
-//! Each round asks only the storage roles, which answer from memory. The object store gets requests
-//! when there is something to remove.
-//!
 //! # Tombstones (hazard H-S59)
 //! A deleted timeline leaves a file on each safekeeper, and its first and last manifests in the
 //! object store. They refuse late writers while the catalog still names the timeline. Afterwards no
@@ -15,8 +11,6 @@
 //! crash it starts again.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
 
 use bucket::Bucket;
 use catalog::Catalog;
@@ -24,15 +18,12 @@ use catalog::branch::Stage;
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use node::shared::state::SharedState;
-use tokio::time::sleep;
+use node::shared::storage::SafekeeperClient;
+
 use types::{Lsn, TenantId, TimelineId};
-use wire::problems::ProblemCode;
+
 use wire::safekeeper::{ForgetTombstones, Tombstones};
 
-/// The interval between two rounds.
-const INTERVAL: Duration = Duration::from_secs(5);
-/// The delay after a round that has failed.
-const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Tombstones are removed when a safekeeper has this many. Each removal lists all timelines in the
 /// object store.
 const TOMBSTONES_MAX: usize = 100;
@@ -41,50 +32,17 @@ const FORGET_STEP: usize = 10_000;
 /// Timelines whose objects are removed at the same time.
 const PARALLEL: usize = 16;
 
-/// Collects garbage until the control plane ends.
-pub async fn keep_collecting(state: Arc<SharedState>) {
-    loop {
-        let wal = delete_dropped_parents(&state).await;
-        let tombstones = remove_tombstones(&state).await;
-        match wal.and(tombstones) {
-            Ok(()) => {
-                state.problems.clear(ProblemCode::GarbageCollection, "");
-                sleep(INTERVAL).await;
-            }
-            Err(error) => {
-                let message = format!(
-                    "remains of deleted branches cannot be removed, and Varve keeps retrying: \
-                     {error:#}"
-                );
-                if state.problems.set(ProblemCode::GarbageCollection, "", &message) {
-                    tracing::warn!("{message}");
-                }
-                sleep(RETRY_INTERVAL).await;
-            }
-        }
-    }
-}
-
-/// Deletes the WAL of deleted parents whose pages the pageserver has handed down to their children
+/// Deletes the WAL of a deleted parent whose pages the pageserver has handed down to its children
 /// (hazard H-S58).
-async fn delete_dropped_parents(state: &SharedState) -> anyhow::Result<()> {
-    // A catalog that cannot be read, or a role that does not answer, is a problem of the cluster
-    // already.
-    let Ok(catalog) = state.catalog.get().await else { return Ok(()) };
-    let reduced = catalog.branches.watched().filter(|branch| branch.stage == Stage::Reduced);
-    let reduced: Vec<TimelineId> = reduced.map(|branch| branch.timeline_id).collect();
-    let Ok(dropped) = state.storage.deleted_on_pageserver(&reduced).await else { return Ok(()) };
+pub async fn delete_dropped_parent(state: &SharedState, id: TimelineId) -> anyhow::Result<()> {
+    let catalog = state.catalog.get().await?;
+    state.storage.delete_timeline(id).await?;
 
-    for id in dropped {
-        state.storage.delete_timeline(id).await?;
-        // A recovery of a descendant from the archive must hear that this WAL has expired, not that
-        // the archive ends here.
-        let archive = archive::Archive::new(state.bucket.clone(), catalog.tenant_id);
-        archive.trim(id, Lsn::MAX, catalog.wal_segment_size).await?;
-        state.catalog.update_branch(id, |parent| parent.stage = Stage::Gone).await?;
-        state.reconciler_wakeup.notify_one();
-    }
-    Ok(())
+    // A recovery of a descendant from the archive must hear that this WAL has expired, not that the
+    // archive ends here.
+    let archive = archive::Archive::new(state.bucket.clone(), catalog.tenant_id);
+    archive.trim(id, Lsn::MAX, catalog.wal_segment_size).await?;
+    Ok(state.catalog.update_branch(id, |parent| parent.stage = Stage::Gone).await?)
 }
 
 /// The tombstones of a safekeeper that the catalog does not name.
@@ -97,26 +55,34 @@ fn forgotten(catalog: &Catalog, tombstones: &Tombstones) -> Vec<TimelineId> {
         .collect()
 }
 
-async fn remove_tombstones(state: &SharedState) -> anyhow::Result<()> {
-    let asked = state
-        .storage
-        .safekeepers()
-        .into_iter()
-        .map(async |safekeeper| Some((safekeeper.tombstones().await.ok()?, safekeeper)));
-    let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    let Ok(catalog) = state.catalog.get().await else { return Ok(()) };
+/// The tombstones of the safekeepers that answer.
+async fn list_tombstones(state: &SharedState) -> Vec<(Tombstones, SafekeeperClient)> {
+    let safekeepers = state.storage.safekeepers().into_iter();
+    let asked =
+        safekeepers.map(async |safekeeper| Some((safekeeper.tombstones().await.ok()?, safekeeper)));
+    join_all(asked).await.into_iter().flatten().collect()
+}
 
-    let has_many = answers
-        .iter()
-        .any(|(tombstones, _)| forgotten(&catalog, tombstones).len() >= TOMBSTONES_MAX);
-    // The object store was restored from a copy, and the safekeeper would refuse all new branches.
-    let went_back =
-        answers.iter().any(|(tombstones, _)| tombstones.catalog_version_min > catalog.version);
-    if !has_many && !went_back {
-        return Ok(());
-    }
+fn has_many(catalog: &Catalog, tombstones: &Tombstones) -> bool {
+    forgotten(catalog, tombstones).len() >= TOMBSTONES_MAX
+}
 
-    if has_many {
+/// Whether [`remove_tombstones`] has work.
+pub async fn has_old_tombstones(state: &SharedState) -> bool {
+    let answers = list_tombstones(state).await;
+    let Ok(catalog) = state.catalog.get().await else { return false };
+    answers.iter().any(|(tombstones, _)| {
+        // The object store was restored from a copy, and the safekeeper would refuse all new
+        // branches.
+        has_many(&catalog, tombstones) || tombstones.catalog_version_min > catalog.version
+    })
+}
+
+/// Removes the tombstones that the catalog does not name.
+pub async fn remove_tombstones(state: &SharedState) -> anyhow::Result<()> {
+    let answers = list_tombstones(state).await;
+    let catalog = state.catalog.get().await?;
+    if answers.iter().any(|(tombstones, _)| has_many(&catalog, tombstones)) {
         let without_wal = answers
             .iter()
             .flat_map(|(tombstones, _)| tombstones.timeline_ids.iter().copied())

@@ -45,7 +45,7 @@ pub async fn position_at(
     at: Option<Moment>,
 ) -> Result<Position, ApiError> {
     let catalog = state.catalog.get().await?;
-    state.deadlines().renew(branch);
+    state.renew(branch);
     let end =
         state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
 

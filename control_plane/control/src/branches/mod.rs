@@ -95,21 +95,18 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
     let (ancestor, start) = history::branch_point(state, parent, moment).await?;
     endpoint_files::delete_leftovers(state, &new.name).await?;
 
+    let timeline_id = TimelineId(rand::random());
+    let _operation = state.node.begin_operation(timeline_id);
     let add = |catalog: &mut Catalog| {
         catalog.check_new_name(&new.name)?;
         let branch = Branch {
             // Another control plane may have deleted or restored it.
             parent_id: Some(catalog.same_branch(parent)?.branch_id),
             ephemeral: new.ephemeral,
+            settings: catalog.same_branch(parent)?.settings.clone(),
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
-            ..catalog.next_branch(
-                &new.name,
-                TimelineId(rand::random()),
-                ancestor,
-                start,
-                Timestamp::now(),
-            )
+            ..catalog.next_branch(&new.name, timeline_id, ancestor, start, Timestamp::now())
         };
         catalog.branches.put(branch.clone());
         Ok(branch)
@@ -136,7 +133,7 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
     branch_reconciler::advance(state, branch.timeline_id, Stage::Incomplete, Stage::Complete)
         .await
         .map_err(not_stored)?;
-    state.deadlines().set(&branch, expiry::now());
+    expiry::note(state, &branch);
 
     Ok(Branch { stage: Stage::Complete, ..branch })
 }
@@ -193,7 +190,6 @@ pub async fn delete(
     }
     drop(changing);
 
-    state.reconciler_wakeup.notify_one();
     Ok(Deleted {
         deleted: name.to_owned(),
         finished: branch_reconciler::await_done(state, branch).await?,
@@ -217,7 +213,7 @@ pub async fn set_expiry(
     let set = |branch: &mut Branch| branch.expires_at = expiry.seconds.map(from_now);
     let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, set)?)).await?;
 
-    state.deadlines().set(&branch, expiry::now());
+    expiry::note(state, &branch);
     Ok(branch)
 }
 
@@ -234,7 +230,7 @@ pub async fn renew(state: &SharedState, name: &str, seconds: u64) -> Result<Bran
         return Err(ApiError::conflict(ErrorCode::BranchNotEphemeral, message));
     }
 
-    state.deadlines().renew(&branch);
+    state.renew(&branch);
     if branch.lease_seconds == Some(seconds) {
         return Ok(branch);
     }

@@ -8,9 +8,9 @@
 //! `branch_reconciler` deletes. After the switch, `branch_reconciler` deletes the parts of the old
 //! timeline that are no longer needed.
 //!
-//! Endpoints are stopped without being marked as stopped on purpose, so after a crash supervision
-//! starts them again. Each start is a change of the catalog. So a switch whose put is still in
-//! flight takes effect either before that start or never.
+//! Endpoints are stopped and still should run, so after a crash the planner starts them again. Each
+//! start is a change of the catalog. So a switch whose put is still in flight takes effect either
+//! before that start or never.
 //!
 //! An endpoint's files carry the name of its branch. They are copied to the new name before the
 //! catalog has that name, and deleted under the old name afterwards. Files that a crash leaves
@@ -20,6 +20,7 @@ use axum::http::StatusCode;
 use catalog::branch::{Branch, Position, Stage};
 use catalog::{Catalog, CatalogError, MAIN};
 use jiff::Timestamp;
+use node::shared::node::Operation;
 use node::shared::state::SharedState;
 use node::supervisor::endpoint_files;
 use serde::{Deserialize, Serialize};
@@ -132,17 +133,14 @@ async fn replace_timeline(
     }
 
     branch_reconciler::complete(state, branch.timeline_id).await?;
-    let draft = make_draft(state, branch, source, at).await;
-    // The reconciler gets the lock after this operation, and finds the draft if it has failed.
-    state.reconciler_wakeup.notify_one();
-    let draft = draft?;
+    let (draft, operation) = make_draft(state, branch, source, at).await?;
 
     let paused = Paused::stop(state, &branch.name).await?;
     let switched = switch(state, branch, draft, keep_as).await;
     drop(changing);
-    state.reconciler_wakeup.notify_one();
 
     let warnings = paused.start_as(state, &branch.name).await;
+    drop(operation);
     let switched = switched?;
     branch_reconciler::await_done(state, branch).await?;
     Ok(Switched { branch: switched, warnings })
@@ -153,7 +151,7 @@ async fn make_draft(
     branch: &Branch,
     source: &Branch,
     at: Option<Moment>,
-) -> Result<TimelineId, ApiError> {
+) -> Result<(TimelineId, Operation), ApiError> {
     branch_reconciler::complete(state, source.timeline_id).await?;
     let (owner, start) = history::branch_point(state, source, at).await?;
     let ancestors = state
@@ -181,16 +179,15 @@ async fn make_draft_on(
     source: &Branch,
     ancestor: TimelineId,
     start: Boundary,
-) -> Result<TimelineId, ApiError> {
+) -> Result<(TimelineId, Operation), ApiError> {
+    // The planner deletes a draft that no command is working on.
+    let timeline_id = TimelineId(rand::random());
+    let operation = state.node.begin_operation(timeline_id);
+
     let add = |catalog: &mut Catalog| {
         catalog.same_branch(source)?;
-        let mut draft = catalog.next_branch(
-            &branch.name,
-            TimelineId(rand::random()),
-            ancestor,
-            start,
-            Timestamp::now(),
-        );
+        let mut draft =
+            catalog.next_branch(&branch.name, timeline_id, ancestor, start, Timestamp::now());
         draft.hide();
         draft.stage = Stage::Draft;
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
@@ -200,7 +197,7 @@ async fn make_draft_on(
 
     let draft = state.catalog.update(add).await?;
     state.storage.create_timeline(&*state.catalog.get().await?, &draft).await?;
-    Ok(draft.timeline_id)
+    Ok((timeline_id, operation))
 }
 
 async fn switch(

@@ -19,12 +19,9 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::Retention;
-use catalog::roles::PAGESERVER;
-use node::directory::cluster::history_in;
-use node::shared::blocking::internal;
 use node::shared::state::SharedState;
-use node::supervisor::process_start;
-use planner::retention::{self, Updates};
+use planner::decisions::branches::cluster_retention;
+use planner::decisions::retention::{self, Updates};
 use types::TimelineId;
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
@@ -80,7 +77,7 @@ impl Backend for SharedState {
         catalog_version: u64,
     ) -> Result<(), ApiError> {
         let outcome = self.storage.set_history(id, retention.seconds, Some(catalog_version)).await;
-        if !outcome.as_ref().is_err_and(|error| error.status == StatusCode::CONFLICT) {
+        if !outcome.as_ref().is_err_and(|error| error.code == ErrorCode::OldCatalog) {
             return outcome;
         }
 
@@ -94,17 +91,12 @@ impl Backend for SharedState {
     }
 }
 
-/// The cluster's retention period, in seconds. While `cluster.toml` and the running pageserver
-/// disagree, the longer of their two periods counts.
-pub fn cluster_seconds(state: &SharedState) -> Result<u64, ApiError> {
-    let configured = state.history_seconds().map_err(internal);
-    if state.node.is_some() {
-        return configured;
-    }
-    match process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)? {
-        Some(running) => Ok(history_in(&running).max(configured.unwrap_or_default())),
-        None => configured,
-    }
+/// The cluster's retention period, in seconds: see [`cluster_retention`].
+pub fn cluster_seconds(state: &SharedState) -> u64 {
+    // The view may be a moment behind the roster.
+    let mut view = state.node.view();
+    view.roster = state.node.roster.get();
+    cluster_retention(&view)
 }
 
 /// Gives all timelines the retention that the catalog asks for, as far as the pageserver takes it.
@@ -162,6 +154,14 @@ pub async fn extend_for_cluster(
     seconds_next: u64,
 ) -> Result<(), ApiError> {
     let longer = seconds_now.max(seconds_next);
+
+    // A request for an earlier period may still be on its way, with the catalog's present version
+    // (hazard H-S81).
+    let catalog = backend.catalog().await?;
+    if !retention::extensions(&catalog, &catalog, longer).is_empty() {
+        backend.update_catalog(|_| Ok(())).await.map_err(not_changed)?;
+    }
+
     let failures = apply(backend, |catalog| retention::extensions(catalog, catalog, longer))
         .await
         .map_err(not_changed)?;
@@ -201,7 +201,7 @@ pub async fn finish_for_cluster(state: &SharedState) -> Result<(), ApiError> {
 /// As [`reconcile`]. Each failure is reported as a problem of the cluster until a later call
 /// succeeds.
 pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
-    let failures = reconcile(state, cluster_seconds(state)?).await?;
+    let failures = reconcile(state, cluster_seconds(state)).await?;
     let catalog = state.catalog.get().await?;
 
     let mut names = BTreeSet::new();
@@ -225,21 +225,6 @@ pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
         }
     }
     all_done(Ok(failures))
-}
-
-/// As [`reconcile_and_report`], for a caller without the change lock. It takes that lock only if
-/// there is something to do.
-pub async fn reconcile_in_background(state: &SharedState) -> Result<(), ApiError> {
-    let has_problem =
-        state.problems.list().iter().any(|problem| problem.code == ProblemCode::HistoryPending);
-    if !has_problem
-        && retention::updates(&*state.catalog.get().await?, cluster_seconds(state)?).is_empty()
-    {
-        return Ok(());
-    }
-
-    let _changing = state.change_lock.lock().await;
-    reconcile_and_report(state).await
 }
 
 /// Marks the retention as unknown in the catalog wherever `plan` has an update. Returns these
@@ -311,6 +296,11 @@ async fn apply(
 
     updates.retain(|id, _| !failures.contains_key(id));
     let finish = |catalog: &mut Catalog| {
+        // Another control plane may have sent other values since. Then these are sent again.
+        if catalog.version != catalog_version {
+            return Ok(());
+        }
+
         for (id, retention) in &updates {
             catalog.branches.change(*id, |timeline| timeline.note_retention(Some(*retention)));
         }

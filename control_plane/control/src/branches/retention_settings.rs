@@ -1,20 +1,18 @@
 //! Retention periods: how far back history reaches, in the whole cluster and in single branches.
 //! `retention` turns them into what each timeline keeps.
 //!
-//! The cluster's period is part of the pageserver's configuration in `cluster.toml`, so that it
-//! applies from the moment the pageserver starts. A crash between changing the file and restarting
-//! the pageserver leaves the old period until the next `varve up`. A branch's period is in the
-//! catalog. Either way, the caller gets its answer only once the new period is in effect.
+//! The cluster's period is in the roster, and the pageserver's node restarts the pageserver when it
+//! changes. Where `cluster.toml` has the period too, that file is changed first, and `varve up`
+//! copies it into the roster. A branch's period is in the catalog. Either way, the caller gets its
+//! answer only once the new period is in effect.
 
 use std::time::Duration;
 
-use catalog::roles::{PAGESERVER, Role};
 use node::directory::cluster::history_in;
-use node::shared::blocking::{self, internal};
+use node::shared::blocking::internal;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
-use node::supervisor::process_start;
-use node::supervisor::storage_roles::{self, StorageRole};
+
 use serde::{Deserialize, Serialize};
 use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::History;
@@ -24,8 +22,8 @@ use crate::branches::{branch_reconciler, retention_reconciler};
 /// Longest retention period, lease or lifetime of a branch: a hundred years, with which no date
 /// overflows.
 pub const SECONDS_MAX: u64 = 36_525 * 24 * 3600;
-/// Longest that the pageserver may take to stop before it is killed; killing it loses nothing.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest wait for the pageserver to run with a new period.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A length of time.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -46,43 +44,51 @@ pub fn check_seconds(seconds: Option<u64>) -> Result<(), ApiError> {
     ))
 }
 
-/// The retention period with which the pageserver was last started.
-pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
-    if state.node.is_some() {
-        return Ok(Period { seconds: state.history_seconds().map_err(internal)? });
-    }
-
-    let configuration =
-        process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
-    Ok(Period { seconds: history_in(&configuration.unwrap_or_default()) })
+/// The cluster's retention period.
+pub fn of_cluster(state: &SharedState) -> Period {
+    Period { seconds: state.node.roster.get().history_seconds }
 }
 
 /// Sets the retention period of all branches that have none of their own.
 pub async fn set_for_cluster(state: &SharedState, period: Period) -> Result<Period, ApiError> {
     check_seconds(Some(period.seconds))?;
     let _changing = state.change_lock.lock().await;
+    change_for_cluster(state, period.seconds).await?;
+    Ok(of_cluster(state))
+}
+
+/// Puts the period in `cluster.toml` into effect, if people may edit it there. Needs the change
+/// lock.
+pub async fn adopt_from_file(state: &SharedState) -> Result<(), ApiError> {
+    let seconds =
+        history_in(&state.cluster.current_settings().map_err(internal)?.configuration.pageserver);
+    if state.profile().has_retention_in_file && seconds != of_cluster(state).seconds {
+        change_for_cluster(state, seconds).await?;
+    }
+    Ok(())
+}
+
+async fn change_for_cluster(state: &SharedState, seconds: u64) -> Result<(), ApiError> {
     let has_data = state.catalog.exists().await;
     if has_data {
         state.catalog.refresh().await?;
         retention_reconciler::extend_for_cluster(
             state,
-            retention_reconciler::cluster_seconds(state)?,
-            period.seconds,
+            retention_reconciler::cluster_seconds(state),
+            seconds,
         )
         .await?;
     }
 
-    if let Some(node) = &state.node {
-        set_in_roster(node, period.seconds).await?;
-    } else {
-        state.cluster.set_history(period.seconds).map_err(internal)?;
-        apply_to_pageserver(state).await?;
+    if state.profile().has_retention_in_file {
+        state.cluster.set_history(seconds).map_err(internal)?;
     }
+    set_in_roster(&state.node, seconds).await?;
 
     if has_data {
         retention_reconciler::finish_for_cluster(state).await?;
     }
-    of_cluster(state)
+    Ok(())
 }
 
 /// Writes the period to the roster, and waits until it is in effect. The node that runs the
@@ -103,36 +109,7 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
             "the new retention period is saved, and takes effect once a pageserver runs",
         )
     };
-    tokio::time::timeout(STOP_TIMEOUT, counts).await.map_err(late)
-}
-
-/// Restarts the pageserver if its retention period differs from the one in `cluster.toml`. Needs
-/// the change lock.
-pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
-    let settings = state.cluster.current_settings().map_err(internal)?;
-    let stopping = state.process_lock(PAGESERVER).lock_owned().await;
-    if history_in(&settings.configuration.pageserver) == of_cluster(state)?.seconds {
-        return Ok(());
-    }
-
-    // Do not stop the pageserver if it could not start again.
-    process_start::check_configuration::<pageserver::Config>(
-        &state.cluster,
-        Role::Pageserver,
-        PAGESERVER,
-    )
-    .map_err(internal)?;
-    state.catalog.refresh().await?;
-
-    let processes = state.processes.clone();
-    blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
-    drop(stopping);
-
-    storage_roles::start_all(
-        state,
-        &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())],
-    )
-    .await
+    tokio::time::timeout(RESTART_TIMEOUT, counts).await.map_err(late)
 }
 
 /// A branch's retention period, and the oldest moment that can be read.
@@ -153,16 +130,14 @@ pub async fn set_for_branch(
     branch_reconciler::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id)
         .await?;
 
-    let outcome = retention_reconciler::set_period(
+    // The planner finishes or undoes what a failure leaves.
+    retention_reconciler::set_period(
         state,
         name,
         seconds,
-        retention_reconciler::cluster_seconds(state)?,
+        retention_reconciler::cluster_seconds(state),
     )
-    .await;
-    // What a failure has left is finished or undone in the background.
-    state.reconciler_wakeup.notify_one();
-    outcome?;
+    .await?;
 
     of_branch(state, name).await
 }

@@ -1,21 +1,22 @@
-//! The endpoints of branches, wherever they run: on this machine (`computes`), or on the node that
-//! they are given (`hosts::placement`).
+//! What commands do with the endpoints of branches: describe, start, stop and restart them.
 
-pub(crate) mod failover;
+pub mod config;
 pub(crate) mod placement;
 
 use anyhow::Context as _;
+use catalog::addresses::with_port;
 use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
+use catalog::roster::{NodeEntry, NodeRole, NodeState};
 use node::shared::blocking::internal;
-use node::shared::node::Node;
+use node::shared::node::Operation;
 use node::shared::state::SharedState;
 use node::supervisor::{computes, endpoint_files};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
-use types::Generation;
-use wire::http::ApiError;
+use types::{Generation, NodeId};
+use wire::http::{ApiError, ErrorCode};
 
 /// Whether an endpoint accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +44,7 @@ pub struct Endpoint {
     /// How to connect, with the generated password if the cluster keeps it; only while it is
     /// running.
     pub connection_string: Option<String>,
-    /// How often it was started.
+    /// Rises each time it is started on request, or moves.
     #[schema(value_type = u32)]
     pub generation: Generation,
     /// Whether it is started again when it ends, and by `varve up` after `varve down`: it ran
@@ -57,35 +58,42 @@ pub struct Endpoint {
 
 /// Whether an endpoint has a process.
 pub fn is_running(state: &SharedState, branch: &Branch, kind: EndpointKind) -> bool {
-    match &state.node {
-        Some(node) => node.view().endpoint(branch, kind).is_some(),
-        None => state.processes.is_running(&kind.process_id(&branch.name)),
+    state.node.view().endpoint(branch, kind).is_some_and(|report| !report.is_down)
+}
+
+/// Where clients reach an endpoint now, as libpq lists hosts.
+fn hosts_of(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Option<String> {
+    if state.node.is_standalone() {
+        let process = state.processes.find(&kind.process_id(&branch.name));
+        return process.filter(|process| process.running).map(|process| process.record.listen_pg);
     }
+
+    let view = state.node.view();
+    let is_proxy = |node: &&NodeEntry| {
+        node.is(NodeRole::Proxy) && node.key.is_some() && node.state != NodeState::Leaving
+    };
+    let proxies = view.roster.nodes.iter().filter(is_proxy);
+    let hosts: Vec<String> =
+        proxies.map(|node| with_port(&node.address, branch.port_of(kind))).collect();
+    view.is_serving(branch, kind).then(|| hosts.join(","))
 }
 
 /// An endpoint of `branch` as it is now.
-pub async fn describe(
-    state: &SharedState,
-    branch: &Branch,
-    kind: EndpointKind,
-) -> Result<Endpoint, ApiError> {
-    let (connection_string, should_run, node) = if let Some(node) = &state.node {
-        let (view, placement) = (node.view(), branch.placement(kind));
-        let url = view
-            .is_serving(branch, kind)
-            .then(|| placement::connection_string(&view.roster, branch.port_of(kind)));
-        (url, placement.should_run, placement.node_id.map(|id| view.roster.name_of(id)))
-    } else {
-        let running =
-            state.processes.find(&kind.process_id(&branch.name)).filter(|process| process.running);
-        let password = urlencode(&state.catalog.get().await?.password);
-        let url = running.map(|process| {
-            format!("postgresql://postgres:{password}@{}/postgres", process.record.listen_pg)
-        });
-        (url, computes::should_run(state, branch, kind), None)
-    };
+pub fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Endpoint {
+    let (node, placement) = (&state.node, branch.placement(kind));
+    let connection_string = hosts_of(state, branch, kind).map(|hosts| {
+        let password = node
+            .password()
+            .map(|password| format!(":{}", urlencode(&password)))
+            .unwrap_or_default();
+        // libpq tries the next host only after a timeout.
+        let options = if node.is_standalone() { "" } else { "?connect_timeout=5" };
+        format!("postgresql://postgres{password}@{hosts}/postgres{options}")
+    });
 
-    Ok(Endpoint {
+    let is_stopped_by_hand = placement.node_id == Some(node.id())
+        && state.processes.is_stopped_alone(&kind.process_id(&branch.name));
+    Endpoint {
         branch: branch.name.clone(),
         replica: kind == EndpointKind::Replica,
         standby: kind == EndpointKind::Replica && branch.has_standby,
@@ -96,9 +104,12 @@ pub async fn describe(
         },
         connection_string,
         generation: branch.generation,
-        should_run,
-        node,
-    })
+        should_run: placement.should_run && !is_stopped_by_hand && !branch.ephemeral,
+        node: placement
+            .node_id
+            .filter(|_| !node.is_standalone())
+            .map(|id| node.roster.get().name_of(id)),
+    }
 }
 
 async fn describe_named(
@@ -106,7 +117,7 @@ async fn describe_named(
     name: &str,
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
-    describe(state, state.catalog.get().await?.branch(name)?, kind).await
+    Ok(describe(state, state.catalog.get().await?.branch(name)?, kind))
 }
 
 /// Starts a branch's compute if it is not running, and returns once it accepts connections. From
@@ -116,10 +127,7 @@ pub async fn start(
     name: &str,
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
-    match &state.node {
-        Some(node) => start_on_node(state, node, name, kind).await?,
-        None => computes::start(state, name, kind).await?,
-    }
+    start_on(state, name, kind, None).await?;
     describe_named(state, name, kind).await
 }
 
@@ -136,20 +144,33 @@ pub async fn set_standby(
     state.catalog.update_branch(branch.timeline_id, |branch| branch.has_standby = has_standby).await
 }
 
-async fn start_on_node(
+async fn start_on(
     state: &SharedState,
-    node: &Node,
     name: &str,
     kind: EndpointKind,
+    last_node: Option<NodeId>,
 ) -> Result<(), ApiError> {
-    let branch = state.catalog.get().await?.live_branch(name)?.clone();
-    if kind == EndpointKind::Replica && branch.lacks_checkpoint() {
-        placement::start(state, node, name, EndpointKind::Primary).await?;
-        if !branch.placement.should_run {
-            stop(state, name, EndpointKind::Primary).await?;
-        }
+    if kind == EndpointKind::Replica {
+        write_checkpoint(state, name).await?;
     }
-    placement::start(state, node, name, kind).await
+    placement::start(state, name, kind, last_node).await
+}
+
+/// Starts the primary of a branch that [lacks a checkpoint](Branch::lacks_checkpoint), and stops it
+/// again unless it should run. A crash in between leaves the primary running.
+pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), ApiError> {
+    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    if !branch.lacks_checkpoint() {
+        return Ok(());
+    }
+
+    // The planner would start the replica as soon as the primary has a generation.
+    let _operation = state.node.begin_operation(branch.timeline_id);
+    placement::start(state, name, EndpointKind::Primary, None).await?;
+    if !branch.placement.should_run {
+        stop(state, name, EndpointKind::Primary).await?;
+    }
+    Ok(())
 }
 
 /// Stops a branch's compute until it is started again; committed data stays.
@@ -158,12 +179,15 @@ pub async fn stop(
     name: &str,
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
-    state.catalog.get().await?.branch(name)?;
-    if let Some(node) = &state.node {
-        let _placing = placement::lock(state, name, kind).await;
-        placement::stop(state, node, state.catalog.get().await?.branch(name)?, kind, false).await?;
-    } else {
-        computes::stop(state, name, kind).await?;
+    let _placing = placement::lock(state, name, kind).await;
+    let branch = state.catalog.get().await?.branch(name)?.clone();
+    let is_here = branch.placement(kind).node_id == Some(state.node.id());
+
+    match placement::stop(state, name, kind, false).await {
+        Err(error) if error.code == ErrorCode::ObjectStore && is_here && !branch.deleting => {
+            placement::stop_by_hand(state, &kind.process_id(name)).await?;
+        }
+        outcome => drop(outcome?),
     }
     describe_named(state, name, kind).await
 }
@@ -171,8 +195,7 @@ pub async fn stop(
 /// Stops a branch's compute and starts it again. If something is missing that a start needs, it
 /// goes on running instead.
 ///
-/// On one machine, a crash in between leaves the endpoint stopped on purpose, as
-/// `varve endpoint stop` does. In a cluster of nodes, the next node in control starts it.
+/// After a crash in between, the planner starts it.
 pub async fn restart(
     state: &SharedState,
     branch: &str,
@@ -186,14 +209,14 @@ pub async fn restart(
         ApiError { message, ..error }
     })?;
 
-    if let Some(node) = &state.node {
-        let _placing = placement::lock(state, branch, kind).await;
-        placement::stop(state, node, state.catalog.get().await?.live_branch(branch)?, kind, true)
-            .await?;
-    } else {
-        computes::stop(state, branch, kind).await?;
-    }
-    start(state, branch, kind).await
+    let _operation =
+        state.node.begin_operation(state.catalog.get().await?.live_branch(branch)?.timeline_id);
+    let placing = placement::lock(state, branch, kind).await;
+    let last_node = placement::stop(state, branch, kind, true).await?;
+    drop(placing);
+
+    start_on(state, branch, kind, last_node).await?;
+    describe_named(state, branch, kind).await
 }
 
 /// Checks what a start needs: settings, Postgres, the object store, a quorum and the pageserver.
@@ -220,62 +243,54 @@ pub async fn remove(state: &SharedState, branch: &str) -> Result<(), ApiError> {
     endpoint_files::delete(state, branch).await
 }
 
-/// Both endpoints of a branch, stopped for a moment. They cannot be started until this value is
-/// dropped; then those that ran restart automatically.
+/// Both endpoints of a branch, stopped for a moment. If this is dropped, or the node dies, the
+/// planner starts those that should run.
 pub struct Paused {
-    were_running: Vec<EndpointKind>,
+    /// Each with the node that it had.
+    were_running: Vec<(EndpointKind, Option<NodeId>)>,
     locks: Vec<OwnedMutexGuard<()>>,
+    _operation: Operation,
 }
 
 impl Paused {
     /// Stops them cleanly, unless their settings would keep them from starting again.
     pub async fn stop(state: &SharedState, name: &str) -> Result<Paused, ApiError> {
-        let mut paused = Paused { were_running: vec![], locks: vec![] };
-        if let Some(node) = &state.node {
-            for kind in EndpointKind::ALL {
-                paused.locks.push(placement::lock(state, name, kind).await);
-                let branch = state.catalog.get().await?.live_branch(name)?.clone();
-                if branch.placement(kind).should_run {
-                    placement::stop(state, node, &branch, kind, true).await?;
-                    paused.were_running.push(kind);
-                }
-            }
-            return Ok(paused);
-        }
-
+        let mut locks = Vec::new();
         for kind in EndpointKind::ALL {
+            locks.push(placement::lock(state, name, kind).await);
             let id = kind.process_id(name);
-            paused.locks.push(state.process_lock(&id).lock_owned().await);
             if state.processes.is_running(&id) {
                 computes::check_settings(state, &id)
                     .with_context(|| {
                         format!("nothing was changed, because {id} could not start again")
                     })
                     .map_err(internal)?;
-                paused.were_running.push(kind);
             }
         }
 
-        for kind in paused.were_running.iter().rev() {
-            computes::pause(state, kind.process_id(name)).await?;
+        let branch = state.catalog.get().await?.live_branch(name)?.clone();
+        let mut paused = Paused {
+            were_running: vec![],
+            locks,
+            _operation: state.node.begin_operation(branch.timeline_id),
+        };
+        for kind in [EndpointKind::Replica, EndpointKind::Primary] {
+            let should_run = describe(state, &branch, kind).should_run;
+            let last_node = placement::stop(state, name, kind, should_run).await?;
+            paused.were_running.extend(should_run.then_some((kind, last_node)));
         }
         Ok(paused)
     }
 
     /// Starts those that ran, under the name that their branch has now, and waits for them. Returns
     /// why some do not start.
-    pub async fn start_as(self, state: &SharedState, name: &str) -> Vec<String> {
+    pub async fn start_as(mut self, state: &SharedState, name: &str) -> Vec<String> {
+        self.locks.clear();
         let mut reasons = Vec::new();
-        let mut locks = self.locks.into_iter();
-        for kind in EndpointKind::ALL {
-            // The replica's lock goes last: it may need a checkpoint of the primary.
-            drop(locks.next());
-            let started = match &state.node {
-                _ if !self.were_running.contains(&kind) => continue,
-                Some(node) => start_on_node(state, node, name, kind).await,
-                None => computes::start_again(state, name, kind).await,
-            };
-            reasons.extend(started.err().map(|error| error.message));
+        for (kind, last_node) in self.were_running.iter().rev() {
+            reasons.extend(
+                start_on(state, name, *kind, *last_node).await.err().map(|error| error.message),
+            );
         }
         reasons
     }

@@ -1,177 +1,304 @@
-//! Starts and stops endpoints on other hosts: it writes into the catalog where they are to run, and
+//! Starts and stops endpoints for commands: it writes into the catalog where they are to run, and
 //! waits until their nodes report so.
 //!
 //! # Crash story
-//! Each step is one change of the catalog, which nodes follow by themselves (`hosting`). An
-//! endpoint that should run and has no node gets one from the next node in control (`failover`).
-//! Two nodes that decide at the same time cannot both succeed: a change counts only if the
-//! placement still is what its author saw.
+//! Each step is one change of the catalog, which nodes follow by themselves. An endpoint that
+//! should run and has no node gets one from the planner. A change counts only if the placement
+//! still is what its author saw.
 
-use std::collections::BTreeSet;
+use std::net::TcpListener;
 use std::time::Duration;
 
-use catalog::addresses::{FIRST_BRANCH_PORT, POSTGRES_PORT, with_port};
-use catalog::branch::{Branch, Placement};
+use catalog::Catalog;
+use catalog::MAIN;
+use catalog::branch::Branch;
+use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
-use catalog::roster::{NodeRole, NodeState, Roster};
-use catalog::{Catalog, CatalogError, MAIN};
-use node::shared::node::Node;
+use node::shared::blocking::internal;
 use node::shared::state::SharedState;
-use planner::view::View;
+use node::supervisor::computes;
+use planner::decisions::placement::{Placer, Subject};
+use planner::observed::report::EndpointReport;
+use planner::observed::view::View;
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::timeout;
-use types::NodeId;
+use tokio::time::{Instant, timeout};
+use types::{Generation, NodeId};
 use wire::http::{ApiError, ErrorCode};
 
 /// Longer than a node waits for a start or a stop itself.
 const TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a start waits for the last nodes to open the endpoint's port.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// The poll interval while the view does not change.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How many ports a new endpoint tries, if other programs have them on other hosts.
+const PORT_ATTEMPTS: usize = 20;
+/// How often a change is made again because the planner has changed the placement meanwhile.
+const ATTEMPTS: usize = 5;
 
-/// Keeps this node from moving an endpoint, and from starting or stopping it for another request.
+/// Keeps this node's other requests from starting or stopping an endpoint.
 pub async fn lock(state: &SharedState, branch: &str, kind: EndpointKind) -> OwnedMutexGuard<()> {
     state.process_lock(&format!("placing {}", kind.process_id(branch))).lock_owned().await
 }
 
-/// How clients reach an endpoint: through any proxy node. The string has no password, since nodes
-/// do not know it.
-pub fn connection_string(roster: &Roster, port: u16) -> String {
-    let proxies = roster.nodes.iter().filter(|node| {
-        node.is(NodeRole::Proxy) && node.key.is_some() && node.state != NodeState::Leaving
-    });
-    let hosts: Vec<String> = proxies.map(|node| with_port(&node.address, port)).collect();
-    format!("postgresql://postgres@{}/postgres?connect_timeout=5", hosts.join(","))
-}
-
-/// Gives an endpoint a node unless it has one, and returns once it accepts connections.
+/// Gives an endpoint a node unless it has one, and returns once it accepts connections. It goes
+/// back to `last_node` if nothing speaks against that.
 pub async fn start(
     state: &SharedState,
-    node: &Node,
     name: &str,
     kind: EndpointKind,
+    last_node: Option<NodeId>,
 ) -> Result<(), ApiError> {
-    let placing = lock(state, name, kind).await;
-    let branch = state.catalog.get().await?.live_branch(name)?.clone();
-    if branch.placement(kind).node_id.is_none() {
-        let target = node.view().node_for_endpoint(&branch, kind).ok_or_else(|| {
-            ApiError::unavailable(
-                ErrorCode::NoNode,
-                format!(
-                    "no node can run the endpoint of '{name}' now: 'varve status' shows what they \
-                     lack"
-                ),
-            )
-        })?;
-        place(state, &branch, kind, true, Some(target)).await?;
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let placing = lock(state, name, kind).await;
+        let branch = retry_if_changed(|| place_if_needed(state, name, kind, last_node)).await?;
+        drop(placing);
+
+        await_serving(state, &branch, kind, deadline).await?;
+        // A report may be older than the death of its process.
+        let is_here = state.node.view().own().endpoints.contains_key(&kind.process_id(name));
+        if !is_here
+            || Instant::now() > deadline
+            || computes::await_ready(state, &branch, kind).await?
+        {
+            return Ok(());
+        }
     }
-    drop(placing);
+}
 
-    let version = state.catalog.get().await?.version;
-    let outcome = |view: &View| {
-        let catalog = view.catalog.as_ref().filter(|catalog| catalog.version >= version)?;
-        let Some(branch) =
-            catalog.same_branch(&branch).ok().filter(|branch| branch.placement(kind).should_run)
-        else {
-            return Some(Err(format!("the endpoint of '{name}' was stopped while it started")));
-        };
-        let report = view.endpoint(branch, kind)?;
-        if report.boot_id.is_some() { Some(Ok(())) } else { report.failure.clone().map(Err) }
+async fn retry_if_changed<F: Future<Output = Result<Branch, ApiError>>>(
+    attempt: impl Fn() -> F,
+) -> Result<Branch, ApiError> {
+    for _ in 1..ATTEMPTS {
+        match attempt().await {
+            Err(error) if error.code == ErrorCode::BranchChanged => {}
+            outcome => return outcome,
+        }
+    }
+    attempt().await
+}
+
+/// Places an endpoint that is stopped, and one whose node would not start it now. Needs the
+/// [`lock`].
+async fn place_if_needed(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+    last_node: Option<NodeId>,
+) -> Result<Branch, ApiError> {
+    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    state.update_view().await;
+    let (view, placement, id) = (state.node.view(), branch.placement(kind), kind.process_id(name));
+
+    let has_died = |report: &EndpointReport| {
+        placement.node_id == Some(view.own_id)
+            && report.boot_id.is_some()
+            && !state.processes.is_running(&id)
     };
-    let outcome = timeout(TIMEOUT, node.until(outcome)).await;
-    let outcome = outcome.unwrap_or_else(|_| {
-        Err(format!("the endpoint of '{name}' does not start: 'varve status' tells why"))
+    let is_marked = placement.node_id == Some(view.own_id) && state.processes.is_stopped_alone(&id);
+    let is_down = view
+        .endpoint(&branch, kind)
+        .is_some_and(|report| report.is_down || is_marked || has_died(report));
+    let is_moving = placement.should_run
+        && last_node.is_none()
+        && view.reports.values().any(|report| report.endpoints.contains_key(&id));
+    let is_under_way = if placement.node_id.is_some() { !is_down } else { is_moving };
+    if is_under_way {
+        return Ok(branch);
+    }
+
+    let target =
+        choose_node(state, &branch, kind, last_node.or(placement.node_id)).ok_or_else(|| {
+            let message = format!(
+                "no node can run the endpoint of '{name}' now: 'varve status' shows what they lack"
+            );
+            ApiError::unavailable(ErrorCode::NoNode, message)
+        })?;
+    place(state, &branch, kind, target).await
+}
+
+fn choose_node(
+    state: &SharedState,
+    branch: &Branch,
+    kind: EndpointKind,
+    preferred: Option<NodeId>,
+) -> Option<NodeId> {
+    state.node.decide(|view, history, now| {
+        let (placer, subject) = (Placer::new(view, history, now), Subject::Endpoint(branch, kind));
+        let is_fine = |id: &NodeId| view.is_able(*id) && placer.objections(subject, *id).is_empty();
+        preferred.filter(is_fine).or_else(|| Some(placer.choose(subject)?.0))
+    })
+}
+
+/// Gives an endpoint to `target`. At its first start it also gets a port that is free on all hosts:
+/// nobody knows that port until this returns.
+async fn place(
+    state: &SharedState,
+    branch: &Branch,
+    kind: EndpointKind,
+    target: NodeId,
+) -> Result<Branch, ApiError> {
+    let seen = SeenEndpoint::of(branch, kind);
+    let needs_port =
+        branch.port_of(kind) == 0 && (branch.name != MAIN || kind != EndpointKind::Primary);
+    let give_port = |catalog: &mut Catalog| {
+        let host = if state.profile().listens_directly { "127.0.0.1" } else { &state.node.listen };
+        let is_taken = |error: std::io::Error| error.kind() == std::io::ErrorKind::AddrInUse;
+        let port =
+            catalog.take_port(|port| !TcpListener::bind((host, port)).is_err_and(is_taken))?;
+        catalog.branches.change(seen.timeline_id, |branch| branch.set_port_of(kind, port));
+        Ok::<u16, ApiError>(port)
+    };
+
+    let placed = state.catalog.update(|catalog| {
+        if needs_port {
+            give_port(catalog)?;
+        }
+        Ok(catalog.place(&seen, target, Generation(0))?)
     });
-    outcome.map_err(|reason| ApiError::unavailable(ErrorCode::EndpointStartFailed, reason))?;
+    let placed = placed.await?;
 
+    let mut port = placed.port_of(kind);
+    for _ in 0..if needs_port { PORT_ATTEMPTS } else { 0 } {
+        await_ports(state).await?;
+        if state.node.view().reports.values().all(|report| !report.taken_ports.contains(&port)) {
+            break;
+        }
+        port = state.catalog.update(give_port).await?;
+    }
+    Ok(placed)
+}
+
+/// Waits briefly until all nodes have opened the ports of the newest catalog.
+async fn await_ports(state: &SharedState) -> Result<(), ApiError> {
+    let version = state.catalog.get().await?.version;
     let has_spread = |view: &View| {
-        view.reports.values().all(|report| report.catalog_version >= version).then_some(())
+        let mut reports = view.reports.values().filter(|report| report.reaches_store);
+        reports
+            .all(|report| report.routed_version.unwrap_or(report.catalog_version) >= version)
+            .then_some(())
     };
-    let _ = timeout(SPREAD_TIMEOUT, node.until(has_spread)).await;
+    let _ = timeout(SPREAD_TIMEOUT, state.node.until(has_spread)).await;
     Ok(())
 }
 
-/// Takes an endpoint from its node, and returns once that node has stopped it or is unreachable.
-/// Needs the [`lock`].
-pub async fn stop(
+/// Waits until an endpoint accepts connections, or a start of it has failed.
+async fn await_serving(
     state: &SharedState,
-    node: &Node,
     branch: &Branch,
     kind: EndpointKind,
-    should_run: bool,
-) -> Result<Branch, ApiError> {
-    let before = branch.placement(kind);
-    if before.node_id.is_none() && before.should_run == should_run {
-        return Ok(branch.clone());
-    }
+    deadline: Instant,
+) -> Result<(), ApiError> {
+    let name = &branch.name;
+    state.update_view().await;
+    // A start that takes long has failed once, and may still succeed.
+    let old_failure = state
+        .node
+        .view()
+        .endpoint(branch, kind)
+        .filter(|report| !report.is_down)
+        .and_then(|report| report.failure.clone());
 
-    let branch = place(state, branch, kind, should_run, None).await?;
-    let Some(node_id) = before.node_id else { return Ok(branch) };
+    let outcome = |view: &View| {
+        let now = view.catalog.as_ref()?.same_branch(branch).ok();
+        let Some(branch) = now.filter(|branch| branch.placement(kind).should_run) else {
+            return Some(Err(format!("the endpoint of '{name}' was stopped while it started")));
+        };
 
-    let id = kind.process_id(&branch.name);
-    let version = branch.placement(kind).placed_at;
-    let has_stopped = |view: &View| {
-        let report = view.reports.get(&node_id);
-        report
-            .is_none_or(|report| {
-                report.catalog_version >= version && !report.endpoints.contains_key(&id)
-            })
-            .then_some(())
+        let report = view.endpoint(branch, kind)?;
+        match report.boot_id {
+            Some(_) => Some(Ok(())),
+            None => report
+                .failure
+                .clone()
+                .filter(|failure| Some(failure) != old_failure.as_ref())
+                .map(Err),
+        }
     };
-    timeout(TIMEOUT, node.until(has_stopped)).await.map_err(|_| {
-        let message = format!(
-            "{} has not stopped {id} yet: 'varve status' tells why",
-            node.roster.get().name_of(node_id)
-        );
-        ApiError::unavailable(ErrorCode::EndpointStopFailed, message)
-    })?;
-    Ok(branch)
+
+    let outcome =
+        tokio::time::timeout_at(deadline, state.node.until(outcome)).await.unwrap_or_else(|_| {
+            let unknown =
+                || format!("the endpoint of '{name}' does not start: 'varve status' tells why");
+            Err(old_failure.clone().unwrap_or_else(unknown))
+        });
+    outcome.map_err(|reason| ApiError::unavailable(ErrorCode::EndpointStartFailed, reason))?;
+    await_ports(state).await
 }
 
-/// Records where an endpoint is to run, unless its placement has changed since it was `seen`. Needs
-/// the [`lock`].
-pub async fn place(
+/// Takes an endpoint from its node, and returns that node once it has stopped the endpoint, or
+/// cannot. Needs the [`lock`].
+pub async fn stop(
     state: &SharedState,
-    seen: &Branch,
+    name: &str,
     kind: EndpointKind,
     should_run: bool,
-    node_id: Option<NodeId>,
-) -> Result<Branch, ApiError> {
-    let change = |catalog: &mut Catalog| {
-        let branch = catalog
-            .branches
-            .get(seen.timeline_id)
-            .filter(|branch| branch.placement(kind) == seen.placement(kind));
-        let mut branch = branch
-            .filter(|branch| !(branch.deleting && should_run))
-            .ok_or_else(|| CatalogError::Changed(seen.name.clone()))?
-            .clone();
-
-        branch
-            .set_placement(kind, Placement { should_run, node_id, placed_at: catalog.version + 1 });
-        if should_run && branch.port_of(kind) == 0 {
-            let port = if branch.name == MAIN && kind == EndpointKind::Primary {
-                POSTGRES_PORT
-            } else {
-                free_port(catalog)?
-            };
-            branch.set_port_of(kind, port);
+) -> Result<Option<NodeId>, ApiError> {
+    let release = || async {
+        let before = state.catalog.get().await?.branch(name)?.clone();
+        let (placement, seen) = (before.placement(kind), SeenEndpoint::of(&before, kind));
+        if placement.node_id.is_some() || placement.should_run != should_run {
+            state.catalog.update(|catalog| Ok(catalog.release(&seen, should_run)?)).await?;
         }
-
-        catalog.branches.put(branch.clone());
-        Ok(branch)
+        Ok(before)
     };
-    state.catalog.update(change).await
+    let before = retry_if_changed(release).await?;
+
+    // Somebody has to depose a primary whose node does not learn of the change. If it is to run
+    // again, its next start does that; if it is deleted, the end of its timeline; and otherwise the
+    // planner.
+    let needs_fence = kind == EndpointKind::Primary && !should_run && !before.deleting;
+    let node_id = before.placement(kind).node_id;
+    await_stopped(state, &kind.process_id(name), node_id, needs_fence).await?;
+    Ok(node_id)
 }
 
-/// The lowest port that no endpoint has, below those that Linux gives to outgoing connections.
-fn free_port(catalog: &Catalog) -> Result<u16, ApiError> {
-    let taken: BTreeSet<u16> =
-        catalog.live_branches().flat_map(|branch| [branch.port, branch.replica_port]).collect();
-    let free = (FIRST_BRANCH_PORT..32_768).find(|port| !taken.contains(port));
-    free.ok_or_else(|| {
-        ApiError::conflict(
-            ErrorCode::NoPort,
-            "all ports for endpoints belong to branches: delete some",
-        )
-    })
+/// Waits until no node that acts on the catalog has the process `id`. `last_node` is where it was
+/// placed.
+async fn await_stopped(
+    state: &SharedState,
+    id: &str,
+    last_node: Option<NodeId>,
+    needs_fence: bool,
+) -> Result<(), ApiError> {
+    let (node, version) = (&state.node, state.catalog.get().await?.version);
+    let (mut changes, deadline) = (node.subscribe(), Instant::now() + TIMEOUT);
+
+    loop {
+        changes.mark_unchanged();
+        let lagging = node.decide(|view, history, now| {
+            let placer = Placer::new(view, history, now);
+            view.reports.iter().find_map(|(node_id, report)| {
+                let endpoint = report.endpoints.get(id);
+                let may_have_it = endpoint.is_some()
+                    || (last_node == Some(*node_id) && report.catalog_version < version);
+                let serves = endpoint.is_some_and(|endpoint| endpoint.boot_id.is_some())
+                    && !report.health.hangs();
+                let is_awaited = placer.follows_catalog(*node_id)
+                    || (needs_fence && serves)
+                    || view.roster.is_standalone();
+                (may_have_it && is_awaited).then_some(*node_id)
+            })
+        });
+
+        let Some(node_id) = lagging else { return Ok(()) };
+        if Instant::now() > deadline {
+            let host = if node.is_standalone() {
+                "Varve".into()
+            } else {
+                node.roster.get().name_of(node_id)
+            };
+            let message = format!("{host} has not stopped {id} yet: 'varve status' tells why");
+            return Err(ApiError::unavailable(ErrorCode::EndpointStopFailed, message));
+        }
+        let _ = timeout(POLL_INTERVAL, changes.changed()).await;
+    }
+}
+
+/// Stops an endpoint of this node without the object store, as `varve down PROCESS` does. The
+/// planner records that once it can. Needs the [`lock`].
+pub async fn stop_by_hand(state: &SharedState, id: &str) -> Result<(), ApiError> {
+    state.processes.keep_stopped(id).map_err(internal)?;
+    computes::stop(state, id).await
 }

@@ -1,8 +1,8 @@
 //! Changes of the WAL quorum's members (`docs/rfcs/0002-membership.md`).
 //!
 //! The catalog decides: first a joint quorum, then, once every branch can do without the old
-//! members, the settled one. A crash at any point is harmless: the next `varve up` asks all
-//! safekeepers again and goes on from the catalog.
+//! members, the settled one. A crash at any point is harmless: the planner goes on from the
+//! catalog.
 //!
 //! A safekeeper that was removed, or not admitted yet, is noted as disposable on this machine, and
 //! is deleted. Any other that the catalog does not know stays, and is a problem: the catalog may be
@@ -17,6 +17,7 @@ use catalog::roles::{EndpointKind, safekeeper_id};
 use consensus::{Configuration, Member, NotYet, Report, check_handover};
 use futures::future::join_all;
 use node::directory::cluster::new_nodes;
+use node::peers::founding;
 use node::shared::blocking::{self, internal};
 use node::shared::state::SharedState;
 use node::shared::storage::SafekeeperReport;
@@ -116,19 +117,20 @@ pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekee
 
 /// Starts one more safekeeper on this machine and admits it. Branches can be written all the time.
 pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
-    check_one_machine(state)?;
+    check_has_several(state)?;
     let _changing = state.change_lock.lock().await;
     complete_change(state).await?;
 
     let mut nodes = state.cluster.safekeepers.all();
     let highest = nodes.iter().map(|node| node.node_id.0).max().unwrap_or_default();
-    let node_id = NodeId(highest + 1);
+    let node_id = NodeId(highest.max(state.node.roster.get().node_id_last.0) + 1);
     let new = new_nodes([node_id.0].into_iter()).map_err(internal)?;
     nodes.extend(new.clone());
 
     let id = safekeeper_id(node_id);
     state.processes.set_disposable(&id, true).map_err(internal)?;
     state.cluster.set_safekeepers(&nodes).map_err(internal)?;
+    founding::register(&state.cluster, &state.node).await.map_err(internal)?;
     let new: Vec<StorageRole> = new.into_iter().map(StorageRole::Safekeeper).collect();
     storage_roles::start_all(state, &new).await?;
 
@@ -144,10 +146,18 @@ pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
 /// Goes on without a safekeeper, dead or alive, and deletes what it has. Branches can be written
 /// all the time.
 pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
-    check_one_machine(state)?;
+    check_has_several(state)?;
     let _changing = state.change_lock.lock().await;
     complete_change(state).await?;
     state.storage.safekeeper(node_id)?;
+    if state.own_safekeepers().iter().all(|own| own.node_id != node_id) {
+        let message = format!(
+            "safekeeper {node_id} is on another host: 'varve node remove' takes it out of the \
+             quorum"
+        );
+        return Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message));
+    }
+
     let quorum = state.catalog.get().await?.quorum.clone();
 
     if !has_node(&quorum, node_id) {
@@ -173,31 +183,14 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
     .await
 }
 
-fn check_one_machine(state: &SharedState) -> Result<(), ApiError> {
+/// Refuses to add or remove a safekeeper on a node that has exactly one.
+fn check_has_several(state: &SharedState) -> Result<(), ApiError> {
+    if state.node.entry.safekeepers.is_some() {
+        return Ok(());
+    }
     let message = "in this cluster each node has one safekeeper: 'varve node add' and 'varve node \
                    remove' change the quorum";
-    if state.node.is_none() {
-        Ok(())
-    } else {
-        Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message))
-    }
-}
-
-/// Changes the quorum to these members, unless it has changed since it was `seen`. Needs the
-/// change lock.
-pub async fn change_to(
-    state: &SharedState,
-    seen: &Configuration,
-    wanted: &[Member],
-) -> Result<(), ApiError> {
-    let change = |members: &mut Vec<Member>| {
-        if *members != seen.members {
-            return Err(changed_elsewhere());
-        }
-        *members = wanted.to_vec();
-        Ok(())
-    };
-    change_members(state, change).await.map(drop)
+    Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message))
 }
 
 fn changed_elsewhere() -> ApiError {
@@ -226,11 +219,8 @@ async fn change_members(
             }
             let mut successors = catalog.quorum.members.clone();
             change(&mut successors)?;
-            let joint = catalog.quorum.joint(successors);
-            let joint = joint
-                .map_err(|error| ApiError::conflict(ErrorCode::QuorumInvalid, error.to_string()))?;
-            catalog.quorum = Configuration { generation: catalog.next_generation(), ..joint };
-            Ok(())
+            let begun = catalog.begin_quorum_change(successors);
+            begun.map_err(|error| ApiError::conflict(ErrorCode::QuorumInvalid, error.to_string()))
         })
         .await?;
 
@@ -272,8 +262,12 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
         }
     }
 
-    // The safekeeper of a node comes and goes with that node.
-    if state.node.is_none() { delete_disposable(state, quorum).await } else { Ok(()) }
+    // The only safekeeper of a node comes and goes with that node.
+    if state.node.entry.safekeepers.is_some() {
+        delete_disposable(state, quorum).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Whether a majority of the members has a branch's timeline with this quorum, and so have all
@@ -312,7 +306,11 @@ async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> 
     }
 
     let stays = |old: &Member| joint.successors.iter().any(|new| new.node_id == old.node_id);
-    for removed in joint.members.iter().filter(|old| !stays(old) && state.node.is_none()) {
+    let own = state.own_safekeepers();
+    let is_listed = |old: &Member| {
+        state.node.entry.safekeepers.is_some() && own.iter().any(|own| own.node_id == old.node_id)
+    };
+    for removed in joint.members.iter().filter(|old| !stays(old) && is_listed(old)) {
         state.processes.set_disposable(&safekeeper_id(removed.node_id), true).map_err(internal)?;
     }
 
@@ -352,6 +350,11 @@ async fn await_handover(
             Err(missing) => missing,
         };
 
+        if state.catalog.get().await?.quorum != *joint {
+            // The planner has taken the change back.
+            break Err(changed_elsewhere());
+        }
+
         // A deleted parent never has a leader again. Once it is reduced, its children's pages are
         // safe without its WAL.
         if branch.deleting
@@ -378,8 +381,7 @@ async fn await_handover(
         {
             // Its compute died before a majority had the last WAL. Whether that counts is the next
             // leader's decision.
-            let should_run =
-                endpoints::describe(state, branch, EndpointKind::Primary).await?.should_run;
+            let should_run = state.catalog.get().await?.same_branch(branch)?.placement.should_run;
             endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
             has_started_compute = !should_run;
         }
@@ -534,6 +536,11 @@ async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Resul
     let mut kept = Vec::new();
     let mut disposable = Vec::new();
     for node in state.cluster.safekeepers.all() {
+        if state.node.loopback.is_relayed(&node) {
+            kept.push(node);
+            continue;
+        }
+
         let id = safekeeper_id(node.node_id);
         let is_member = has_node(quorum, node.node_id);
         let is_disposable = state.processes.is_disposable(&id);
@@ -592,5 +599,6 @@ async fn delete_safekeepers(
         ids.iter().for_each(|id| processes.forget(id));
         Ok(())
     };
-    blocking::run(delete).await
+    blocking::run(delete).await?;
+    founding::register(&state.cluster, &state.node).await.map_err(internal)
 }

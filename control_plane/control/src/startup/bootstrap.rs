@@ -7,34 +7,40 @@
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use catalog::Catalog;
+use catalog::addresses::FIRST_BRANCH_PORT;
 use catalog::branch::Branch;
 use catalog::branch_tree::BranchTree;
+use catalog::roster::Roster;
 use consensus::{Configuration, Member};
 use jiff::Timestamp;
 use node::directory::cluster::Cluster;
 use node::directory::local_dirs;
+use node::directory::password;
 use node::directory::private_files::{make_private_dir, write_private};
-use node::shared::blocking;
+use node::peers::founding;
+use node::shared::blocking::{self, internal};
 use node::shared::state::SharedState;
 use types::{Generation, Major, PgTimelineId, TimelineId};
 use wire::http::ApiError;
 use wire::safekeeper::Boundary;
 
-/// Letters and digits that cannot be confused with each other. None needs escaping in a connection
-/// string.
-const PASSWORD_LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
-const PASSWORD_LEN: usize = 24;
+/// Makes the branch `main` with a quorum of `members`, and the catalog with it, unless there is a
+/// catalog. Needs the change lock.
+pub async fn create_unless_done(state: &SharedState, members: Vec<Member>) -> Result<(), ApiError> {
+    if state.catalog.exists().await {
+        return Ok(());
+    }
 
-/// Makes the branch `main` with a quorum of `members`, and the catalog with it.
-pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), ApiError> {
-    // For a cluster of nodes, `varve init` has already made the password. Postgres accepts the
-    // password's verifier in its place.
-    let verifier = state.node.as_ref().map(|node| node.roster.get().password_verifier.clone());
-    let password = if verifier.is_some() { String::new() } else { new_password() };
-    let tar = initdb(&state.cluster, verifier.as_ref().unwrap_or(&password)).await?;
+    // `varve init` has made the password, or an earlier attempt. Postgres accepts its verifier in
+    // its place.
+    if state.node.roster.get().password_verifier.is_empty() {
+        founding::store_password(state, &password::generate()).await.map_err(internal)?;
+    }
+    let tar = initdb(&state.cluster, state.node.roster.get()).await?;
 
     let timeline_id = TimelineId(rand::random());
     let imported = state.storage.import(timeline_id, tar.into()).await?;
@@ -42,11 +48,11 @@ pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), Api
 
     let mut main =
         Branch::new("main".into(), timeline_id, PgTimelineId(1), start, Timestamp::now());
-    main.placement.should_run = state.node.is_some();
+    main.placement.should_run = true;
     let quorum = Configuration::new(Generation(1), members);
     let mut branches = BranchTree::default();
     branches.put(main.clone());
-    let catalog = Catalog {
+    let mut catalog = Catalog {
         version: 0,
         epoch: 0,
         epoch_start: 0,
@@ -55,31 +61,31 @@ pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), Api
         system_id: imported.system_id,
         wal_segment_size: imported.wal_segment_size,
         postgres_version: imported.postgres_version,
-        password,
+        password: String::new(),
+        format_min: None,
+        settings: catalog::settings::Settings::new(),
+        port_last: Some(FIRST_BRANCH_PORT - 1),
         quorum: quorum.map_err(|error| ApiError::internal(error.to_string()))?,
         recovery_generation: None,
         pg_timeline_id_last: main.pg_timeline_id,
         branches,
     };
 
+    if state.profile().listens_directly {
+        founding::choose_ports(&mut catalog)?;
+    }
+
     state.storage.create_on_safekeepers(&catalog, &main, &catalog.quorum.members).await?;
     state.catalog.create(catalog).await
 }
 
-/// A password for the first superuser.
-pub fn new_password() -> String {
-    (0..PASSWORD_LEN)
-        .map(|_| char::from(PASSWORD_LETTERS[rand::random_range(0..PASSWORD_LETTERS.len())]))
-        .collect()
-}
-
 /// A new data directory as a tar file of some 23 MB. Leaves nothing behind on disk.
-async fn initdb(cluster: &Cluster, password: &str) -> Result<Vec<u8>, ApiError> {
+async fn initdb(cluster: &Cluster, roster: Arc<Roster>) -> Result<Vec<u8>, ApiError> {
     let cluster = cluster.clone();
-    let password = password.to_owned();
+
     let make = move || {
         let scratch = local_dirs::reachable_by_postgres(&cluster, "initdb")?;
-        let tar = run_initdb(&cluster, &scratch, &password);
+        let tar = run_initdb(&cluster, &scratch, &roster);
         // If the scratch directory stays, the next attempt clears it.
         let _ = std::fs::remove_dir_all(&scratch);
         tar
@@ -88,7 +94,7 @@ async fn initdb(cluster: &Cluster, password: &str) -> Result<Vec<u8>, ApiError> 
     blocking::run(make).await
 }
 
-fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Result<Vec<u8>> {
+fn run_initdb(cluster: &Cluster, scratch: &Path, roster: &Roster) -> anyhow::Result<Vec<u8>> {
     if scratch.exists() {
         std::fs::remove_dir_all(scratch)
             .with_context(|| format!("cannot clear {}", scratch.display()))?;
@@ -97,7 +103,7 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     let ids = cluster.postgres_ids()?;
     make_private_dir(scratch, ids)?;
     let password_file = scratch.join("password");
-    write_private(&password_file, password)?;
+    write_private(&password_file, &roster.password_verifier)?;
 
     let data = scratch.join("data");
     let mut command = Command::new(cluster.settings.postgres_dir.join("bin/initdb"));
@@ -105,7 +111,7 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     command
         .arg("--username=postgres")
         .args(compute_ctl::initdb_locale_options(&cluster.settings.postgres_dir, major));
-    if cluster.settings.data_checksums {
+    if roster.data_checksums {
         command.arg("--data-checksums");
     } else if major >= Major::V18 {
         command.arg("--no-data-checksums");
@@ -145,16 +151,4 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     tar.mode(tar::HeaderMode::Deterministic);
     tar.append_dir_all(".", &data)?;
     Ok(tar.into_inner()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn passwords_fit_into_a_connection_string_and_differ() {
-        let (a, b) = (new_password(), new_password());
-        assert_ne!(a, b);
-        assert!(a.len() == PASSWORD_LEN && a.bytes().all(|letter| letter.is_ascii_alphanumeric()));
-    }
 }

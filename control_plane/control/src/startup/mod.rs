@@ -1,6 +1,4 @@
-//! Brings a cluster into service: bootstraps a new one, finishes what was interrupted, and keeps
-//! the quorum in line with the roster.
+//! Brings a cluster into service: bootstraps a new one, and finishes what was interrupted.
 
-pub mod bootstrap;
-pub(crate) mod quorum;
+pub(crate) mod bootstrap;
 pub(crate) mod up;

@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
-use bucket::guard::{self, Guard};
+use bucket::guard::Guard;
 use catalog::branch::{Branch, Stage};
 use catalog::roles::EndpointKind;
+use catalog::roster::SAFEKEEPERS_MIN;
 use catalog::{Catalog, MAIN};
 use jiff::{SignedDuration, Timestamp};
+use node::peers::following;
 use node::processes::Process;
 use node::shared::state::SharedState;
 use node::supervisor::{endpoint_files, storage_roles};
@@ -25,40 +27,36 @@ const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts what is not running, bootstraps the cluster if it has no data, and finishes interrupted
 /// operations. Safe to repeat.
+///
+/// The node would do most of that by itself. This waits for it, returns its errors, and also starts
+/// what was stopped on purpose.
 pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     let _changing = state.change_lock.lock().await;
-    if state.node.is_some() {
-        // Each node starts its own roles.
-        state.catalog.refresh().await?;
-        return repair(state).await;
-    }
-
     refuse_older_store(state).await?;
-    let storage = storage_roles::all(state);
-    storage_roles::start_all(state, &storage).await?;
-    if storage_roles::refresh_catalog(state).await? {
-        storage_roles::start_all(state, &storage).await?;
+    storage_roles::start_all(state, &storage_roles::all(state)).await?;
+    if following::read_now(state).await? {
+        storage_roles::start_all(state, &storage_roles::all(state)).await?;
     }
 
-    retention_settings::apply_to_pageserver(state).await?;
-    state.reconciler_wakeup.notify_one();
-    if state.catalog.exists().await {
+    retention_settings::adopt_from_file(state).await?;
+    protect_objects(state);
+    if let Ok(catalog) = state.catalog.get().await {
+        delete_abandoned(state, &catalog).await?;
         return repair(state).await;
     }
 
-    // Bootstrap writes the catalog, which holds the password, last. By then other users are locked
-    // out.
-    protect_objects(state);
-    bootstrap::create(state, state.storage.members().await?).await?;
-    protect_objects(state);
-    Ok(())
+    // A cluster of several hosts waits until they have all started.
+    if state.own_safekeepers().len() >= SAFEKEEPERS_MIN {
+        bootstrap::create_unless_done(state, state.storage.members().await?).await?;
+    }
+    state.catalog.get().await.map(drop)
 }
 
 /// Fails if the object store is older than this machine has seen: the pageserver would wait for the
 /// right one. A store that does not answer must not delay the safekeepers.
 async fn refuse_older_store(state: &SharedState) -> Result<(), ApiError> {
-    let file = state.cluster.dir.join(guard::VERSION_FILE);
-    let guard = Guard::new(&state.cluster.settings.tenant_id.to_string(), &file);
+    let tenant = state.cluster.settings.tenant_id.to_string();
+    let guard = Guard::new(&tenant, &state.cluster.catalog_version_file());
     match tokio::time::timeout(STORE_CHECK_TIMEOUT, guard.find_older(&*state.bucket)).await {
         Ok(Ok(Some(_))) => state.catalog.refresh().await,
         _ => Ok(()),
@@ -95,13 +93,14 @@ pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     }
 
     lost_quorum::check(state, &catalog.quorum).await?;
-    if state.node.is_none() {
-        delete_abandoned(state, &catalog).await?;
-    }
-
+    // A safekeeper that comes back from now on asks for the next repair.
+    state.node.storage.lock().needs_repair = false;
     branch_reconciler::complete_all(state, &catalog).await;
-    create_missing_timelines(state).await?;
-    membership::complete_change(state).await
+    let repaired = async {
+        create_missing_timelines(state).await?;
+        membership::complete_change(state).await
+    };
+    repaired.await.inspect_err(|_| state.node.storage.lock().needs_repair = true)
 }
 
 /// Makes timelines on safekeepers that were down when their branches were made, and those that a
@@ -154,8 +153,13 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
 /// Deletes ephemeral branches that are no longer used, and the files of endpoints that have no
 /// branch.
 async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
-    let ephemeral: Vec<&Branch> =
-        catalog.branches.watched().filter(|branch| branch.ephemeral && !branch.deleting).collect();
+    let is_elsewhere =
+        |branch: &Branch| branch.placement.node_id.is_some_and(|id| id != state.node.id());
+    let ephemeral: Vec<&Branch> = catalog
+        .branches
+        .watched()
+        .filter(|branch| branch.ephemeral && !branch.deleting && !is_elsewhere(branch))
+        .collect();
     for branch in ephemeral {
         let endpoint = state.processes.find(&EndpointKind::Primary.process_id(&branch.name));
         if is_abandoned(branch, endpoint.as_ref(), Timestamp::now())

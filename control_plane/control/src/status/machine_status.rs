@@ -12,8 +12,9 @@ use node::directory::mistakes;
 use node::processes::Process;
 use node::processes::api_client::{ApiClient, CallError};
 use node::shared::state::SharedState;
-use planner::restarts;
+use planner::host::restarts;
 use serde::{Deserialize, Serialize};
+use types::NodeId;
 use wire::compute;
 use wire::problems::ProblemCode;
 
@@ -29,6 +30,11 @@ pub struct MachineStatus {
     pub processes: Vec<Process>,
     /// What is wrong there.
     pub problems: Vec<ClusterProblem>,
+}
+
+/// What problems call this node.
+pub fn own_name(state: &SharedState) -> &str {
+    if state.node.is_standalone() { "cluster" } else { &state.node.entry.name }
 }
 
 /// The status of this machine.
@@ -53,36 +59,44 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     }
     findings.add_all(CONTROL_PLANE, state.problems.list());
 
-    if let Some(node) = &state.node {
-        let name = &node.entry.name;
+    if let Some(catalog) =
+        state.catalog.get().await.ok().filter(|_| state.profile().listens_directly)
+    {
+        check_ports(&catalog, &processes, &mut findings);
+    }
+
+    let name = own_name(state);
+    if !state.node.is_standalone() {
         for found in &mut findings.0 {
             found.process = if found.process == CONTROL_PLANE {
-                name.clone()
+                name.into()
             } else {
                 format!("{} on {name}", found.process)
             };
         }
-        findings.add_all(name, node.problems.list());
+
         for process in &mut processes {
-            process.node = Some(name.clone());
+            process.node = Some(name.into());
             if process.record.id == CONTROL_PLANE {
                 // The node registered its process before it knew its number.
-                process.record.listen_http = node.loopback.api();
+                process.record.listen_http = state.own_api();
             }
         }
-    } else if let Ok(catalog) = state.catalog.get().await {
-        check_ports(&catalog, &processes, &mut findings);
     }
+    findings.add_all(name, state.node.problems.list());
     MachineStatus { processes, problems: findings.0 }
 }
 
 /// The combined status of this machine and of all nodes that it can reach.
 pub async fn collect_all(state: &SharedState) -> MachineStatus {
-    let Some(node) = &state.node else { return collect(state).await };
+    let node = &state.node;
     let view = node.view();
-    let routes = node.routes_to_apis().clone();
+    let routes = node.routes_to_apis.lock().clone();
 
-    let asked = view.reports.keys().map(async |id| {
+    // A node that hangs would only delay the answer, and its report says what is wrong.
+    let answers =
+        |id: &&NodeId| **id == node.id() || (view.hears(**id) && !view.reports[id].health.hangs());
+    let asked = view.reports.keys().filter(answers).map(async |id| {
         let Some(address) = routes.get(id) else {
             return if *id == node.id() { collect(state).await } else { MachineStatus::default() };
         };
@@ -123,7 +137,9 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
     for process in processes {
         let id = &process.record.id;
         let is_compute = process.record.role == Role::Compute;
-        if state.processes.is_stopped(id) {
+        // An endpoint that should not run has no problems, however it ended.
+        let is_placed = state.node.view().own().endpoints.contains_key(id);
+        if state.processes.is_stopped(id) || (is_compute && !is_placed && !process.running) {
             if !is_compute {
                 findings.add(
                     id,

@@ -3,22 +3,23 @@
 pub(crate) mod findings;
 pub(crate) mod machine_status;
 pub mod nodes;
+pub mod plan;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+
+use std::time::Instant;
 
 use catalog::Catalog;
 use catalog::branch::{Branch, Stage};
-use catalog::roles::{CONTROL_PLANE, PAGESERVER, Role, safekeeper_id};
+use catalog::roles::{CONTROL_PLANE, PAGESERVER, safekeeper_id};
 use consensus::Member;
 use node::directory::advice::Deployment;
 use node::processes::Process;
 use node::shared::lag::Follower;
 use node::shared::state::SharedState;
 use node::shared::storage::{PageserverReport, SafekeeperReport};
-use node::supervisor::storage_roles::refresh_catalog;
+
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
@@ -28,15 +29,11 @@ use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
 
 use crate::safekeepers::lost_quorum::describe_loss;
-use crate::safekeepers::membership;
+use crate::status::plan::PlanStatus;
+
 use crate::status::findings::{ClusterProblem, Findings, store_outage};
 use crate::status::machine_status::MachineStatus;
 use crate::status::nodes::{NodeStatus, check_nodes};
-
-/// Delay between two polls of the WAL positions that should advance.
-const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Added to that delay for each branch, because the safekeepers' answers grow with their number.
-const POLL_INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
 
 /// `GET /v1/status`
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -53,6 +50,9 @@ pub struct ClusterStatus {
     /// Every branch's history.
     #[serde(deserialize_with = "read_timelines")]
     pub timelines: Vec<BranchStatus>,
+    /// What Varve is doing by itself now, and what it cannot do.
+    #[serde(default)]
+    pub plan: PlanStatus,
     /// What needs attention, with the next step; empty when all is well.
     pub problems: Vec<String>,
     /// The same problems for programs.
@@ -140,7 +140,7 @@ pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, Ap
     if state.catalog.exists().await
         && let Err(error) = state.check_store().await
     {
-        let process = state.node.as_ref().map_or("cluster", |node| &node.entry.name);
+        let process = machine_status::own_name(state);
         findings.add(process, ProblemCode::StoreAway, "", error.to_string());
     }
 
@@ -160,11 +160,8 @@ async fn collect_with(
         tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
 
-    let nodes = state
-        .node
-        .as_ref()
-        .map(|node| check_nodes(&node.view(), &mut findings))
-        .unwrap_or_default();
+    let nodes = state.node.decide(|view, history, _| check_nodes(view, history, &mut findings));
+    let plan = plan::describe(&state.node, &mut findings);
 
     let mut timelines = Vec::new();
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);
@@ -205,6 +202,7 @@ async fn collect_with(
         problem_details: findings.0,
         outage_details,
         nodes,
+        plan,
         processes,
         timelines,
     })
@@ -212,37 +210,6 @@ async fn collect_with(
 
 fn is_running(processes: &[Process], id: &str) -> bool {
     processes.iter().any(|process| process.running && process.record.id == id)
-}
-
-/// Polls the cluster's status, because it takes two observations to see that a position makes no
-/// progress. Later status requests report what was found. A safekeeper that lacks a branch is given
-/// it.
-pub async fn keep_polling(state: Arc<SharedState>) {
-    loop {
-        if state.catalog.trouble().await.is_some() {
-            // If it still cannot be read, that stays a problem.
-            let _ = refresh_catalog(&state).await;
-        }
-
-        let (processes, timelines) = collect(&state)
-            .await
-            .map(|status| (status.processes, status.timelines))
-            .unwrap_or_default();
-
-        let branches = timelines.len();
-        let fewest_copies = timelines.into_iter().map(|timeline| timeline.safekeepers.len()).min();
-        let running = processes
-            .iter()
-            .filter(|process| process.running && process.record.role == Role::Safekeeper)
-            .count();
-        if fewest_copies.is_some_and(|copies| copies < running)
-            && let Err(error) = membership::fill_gaps(&state).await
-        {
-            tracing::warn!("a safekeeper still lacks branches: {error}");
-        }
-
-        tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_BRANCH * branches as u32).await;
-    }
 }
 
 /// Metrics for monitoring: the problems that no other process can report, and the state of the
@@ -290,7 +257,7 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
              varve_process_failures gauge\n";
     for process in &processes {
         let mut failures = state.processes.failures(&process.record.id);
-        planner::restarts::forget_old(&mut failures, jiff::Timestamp::now());
+        planner::host::restarts::forget_old(&mut failures, jiff::Timestamp::now());
         let failures = failures.len();
         let _ = writeln!(text, "varve_process_failures{{id=\"{}\"}} {failures}", process.record.id);
     }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use catalog::roles::CONTROL_PLANE;
 use catalog::roster::{NodeEntry, NodeRole, NodeState};
-use planner::moves;
-use planner::view::View;
+use planner::observed::history::History;
+use planner::observed::report::Report;
+use planner::observed::view::View;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 use wire::problems::ProblemCode;
@@ -16,7 +18,7 @@ use crate::status::findings::Findings;
 pub struct NodeInfo {
     /// Its name.
     pub name: String,
-    /// Its number, which is also its safekeeper's.
+    /// Its number. A node with one safekeeper shares it with that.
     #[schema(value_type = u32)]
     pub node_id: NodeId,
     /// Where clients and other nodes reach its host.
@@ -53,8 +55,13 @@ pub struct NodeStatus {
     pub in_control: bool,
 }
 
-/// All nodes. What is wrong with them goes into `findings`.
-pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
+/// All nodes, unless the cluster is standalone. What is wrong with them goes into `findings`.
+pub fn check_nodes(view: &View, history: &History, findings: &mut Findings) -> Vec<NodeStatus> {
+    if view.roster.is_standalone() {
+        check_health(view, history, CONTROL_PLANE, view.own(), findings);
+        return vec![];
+    }
+
     for node in view.roster.nodes.iter() {
         let name = &node.name;
         let Some(report) = view.reports.get(&node.node_id) else {
@@ -73,6 +80,8 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
             findings.add(name, ProblemCode::NodeMissing, "", message);
             continue;
         };
+
+        check_health(view, history, name, report, findings);
 
         for target in report.unreachable.iter().filter(|id| view.reports.contains_key(id)) {
             let other = view.roster.name_of(*target);
@@ -99,10 +108,6 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
         let message = "no node with the role control can reach both a majority and the object \
                        store: nothing is moved until one can";
         findings.add("nodes", ProblemCode::NoControl, "", message);
-    } else {
-        moves::stranded(view)
-            .into_iter()
-            .for_each(|(id, message)| findings.add(&id, ProblemCode::NoNode, "", message));
     }
 
     let describe = |entry: &NodeEntry| {
@@ -112,4 +117,68 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
         NodeStatus { node: NodeInfo::of(entry), running: report.is_some(), ready, in_control }
     };
     view.roster.nodes.iter().map(describe).collect()
+}
+
+/// Names what the probes of a node have found. That needs only its heartbeats, so it works whatever
+/// hangs there.
+fn check_health(
+    view: &View,
+    history: &History,
+    name: &str,
+    report: &Report,
+    findings: &mut Findings,
+) {
+    let health = report.health;
+    let mut add = |code, message: String| findings.add(name, code, "", message);
+
+    if health.disk_hangs {
+        add(
+            ProblemCode::DiskHangs,
+            "it cannot write to its disk, which hangs or fails: check that disk".into(),
+        );
+    } else if health.is_stalled {
+        add(
+            ProblemCode::NodeStalled,
+            "it sends heartbeats, and does nothing else: check its log, and restart it".into(),
+        );
+    }
+
+    if let Some(catalog) = view.catalog.as_ref().filter(|_| health.lacks_postgres) {
+        let major = catalog.postgres_version;
+        add(
+            ProblemCode::PostgresMissing,
+            format!("it has no PostgreSQL {major}, and can start no endpoint: install that"),
+        );
+    }
+
+    if let Some(seconds) = health.clock_error {
+        let direction = if seconds > 0 { "ahead of" } else { "behind" };
+        let message = format!(
+            "it has a clock that is {} s {direction} the others: set it, and use NTP",
+            seconds.abs()
+        );
+        add(ProblemCode::ClockWrong, message);
+    }
+
+    let disputed = history.disputed_extensions(view);
+    let lacking = report.extensions.iter().flat_map(|offered| disputed.difference(offered));
+    let is_used = |name: &&String| {
+        let mut endpoints = view.reports.values().flat_map(|report| report.endpoints.values());
+        endpoints.any(|endpoint| endpoint.extensions.contains(*name))
+    };
+    let is_offered = |name: &&String| {
+        view.reports
+            .values()
+            .flat_map(|report| &report.extensions)
+            .any(|offered| offered.contains(*name))
+    };
+    let lacking: Vec<&str> =
+        lacking.filter(|name| is_offered(name) || is_used(name)).map(String::as_str).collect();
+    if !lacking.is_empty() {
+        let message = format!(
+            "it lacks extensions that are installed or used elsewhere: install {}",
+            lacking.join(", ")
+        );
+        add(ProblemCode::ExtensionMissing, message);
+    }
 }

@@ -9,6 +9,9 @@
 //! DIR/store.toml         where the objects are, for all users to read
 //! DIR/auth.key           the signing key of all tokens (mode 0600)
 //! DIR/auth.keys          the public keys whose tokens count, read by all roles (see `tokens`)
+//! DIR/password.key       decrypts the first superuser's password (see `password`)
+//! DIR/node.key           this node's key for TLS between hosts
+//! DIR/roster             a copy of the newest roster that was seen
 //! DIR/catalog.version    the newest version of the catalog that was seen in the object store
 //! DIR/run/ID.json        one running process each, locked by it for as long as it lives
 //!                        (see `processes`)
@@ -34,7 +37,7 @@ use wire::sockets::Sockets;
 use wire::text_file::{self, Toml, good_copy};
 
 use crate::directory::advice::Deployment;
-use crate::directory::private_files::write_private;
+use crate::directory::private_files::{sync_dir, write_private};
 pub use crate::directory::settings::SETTINGS_FILE;
 use crate::directory::settings::{self, Configuration, Settings, user_ids};
 use crate::directory::{config_file, postgres};
@@ -78,6 +81,23 @@ pub struct NewCluster {
     pub data_checksums: bool,
     /// See [`Settings::hydrate`].
     pub hydrate: Option<String>,
+    /// The cluster that the object store has, if that is to be brought back.
+    pub stored: Option<StoredCluster>,
+}
+
+/// What a new directory takes from a cluster in an object store.
+#[derive(Clone, Debug)]
+pub struct StoredCluster {
+    /// See [`Settings::tenant_id`].
+    pub tenant_id: TenantId,
+    /// See [`Settings::postgres_version`].
+    pub major: Major,
+    /// The numbers of its safekeepers.
+    pub safekeepers: Vec<u32>,
+    /// See [`Settings::data_checksums`].
+    pub data_checksums: bool,
+    /// Its retention period.
+    pub history_seconds: u64,
 }
 
 /// An opened cluster directory.
@@ -131,7 +151,7 @@ impl Cluster {
 
     /// How this directory's processes are run.
     pub fn deployment(&self) -> Deployment {
-        if self.settings.node.is_some() { Deployment::Node } else { Deployment::OneMachine }
+        self.settings.profile().advice
     }
 
     /// Whether `dir` holds a cluster.
@@ -150,28 +170,39 @@ impl Cluster {
         };
         let postgres_user = POSTGRES_USER.to_owned();
         let postgres_ids = user_ids(&postgres_user)?;
-        let postgres =
-            postgres::choose(new.postgres_dir.as_deref(), postgres_ids, new.postgres_version)?;
+        let stored = new.stored.as_ref();
+        let major = stored.map(|stored| stored.major).or(new.postgres_version);
+        let postgres = postgres::choose(new.postgres_dir.as_deref(), postgres_ids, major)?;
 
         // The control plane (which is no node, and only needs an address), the pageserver and the
         // safekeepers: all at once, so that no two of them get the same port.
-        let mut nodes = new_nodes([0, 1].into_iter().chain(1..=SAFEKEEPERS))?;
+        let numbers =
+            stored.map_or_else(|| (1..=SAFEKEEPERS).collect(), |stored| stored.safekeepers.clone());
+        let mut nodes = new_nodes([0, 1].into_iter().chain(numbers))?;
         let api = nodes.remove(0).listen_http;
         let pageserver = nodes.remove(0);
         let safekeepers = nodes;
 
+        let mut configuration = Configuration::default();
+        if let Some(stored) = stored {
+            configuration
+                .pageserver
+                .insert(HISTORY_KEY.into(), i64::try_from(stored.history_seconds)?.into());
+        }
+
         let settings = Settings {
-            tenant_id: TenantId(rand::random()),
+            tenant_id: stored.map_or_else(|| TenantId(rand::random()), |stored| stored.tenant_id),
             object_store,
             postgres_dir: postgres.dir,
             postgres_version: postgres.version.major,
-            data_checksums: new.data_checksums,
+            data_checksums: stored.map_or(new.data_checksums, |stored| stored.data_checksums),
             postgres_user,
             hydrate: new.hydrate.clone().unwrap_or_else(|| "auto".into()),
             api,
             node: None,
+            address: None,
             pageserver,
-            configuration: Configuration::default(),
+            configuration,
         };
 
         write_private(&dir.join(KEY_FILE), &Issuer::generate().to_hex())?;
@@ -188,7 +219,23 @@ impl Cluster {
         let text = Toml::read(&file)?.text;
         let text = with_setting(&text, name, value)
             .with_context(|| format!("{} has no line for {name}", file.display()))?;
-        write_private(&file, &text)
+        write_private(&file, &text)?;
+        sync_dir(&self.dir)
+    }
+
+    /// Puts this machine's address into `cluster.toml`. The retention period leaves that file,
+    /// since any host may change it from now on.
+    pub fn set_address(&self, address: &str) -> anyhow::Result<()> {
+        let file = self.dir.join(SETTINGS_FILE);
+        let text = Toml::read(&file)?.text;
+        let stays = |line: &&str| {
+            ![Some("address"), Some(HISTORY_KEY)].contains(&line.split('=').next().map(str::trim))
+        };
+        let others: Vec<&str> = text.lines().filter(stays).collect();
+        write_private(
+            &file,
+            &format!("address = {}\n{}\n", toml::Value::from(address), others.join("\n")),
+        )
     }
 
     /// Puts the cluster's retention period into `cluster.toml`.
@@ -230,6 +277,11 @@ impl Cluster {
     /// The path of `safekeepers.toml`.
     pub fn safekeepers_file(&self) -> PathBuf {
         self.dir.join(SAFEKEEPERS_FILE)
+    }
+
+    /// The path of `catalog.version`.
+    pub fn catalog_version_file(&self) -> PathBuf {
+        self.dir.join(bucket::guard::VERSION_FILE)
     }
 
     /// The path of `sockets/`.
@@ -339,8 +391,8 @@ impl Cluster {
     }
 
     /// Shuts out the machine's other users, and the superusers of its branches, from an object
-    /// store that is a folder: all data is there, and the catalog has the first superuser's
-    /// password. What its owner grants to single users stays granted. Safe to repeat.
+    /// store that is a folder: all data is there. What its owner grants to single users stays
+    /// granted. Safe to repeat.
     pub fn protect_objects(&self) -> anyhow::Result<()> {
         let Some(folder) = self.settings.object_folder() else { return Ok(()) };
         let objects = folder.join(self.settings.tenant_id.to_string());

@@ -9,6 +9,7 @@ use types::Major;
 use wire::text_file::{self, Toml};
 
 use crate::directory::cluster::HISTORY_KEY;
+use crate::directory::password::PasswordKey;
 use crate::directory::settings::Configuration;
 use crate::directory::{config_file, postgres};
 
@@ -39,6 +40,9 @@ pub struct NodeConfig {
     pub postgres_user: Option<String>,
     /// `lazy`, `eager` or `auto`: how computes get their pages.
     pub hydrate: Option<String>,
+    /// Decrypts the first superuser's password, so that commands can print it. `varve init` prints
+    /// this key; nodes pass it on to each other.
+    pub password_key: Option<String>,
     /// Further keys for the roles, as in `cluster.toml`.
     #[serde(default)]
     pub configuration: Configuration,
@@ -87,6 +91,11 @@ impl NodeConfig {
             let reason =
                 "the retention period belongs to the whole cluster: 'varve history' sets it";
             return Err(toml.mistake(toml.text.find(HISTORY_KEY), reason).into());
+        }
+
+        if config.password_key.as_ref().is_some_and(|key| PasswordKey::from_hex(key).is_none()) {
+            let reason = "it must be the 64 hexadecimal digits that 'varve init' has printed";
+            return Err(config_file::mistake_at(toml, "password_key", reason));
         }
 
         if let Some(dir) = &config.postgres_dir

@@ -7,6 +7,7 @@ pub mod config;
 pub(crate) mod config_file;
 pub mod local_dirs;
 pub mod mistakes;
+pub mod password;
 pub mod postgres;
 pub mod private_files;
 pub mod settings;

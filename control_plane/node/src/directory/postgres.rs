@@ -1,5 +1,6 @@
 //! Finds a stock Postgres on this machine that Varve can run.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -141,4 +142,24 @@ pub fn choose(
     wanted: Option<Major>,
 ) -> anyhow::Result<Installation> {
     given.map_or_else(|| find(user, wanted), |dir| check(dir, wanted))
+}
+
+/// The names of the extensions that the installation in `dir` has, if its layout is a known one.
+pub fn extensions(dir: &Path, major: Major) -> Option<BTreeSet<String>> {
+    // A build from source, with and without "postgres" in its prefix, and Debian's packages.
+    let layouts = [
+        "share/extension".into(),
+        "share/postgresql/extension".into(),
+        format!("../../../share/postgresql/{major}/extension"),
+    ];
+    let folder = layouts
+        .iter()
+        .map(|layout| dir.join(layout))
+        .find(|folder| folder.join("plpgsql.control").exists())?;
+
+    let files = std::fs::read_dir(folder).ok()?.flatten();
+    let names = files
+        .filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".control")?.to_owned()));
+    // NAME--VERSION.control describes one version of an extension.
+    Some(names.filter(|name| !name.contains("--")).collect())
 }

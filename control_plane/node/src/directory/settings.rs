@@ -15,6 +15,7 @@ use types::{Major, TenantId};
 use wire::nodes::Node;
 use wire::text_file::{Toml, good_copy};
 
+use crate::directory::advice::Deployment;
 use crate::directory::{config_file, postgres};
 
 /// `cluster.toml`, below the cluster's directory.
@@ -74,6 +75,10 @@ pub struct Settings {
     /// here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// Where other hosts reach this machine, once `varve up --address` has opened the cluster to
+    /// them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
     /// Where the pageserver listens.
     pub pageserver: Node,
     /// What the cluster's owner adds to the configuration of the roles.
@@ -81,7 +86,37 @@ pub struct Settings {
     pub configuration: Configuration,
 }
 
+/// All that differs between a node that `varve up` has made and one that `varve node` runs (hazard
+/// H-V14). Other code asks for these fields, and never for the command.
+#[derive(Clone, Copy, Debug)]
+pub struct Profile {
+    /// The roles go on when the control plane dies, and start it again. Otherwise they exit with
+    /// it, and a service manager starts the node again.
+    pub roles_outlive_node: bool,
+    /// The management API, the pageserver and each Postgres listen at the addresses that their
+    /// clients know. Otherwise the relay does.
+    pub listens_directly: bool,
+    /// People may edit the cluster's retention period in `cluster.toml`.
+    pub has_retention_in_file: bool,
+    /// The node has probed the object store, so the pageserver need not.
+    pub probes_store: bool,
+    /// Which commands error messages recommend.
+    pub advice: Deployment,
+}
+
 impl Settings {
+    /// How this node runs its processes.
+    pub fn profile(&self) -> Profile {
+        let is_made_by_up = self.node.is_none();
+        Profile {
+            roles_outlive_node: is_made_by_up,
+            listens_directly: is_made_by_up,
+            has_retention_in_file: is_made_by_up && self.address.is_none(),
+            probes_store: !is_made_by_up,
+            advice: if is_made_by_up { Deployment::OneMachine } else { Deployment::Node },
+        }
+    }
+
     /// The object store, if it is a folder.
     pub fn object_folder(&self) -> Option<&Path> {
         self.object_store.strip_prefix("file://").map(Path::new)
@@ -235,6 +270,7 @@ fn changed_fixed_key(old: &Settings, new: &Settings) -> Option<&'static str> {
         ("postgres_version", old.postgres_version != new.postgres_version),
         ("api", old.api != new.api),
         ("node", old.node != new.node),
+        ("address", old.address != new.address),
         ("pageserver", old.pageserver != new.pageserver),
     ];
     keys.into_iter().find(|(_, has_changed)| *has_changed).map(|(key, _)| key)
@@ -255,6 +291,15 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
              --system {user}', or run varve as another user"
         )
     })
+}
+
+/// The installation with which this machine runs a cluster of `major`. A node has chosen its
+/// Postgres before it could read the catalog, so that may be another one than its settings name.
+pub fn postgres_for(settings: &Settings, major: Major) -> anyhow::Result<PathBuf> {
+    if settings.postgres_version == major {
+        return Ok(settings.postgres_dir.clone());
+    }
+    Ok(postgres::choose(None, user_ids(&settings.postgres_user)?, Some(major))?.dir)
 }
 
 #[cfg(test)]

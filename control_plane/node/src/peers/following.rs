@@ -1,16 +1,18 @@
 //! Keeps a node's view as new as the object store. Nodes tell each other which versions they have,
 //! so the store itself is seldom asked.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use planner::view::View;
+use planner::observed::view::View;
 use tokio::time::{Instant, sleep, timeout};
+use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
+use crate::peers::founding;
 use crate::peers::polling::{Polls, Read, SHORT_INTERVAL, Situation};
-use crate::shared::node::Node;
 use crate::shared::state::SharedState;
 use crate::supervisor::{storage_roles, tokens};
 
@@ -20,8 +22,11 @@ const TICK: Duration = Duration::from_millis(250);
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The versions of the roster and the catalog that this node has read.
-async fn own_versions(state: &SharedState, node: &Node) -> [u64; 2] {
-    [node.roster.get().version, state.catalog.get().await.map_or(0, |catalog| catalog.version)]
+async fn own_versions(state: &SharedState) -> [u64; 2] {
+    [
+        state.node.roster.get().version,
+        state.catalog.get().await.map_or(0, |catalog| catalog.version),
+    ]
 }
 
 /// Whether some node has read a newer roster or catalog than these.
@@ -31,36 +36,42 @@ fn is_behind(view: &View, [roster, catalog]: [u64; 2]) -> bool {
         .any(|report| report.roster_version > roster || report.catalog_version > catalog)
 }
 
-async fn situation(state: &SharedState, node: &Node, view: &View) -> Situation {
+async fn situation(state: &SharedState, view: &View) -> Situation {
+    // A command on this host says so in a file.
+    let signal = std::fs::metadata(state.processes.roster_signal())
+        .map_or(0, |file| file.mtime_nsec().unsigned_abs());
     Situation {
-        is_behind: is_behind(view, own_versions(state, node).await),
+        is_behind: is_behind(view, own_versions(state).await),
         has_majority: view.has_majority(),
         is_degraded: view.is_degraded(),
         is_in_control: view.is_in_control(),
+        is_standalone: state.node.is_standalone(),
         has_unsettled_change: state.catalog.has_unsettled_change(),
-        unknown_callers: node.relay.unknown_callers(),
+        unknown_callers: state.node.relay.unknown_callers() + signal,
+        nodes_without_store: view.nodes_without_store(),
         failures: bucket::requests::failures(),
     }
 }
 
 /// Reads roster and catalog whenever they may be newer.
-pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
+pub async fn keep_reading(state: Arc<SharedState>) {
+    let node = &state.node;
     let view = node.view();
-    let first = situation(&state, &node, &view).await;
-    let has_succeeded = read_and_report(&state, &node, &view, Read::Everything).await;
+    let first = situation(&state, &view).await;
+    let has_succeeded = read_and_report(&state, &view, Read::Everything).await;
     let mut polls = Polls::new(Instant::now(), first, has_succeeded);
 
     loop {
         let view = node.view();
-        let situation = situation(&state, &node, &view).await;
+        let situation = situation(&state, &view).await;
         if let Some(what) = polls.due(Instant::now(), situation) {
-            let has_succeeded = read_and_report(&state, &node, &view, what).await;
+            let has_succeeded = read_and_report(&state, &view, what).await;
             polls.note(Instant::now(), situation, what, has_succeeded);
         } else if situation.is_behind {
             // The last read has failed.
             sleep(TICK).await;
         } else {
-            let versions = own_versions(&state, &node).await;
+            let versions = own_versions(&state).await;
             let _ = timeout(TICK, node.until(|view| is_behind(view, versions).then_some(()))).await;
         }
     }
@@ -68,9 +79,10 @@ pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
 
 /// Reads from the store, reports the outcome to the other nodes and as a problem, and returns
 /// whether the read succeeded. `view` is from before the read.
-async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Read) -> bool {
-    let mut outcome = read(state, node, what).await;
-    if outcome.is_ok() && is_behind(view, own_versions(state, node).await) {
+async fn read_and_report(state: &SharedState, view: &View, what: Read) -> bool {
+    let node = &state.node;
+    let mut outcome = read(state, what).await;
+    if outcome.is_ok() && is_behind(view, own_versions(state).await) {
         // A node with a new disk remembers nothing that would show this (hazard H-N4).
         outcome = Err(anyhow!(
             "the object store lacks what other nodes have read there, so it is another one, or \
@@ -78,6 +90,9 @@ async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Re
         ));
     }
 
+    state.update_view().await;
+    let is_empty = outcome.is_ok() && !state.catalog.exists().await;
+    node.storage.lock().is_empty = is_empty;
     node.report(|report| report.reaches_store = outcome.is_ok());
     match &outcome {
         Ok(()) => node.problems.clear(ProblemCode::StoreAway, ""),
@@ -90,8 +105,12 @@ async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Re
     outcome.is_ok()
 }
 
-async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()> {
-    let store = &**node.roster.bucket();
+async fn read(state: &SharedState, what: Read) -> anyhow::Result<()> {
+    let (node, store) = (&state.node, &*state.bucket);
+    if node.entry.safekeepers.is_some() && what == Read::Everything {
+        return Ok(read_now(state).await.map(drop)?);
+    }
+
     let is_poll = matches!(what, Read::RosterVersion | Read::BothVersions);
     let reading_roster = async {
         if is_poll { node.roster.refresh_if_changed().await } else { node.roster.refresh().await }
@@ -117,15 +136,37 @@ async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()
     .map(drop)
 }
 
+/// Reads the catalog, and then the roster. A node that has founded its cluster also brings the
+/// roster up to date with its files. Returns whether the pageserver was stopped, as
+/// [`storage_roles::refresh_catalog`] does.
+pub async fn read_now(state: &SharedState) -> Result<bool, ApiError> {
+    let _reading = state.process_lock("reading").lock_owned().await;
+    let has_stopped_pageserver = storage_roles::refresh_catalog(state).await?;
+
+    let unavailable = |error| ApiError::unavailable(ErrorCode::ObjectStore, format!("{error:#}"));
+    if state.node.entry.safekeepers.is_some() {
+        founding::register(&state.cluster, &state.node).await.map_err(unavailable)?;
+        founding::take_over(state).await.map_err(unavailable)?;
+    } else {
+        state.node.roster.refresh().await.map_err(unavailable)?;
+    }
+
+    state.update_view().await;
+    state.node.problems.clear(ProblemCode::StoreAway, "");
+    state.node.report(|report| report.reaches_store = true);
+    Ok(has_stopped_pageserver)
+}
+
 /// Puts each roster and catalog that this node reads or writes into its view.
-pub async fn keep_viewing(state: Arc<SharedState>, node: Arc<Node>) {
+pub async fn keep_viewing(state: Arc<SharedState>) {
+    let node = &state.node;
     let (mut rosters, mut catalogs) = (node.roster.subscribe(), state.catalog.subscribe());
     loop {
         let roster = rosters.borrow_and_update().clone();
         catalogs.mark_unchanged();
-        let catalog = state.catalog.get().await.ok();
+
         let accepted = tokens::accept_keys(&state.cluster, &roster.token_keys());
-        node.change_view(|view| (view.roster, view.catalog) = (roster.clone(), catalog));
+        state.update_view().await;
 
         if let Err(error) = accepted {
             node.problems.set(

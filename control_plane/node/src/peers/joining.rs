@@ -12,22 +12,24 @@
 //! A key is on the disk before the roster names it. After a crash in between, the next start
 //! registers the same key.
 
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use bucket::{Bucket, BucketError};
-use catalog::addresses::with_port;
+use catalog::addresses::{NODE_PORT, with_port};
 use catalog::roster::{NodeEntry, NodeRole, Roster};
 use catalog::store::roster_store::{self, RosterStore};
 use relay::{Identity, Relay};
 use safekeeper::{Registration, Verdict};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, lookup_host};
 use tokio::time::sleep;
 
 use crate::directory::cluster::{self, Cluster, SAFEKEEPERS_FILE};
 use crate::directory::config::{NodeConfig, ticket_hash};
+use crate::directory::password::PasswordKey;
 use crate::directory::private_files::{sync_dir, write_private};
 use crate::directory::settings::{SETTINGS_FILE, Settings, user_ids};
 use crate::directory::{local_dirs, postgres};
@@ -37,7 +39,7 @@ use crate::shared::node::Node;
 /// The node's key for TLS, below its directory.
 pub const NODE_KEY_FILE: &str = "node.key";
 /// Records where the directory was at the last start.
-const PLACE_FILE: &str = "place";
+pub const PLACE_FILE: &str = "place";
 /// Records which object store has passed the probe.
 const PROBED_FILE: &str = "probed";
 /// A node that has started before waits no longer for the object store (hazard H-N13).
@@ -49,10 +51,11 @@ pub struct Joined {
     pub node: Node,
     /// Its directory.
     pub cluster: Cluster,
-    /// For the other nodes.
-    pub listener: TcpListener,
-    /// Its registration, and the object store's verdict on it.
-    pub numbers: (Registration, Verdict),
+    /// For the other nodes; absent if it is standalone.
+    pub listener: Option<std::net::TcpListener>,
+    /// Its registration, and the object store's verdict on it. A node that has founded its
+    /// cluster has none: its folder may be moved and copied freely.
+    pub numbers: Option<(Registration, Verdict)>,
 }
 
 /// Joins the cluster: finds the node's entry in the roster, makes sure that no copy of the node
@@ -72,14 +75,11 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
         )
     })?;
 
-    let listen = config.listen.clone().unwrap_or_else(|| entry.address.clone());
-    let address = with_port(&listen, entry.port);
-    let listener = TcpListener::bind(&address).await.with_context(|| {
-        format!(
-            "cannot listen on {address}; if that address is not this host's own, set listen = \
-             \"0.0.0.0\" in the node's file"
-        )
-    })?;
+    let listen = match &config.listen {
+        Some(given) => given.clone(),
+        None => listen_address(entry, &roster).await,
+    };
+    let listener = self::listen(&listen, entry.port).await?;
 
     let numbers = Registration::of_node(&config.object_store, roster.tenant_id, entry.node_id, dir);
     probe_once(&**store.bucket(), config, dir).await?;
@@ -94,11 +94,63 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
         let register = |entry: &mut NodeEntry| {
             (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
             entry.encodes_names = true;
+            entry.dir = config.dir.to_str().map(Into::into);
         };
         node.roster.update(|roster| node.own_entry(roster).map(register)).await?;
     }
 
-    Ok(Joined { node, cluster, listener, numbers: (numbers, verdict) })
+    *node.password_key.lock() = config.password_key.as_deref().and_then(PasswordKey::from_hex);
+    Ok(Joined { node, cluster, listener: Some(listener), numbers: Some((numbers, verdict)) })
+}
+
+/// Opens the port for other nodes.
+pub async fn listen(host: &str, port: u16) -> anyhow::Result<std::net::TcpListener> {
+    let address = with_port(host, port);
+    let listener = TcpListener::bind(&address).await.and_then(TcpListener::into_std);
+    listener.with_context(|| {
+        format!(
+            "cannot listen on {address}; if that address is not this host's own, set listen = \
+             \"0.0.0.0\" in the node's file"
+        )
+    })
+}
+
+/// Where a node listens unless it is told otherwise: at its address.
+///
+/// Debian's installer gives a host's own name a loopback address. If other nodes are elsewhere, the
+/// node listens at the address from which it would call them.
+pub async fn listen_address(entry: &NodeEntry, roster: &Roster) -> String {
+    let Some(other) = other_host_beyond_loopback(&entry.address, roster).await else {
+        return entry.address.clone();
+    };
+
+    // Connecting a UDP socket only chooses a route, and sends nothing.
+    let any = if other.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let own = UdpSocket::bind(any)
+        .and_then(|socket| socket.connect(other).and_then(|()| socket.local_addr()));
+    let Ok(own) = own else { return entry.address.clone() };
+    tracing::info!("{} is a loopback address here: listening on {}", entry.address, own.ip());
+    own.ip().to_string()
+}
+
+/// If `listen` is a name for a loopback address: a node that cannot reach it there.
+pub async fn other_host_beyond_loopback(listen: &str, roster: &Roster) -> Option<SocketAddr> {
+    let resolve = async |host: &str| {
+        let found = tokio::time::timeout(STORE_TIMEOUT, lookup_host((host, NODE_PORT))).await;
+        found.ok()?.ok()?.next()
+    };
+    if listen.parse::<IpAddr>().is_ok() || !resolve(listen).await?.ip().is_loopback() {
+        return None;
+    }
+
+    for other in roster.nodes.iter().filter(|other| other.address != listen) {
+        if let Some(address) =
+            resolve(&other.address).await.filter(|address| !address.ip().is_loopback())
+        {
+            return Some(address);
+        }
+    }
+    None
 }
 
 /// The roster, and whether it is the object store's newest. Without an answer from there it is the
@@ -106,6 +158,19 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
 async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterStore, bool)> {
     let bucket = bucket::open(&config.object_store).await?;
     if let Some(copy) = roster_store::read_copy(dir)? {
+        let found =
+            bucket::within(&*bucket, STORE_TIMEOUT, roster_store::find_tenant(&*bucket)).await;
+        if let Ok(Ok(Some(other))) = found {
+            ensure!(
+                other == copy.tenant_id,
+                "{} was used by another cluster ({}) than the one in {}: delete that folder, or \
+                 name another with dir in the node's file",
+                dir.display(),
+                copy.tenant_id,
+                config.object_store
+            );
+        }
+
         let store = RosterStore::resume(bucket, copy, Some(dir));
         let refreshed = bucket::within(&**store.bucket(), STORE_TIMEOUT, store.refresh())
             .await
@@ -200,14 +265,16 @@ async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()>
     Ok(())
 }
 
-fn has_fuse(cluster: &Cluster) -> anyhow::Result<bool> {
+/// Whether computes can mount their files on this host.
+pub fn has_fuse(cluster: &Cluster) -> anyhow::Result<bool> {
     let dir = local_dirs::reachable_by_postgres(cluster, "fuse-trial")?;
     let has_fuse = cluster.settings.hydrate != "eager" && compute_ctl::try_fuse_mount(&dir).is_ok();
     let _ = std::fs::remove_dir(&dir);
     Ok(has_fuse)
 }
 
-fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
+/// The key for TLS of the node in `dir`, which gets one if it has none.
+pub fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
     let file = dir.join(NODE_KEY_FILE);
     if !file.exists() {
         write_private(&file, &Identity::new_secret()?)?;
@@ -258,11 +325,13 @@ fn prepare_dir(
         hydrate,
         api: node.loopback.route_to_api(),
         node: Some(config.name.clone()),
+        address: None,
         pageserver: node.loopback.route_to_pageserver(),
         configuration: config.configuration.clone(),
     };
 
-    write_private(&dir.join(SAFEKEEPERS_FILE), &wire::nodes::Nodes::to_toml(&[]))?;
+    let own = node.entry.is(NodeRole::Safekeeper).then(|| node.loopback.safekeeper());
+    write_private(&dir.join(SAFEKEEPERS_FILE), &wire::nodes::Nodes::to_toml(own.as_slice()))?;
     write_private(
         &dir.join(SETTINGS_FILE),
         &format!(

@@ -2,6 +2,7 @@
 //! the catalog, and routes connections.
 
 pub mod following;
+pub mod founding;
 pub mod joining;
 pub mod polling;
 pub mod readiness;

@@ -43,11 +43,15 @@ pub struct Situation {
     pub is_degraded: bool,
     /// It is in control.
     pub is_in_control: bool,
+    /// There is no other node, and no command that could change the store without telling it.
+    pub is_standalone: bool,
     /// A change of the catalog that it has put has an unknown outcome.
     pub has_unsettled_change: bool,
     /// Counts the callers without a listed key: new nodes, and commands that have changed the
     /// roster.
     pub unknown_callers: u64,
+    /// How many nodes say that they cannot reach the store.
+    pub nodes_without_store: usize,
     /// Counts the failed requests of this process to the store.
     pub failures: u64,
 }
@@ -94,6 +98,9 @@ impl Polls {
     pub fn due(&mut self, now: Instant, situation: Situation) -> Option<Read> {
         self.degraded_since =
             if situation.is_degraded { self.degraded_since.or(Some(now)) } else { None };
+        self.last.nodes_without_store =
+            self.last.nodes_without_store.min(situation.nodes_without_store);
+
         let roster_age = now - self.roster_read_at;
         let Some(catalog_age) = self.catalog_read_at.map(|read_at| now - read_at) else {
             return (roster_age >= SHORT_INTERVAL).then_some(Read::Everything);
@@ -109,17 +116,19 @@ impl Polls {
         let has_failed = situation.failures != self.last.failures || situation.has_unsettled_change;
         let catalog_interval =
             if situation.is_degraded { DEGRADED_INTERVAL } else { FULL_INTERVAL };
-        if has_failed || !situation.has_majority || catalog_age >= catalog_interval {
+        let is_old = catalog_age >= catalog_interval && !situation.is_standalone;
+        if has_failed || !situation.has_majority || is_old {
             return Some(Read::Everything);
         }
 
         if situation.unknown_callers != self.last.unknown_callers
+            || situation.nodes_without_store > self.last.nodes_without_store
             || self.degraded_since.is_some_and(|since| now - since < RECENT)
         {
             return Some(Read::Roster);
         }
 
-        if !situation.is_in_control || roster_age < ROSTER_INTERVAL {
+        if !situation.is_in_control || situation.is_standalone || roster_age < ROSTER_INTERVAL {
             return None;
         }
         Some(if now - self.catalog_seen_at >= CATALOG_CHECK_INTERVAL {

@@ -10,7 +10,7 @@ use catalog::roles::EndpointKind;
 use catalog::roster::SAFEKEEPERS_MIN;
 use consensus::Standing;
 use tokio::time::sleep;
-use wire::problems::ProblemCode;
+use wire::problems::{Problem, ProblemCode};
 
 use crate::shared::node::Node;
 use crate::shared::state::SharedState;
@@ -21,10 +21,11 @@ const LONG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the readiness in the node's report up to date. When the node is ready for the first time,
 /// this tells the service manager and prints `ready`.
-pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
+pub async fn run(state: Arc<SharedState>) {
+    let node = &state.node;
     let (mut was_ready, mut said) = (false, None);
     loop {
-        let lack = check(&state, &node).await.err();
+        let lack = check(&state, node).await.err();
         node.report(|report| report.is_ready = lack.is_none() && !report.is_stopping);
         match &lack {
             Some(lack) => {
@@ -68,22 +69,38 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
         return Err(state.catalog.trouble().await.unwrap_or(new));
     };
 
+    let health = view.own().health;
+    require(!health.hangs(), "its disk or its own work hangs")?;
+    require(
+        !health.lacks_postgres,
+        &format!("it has no PostgreSQL {}, which the cluster needs", catalog.postgres_version),
+    )?;
+
     let main = catalog.branch(MAIN).map_err(|error| error.to_string())?;
     let should_serve = main.placement(EndpointKind::Primary).should_run;
     require(
         !should_serve || view.is_serving(main, EndpointKind::Primary),
         "the endpoint of 'main' accepts no connections",
     )?;
-    require(
-        !node.problems.list().iter().any(|problem| problem.code == ProblemCode::PortTaken),
-        "another program has one of its ports",
-    )?;
+    // The port of another branch keeps no client from `main`, and no role from its work.
+    let is_of_branch = |address: &str| {
+        let port = address.rsplit(':').next().and_then(|port| port.parse().ok());
+        port.is_some_and(|port| port != main.port && view.own().taken_ports.contains(&port))
+    };
+    let is_needed = |problem: &Problem| {
+        problem.code == ProblemCode::PortTaken && !is_of_branch(&problem.subject)
+    };
+    require(!node.problems.list().iter().any(is_needed), "another program has one of its ports")?;
 
-    if !view.roster.node(node.id()).is_some_and(|entry| entry.should_vote()) {
+    let Some(entry) = view.roster.node(node.id()).filter(|entry| entry.should_vote()) else {
         return Ok(());
-    }
+    };
 
-    let safekeeper = state.storage.safekeeper(node.id()).map_err(|error| error.message)?;
+    let own = entry.safekeeper_ids();
+    let voting =
+        catalog.quorum.members.iter().map(|member| member.node_id).find(|id| own.contains(id));
+    let safekeeper =
+        state.storage.safekeeper(voting.unwrap_or(node.id())).map_err(|error| error.message)?;
     let member = safekeeper.member().await.map_err(|_| "its safekeeper does not answer")?;
     require(
         catalog.quorum.members.contains(&member),

@@ -1,55 +1,94 @@
-//! Heartbeats between nodes: each node keeps asking every other one for its [`Report`], over one
-//! connection.
+//! Heartbeats between nodes: each node keeps asking every other one for news, over one connection.
 //!
 //! The question is one byte, and the answer a line of JSON. The answer comes as soon as there is
 //! news, and after [`ANSWER_DELAY`] without any. So an answer shows that packets pass in both
 //! directions.
+//!
+//! All of this runs on a thread of its own, which no client can keep busy and which waits for no
+//! disk (hazard H-N87).
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catalog::addresses::REPORTS;
-use planner::view::Report;
-use relay::{Connection, Handler, Peer};
+use catalog::addresses::{HEARTBEATS, REPORTS};
+use jiff::Timestamp;
+use planner::observed::heartbeat::{Changes, Reports, SILENCE_MAX};
+use planner::observed::view::View;
+use relay::{Connection, OwnServices, Peer};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use types::NodeId;
 
+use crate::directory::password::PasswordKey;
 use crate::shared::node::Node;
 
 /// Longest delay before an answer.
 const ANSWER_DELAY: Duration = Duration::from_millis(250);
-/// A node that has not answered for this long counts as unreachable. This is most of the time that
-/// a failover takes; with less, a busy host would lose its endpoints.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// The delay between two attempts to connect.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Longest report: room for ten thousand endpoints with their errors.
-const REPORT_BYTES_MAX: u64 = 16 << 20;
+/// Longest answer: room for ten thousand endpoints with their errors.
+const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
-/// The handler that answers the other nodes' requests for reports.
-pub fn handler(node: Arc<Node>) -> Handler {
-    Arc::new(move |connection| {
-        let node = node.clone();
-        Box::pin(async move { drop(answer(&node, connection).await) })
-    })
+/// One answer of the service [`HEARTBEATS`]. That of [`REPORTS`] is the node's whole report.
+#[derive(Serialize, Deserialize)]
+struct Heartbeat {
+    /// The sender's clock, in seconds since 1970.
+    clock: i64,
+    #[serde(default, skip_serializing_if = "Changes::is_empty")]
+    changes: Changes,
+    /// The key of the first superuser's password, when the sender has a new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    password_key: Option<String>,
 }
 
-async fn answer(node: &Node, mut connection: Connection) -> io::Result<()> {
-    let mut last = None;
+/// The services that answer the other nodes, on the threads of `runtime`.
+pub fn services(node: Arc<Node>, runtime: Handle) -> OwnServices {
+    OwnServices {
+        names: &[HEARTBEATS, REPORTS],
+        runtime,
+        handler: Arc::new(move |service, key, connection| {
+            let (node, is_whole) = (node.clone(), service == REPORTS);
+            let roster = node.roster.get();
+            let asker = roster.nodes.iter().find(|other| other.key.as_ref() == Some(key));
+            let asker = asker.map_or(node.id(), |other| other.node_id);
+            Box::pin(async move { drop(answer(&node, asker, is_whole, connection).await) })
+        }),
+    }
+}
+
+async fn answer(
+    node: &Node,
+    asker: NodeId,
+    is_whole: bool,
+    mut connection: Connection,
+) -> io::Result<()> {
+    let (mut sent, mut sent_key) = (Reports::new(), None);
     loop {
         timeout(2 * SILENCE_MAX, connection.read_u8()).await??;
-        let news =
-            node.until(|view| (Some(view.own()) != last.as_ref()).then(|| view.own().clone()));
-        last = timeout(ANSWER_DELAY, news).await.ok().or(last);
+        let news = |view: &View| Some(view.reports_for(asker)).filter(|reports| *reports != sent);
+        let reports =
+            timeout(ANSWER_DELAY, node.until(news)).await.unwrap_or_else(|_| sent.clone());
 
-        let mut line = serde_json::to_vec(&last)?;
+        let key = *node.password_key.lock();
+        let mut line = if is_whole {
+            serde_json::to_vec(&reports.get(&node.id()))?
+        } else {
+            serde_json::to_vec(&Heartbeat {
+                clock: Timestamp::now().as_second(),
+                changes: Changes::between(&sent, &reports),
+                password_key: key.filter(|_| key != sent_key).map(PasswordKey::to_hex),
+            })?
+        };
         line.push(b'\n');
         connection.write_all(&line).await?;
         connection.flush().await?;
+        (sent, sent_key) = (reports, key);
     }
 }
 
@@ -57,88 +96,127 @@ async fn answer(node: &Node, mut connection: Connection) -> io::Result<()> {
 pub async fn keep_asking(node: Arc<Node>) {
     let mut rosters = node.roster.subscribe();
     let mut tasks: BTreeMap<NodeId, (Peer, AbortOnDropHandle<()>)> = BTreeMap::new();
+
     loop {
         let roster = rosters.borrow_and_update().clone();
         let others = roster.nodes.iter().filter(|other| other.node_id != node.id());
         let peers: BTreeMap<NodeId, Peer> =
             others.filter_map(|other| Some((other.node_id, other.peer()?))).collect();
-
         tasks.retain(|id, (peer, _)| peers.get(id) == Some(peer));
-        node.change_view(|view| {
-            view.reports.retain(|id, _| *id == node.id() || tasks.contains_key(id))
-        });
-        node.report(|report| report.unreachable.retain(|id| peers.contains_key(id)));
+        node.clock_offsets.lock().retain(|id, _| peers.contains_key(id));
 
         for (id, peer) in peers {
             let follow =
                 || AbortOnDropHandle::new(tokio::spawn(follow(node.clone(), id, peer.clone())));
             tasks.entry(id).or_insert_with(|| (peer.clone(), follow()));
         }
+
         // The sender lives as long as the node.
         let _ = rosters.changed().await;
     }
 }
 
-async fn follow(node: Arc<Node>, id: NodeId, peer: Peer) {
-    let mut deadline = Instant::now() + SILENCE_MAX;
-    let mut is_unreachable = false;
-    loop {
-        let Err(error) = ask(&node, id, &peer, &mut deadline, &mut is_unreachable).await;
-        // The node's last report may come from a process that has exited since.
-        node.change_view(|view| {
-            _ = view.reports.get_mut(&id).map(|report| report.is_ready = false)
-        });
+/// The contact with one other node.
+struct Contact {
+    node: Arc<Node>,
+    id: NodeId,
+    peer: Peer,
+    /// When its silence counts.
+    deadline: Instant,
+    is_unreachable: bool,
+    /// What it has told last.
+    told: Reports,
+}
 
-        let now = Instant::now();
-        if now > deadline + ANSWER_DELAY && !is_unreachable {
-            // This process was stalled itself, so the silence proves nothing: give the other node a
-            // little more time to answer.
-            deadline = now + SILENCE_MAX / 2;
-        } else if now >= deadline {
-            if !std::mem::replace(&mut is_unreachable, true) {
-                tracing::warn!(
-                    "{} does not answer at {}: {error}",
-                    node.roster.get().name_of(id),
-                    peer.address
-                );
-                node.change_view(|view| drop(view.reports.remove(&id)));
-                node.report(|report| _ = report.unreachable.insert(id));
-            }
-            deadline = now + SILENCE_MAX;
-        }
+async fn follow(node: Arc<Node>, id: NodeId, peer: Peer) {
+    let deadline = Instant::now() + SILENCE_MAX;
+    let mut contact =
+        Contact { node, id, peer, deadline, is_unreachable: false, told: Reports::new() };
+    loop {
+        let Err(error) = contact.ask().await;
+        contact.note_failure(&error);
         sleep(RETRY_DELAY).await;
     }
 }
 
-/// Asks over one connection until that fails. Each answer moves the `deadline` for the next.
-async fn ask(
-    node: &Node,
-    id: NodeId,
-    peer: &Peer,
-    deadline: &mut Instant,
-    is_unreachable: &mut bool,
-) -> io::Result<std::convert::Infallible> {
-    let mut connection =
-        BufReader::new(timeout_at(*deadline, node.relay.call(peer, REPORTS)).await??);
-    let mut line = Vec::new();
-    loop {
-        line.clear();
-        let asking = async {
-            connection.write_u8(b'?').await?;
-            connection.flush().await?;
-            (&mut connection).take(REPORT_BYTES_MAX).read_until(b'\n', &mut line).await
-        };
-        timeout_at(*deadline, asking).await??;
+impl Contact {
+    fn note_failure(&mut self, error: &io::Error) {
+        let (node, id, now) = (&self.node, self.id, Instant::now());
 
-        let report: Report = serde_json::from_slice(&line)?;
-        *deadline = Instant::now() + SILENCE_MAX;
-        if std::mem::take(is_unreachable) {
-            tracing::info!("{} answers", node.roster.get().name_of(id));
+        // Its last report may come from a process that has exited since.
+        if let Some(report) =
+            self.told.get_mut(&id).filter(|report| report.is_ready && !self.is_unreachable)
+        {
+            Arc::make_mut(report).is_ready = false;
+            node.change_view(|view| view.receive(id, self.told.clone()));
         }
 
-        node.change_view(|view| {
-            view.reports.insert(id, report);
-            view.reports.entry(view.own_id).or_default().unreachable.remove(&id);
-        });
+        if now > self.deadline + ANSWER_DELAY && !self.is_unreachable {
+            // This process was stalled itself, so the silence proves nothing: give the other node a
+            // little more time to answer.
+            self.deadline = now + SILENCE_MAX / 2;
+        } else if now >= self.deadline {
+            node.change_view(|view| view.lose(id));
+            node.clock_offsets.lock().remove(&id);
+            self.deadline = now + SILENCE_MAX;
+
+            if !std::mem::replace(&mut self.is_unreachable, true) {
+                let (name, address) = (node.roster.get().name_of(id), &self.peer.address);
+                log_elsewhere(format!("{name} does not answer at {address}: {error}"));
+            }
+        }
     }
+
+    /// Asks over one connection until that fails. Each answer moves the deadline for the next.
+    async fn ask(&mut self) -> io::Result<Infallible> {
+        let call = |service| timeout_at(self.deadline, self.node.relay.call(&self.peer, service));
+        let (connection, is_whole) = match call(HEARTBEATS).await? {
+            // A node of an earlier version closes the connection when it hears that name.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                (call(REPORTS).await??, true)
+            }
+            connection => (connection?, false),
+        };
+
+        let mut connection = BufReader::new(connection);
+        let (mut line, mut told) = (Vec::new(), Reports::new());
+        loop {
+            line.clear();
+            let asking = async {
+                connection.write_u8(b'?').await?;
+                connection.flush().await?;
+                (&mut connection).take(ANSWER_BYTES_MAX).read_until(b'\n', &mut line).await
+            };
+            timeout_at(self.deadline, asking).await??;
+
+            if is_whole {
+                told.insert(self.id, serde_json::from_slice(&line)?);
+            } else {
+                self.take_in(serde_json::from_slice(&line)?, &mut told);
+            }
+
+            self.deadline = Instant::now() + SILENCE_MAX;
+            self.told.clone_from(&told);
+            self.node.change_view(|view| view.receive(self.id, told.clone()));
+            if std::mem::take(&mut self.is_unreachable) {
+                log_elsewhere(format!("{} answers", self.node.roster.get().name_of(self.id)));
+            }
+        }
+    }
+
+    fn take_in(&self, heartbeat: Heartbeat, told: &mut Reports) {
+        heartbeat.changes.apply(told);
+        let offset = heartbeat.clock.saturating_sub(Timestamp::now().as_second());
+        self.node.clock_offsets.lock().insert(self.id, offset);
+
+        let key = heartbeat.password_key.as_deref().and_then(PasswordKey::from_hex);
+        if key.is_some_and(|key| key.decrypt(&self.node.roster.get()).is_some()) {
+            *self.node.password_key.lock() = key;
+        }
+    }
+}
+
+/// Logs on another thread, since the log may be on a disk that hangs.
+fn log_elsewhere(message: String) {
+    tokio::task::spawn_blocking(move || tracing::warn!("{message}"));
 }

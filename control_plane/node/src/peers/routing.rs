@@ -1,7 +1,8 @@
 //! Tells the relay where everything is, and keeps the ports open that lead there.
 //!
-//! Nothing here is durable: the ports that the kernel chooses are new at each start, and so are all
-//! roles that use them.
+//! This runs on the relay's threads and reads no file, so a node whose disk hangs still leads its
+//! clients to the other hosts. Nothing here is durable: the ports that the kernel chooses are new
+//! at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,13 +10,17 @@ use std::time::Duration;
 
 use catalog::MAIN;
 use catalog::addresses::{
-    API, Loopback, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port,
+    API, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port,
 };
 use catalog::roles::{EndpointKind, PAGESERVER, safekeeper_id};
 use catalog::roster::NodeRole;
-use planner::view::View;
+use planner::host::duties;
+use planner::observed::deadlines::Now;
+use planner::observed::history::History;
+use planner::observed::view::View;
 use relay::{Route, Routes, Target};
-use tokio::time::{Instant, timeout};
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use types::NodeId;
 use wire::client::Address;
@@ -23,7 +28,7 @@ use wire::listener::Listener;
 use wire::problems::ProblemCode;
 use wire::sockets::Sockets;
 
-use crate::processes::ProcessRecord;
+use crate::peers::joining;
 use crate::shared::node::Node;
 use crate::shared::state::SharedState;
 
@@ -32,74 +37,95 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a role is held while the pageserver starts or moves. Connections to an unreachable
 /// safekeeper are not held at all.
 const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node without a majority ends the sessions of its endpoints after this time: they may be
-/// reading the past (hazard H-N19).
-const ALONE_MAX: Duration = Duration::from_secs(10);
 /// The delay between two attempts to get a port that another program has.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Where all services are. `computes` has the records of this node's endpoints that may be used.
-fn routes(
-    view: &View,
-    loopback: Loopback,
-    sockets: &Sockets,
-    computes: impl Fn(&str) -> Option<ProcessRecord>,
-) -> Routes {
+/// Where all services are.
+fn routes(state: &SharedState, view: &View) -> Routes {
+    let sockets = state.cluster.sockets();
     let listener = |address: &str| match sockets.address(address) {
-        Address::Tcp(address) => Some(Target::Tcp(address)),
-        Address::Unix(path) => Some(Target::Unix(path)),
+        Address::Tcp(address) => Target::Tcp(address),
+        Address::Unix(path) => Target::Unix(path),
     };
 
     let mut routes = Routes::default();
     let mut add = |service: String, node_id: NodeId, boot_id: u64, local: Option<Target>| {
         let remote = || {
-            view.roster
-                .node(node_id)
-                .filter(|_| view.reports.contains_key(&node_id))?
-                .peer()
-                .map(Target::Remote)
+            view.roster.node(node_id).filter(|_| view.hears(node_id))?.peer().map(Target::Remote)
         };
         let target = if node_id == view.own_id { local } else { remote() };
         routes.services.extend(target.map(|target| (service, Route { target, boot_id })));
     };
 
-    let mut add_role = |id: &str, node_id: NodeId, local: wire::nodes::Node| {
-        add(pg_service(id), node_id, 0, listener(&local.listen_pg));
-        add(http_service(id), node_id, 0, listener(&local.listen_http));
+    let mut add_role = |id: &str, node_id: NodeId, local: Option<&wire::nodes::Node>| {
+        add(pg_service(id), node_id, 0, local.map(|local| listener(&local.listen_pg)));
+        add(http_service(id), node_id, 0, local.map(|local| listener(&local.listen_http)));
     };
-    for node in view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)) {
-        add_role(&safekeeper_id(node.node_id), node.node_id, loopback.safekeeper());
+    for own in state.own_safekeepers() {
+        add_role(&safekeeper_id(own.node_id), view.own_id, Some(&own));
     }
-    if let Some(node_id) = view.roster.pageserver {
-        add_role(PAGESERVER, node_id, loopback.pageserver());
+    for (node_id, id) in other_safekeepers(view) {
+        add_role(&safekeeper_id(id), node_id, None);
+    }
+    if let Some(node_id) = view.pageserver() {
+        add_role(PAGESERVER, node_id, Some(&state.own_pageserver()));
     }
 
     for node in &view.roster.nodes {
-        add(api_service(node.node_id), node.node_id, 0, listener(&loopback.api()));
+        add(api_service(node.node_id), node.node_id, 0, Some(listener(&state.own_api())));
     }
 
+    let serving = state.node.serving.lock();
     for (branch, kind) in view.wanted_endpoints() {
         let boot_id = view.endpoint(branch, kind).and_then(|report| report.boot_id);
         let (Some(node_id), Some(boot_id)) = (branch.placement(kind).node_id, boot_id) else {
             continue;
         };
+
         let id = kind.process_id(&branch.name);
-        let record = if node_id == view.own_id { computes(&id) } else { None };
+        let record = serving.get(&id);
         add(
             socket_service(&id),
             node_id,
             boot_id,
-            record.as_ref().map(|record| Target::Unix(record.socket())),
+            record.map(|record| Target::Unix(record.socket())),
         );
-        add(pg_service(&id), node_id, boot_id, record.map(|record| Target::Tcp(record.listen_pg)));
+        add(
+            pg_service(&id),
+            node_id,
+            boot_id,
+            record.map(|record| Target::Tcp(record.listen_pg.clone())),
+        );
     }
 
-    // With no node in control, this node answers itself, so that people can see why.
-    routes.aliases.insert(API.into(), api_service(view.controller().unwrap_or(view.own_id)));
+    // If it cannot reach a node in control, this node answers itself.
+    let controller = view.controller().filter(|id| view.hears(*id));
+    routes.aliases.insert(API.into(), api_service(controller.unwrap_or(view.own_id)));
     routes.trusted = view.roster.nodes.iter().filter_map(|node| node.key.clone()).collect();
     routes.lost =
         view.own().unreachable.iter().filter_map(|id| view.roster.node(*id)?.key.clone()).collect();
     routes
+}
+
+/// The safekeepers of the other nodes that have started, each after its node.
+fn other_safekeepers(view: &View) -> impl Iterator<Item = (NodeId, NodeId)> {
+    let others = view
+        .roster
+        .nodes
+        .iter()
+        .filter(|other| other.node_id != view.own_id && other.key.is_some());
+    others.flat_map(|other| other.safekeeper_ids().iter().map(|id| (other.node_id, *id)))
+}
+
+/// Who calls a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Callers {
+    /// Varve's own programs. They send tokens, so the port has a Unix socket too.
+    Roles,
+    /// Stock standbys.
+    Standbys,
+    /// The clients of an endpoint, at this port.
+    Clients(u16),
 }
 
 /// A port that leads to a service.
@@ -109,133 +135,178 @@ struct Port {
     address: String,
     service: String,
     time_limit: Duration,
-    /// Varve's own programs send tokens through this port, so it has a Unix socket too.
-    is_for_roles: bool,
+    callers: Callers,
+}
+
+fn role_port(address: &str, service: String, time_limit: Duration) -> Port {
+    Port { address: address.into(), service, time_limit, callers: Callers::Roles }
 }
 
 fn inner_port(node: &Node, service: String) -> Port {
-    Port { address: node.loopback.at(0), service, time_limit: Duration::ZERO, is_for_roles: true }
+    role_port(&node.loopback.at(0), service, Duration::ZERO)
 }
 
-/// The ports that should be open.
-fn wanted_ports(node: &Node, view: &View) -> BTreeSet<Port> {
-    let pageserver = node.loopback.route_to_pageserver();
-    let mut ports = BTreeSet::from([
-        Port {
-            address: node.loopback.route_to_api(),
-            service: API.into(),
-            time_limit: CLIENT_TIMEOUT,
-            is_for_roles: true,
-        },
-        Port {
-            address: pageserver.listen_pg,
-            service: pg_service(PAGESERVER),
-            time_limit: PAGESERVER_TIMEOUT,
-            is_for_roles: true,
-        },
-        Port {
-            address: pageserver.listen_http,
-            service: http_service(PAGESERVER),
-            time_limit: PAGESERVER_TIMEOUT,
-            is_for_roles: true,
-        },
-    ]);
+/// The ports for roles and standbys that should be open.
+fn wanted_role_ports(state: &SharedState, view: &View) -> BTreeSet<Port> {
+    let (node, settings) = (&state.node, &state.cluster.settings);
+    let is_direct = state.profile().listens_directly;
+    let mut ports = BTreeSet::new();
+
+    if !is_direct {
+        ports.insert(role_port(&settings.api, API.into(), CLIENT_TIMEOUT));
+    }
+    // A pageserver that listens directly has these addresses itself, until it has stopped.
+    if !is_direct || (view.pageserver() != Some(view.own_id) && !view.own().runs_pageserver) {
+        ports.insert(role_port(
+            &settings.pageserver.listen_pg,
+            pg_service(PAGESERVER),
+            PAGESERVER_TIMEOUT,
+        ));
+        ports.insert(role_port(
+            &settings.pageserver.listen_http,
+            http_service(PAGESERVER),
+            PAGESERVER_TIMEOUT,
+        ));
+    }
 
     for other in
         view.roster.nodes.iter().filter(|other| other.node_id != node.id() && other.key.is_some())
     {
         ports.insert(inner_port(node, api_service(other.node_id)));
-        let id = safekeeper_id(other.node_id);
+    }
+    for (_, id) in other_safekeepers(view) {
+        let id = safekeeper_id(id);
         ports.extend([pg_service(&id), http_service(&id)].map(|service| inner_port(node, service)));
     }
 
-    let mut open = |port: u16, id: &str, time_limit| {
+    if let Some(own) = state.own_safekeepers().first().filter(|_| !node.is_standalone()) {
         ports.insert(Port {
-            address: with_port(&node.listen, port),
-            service: pg_service(id),
-            time_limit,
-            is_for_roles: false,
-        })
-    };
-    if node.entry.is(NodeRole::Safekeeper) {
-        open(node.entry.port + 1, &safekeeper_id(node.id()), Duration::ZERO);
+            address: with_port(&node.listen, node.entry.port + 1),
+            service: pg_service(&safekeeper_id(own.node_id)),
+            time_limit: Duration::ZERO,
+            callers: Callers::Standbys,
+        });
     }
-    if node.entry.is(NodeRole::Proxy) {
-        open(POSTGRES_PORT, &EndpointKind::Primary.process_id(MAIN), CLIENT_TIMEOUT);
-        for (branch, kind) in
-            view.wanted_endpoints().filter(|(branch, kind)| branch.port_of(*kind) != 0)
-        {
-            open(branch.port_of(kind), &kind.process_id(&branch.name), CLIENT_TIMEOUT);
-        }
+    ports
+}
+
+/// The ports for clients that should be open.
+fn wanted_client_ports(state: &SharedState, view: &View, history: &History, now: Now) -> Vec<Port> {
+    let node = &state.node;
+    let is_proxy = node.entry.is(NodeRole::Proxy) && !node.is_standalone();
+    let mut ports = Vec::new();
+    let mut open = |host: &str, port: u16, id: &str| {
+        let (address, service) = (with_port(host, port), pg_service(id));
+        ports.push(Port {
+            address,
+            service,
+            time_limit: CLIENT_TIMEOUT,
+            callers: Callers::Clients(port),
+        });
+    };
+
+    // Port 5432 also holds its clients while `main` is stopped, or is being made.
+    let main = view.catalog.as_ref().and_then(|catalog| catalog.branches.named(MAIN));
+    let accepts = |branch, kind| duties::accepts_clients(view, history, branch, kind, now);
+    if is_proxy && main.map_or(view.has_majority(), |main| accepts(main, EndpointKind::Primary)) {
+        open(&node.listen, POSTGRES_PORT, &EndpointKind::Primary.process_id(MAIN));
     }
 
+    for (branch, kind) in view.wanted_endpoints().filter(|(branch, kind)| accepts(branch, *kind)) {
+        let (id, port) = (kind.process_id(&branch.name), branch.port_of(kind));
+        if port == 0 {
+            continue;
+        }
+        if is_proxy {
+            open(&node.listen, port, &id);
+        }
+
+        // The connection strings from before other hosts joined stay valid.
+        let is_elsewhere = branch.placement(kind).node_id.is_some_and(|id| id != view.own_id);
+        if state.profile().listens_directly && is_elsewhere {
+            open("127.0.0.1", port, &id);
+        }
+    }
     ports
 }
 
 /// The node's open ports.
 pub struct Routing {
     state: Arc<SharedState>,
-    node: Arc<Node>,
     /// Each with the address that it has got.
     open: BTreeMap<Port, (String, AbortOnDropHandle<()>)>,
-    /// The addresses that could not be bound.
-    taken: BTreeSet<String>,
-    majority_seen_at: Instant,
+    /// The ports that could not be bound.
+    taken: BTreeSet<Port>,
+    /// The ports that lead to the other nodes' safekeepers.
+    relayed: watch::Sender<Vec<wire::nodes::Node>>,
 }
 
 impl Routing {
     /// Opens the ports that roles need from their start on.
-    pub async fn start(state: Arc<SharedState>, node: Arc<Node>) -> anyhow::Result<Routing> {
+    pub async fn start(state: Arc<SharedState>) -> Routing {
         let mut routing = Routing {
             state,
-            node,
             open: BTreeMap::new(),
             taken: BTreeSet::new(),
-            majority_seen_at: Instant::now(),
+            relayed: watch::Sender::default(),
         };
-        routing.follow(&routing.node.view()).await?;
-        Ok(routing)
+        routing.follow().await;
+        routing
+    }
+
+    /// Tells the node's roles which ports lead to the other safekeepers, now and whenever that
+    /// changes. The future writes files, and so belongs on other threads than the relay's.
+    pub fn publish_safekeepers(&self) -> anyhow::Result<impl Future<Output = ()> + use<>> {
+        let (state, mut relayed) = (self.state.clone(), self.relayed.subscribe());
+        write_safekeepers(&state, &relayed.borrow_and_update().clone())?;
+
+        Ok(async move {
+            let (node, mut checked_roster) = (&state.node, 0);
+            loop {
+                let _ = timeout(2 * RETRY_DELAY, relayed.changed()).await;
+                let others = relayed.borrow_and_update().clone();
+                match write_safekeepers(&state, &others) {
+                    Ok(()) => node.problems.clear(ProblemCode::RoutesOutdated, ""),
+                    Err(error) => {
+                        let message =
+                            format!("its roles cannot be told about new nodes: {error:#}");
+                        node.problems.set(ProblemCode::RoutesOutdated, "", message);
+                    }
+                }
+
+                let version = node.roster.get().version;
+                if std::mem::replace(&mut checked_roster, version) != version {
+                    check_listen_address(node).await;
+                }
+            }
+        })
     }
 
     /// Updates routes and ports whenever the view changes, and retries ports that were taken.
     pub async fn run(mut self) {
-        let mut changes = self.node.subscribe();
+        let mut changes = self.state.node.subscribe();
         loop {
-            let view = changes.borrow_and_update().clone();
-            match self.follow(&view).await {
-                Ok(()) => self.node.problems.clear(ProblemCode::RoutesOutdated, ""),
-                Err(error) => {
-                    _ = self.node.problems.set(
-                        ProblemCode::RoutesOutdated,
-                        "",
-                        format!("its roles cannot be told about new nodes: {error:#}"),
-                    )
-                }
-            }
+            changes.mark_unchanged();
+            self.follow().await;
             let _ = timeout(RETRY_DELAY, changes.changed()).await;
         }
     }
 
-    async fn follow(&mut self, view: &View) -> anyhow::Result<()> {
-        if view.has_majority() {
-            self.majority_seen_at = Instant::now();
-        }
-        let is_alone = self.majority_seen_at.elapsed() > ALONE_MAX;
-        let computes = |id: &str| {
-            self.state.processes.find(id).filter(|_| !is_alone).map(|process| process.record)
-        };
+    async fn follow(&mut self) {
+        let state = self.state.clone();
+        let (view, client_ports) = state.node.decide(|view, history, now| {
+            (view.clone(), wanted_client_ports(&state, view, history, now))
+        });
+        state.node.relay.set_routes(routes(&state, &view));
 
-        self.node.relay.set_routes(routes(
-            view,
-            self.node.loopback,
-            &self.state.cluster.sockets(),
-            computes,
-        ));
-        self.open_ports(wanted_ports(&self.node, view)).await;
-        self.publish_ports(view)
+        let mut wanted = wanted_role_ports(&state, &view);
+        wanted.extend(client_ports);
+        self.open_ports(wanted).await;
+        self.publish_ports(&view);
     }
 
     async fn open_ports(&mut self, wanted: BTreeSet<Port>) {
+        let node = self.state.node.clone();
         for (_, (_, task)) in
             self.open.extract_if(.., |port, _| !wanted.contains(port)).collect::<Vec<_>>()
         {
@@ -246,71 +317,105 @@ impl Routing {
 
         let was_taken = std::mem::take(&mut self.taken);
         for port in wanted {
-            if self.open.contains_key(&port) {
-                continue;
-            }
-            let sockets =
-                if port.is_for_roles { self.state.cluster.sockets() } else { Sockets::default() };
-            match Listener::bind(&port.address, &sockets).await {
-                Ok(listener) => {
-                    let address = listener.address().to_owned();
-                    let task = tokio::spawn(self.node.relay.clone().forward(
-                        listener,
-                        port.service.clone(),
-                        port.time_limit,
-                    ));
-                    self.open.insert(port, (address, AbortOnDropHandle::new(task)));
-                }
-                Err(error) => {
-                    let message = format!(
-                        "it {error}. End the program that has the port, which is for {}",
-                        port.service
-                    );
-                    self.node.problems.set(ProblemCode::PortTaken, &port.address, message);
-                    self.taken.insert(port.address);
-                }
+            if !self.open.contains_key(&port)
+                && let Err(error) = self.open_port(&port).await
+            {
+                let message = format!(
+                    "it {error}. End the program that has the port, which is for {}",
+                    port.service
+                );
+                node.problems.set(ProblemCode::PortTaken, &port.address, message);
+                self.taken.insert(port);
             }
         }
 
-        was_taken
-            .difference(&self.taken)
-            .for_each(|address| self.node.problems.clear(ProblemCode::PortTaken, address));
+        for port in was_taken.difference(&self.taken) {
+            node.problems.clear(ProblemCode::PortTaken, &port.address);
+        }
     }
 
-    /// Tells the node's roles which ports lead to the other safekeepers, and the node itself which
-    /// lead to the other nodes.
-    fn publish_ports(&self, view: &View) -> anyhow::Result<()> {
-        let address = |service| Some(self.open.get(&inner_port(&self.node, service))?.0.clone());
+    async fn open_port(&mut self, port: &Port) -> std::io::Result<()> {
+        let sockets = if port.callers == Callers::Roles {
+            self.state.cluster.sockets()
+        } else {
+            Sockets::default()
+        };
+        let listener = Listener::bind(&port.address, &sockets).await?;
+        let address = listener.address().to_owned();
+
+        let (relay, service) = (self.state.node.relay.clone(), port.service.clone());
+        let task = match port.callers {
+            Callers::Clients(_) => {
+                tokio::spawn(relay.forward_clients(listener, service, port.time_limit))
+            }
+            Callers::Roles | Callers::Standbys => {
+                tokio::spawn(relay.forward(listener, service, port.time_limit))
+            }
+        };
+        self.open.insert(port.clone(), (address, AbortOnDropHandle::new(task)));
+        Ok(())
+    }
+
+    /// Makes known which ports lead to the other nodes and their safekeepers, and which are taken.
+    fn publish_ports(&self, view: &View) {
+        let node = &self.state.node;
+        let address = |service| Some(self.open.get(&inner_port(node, service))?.0.clone());
+
         let apis = view
             .roster
             .nodes
             .iter()
             .filter_map(|other| Some((other.node_id, address(api_service(other.node_id))?)));
-        *self.node.routes_to_apis() = apis.collect();
+        *node.routes_to_apis.lock() = apis.collect();
 
-        let safekeepers =
-            view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)).filter_map(
-                |other| {
-                    if other.node_id == view.own_id {
-                        return Some(self.node.loopback.safekeeper());
-                    }
-                    let id = safekeeper_id(other.node_id);
-                    Some(wire::nodes::Node {
-                        node_id: other.node_id,
-                        listen_pg: address(pg_service(&id))?,
-                        listen_http: address(http_service(&id))?,
-                    })
-                },
+        let relayed = other_safekeepers(view).filter_map(|(_, node_id)| {
+            let id = safekeeper_id(node_id);
+            Some(wire::nodes::Node {
+                node_id,
+                listen_pg: address(pg_service(&id))?,
+                listen_http: address(http_service(&id))?,
+            })
+        });
+        let relayed: Vec<wire::nodes::Node> = relayed.collect();
+        self.relayed.send_if_modified(|old| std::mem::replace(old, relayed.clone()) != relayed);
+
+        let taken = self.taken.iter().filter_map(|port| match port.callers {
+            Callers::Clients(number) => Some(number),
+            Callers::Roles | Callers::Standbys => None,
+        });
+        node.report(|report| {
+            report.taken_ports = taken.collect();
+            report.routed_version =
+                Some(view.catalog.as_ref().map_or(0, |catalog| catalog.version));
+        });
+    }
+}
+
+/// Puts the node's own safekeepers and `others` into `safekeepers.toml`. Its own go first: a role
+/// that asks them in order then avoids the network.
+fn write_safekeepers(state: &SharedState, others: &[wire::nodes::Node]) -> anyhow::Result<()> {
+    if state.node.is_standalone() {
+        return Ok(());
+    }
+
+    let listed = state.cluster.safekeepers.all();
+    let wanted = [&state.own_safekeepers(), others].concat();
+    if listed == wanted { Ok(()) } else { state.cluster.set_safekeepers(&wanted) }
+}
+
+/// Names a node that listens where nodes that were added since its start cannot reach it.
+async fn check_listen_address(node: &Node) {
+    match joining::other_host_beyond_loopback(&node.listen, &node.roster.get()).await {
+        None => node.problems.clear(ProblemCode::ListensOnLoopback, ""),
+        Some(_) => {
+            let message = format!(
+                "it listens on loopback, since {} means that on its host (see /etc/hosts), and \
+                 other hosts cannot reach it: restart it, or set listen = \"0.0.0.0\" in its file",
+                node.listen
             );
-
-        // The local safekeeper goes first: a role that asks them in order then avoids the network.
-        let mut safekeepers: Vec<wire::nodes::Node> = safekeepers.collect();
-        safekeepers.sort_by_key(|safekeeper| safekeeper.node_id != view.own_id);
-        let cluster = &self.state.cluster;
-        if cluster.safekeepers.all() == safekeepers {
-            Ok(())
-        } else {
-            cluster.set_safekeepers(&safekeepers)
+            if node.problems.set(ProblemCode::ListensOnLoopback, "", message.clone()) {
+                tracing::warn!("{message}");
+            }
         }
     }
 }

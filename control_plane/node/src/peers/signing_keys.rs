@@ -20,6 +20,7 @@ use wire::auth::Issuer;
 use wire::problems::ProblemCode;
 
 use crate::directory::cluster::{Cluster, KEY_FILE};
+use crate::directory::password::PasswordKey;
 use crate::directory::private_files::{sync_dir, write_private};
 use crate::shared::node::Node;
 use crate::shared::state::SharedState;
@@ -32,11 +33,12 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
 const ERROR_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs [`exchange`] after each change of the roster, and retries after errors.
-pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
+pub async fn run(state: Arc<SharedState>) {
+    let node = &state.node;
     let mut rosters = node.roster.subscribe();
     loop {
         rosters.mark_unchanged();
-        if let Err(error) = exchange(&state.cluster, &node).await {
+        if let Err(error) = exchange(&state.cluster, node).await {
             node.problems.set(
                 ProblemCode::KeyNotExchanged,
                 "",
@@ -102,4 +104,18 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
             .await?;
     }
     Ok(())
+}
+
+/// Writes the key of the first superuser's password to this node's disk, once another node has
+/// passed it on.
+pub async fn keep_password_key(state: Arc<SharedState>) {
+    loop {
+        let key = *state.node.password_key.lock();
+        if let Some(key) = key.filter(|key| PasswordKey::read(&state.cluster.dir) != Some(*key))
+            && let Err(error) = key.write(&state.cluster.dir)
+        {
+            tracing::warn!("{error:#}");
+        }
+        tokio::time::sleep(SPREAD_TIMEOUT).await;
+    }
 }

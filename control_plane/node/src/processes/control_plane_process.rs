@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use catalog::roles::{CONTROL_PLANE, Role};
 use jiff::Timestamp;
-use planner::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
+use planner::host::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
 
 use crate::directory::cluster::Cluster;
 use crate::processes::api_client::ApiClient;

@@ -38,7 +38,7 @@ use anyhow::{Context as _, bail};
 use catalog::roles::{CONTROL_PLANE, Role};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use planner::restarts::{Failure, forget_old};
+use planner::host::restarts::{Failure, forget_old};
 use serde::{Deserialize, Serialize};
 
 use crate::directory::cluster::SOCKETS_DIR;
@@ -291,6 +291,16 @@ impl Processes {
         File::create(&file).map(drop).with_context(|| format!("cannot write {}", file.display()))
     }
 
+    /// The file whose time of change tells the node to read the roster again.
+    pub fn roster_signal(&self) -> PathBuf {
+        self.dir.join("roster.changed")
+    }
+
+    /// The file that the node writes to see whether its disk works.
+    pub fn disk_probe(&self) -> PathBuf {
+        self.dir.join("disk.probe")
+    }
+
     /// Undoes [`Processes::keep_stopped`].
     pub fn allow_start(&self, id: &str) -> anyhow::Result<()> {
         let file = self.stopped_file(id);
@@ -302,9 +312,15 @@ impl Processes {
         [id, CLUSTER].into_iter().any(|id| self.stopped_file(id).exists())
     }
 
-    /// Whether an endpoint's process should run: it has run before and was not stopped on purpose.
+    /// Whether `id` itself was stopped on purpose, and not only with everything else.
+    pub fn is_stopped_alone(&self, id: &str) -> bool {
+        self.stopped_file(id).exists()
+    }
+
+    /// Whether an endpoint should run, as earlier versions of `varve up` recorded that: it has run
+    /// before and was not stopped on purpose.
     pub fn should_run(&self, process: &Process) -> bool {
-        process.record.started_at.is_some() && !self.is_stopped(&process.record.id)
+        process.record.started_at.is_some() && !self.is_stopped_alone(&process.record.id)
     }
 
     /// Records whether `id` may be deleted, with all its data, once it is in no quorum.

@@ -1,7 +1,9 @@
 //! What all parts of a running node share. [`state`] holds all of it.
 
 pub mod blocking;
+pub mod clock;
 pub mod lag;
 pub mod node;
 pub mod state;
 pub mod storage;
+pub mod threads;

@@ -1,26 +1,34 @@
 //! What all parts of a running node share. This module depends on none of them.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Arc;
 
 use catalog::addresses::Loopback;
 use catalog::roster::{NodeEntry, Roster};
 use catalog::store::roster_store::RosterStore;
-use parking_lot::{Mutex, MutexGuard};
-use planner::view::{Report, View};
+use parking_lot::Mutex;
+use planner::actions::Plan;
+use planner::observed::deadlines::Now;
+use planner::observed::history::History;
+use planner::observed::report::Report;
+use planner::observed::storage::StorageReport;
+use planner::observed::view::View;
 use relay::Relay;
 use tokio::sync::watch;
-use tokio::time::Instant;
-use types::NodeId;
+use types::{NodeId, TimelineId};
 use wire::problems::Problems;
 
-/// One node of a cluster of several hosts.
+use crate::directory::password::PasswordKey;
+use crate::processes::ProcessRecord;
+use crate::shared::clock;
+
+/// One node of a cluster.
 pub struct Node {
     /// Its entry in the roster at its start. Name, number, address and roles never change.
     pub entry: NodeEntry,
     /// The host's name or address at which it listens.
     pub listen: String,
-    /// Where its roles listen.
+    /// Where its relay listens for its roles.
     pub loopback: Loopback,
     /// All nodes.
     pub roster: RosterStore,
@@ -28,33 +36,55 @@ pub struct Node {
     pub relay: Relay,
     /// What is wrong with the node itself.
     pub problems: Problems,
-    started_at: Instant,
+    /// What it remembers of its views. [`Node::decide`] brings that up to date.
+    pub history: Mutex<History>,
+    /// What it has found by asking the storage roles, while it is in control.
+    pub storage: Mutex<StorageReport>,
+    /// By node, the port on loopback that leads to that node's own management API.
+    pub routes_to_apis: Mutex<BTreeMap<NodeId, String>>,
+    /// Where the endpoints listen that serve here, by the ids of their processes.
+    pub serving: Mutex<BTreeMap<String, ProcessRecord>>,
+    /// By how many seconds the clock of each node that it hears is ahead of its own.
+    pub clock_offsets: Mutex<BTreeMap<NodeId, i64>>,
+    /// The key of the first superuser's password, if this or another node has it.
+    pub password_key: Mutex<Option<PasswordKey>>,
     view: watch::Sender<View>,
-    routes_to_apis: Mutex<BTreeMap<NodeId, String>>,
+    /// How many [`Operation`]s there are on each timeline.
+    operations: Mutex<BTreeMap<TimelineId, usize>>,
+}
+
+/// Tells all planners that a command is working on a timeline, until this is dropped or the node
+/// dies.
+pub struct Operation {
+    node: Arc<Node>,
+    timeline_id: TimelineId,
+}
+
+impl Drop for Operation {
+    fn drop(&mut self) {
+        self.node.count_operations(self.timeline_id, -1);
+    }
 }
 
 impl Node {
     /// A node that has not heard from any other node yet.
     pub fn new(entry: NodeEntry, listen: String, roster: RosterStore, relay: Relay) -> Node {
-        let own_id = entry.node_id;
-        let reports = [(own_id, Report { boot_id: rand::random(), ..Report::default() })].into();
-        let view = watch::Sender::new(View {
-            own_id,
-            roster: roster.get(),
-            catalog: None,
-            reports,
-            majority_since: None,
-        });
+        let own = Report { boot_id: rand::random(), has_planner: true, ..Report::default() };
         Node {
-            loopback: Loopback::of(roster.get().tenant_id, own_id),
+            loopback: Loopback::of(roster.get().tenant_id, entry.node_id),
+            view: watch::Sender::new(View::new(entry.node_id, roster.get(), own)),
             entry,
             listen,
             roster,
             relay,
             problems: Problems::default(),
-            started_at: Instant::now(),
-            view,
+            history: Mutex::default(),
+            storage: Mutex::default(),
             routes_to_apis: Mutex::default(),
+            serving: Mutex::default(),
+            clock_offsets: Mutex::default(),
+            password_key: Mutex::default(),
+            operations: Mutex::default(),
         }
     }
 
@@ -63,9 +93,10 @@ impl Node {
         self.entry.node_id
     }
 
-    /// How long it has run. The planner has no clock, and measures time by this.
-    pub fn uptime(&self) -> Duration {
-        self.started_at.elapsed()
+    /// Whether the cluster is this node alone, and no other host can call it. Then users see no
+    /// nodes.
+    pub fn is_standalone(&self) -> bool {
+        self.entry.port == 0
     }
 
     /// Its entry in a roster, to be changed. That of a node which has replaced it is not its own.
@@ -75,9 +106,29 @@ impl Node {
         Ok(entry)
     }
 
+    /// The first superuser's password as it was generated, if this node can decrypt it.
+    pub fn password(&self) -> Option<String> {
+        self.password_key.lock().as_ref()?.decrypt(&self.roster.get())
+    }
+
     /// What the node knows now.
     pub fn view(&self) -> View {
         self.view.borrow().clone()
+    }
+
+    /// Calls one of the planner's functions with what the node knows now.
+    pub fn decide<T>(&self, decide: impl FnOnce(&View, &History, Now) -> T) -> T {
+        // The view is taken under the lock, so that the history never sees an older one again.
+        let mut history = self.history.lock();
+        let (view, now) = (self.view(), clock::now());
+        history.observe(&view, now);
+        decide(&view, &history, now)
+    }
+
+    /// What the planner would do now.
+    pub fn plan(&self) -> Plan {
+        let storage = self.storage.lock().clone();
+        self.decide(|view, history, now| planner::plan(view, history, &storage, now))
     }
 
     /// Signals whenever the view changes.
@@ -97,29 +148,34 @@ impl Node {
         }
     }
 
-    /// Changes the view, and wakes the subscribers if anything is new.
+    /// Changes the view, and wakes the subscribers if anything is new. Heartbeats wait for the same
+    /// lock, so `change` must do no IO.
     pub fn change_view(&self, change: impl FnOnce(&mut View)) {
-        let versions = |view: &View| {
-            (view.roster.version, view.catalog.as_ref().map(|catalog| catalog.version))
-        };
+        let nonces =
+            |view: &View| (view.roster.nonce, view.catalog.as_ref().map(|catalog| catalog.nonce));
         self.view.send_if_modified(|view| {
-            let before = (versions(view), view.reports.clone());
+            let before = (nonces(view), view.reports.clone());
             change(view);
-            let has_majority = view.has_majority();
-            view.majority_since =
-                has_majority.then(|| view.majority_since.unwrap_or_else(|| self.uptime()));
-            view.reports.entry(view.own_id).or_default().has_majority = has_majority;
-            before.0 != versions(view) || before.1 != view.reports
+            before.0 != nonces(view) || before.1 != view.reports
         });
     }
 
     /// Changes what the node reports about itself.
     pub fn report(&self, change: impl FnOnce(&mut Report)) {
-        self.change_view(|view| change(view.reports.entry(view.own_id).or_default()));
+        self.change_view(|view| change(view.own_mut()));
     }
 
-    /// By node, the port on loopback that leads to that node's own management API.
-    pub fn routes_to_apis(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.routes_to_apis.lock()
+    /// See [`Operation`].
+    pub fn begin_operation(self: &Arc<Node>, timeline_id: TimelineId) -> Operation {
+        self.count_operations(timeline_id, 1);
+        Operation { node: self.clone(), timeline_id }
+    }
+
+    fn count_operations(&self, timeline_id: TimelineId, change: isize) {
+        let mut operations = self.operations.lock();
+        let count = operations.entry(timeline_id).or_default();
+        *count = count.saturating_add_signed(change);
+        operations.retain(|_, count| *count > 0);
+        self.report(|report| report.operations = operations.keys().copied().collect());
     }
 }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bucket::{Bucket, BucketError};
+use catalog::branch::Branch;
 use catalog::store::catalog_store::CatalogStore;
-use parking_lot::{Mutex, MutexGuard};
-use planner::deadlines::Deadlines;
-use tokio::sync::Notify;
+use parking_lot::Mutex;
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::Problems;
 
 use crate::directory::cluster::{Cluster, history_in};
+use crate::directory::settings::{self, Profile};
 use crate::processes::Processes;
 use crate::shared::lag::Lags;
 use crate::shared::node::Node;
@@ -25,8 +25,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct SharedState {
     /// Settings and keys.
     pub cluster: Cluster,
-    /// This host among the others; absent if the whole cluster is on this machine.
-    pub node: Option<Arc<Node>>,
+    /// This host among the others.
+    pub node: Arc<Node>,
     /// The cluster's processes on this machine.
     pub processes: Processes,
     /// Clients of the safekeepers and the pageserver.
@@ -38,49 +38,76 @@ pub struct SharedState {
     /// Held while branches are made or deleted, and while the quorum changes: so no child appears
     /// under a branch that is being deleted, for example.
     pub change_lock: tokio::sync::Mutex<()>,
-    /// Wakes the reconciler, which brings storage in line with the catalog.
-    pub reconciler_wakeup: Notify,
+
     /// What is wrong in the control plane's own work.
     pub problems: Problems,
     /// Positions in WAL that should move, as the last polls found them.
     pub lags: Mutex<Lags>,
-    deadlines: Mutex<Deadlines>,
+
     process_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl SharedState {
-    /// Opens the catalog; starts nothing.
-    pub async fn open(cluster: Cluster, node: Option<Arc<Node>>) -> anyhow::Result<SharedState> {
-        let version_file = cluster.dir.join("catalog.version");
-        let bucket = match &node {
-            Some(node) => node.roster.bucket().clone(),
-            None => bucket::open(&cluster.settings.object_store).await?,
-        };
-
-        let catalog = match &node {
-            // A node's safekeeper must not wait for the object store (hazard H-N13).
-            Some(_) => {
-                CatalogStore::unread(bucket.clone(), cluster.settings.tenant_id, version_file)
-            }
-            None => {
-                CatalogStore::open(bucket.clone(), cluster.settings.tenant_id, version_file).await
-            }
-        };
-
-        Ok(SharedState {
+    /// Starts nothing, and reads nothing: a safekeeper must not wait for the object store (hazard
+    /// H-N13).
+    pub fn new(cluster: Cluster, node: Arc<Node>) -> SharedState {
+        let bucket = node.roster.bucket().clone();
+        let tenant_id = cluster.settings.tenant_id;
+        SharedState {
             processes: Processes::new(&cluster.dir),
             storage: Storage::new(&cluster),
+            catalog: CatalogStore::unread(
+                bucket.clone(),
+                tenant_id,
+                cluster.catalog_version_file(),
+            ),
             bucket,
-            catalog,
             cluster,
             node,
             change_lock: tokio::sync::Mutex::default(),
-            reconciler_wakeup: Notify::new(),
-            deadlines: Mutex::default(),
             problems: Problems::default(),
             lags: Mutex::default(),
             process_locks: Mutex::default(),
-        })
+        }
+    }
+
+    /// How this node runs its processes.
+    pub fn profile(&self) -> Profile {
+        self.cluster.settings.profile()
+    }
+
+    /// Where this node's own management API listens.
+    pub fn own_api(&self) -> String {
+        if self.profile().listens_directly {
+            self.cluster.settings.api.clone()
+        } else {
+            self.node.loopback.api()
+        }
+    }
+
+    /// Where the pageserver listens while it runs on this node.
+    pub fn own_pageserver(&self) -> wire::nodes::Node {
+        if self.profile().listens_directly {
+            self.cluster.settings.pageserver.clone()
+        } else {
+            self.node.loopback.pageserver()
+        }
+    }
+
+    /// The safekeepers of this node, as `safekeepers.toml` listed them when it was last read.
+    pub fn own_safekeepers(&self) -> Vec<wire::nodes::Node> {
+        let mut all = self.cluster.safekeepers.last_read();
+        all.retain(|safekeeper| !self.node.loopback.is_relayed(safekeeper));
+        all
+    }
+
+    /// Puts the newest roster and catalog that were read or written into the node's view.
+    pub async fn update_view(&self) {
+        let _updating = self.process_lock("view").lock_owned().await;
+        // Until it is taken over, such a catalog would say that no endpoint should run.
+        let catalog = self.catalog.get().await.ok().filter(|catalog| !catalog.predates_nodes());
+        let roster = self.node.roster.get();
+        self.node.change_view(|view| view.set_desired(roster, catalog));
     }
 
     /// Fails unless the object store answers and has this cluster. A store that is not mounted
@@ -100,17 +127,19 @@ impl SharedState {
         Ok(())
     }
 
-    /// The retention period that the cluster should have.
-    pub fn history_seconds(&self) -> anyhow::Result<u64> {
-        match &self.node {
-            Some(node) => Ok(node.roster.get().history_seconds),
-            None => Ok(history_in(&self.cluster.current_settings()?.configuration.pageserver)),
-        }
+    /// The retention period with which the pageserver should run. A longer one in `cluster.toml`
+    /// counts at once, so that nothing is lost before `varve up` has put it into the roster.
+    pub fn history_seconds(&self) -> u64 {
+        let in_file =
+            self.profile().has_retention_in_file.then(|| settings::read(&self.cluster.dir).ok());
+        let in_file =
+            in_file.flatten().map(|settings| history_in(&settings.configuration.pageserver));
+        self.node.roster.get().history_seconds.max(in_file.unwrap_or_default())
     }
 
     /// Refuses a new name of a branch that some node could not serve yet (hazard H-N68).
     pub fn check_nodes_take(&self, name: &str) -> Result<(), ApiError> {
-        let Some(roster) = self.node.as_ref().map(|node| node.roster.get()) else { return Ok(()) };
+        let roster = self.node.roster.get();
         let Some(old) = roster.too_old_for(name) else { return Ok(()) };
 
         let message = format!(
@@ -121,9 +150,21 @@ impl SharedState {
         Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
     }
 
-    /// When branches expire.
-    pub fn deadlines(&self) -> MutexGuard<'_, Deadlines> {
-        self.deadlines.lock()
+    /// Tells all nodes that an ephemeral branch is in use.
+    pub fn renew(&self, branch: &Branch) {
+        if !branch.ephemeral {
+            return;
+        }
+
+        self.node.history.lock().deadlines.renew(branch);
+        self.node.change_view(|view| {
+            let catalog = view.catalog.clone();
+            let renewals = &mut view.own_mut().renewals;
+            renewals.retain(|id, _| {
+                catalog.as_ref().is_some_and(|catalog| catalog.branches.live(*id).is_some())
+            });
+            *renewals.entry(branch.branch_id).or_default() += 1;
+        });
     }
 
     /// The lock under which the process `id` is started or stopped.

@@ -10,6 +10,7 @@ use consensus::{Configuration, Member, PeerState, commit_lsn_without_leader};
 use futures::future::join_all;
 use jiff::Timestamp;
 use serde::de::IgnoredAny;
+use types::Generation;
 use types::{Lsn, NodeId, Term, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::nodes::{Node, Nodes};
@@ -188,6 +189,11 @@ impl Storage {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
+    /// The newest generation of a timeline's endpoint that an answering safekeeper knows.
+    pub async fn newest_generation(&self, id: TimelineId) -> Option<Generation> {
+        self.timeline_states(id).await.iter().map(|state| state.term.generation()).max()
+    }
+
     /// A report for each safekeeper, also for those that do not answer.
     pub async fn safekeeper_reports(&self) -> Vec<SafekeeperReport> {
         let asked = self.safekeepers().into_iter().map(async |safekeeper| {
@@ -267,8 +273,9 @@ impl Storage {
         self.pageserver.get(&format!("/v1/timelines/{id}/history"), &[]).await.map_err(relay)
     }
 
-    /// Durably sets a timeline's retention period, or makes it follow the cluster's. Refused if the
-    /// timeline has a period from a newer catalog than `catalog_version`.
+    /// Durably sets a timeline's retention period, or makes it follow the cluster's. Refused with
+    /// [`ErrorCode::OldCatalog`] if the timeline has a period from a newer catalog than
+    /// `catalog_version`.
     pub async fn set_history(
         &self,
         id: TimelineId,
@@ -279,11 +286,14 @@ impl Storage {
             .map(|version| format!("?catalog_version={version}"))
             .unwrap_or_default();
         let path = format!("/v1/timelines/{id}/history{query}");
-        self.pageserver
-            .put::<IgnoredAny>(&path, &SetHistory { seconds })
-            .await
-            .map(drop)
-            .map_err(relay)
+        match self.pageserver.put::<IgnoredAny>(&path, &SetHistory { seconds }).await {
+            Err(CallError::Refused { status, body })
+                if body.code == ErrorCode::OldCatalog.as_str() =>
+            {
+                Err(ApiError::new(status, ErrorCode::OldCatalog, body.message))
+            }
+            outcome => outcome.map(drop).map_err(relay),
+        }
     }
 
     /// What a timeline holds in the object store.

@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use catalog::roles::{self, EndpointKind};
+use catalog::store::roster_store;
 
 use crate::directory::cluster::{
     Cluster, KEY_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR,
 };
 use crate::directory::local_dirs;
+use crate::directory::password;
 use crate::supervisor::tokens::OLD_KEY_FILE;
 
 /// What is deleted last, in this order.
@@ -85,6 +87,12 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         PUBLIC_KEYS_FILE,
         OLD_KEY_FILE,
         "catalog.version",
+        "auth.next",
+        "node.key",
+        "takeover",
+        "restoring",
+        password::KEY_FILE,
+        roster_store::COPY_FILE,
         "control-plane.log",
         "control-plane.old",
     ];

@@ -1,5 +1,5 @@
-//! The files that a branch's endpoints have on this machine, under the branch's name: whether they
-//! should run, their logs, and the notes that each compute leaves for the next.
+//! The files that a branch's endpoints have on this machine, under the branch's name: their
+//! records, their logs, and the notes that each compute leaves for the next.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -53,7 +53,7 @@ pub async fn copy_notes(state: &SharedState, from: &str, to: &str) -> Result<(),
     blocking::run(move || copy_files(&from, &to, |name| !name.starts_with("log"))).await
 }
 
-/// As [`copy_notes`], with their logs, and whether they should run.
+/// As [`copy_notes`], with their logs and records.
 pub async fn copy_all(state: &SharedState, from: &str, to: &str) -> Result<(), ApiError> {
     delete_leftovers(state, to).await?;
     let (cluster, processes) = (state.cluster.clone(), state.processes.clone());

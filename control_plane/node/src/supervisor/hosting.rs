@@ -1,232 +1,137 @@
 //! Runs the endpoints that the catalog places on this node, and no others.
 //!
-//! Nothing here is durable. A node that comes back starts only what the newest catalog still gives
-//! it, since each start is a change of the catalog (hazard H-N10).
+//! Nothing here is durable. A node that comes back with an old catalog starts endpoints with old
+//! generations, which depose no successor (hazard H-N10). Computes that have outlived the node's
+//! last process are taken over as they are, or stopped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
-use planner::view::{EndpointReport, View};
-use tokio::time::{Instant, sleep};
+use planner::host::duties;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use wire::problems::ProblemCode;
+use types::TimelineId;
 
 use crate::directory::local_dirs;
 use crate::shared::blocking;
-use crate::shared::node::Node;
 use crate::shared::state::SharedState;
-use crate::supervisor::{computes, endpoint_files};
+use crate::supervisor::endpoint_files;
+use crate::supervisor::hosted::Hosted;
 
-/// The interval between checks of whether a compute is alive.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval between health checks of a compute's management API.
-const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
-/// A compute that has left this number of health checks unanswered in a row hangs, and is killed.
-const UNANSWERED_MAX: u32 = 5;
-/// If this node cannot reach the pageserver at more than this number of health checks in a row, the
-/// network between the two is broken. A pageserver that was lost would have been moved by then.
-const WITHOUT_PAGES_MAX: u32 = 3;
-/// After this number of early exits or failed starts in a row, another node may try.
-const FAILURES_MAX: u32 = 3;
-/// A compute that lived this long was healthy.
-const HEALTHY_UPTIME: Duration = Duration::from_secs(30);
+/// The poll interval while the view does not change: some duties depend on time.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Endpoints that begin their starts at the same time: after a reboot there may be many.
+const PARALLEL_STARTS: usize = 8;
 /// The interval between sweeps for files of endpoints that are not here any more.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One endpoint that is placed here.
-#[derive(Clone)]
-struct Hosted {
-    state: Arc<SharedState>,
-    node: Arc<Node>,
-    branch: String,
-    kind: EndpointKind,
-    id: String,
-    placed_at: u64,
-}
+/// Stands for the placement of a compute that should not run.
+const NO_PLACEMENT: u64 = u64::MAX;
 
 /// Starts and stops this node's endpoints as their placements in the view change.
-pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
+pub async fn run(state: Arc<SharedState>) {
+    let node = &state.node;
+    let starts = Arc::new(Semaphore::new(PARALLEL_STARTS));
     let mut changes = node.subscribe();
-    let mut tasks: BTreeMap<String, (u64, CancellationToken)> = BTreeMap::new();
+    // By the id of its process, the placement for which each task runs, and how to end it.
+    let mut tasks: BTreeMap<String, (SeenEndpoint, CancellationToken)> = BTreeMap::new();
+    let mut is_first_round = true;
+
     loop {
-        let view = changes.borrow_and_update().clone();
-        tasks.retain(|id, _| view.own().endpoints.contains_key(id));
+        changes.mark_unchanged();
+        let (wanted, view) =
+            node.decide(|view, history, now| (duties::endpoints(view, history, now), view.clone()));
 
-        let here = view
-            .wanted_endpoints()
-            .filter(|(branch, kind)| branch.placement(*kind).node_id == Some(node.id()));
-        let here = here.filter(|_| !view.own().is_stopping).map(|(branch, kind)| {
-            let (id, placed_at) = (kind.process_id(&branch.name), branch.placement(kind).placed_at);
-            (
-                id.clone(),
-                Hosted {
-                    state: state.clone(),
-                    node: node.clone(),
-                    branch: branch.name.clone(),
-                    kind,
-                    id,
-                    placed_at,
-                },
-            )
-        });
-        let wanted: BTreeMap<String, Hosted> = here.collect();
+        if let Some(wanted) = wanted {
+            tasks.retain(|id, _| view.own().endpoints.contains_key(id));
+            let survivors = if is_first_round { running_endpoints(&state) } else { vec![] };
 
-        for (id, (placed_at, stop)) in &tasks {
-            if wanted.get(id).is_none_or(|hosted| hosted.placed_at != *placed_at) {
-                stop.cancel();
+            for (id, seen) in wanted.clone().into_iter().chain(survivors) {
+                tasks.entry(id).or_insert_with(|| {
+                    let hosted = Hosted::new(state.clone(), seen.clone(), starts.clone());
+                    let stop = CancellationToken::new();
+                    if seen.placed_at == NO_PLACEMENT {
+                        stop.cancel();
+                    }
+                    tokio::spawn(hosted.run(is_first_round, stop.clone()));
+                    (seen, stop)
+                });
             }
+
+            let is_outdated = |id: &str, seen: &SeenEndpoint| wanted.get(id) != Some(seen);
+            tasks
+                .iter()
+                .filter(|(id, (seen, _))| is_outdated(id, seen))
+                .for_each(|(_, (_, stop))| stop.cancel());
+            is_first_round = false;
         }
 
-        for (id, hosted) in wanted {
-            tasks.entry(id).or_insert_with(|| {
-                let (placed_at, stop) = (hosted.placed_at, CancellationToken::new());
-                // The endpoint is in the report from now until its task ends.
-                hosted.report(|_| {});
-                tokio::spawn(hosted.run(stop.clone()));
-                (placed_at, stop)
-            });
+        let version = view.catalog.as_ref().map_or(0, |catalog| catalog.version);
+        if view.own().catalog_version != version {
+            node.report(|report| report.catalog_version = version);
         }
-
-        node.report(|report| {
-            report.catalog_version = view.catalog.as_ref().map_or(0, |catalog| catalog.version)
-        });
-        // The sender lives as long as the node.
-        let _ = changes.changed().await;
+        let _ = timeout(POLL_INTERVAL, changes.changed()).await;
     }
 }
 
-impl Hosted {
-    fn report(&self, change: impl FnOnce(&mut EndpointReport)) {
-        let new = EndpointReport { placed_at: self.placed_at, ..EndpointReport::default() };
-        self.node.report(|report| change(report.endpoints.entry(self.id.clone()).or_insert(new)));
-    }
-
-    async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.keep_serving()).await;
-        self.report(|report| report.boot_id = None);
-
-        // A clean stop needs the quorum, and the term that this compute has.
-        let is_hopeless = |view: &View| {
-            let branch =
-                view.catalog.as_ref().and_then(|catalog| catalog.branch(&self.branch).ok());
-            let has_moved = branch
-                .and_then(|branch| branch.placement(self.kind).node_id)
-                .is_some_and(|id| id != view.own_id);
-            (has_moved || !view.has_majority()).then_some(())
+/// The computes that run on this host, each with a placement that no catalog has.
+fn running_endpoints(state: &SharedState) -> Vec<(String, SeenEndpoint)> {
+    let running = state.processes.list().into_iter().filter(|process| process.running);
+    let endpoints = running.filter_map(|process| {
+        let (kind, branch) = EndpointKind::of_process(&process.record.id)?;
+        let seen = SeenEndpoint {
+            branch,
+            timeline_id: TimelineId([0; 16]),
+            kind,
+            placed_at: NO_PLACEMENT,
         };
-
-        let stopped = tokio::select! {
-            stopped = computes::stop(&self.state, &self.branch, self.kind) => stopped,
-            () = self.node.until(is_hopeless) => computes::kill(&self.state, &self.id).await,
-        };
-        if let Err(error) = stopped {
-            tracing::error!("{} was not stopped: {error}", self.id);
-        }
-
-        self.node.problems.clear(ProblemCode::StartFailed, &self.id);
-        self.node.report(|report| drop(report.endpoints.remove(&self.id)));
-    }
-
-    async fn keep_serving(&self) {
-        let mut failures = 0;
-        loop {
-            let attempted_at = Instant::now();
-            let started =
-                computes::start_placed(&self.state, &self.branch, self.kind, self.placed_at).await;
-            if let Err(error) = started {
-                tracing::error!("{} does not start: {error}", self.id);
-                self.node.problems.set(
-                    ProblemCode::StartFailed,
-                    &self.id,
-                    format!("{} does not start, and is being retried: {error}", self.id),
-                );
-                self.report(|report| report.failure = Some(error.message));
-            } else {
-                tracing::info!("{} accepts connections", self.id);
-                self.node.problems.clear(ProblemCode::StartFailed, &self.id);
-                self.report(|report| {
-                    *report = EndpointReport {
-                        boot_id: Some(rand::random()),
-                        failure: None,
-                        is_failing: false,
-                        ..*report
-                    }
-                });
-                self.watch().await;
-                self.report(|report| report.boot_id = None);
-            }
-
-            // A start that only takes long is no failure.
-            failures = if attempted_at.elapsed() > HEALTHY_UPTIME { 0 } else { failures + 1 };
-            self.report(|report| report.is_failing = failures >= FAILURES_MAX);
-            sleep(Duration::from_secs((1 << failures.min(5)) / 4)).await;
-        }
-    }
-
-    /// Returns when the compute has ended.
-    async fn watch(&self) {
-        let ending = async {
-            while self.state.processes.is_running(&self.id) {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-
-        let hanging = async {
-            let (mut unanswered, mut without_pages) = (0, 0);
-            while unanswered < UNANSWERED_MAX {
-                sleep(QUESTION_INTERVAL).await;
-                without_pages = if self.node.view().cannot_reach_pageserver(self.node.id()) {
-                    without_pages + 1
-                } else {
-                    0
-                };
-                self.report(|report| report.is_failing = without_pages > WITHOUT_PAGES_MAX);
-                unanswered =
-                    if computes::answers(&self.state, &self.id).await { 0 } else { unanswered + 1 };
-            }
-            tracing::error!("{} does not answer, and is killed", self.id);
-            // If it cannot be killed, the next start says so.
-            let _ = computes::kill(&self.state, &self.id).await;
-        };
-
-        tokio::select! { () = ending => {}, () = hanging => {} }
-        if let Some(process) = self.state.processes.find(&self.id) {
-            self.state
-                .processes
-                .note_failure(&process.record, &self.state.cluster.process_log(&self.id));
-        }
-    }
+        Some((process.record.id, seen))
+    });
+    endpoints.collect()
 }
 
 /// Deletes the pages of endpoints that are not here any more, and their logs once their branches
-/// are gone.
-pub async fn keep_sweeping(state: Arc<SharedState>, node: Arc<Node>) {
+/// are gone. A standalone node leaves that to the commands that delete and rename branches.
+pub async fn keep_sweeping(state: Arc<SharedState>) {
     loop {
         sleep(SWEEP_INTERVAL).await;
-        let Ok(catalog) = state.catalog.get().await else { continue };
+        if state.node.is_standalone() {
+            continue;
+        }
 
         let entries = std::fs::read_dir(&state.cluster.dir).into_iter().flatten().flatten();
-        for id in
-            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>()
-        {
-            let Some((_, branch)) = EndpointKind::of_process(&id) else { continue };
-            let _starting = state.process_lock(&id).lock_owned().await;
-            if node.view().own().endpoints.contains_key(&id) || state.processes.is_running(&id) {
-                continue;
-            }
-
-            state.processes.forget(&id);
-            let (cluster, id) = (state.cluster.clone(), id.clone());
-            let mut swept =
-                blocking::run(move || local_dirs::delete_of_compute(&cluster, &id)).await;
-            if catalog.branch(&branch).is_err() {
-                swept = swept.and(endpoint_files::delete(&state, &branch).await);
-            }
-            if let Err(error) = swept {
-                tracing::warn!("files of an endpoint that has left stay for now: {error}");
+        let ids: Vec<String> =
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        for id in ids {
+            if let Err(error) = sweep(&state, &id).await {
+                tracing::warn!("files of an endpoint that has left stay for now: {error:#}");
             }
         }
     }
+}
+
+async fn sweep(state: &SharedState, id: &str) -> anyhow::Result<()> {
+    let Some((_, branch)) = EndpointKind::of_process(id) else { return Ok(()) };
+    // A renaming copies files to a name that the catalog does not have yet.
+    let Ok(_unchanged) = state.change_lock.try_lock() else { return Ok(()) };
+    let _starting = state.process_lock(id).lock_owned().await;
+
+    let view = state.node.view();
+    let Some(catalog) = &view.catalog else { return Ok(()) };
+    if view.own().endpoints.contains_key(id) || state.processes.is_running(id) {
+        return Ok(());
+    }
+
+    state.processes.forget(id);
+    let (cluster, id) = (state.cluster.clone(), id.to_owned());
+    blocking::run(move || local_dirs::delete_of_compute(&cluster, &id)).await?;
+
+    if catalog.branch(&branch).is_err() {
+        endpoint_files::delete(state, &branch).await?;
+    }
+    Ok(())
 }

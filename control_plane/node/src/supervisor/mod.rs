@@ -4,9 +4,12 @@
 pub mod cluster_deletion;
 pub mod computes;
 pub mod endpoint_files;
+pub mod hosted;
 pub mod hosting;
 pub mod pages;
+pub mod probes;
 pub mod process_start;
 pub mod storage_roles;
 pub mod supervision;
 pub mod tokens;
+pub mod watchdog;

@@ -1,4 +1,4 @@
-//! Runs the pageserver while the roster gives it to this node, and kills it when it does not.
+//! Runs the pageserver while the roster gives it to this node, and ends it when it does not.
 //!
 //! The pageserver's writer epochs fence its predecessor. A predecessor that was only cut off may
 //! open a timeline once more before it learns of the move, and so fence the rightful pageserver,
@@ -8,82 +8,88 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::roles::PAGESERVER;
+use planner::host::duties;
+use planner::host::health::Silence;
+use planner::observed::view::View;
 use tokio::time::{Instant, timeout};
 use wire::http::ApiError;
-use wire::pageserver::State;
+use wire::pageserver::{State, TimelineStatus};
 
 use crate::directory::cluster::history_in;
 use crate::shared::blocking::{self, internal};
-use crate::shared::node::Node;
 use crate::shared::state::SharedState;
 use crate::supervisor::process_start;
 use crate::supervisor::storage_roles::{self, StorageRole};
 
 /// The interval between checks of the pageserver.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A pageserver that has not answered for this long, or has been without the object store, may do
-/// better on another node.
+/// The same while it does not answer yet.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A pageserver that has not answered for this long may do better on another node.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// For a clean stop, after which there is less WAL to read again.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Supervises the pageserver while the roster assigns it to this node, removes it otherwise, and
 /// reports its health.
-pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
-    let mut answered_at = Instant::now();
-    let mut was_ours = false;
+pub async fn run(state: Arc<SharedState>) {
+    let node = &state.node;
+    let duty = |view: &View| {
+        (view.pageserver(), duties::may_start_pageserver(view), view.roster.history_seconds)
+    };
+    let (mut silence, mut checked_at, mut could_start) =
+        (Silence::default(), Instant::now(), false);
+
     loop {
-        let is_ours = storage_roles::has_pageserver(&node.view());
-        let is_moved =
-            node.until(|view| (storage_roles::has_pageserver(view) != is_ours).then_some(()));
-        let checking = async {
-            let outcome = if is_ours {
-                supervise(&state, &node, was_ours).await
-            } else {
-                give_up(&state, &node).await.map(|()| None)
-            };
-
-            let history_seconds = outcome
-                .inspect_err(|error| tracing::warn!("the pageserver: {error}"))
-                .ok()
-                .flatten();
-            if history_seconds.is_some() || node.roster.get().pageserver != Some(node.id()) {
-                answered_at = Instant::now();
-            }
-            let is_failing = answered_at.elapsed() > SILENCE_MAX;
-            node.report(|report| {
-                (report.history_seconds, report.is_pageserver_failing) =
-                    (history_seconds, is_failing)
-            });
+        let before = duty(&node.view());
+        let (owner, may_start, _) = before;
+        let is_ours = owner == Some(node.id());
+        let outcome = if is_ours {
+            node.report(|report| report.runs_pageserver = true);
+            supervise(&state, may_start && !could_start).await
+        } else {
+            give_up(&state).await.map(|()| None)
         };
-        checking.await;
+        could_start = may_start;
+        let history_seconds =
+            outcome.inspect_err(|error| tracing::warn!("the pageserver: {error}")).ok().flatten();
 
-        was_ours = is_ours;
-        let _ = timeout(POLL_INTERVAL, is_moved).await;
+        // Time without the object store is not held against it: all nodes may have been without.
+        let elapsed = std::mem::replace(&mut checked_at, Instant::now()).elapsed();
+        silence.note(elapsed, history_seconds.is_some() || !may_start, false);
+        node.report(|report| {
+            report.runs_pageserver = is_ours;
+            report.history_seconds = history_seconds;
+            report.is_pageserver_failing = silence.unanswered > SILENCE_MAX;
+        });
+
+        let is_starting = !silence.unanswered.is_zero() && silence.unanswered < SILENCE_MAX;
+        let interval = if is_starting { START_POLL_INTERVAL } else { POLL_INTERVAL };
+        let _ = timeout(interval, node.until(|view| (duty(view) != before).then_some(()))).await;
     }
 }
 
 /// Starts or restarts the pageserver as needed. Returns its retention period if it answers and
 /// needs no restart.
-async fn supervise(
-    state: &SharedState,
-    node: &Node,
-    was_ours: bool,
-) -> Result<Option<u64>, ApiError> {
-    if !was_ours {
-        tracing::info!("the pageserver is to run here");
+async fn supervise(state: &SharedState, is_new: bool) -> Result<Option<u64>, ApiError> {
+    let (node, role) = (&state.node, StorageRole::Pageserver(state.own_pageserver()));
+    if is_new {
         // Supervision would do so too, a little later.
-        storage_roles::start(state, &StorageRole::Pageserver(node.loopback.pageserver()))
-            .await
-            .map_err(internal)?;
+        storage_roles::start(state, &role).await.map_err(internal)?;
     }
 
     let Ok(report) = state.storage.pageserver_report().await else { return Ok(None) };
     let configuration =
         process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
-    let history_seconds = history_in(&configuration.unwrap_or_default());
-    let is_fenced = report.timelines.values().any(|timeline| timeline.state == State::Moved);
-    if !is_fenced && history_seconds == node.roster.get().history_seconds {
+    let Some(history_seconds) = configuration.map(|last| history_in(&last)) else {
+        return Ok(None);
+    };
+
+    // A standalone node has no predecessor, and must not fight a copy of its cluster.
+    let is_moved = |timeline: &TimelineStatus| timeline.state == State::Moved;
+    let is_fenced = !node.is_standalone() && report.timelines.values().any(is_moved);
+    let is_right = !is_fenced && history_seconds == state.history_seconds();
+    if is_right || !node.view().own().reaches_store {
         return Ok(Some(history_seconds));
     }
 
@@ -92,23 +98,34 @@ async fn supervise(
         tracing::info!(is_fenced, "the pageserver is being restarted");
         let processes = state.processes.clone();
         blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
+        storage_roles::start(state, &role).await.map_err(internal)?;
     }
     Ok(None)
 }
 
-/// Kills a pageserver that belongs to another node now, and deletes its copies of layers.
-async fn give_up(state: &SharedState, node: &Node) -> Result<(), ApiError> {
-    if node.roster.get().pageserver == Some(node.id()) {
-        return Ok(());
-    }
+/// Ends a pageserver that no longer belongs here, and deletes its copies of layers. It stops
+/// cleanly only for as long as it has no successor, which it could fence.
+async fn give_up(state: &SharedState) -> Result<(), ApiError> {
     let _stopping = state.process_lock(PAGESERVER).lock_owned().await;
-
     let processes = state.processes.clone();
+    let stop = |timeout| {
+        let processes = processes.clone();
+        blocking::run(move || processes.stop(PAGESERVER, timeout))
+    };
+
+    if processes.is_running(PAGESERVER) {
+        tokio::select! {
+            biased;
+            _ = state.node.until(View::pageserver) => stop(Duration::ZERO).await?,
+            stopped = stop(STOP_TIMEOUT) => stopped?,
+        }
+        state.node.report(|report| report.runs_pageserver = false);
+    }
+
     let data = state.cluster.process_dir(PAGESERVER).join("data");
-    let end = move || {
-        processes.stop(PAGESERVER, Duration::ZERO)?;
+    blocking::run(move || {
         processes.forget(PAGESERVER);
         if data.exists() { Ok(std::fs::remove_dir_all(data)?) } else { Ok(()) }
-    };
-    blocking::run(end).await
+    })
+    .await
 }

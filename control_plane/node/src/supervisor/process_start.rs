@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use types::TimelineId;
 use wire::auth::Scope;
 
+use crate::directory::cluster::HISTORY_KEY;
 use crate::directory::cluster::{CONFIG_FILE, Cluster};
 use crate::directory::private_files::{make_private_dir, write_private};
 use crate::directory::settings::SETTINGS_FILE;
@@ -42,12 +43,15 @@ pub fn write_token(
 
 /// Returns `config`, overridden by the keys that `cluster.toml` has for this role. If the result is
 /// invalid, the error names that file, because it is the one that people edit.
-fn with_own_keys<C: DeserializeOwned>(
+pub fn with_own_keys<C: DeserializeOwned>(
     cluster: &Cluster,
     role: Role,
     mut config: toml::Table,
 ) -> anyhow::Result<toml::Table> {
-    config.extend(cluster.current_settings()?.configuration.of(role));
+    let mut own_keys = cluster.current_settings()?.configuration.of(role);
+    // The roster decides that one.
+    own_keys.remove(HISTORY_KEY);
+    config.extend(own_keys);
     let read: Result<C, toml::de::Error> = config.clone().try_into();
     read.with_context(|| {
         format!(
@@ -87,10 +91,20 @@ pub async fn start<C: Serialize + DeserializeOwned>(
     id: &str,
     config: &C,
 ) -> anyhow::Result<()> {
+    let table = with_own_keys::<C>(&state.cluster, role, toml::Table::try_from(config)?)?;
+    start_as_given(state, role, id, &table).await
+}
+
+/// As [`start`], with a configuration that has the keys of `cluster.toml` already.
+pub async fn start_as_given(
+    state: &SharedState,
+    role: Role,
+    id: &str,
+    config: &impl Serialize,
+) -> anyhow::Result<()> {
     let cluster = &state.cluster;
-    let table = with_own_keys::<C>(cluster, role, toml::Table::try_from(config)?)?;
     let config_file = cluster.process_dir(id).join(CONFIG_FILE);
-    write_private(&config_file, &toml::to_string(&table)?)?;
+    write_private(&config_file, &toml::to_string(&toml::Table::try_from(config)?)?)?;
 
     let config_file = config_file.display().to_string();
     let cluster_dir = cluster.dir.display().to_string();

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::bail;
 use catalog::roles::{PAGESERVER, Role, safekeeper_id};
-use catalog::roster::NodeRole;
+use catalog::store::catalog_store::UNREAD;
 use futures::future::join_all;
-use planner::view::View;
+use planner::host::duties;
 use tokio::time::{Instant, sleep};
 use wire::auth::Scope;
 use wire::http::ApiError;
@@ -56,26 +56,14 @@ impl StorageRole {
 
 /// All storage roles that should run on this machine now. The pageserver comes last.
 pub fn all(state: &SharedState) -> Vec<StorageRole> {
-    if let Some(node) = &state.node {
-        let safekeeper = node
-            .entry
-            .is(NodeRole::Safekeeper)
-            .then(|| StorageRole::Safekeeper(node.loopback.safekeeper()));
-        let pageserver = has_pageserver(&node.view())
-            .then(|| StorageRole::Pageserver(node.loopback.pageserver()));
-        return safekeeper.into_iter().chain(pageserver).collect();
-    }
+    // People and commands may have changed the file.
+    state.cluster.safekeepers.all();
+    let safekeepers = state.own_safekeepers().into_iter().map(StorageRole::Safekeeper);
 
-    let safekeepers = state.cluster.safekeepers.all().into_iter().map(StorageRole::Safekeeper);
+    let has_pageserver = duties::may_start_pageserver(&state.node.view());
     safekeepers
-        .chain([StorageRole::Pageserver(state.cluster.settings.pageserver.clone())])
+        .chain(has_pageserver.then(|| StorageRole::Pageserver(state.own_pageserver())))
         .collect()
-}
-
-/// Whether a node may start the pageserver. A remembered roster is not enough, so the node must
-/// reach the object store: a start based on an outdated roster would fence a successor.
-pub fn has_pageserver(view: &View) -> bool {
-    view.roster.pageserver == Some(view.own_id) && view.own().reaches_store
 }
 
 /// Starts those of `roles` that are not running, all at once, and waits for them.
@@ -166,7 +154,7 @@ fn safekeeper_config(
         data_dir: cluster.process_dir(&safekeeper_id(node.node_id)).join("data"),
         safekeepers_file: cluster.safekeepers_file(),
         object_store: Some(cluster.settings.object_store.clone()),
-        catalog_version_file: Some(cluster.dir.join(bucket::guard::VERSION_FILE)),
+        catalog_version_file: Some(cluster.catalog_version_file()),
         wal_keep_bytes: safekeeper::Config::default_wal_keep_bytes(),
         disk_reserve_bytes: safekeeper::Config::default_disk_reserve_bytes(),
         idle_seconds: safekeeper::Config::default_idle_seconds(),
@@ -191,9 +179,9 @@ fn pageserver_config(
         data_dir: cluster.process_dir(PAGESERVER).join("data"),
         safekeepers_file: cluster.safekeepers_file(),
         object_store: cluster.settings.object_store.clone(),
-        catalog_version_file: Some(cluster.dir.join(bucket::guard::VERSION_FILE)),
-        object_store_is_probed: state.node.is_some(),
-        history_seconds: state.history_seconds()?,
+        catalog_version_file: Some(cluster.catalog_version_file()),
+        object_store_is_probed: state.profile().probes_store,
+        history_seconds: state.history_seconds(),
         limits: pageserver::Limits::default(),
     })
 }
@@ -229,12 +217,10 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
 /// and the pageserver found none of its timelines there. Then the pageserver is stopped, so that it
 /// starts afresh, and the result is `true`.
 pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
-    let was_unreadable = state.catalog.trouble().await.is_some();
+    let was_unreadable = state.catalog.trouble().await.is_some_and(|trouble| trouble != UNREAD);
     state.catalog.refresh().await?;
 
     if was_unreadable {
-        // Deletions that a predecessor had started could not be seen until now.
-        state.reconciler_wakeup.notify_one();
         let processes = state.processes.clone();
         blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
     }

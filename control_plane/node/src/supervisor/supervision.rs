@@ -1,10 +1,6 @@
-//! Starts the processes that should run and do not.
-//!
-//! These should run, unless they were stopped on purpose: every safekeeper on the list, the
-//! pageserver, and each endpoint that ran before. All of that is recorded in files (see
-//! `processes`). So a new control plane continues where the last one died, and after `varve down`
-//! and `varve up` the same endpoints serve. `control_plane_process` describes how the control plane
-//! itself is restarted.
+//! Starts the storage roles that should run and do not: this node's safekeepers, and the pageserver
+//! if it belongs here, unless they were stopped on purpose. `hosted` does the same for endpoints,
+//! and `control_plane_process` for the control plane itself.
 //!
 //! # Racing with a start or a stop
 //! If the same process is started twice at once, the second instance finds its record locked, and
@@ -13,23 +9,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use catalog::Catalog;
 use catalog::roles::{EndpointKind, Role};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use planner::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
+use planner::host::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
+
 use wire::problems::ProblemCode;
 
 use crate::directory::local_dirs;
 use crate::processes::Process;
 use crate::shared::state::SharedState;
-use crate::supervisor::computes;
-use crate::supervisor::storage_roles::{self, StorageRole};
 
-/// Endpoints that are started at the same time: after 'varve up' there may be many.
-const PARALLEL: usize = 8;
+use crate::supervisor::storage_roles::{self, StorageRole};
 
 /// What supervision remembers between two polls. Losing it in a crash is harmless.
 struct Supervisor {
@@ -39,41 +30,15 @@ struct Supervisor {
     /// By id, dead computes whose processes and mounts were taken away, with the time at which they
     /// had started.
     cleaned_up: Mutex<BTreeMap<String, Option<Timestamp>>>,
-    /// One permit for each endpoint that may be started at the same time.
-    endpoint_starts: Semaphore,
 }
 
-/// A process to be started.
-#[derive(Debug)]
-enum Missing {
-    Storage(StorageRole),
-    Endpoint { branch: String, kind: EndpointKind },
-}
-
-impl Missing {
-    fn id(&self) -> String {
-        match self {
-            Missing::Storage(role) => role.id(),
-            Missing::Endpoint { branch, kind } => kind.process_id(branch),
-        }
-    }
-}
-
-/// Supervises all processes until `shutdown`.
-pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
-    let supervisor = Arc::new(Supervisor {
-        state,
-        starting: Mutex::default(),
-        cleaned_up: Mutex::default(),
-        endpoint_starts: Semaphore::new(PARALLEL),
-    });
-    while !shutdown.is_cancelled() {
-        // On a node the catalog says which endpoints run, and `hosts::hosting` supervises them.
-        let catalog =
-            supervisor.state.catalog.get().await.ok().filter(|_| supervisor.state.node.is_none());
+/// Supervises the storage roles for as long as the node runs.
+pub async fn supervise(state: Arc<SharedState>) {
+    let supervisor =
+        Arc::new(Supervisor { state, starting: Mutex::default(), cleaned_up: Mutex::default() });
+    loop {
         let checking = supervisor.clone();
-        let missing =
-            tokio::task::spawn_blocking(move || checking.find_missing(catalog.as_deref())).await;
+        let missing = tokio::task::spawn_blocking(move || checking.find_missing()).await;
 
         for missing in missing.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
         {
@@ -82,39 +47,22 @@ pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
             }
         }
 
-        tokio::select! {
-            () = shutdown.cancelled() => {}
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
-        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 impl Supervisor {
-    /// The processes that should run, do not, and whose backoff is over. Without a catalog no
-    /// endpoint is started.
-    fn find_missing(&self, catalog: Option<&Catalog>) -> Vec<Missing> {
+    /// The roles that should run, do not, and whose backoff is over.
+    fn find_missing(&self) -> Vec<StorageRole> {
         let processes = self.state.processes.list().into_iter();
         let processes: BTreeMap<String, Process> =
             processes.map(|process| (process.record.id.clone(), process)).collect();
         self.clean_up_after_computes(processes.values());
 
-        let storage = storage_roles::all(&self.state);
+        let mut storage = storage_roles::all(&self.state);
         self.forget_failed_starts(&processes, &storage);
-        let missing_storage = storage.into_iter().filter(|role| {
-            let id = role.id();
-            self.is_due(&id, processes.get(&id))
-        });
-
-        let missing_endpoints = processes.values().filter_map(|process| {
-            let (kind, name) = EndpointKind::of_process(&process.record.id)?;
-            let branch = catalog?.live_branch(&name).ok()?;
-            let is_missing = !branch.ephemeral
-                && self.state.processes.should_run(process)
-                && self.is_due(&process.record.id, Some(process));
-            is_missing.then_some(Missing::Endpoint { branch: name, kind })
-        });
-
-        missing_storage.map(Missing::Storage).chain(missing_endpoints).collect()
+        storage.retain(|role| self.is_due(&role.id(), processes.get(&role.id())));
+        storage
     }
 
     /// Clears the problem `start-failed` of processes that run after all, were stopped, or should
@@ -125,7 +73,11 @@ impl Supervisor {
             None => storage.iter().any(|role| role.id() == id),
         };
         for problem in self.state.problems.list() {
-            if problem.code == ProblemCode::StartFailed && !is_missing(&problem.subject) {
+            let is_storage = EndpointKind::of_process(&problem.subject).is_none();
+            if problem.code == ProblemCode::StartFailed
+                && is_storage
+                && !is_missing(&problem.subject)
+            {
                 self.state.problems.clear(ProblemCode::StartFailed, &problem.subject);
             }
         }
@@ -143,30 +95,11 @@ impl Supervisor {
         restarts::decide(&failures, Timestamp::now()) == Decision::Start
     }
 
-    async fn start(self: Arc<Self>, missing: Missing) {
-        let id = missing.id();
-        let outcome = {
-            // The endpoint may be started or stopped while this task waits for a permit:
-            // `start_again` checks for that. The semaphore is never closed.
-            let _permit = if matches!(missing, Missing::Endpoint { .. }) {
-                self.endpoint_starts.acquire().await.ok()
-            } else {
-                None
-            };
-            tracing::info!("{id} does not run: starting it");
-            match missing {
-                Missing::Storage(role) => storage_roles::start(&self.state, &role)
-                    .await
-                    .map_err(|error| format!("{error:#}")),
-                Missing::Endpoint { branch, kind } => {
-                    computes::start_again(&self.state, &branch, kind)
-                        .await
-                        .map_err(|error| error.message)
-                }
-            }
-        };
+    async fn start(self: Arc<Self>, role: StorageRole) {
+        let id = role.id();
+        tracing::info!("{id} does not run: starting it");
 
-        match outcome {
+        match storage_roles::start(&self.state, &role).await.map_err(|error| format!("{error:#}")) {
             Ok(()) => self.state.problems.clear(ProblemCode::StartFailed, &id),
             Err(reason) => {
                 tracing::error!("{id} does not start: {reason}");

@@ -2,32 +2,29 @@
 //! and when the signing key has changed.
 //!
 //! - `DIR/auth.key` signs tokens.
-//! - `DIR/auth.old` is the previous key on a single machine, until that key is retired. Nodes have
-//!   theirs in the roster.
 //! - `DIR/auth.keys` lists the public keys whose tokens are accepted, one per line.
 //! - `DIR/ID/token` is read by the process ID for each connection that it makes.
 //!
 //! # Crash story
 //! Each file is replaced whole. A new key is accepted before it signs, and the old one until it is
-//! retired. The control plane rebuilds `auth.keys` and the tokens from the two secret keys, at its
+//! retired. The node rebuilds `auth.keys` from the roster and the tokens from `auth.key`, at its
 //! start and every few seconds.
 
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
 use tokio::time::{Instant, sleep};
-use wire::auth::{Issuer, read_token};
+use wire::auth::read_token;
 use wire::problems::ProblemCode;
 
-use crate::directory::cluster::{CONFIG_FILE, Cluster, KEY_FILE, role_token_ttl_secs};
-use crate::directory::private_files::{sync_dir, write_private};
-use crate::processes::{Process, Processes};
+use crate::directory::cluster::{Cluster, role_token_ttl_secs};
+use crate::directory::private_files::write_private;
+use crate::processes::Processes;
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
 
-/// `auth.old`, below DIR.
+/// The previous signing key, as earlier versions of `varve up` kept it below DIR.
 pub const OLD_KEY_FILE: &str = "auth.old";
 /// The token of a process, in its directory.
 pub const TOKEN_FILE: &str = "token";
@@ -60,19 +57,10 @@ fn write_keys(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
     }
 }
 
-/// Brings the tokens of running processes up to date, and on one machine the list of keys too.
+/// Brings the tokens of running processes up to date.
 pub fn renew(cluster: &Cluster) -> anyhow::Result<()> {
     let _changing = lock(cluster)?;
     let issuer = cluster.issuer()?;
-    if cluster.settings.node.is_none() {
-        let old = std::fs::read_to_string(cluster.dir.join(OLD_KEY_FILE))
-            .ok()
-            .and_then(|text| Issuer::from_hex(&text).ok());
-        write_keys(
-            cluster,
-            &std::iter::once(&issuer).chain(&old).map(Issuer::public_key).collect::<Vec<_>>(),
-        )?;
-    }
 
     for process in Processes::new(&cluster.dir).list().iter().filter(|process| process.running) {
         let file = cluster.process_dir(&process.record.id).join(TOKEN_FILE);
@@ -85,54 +73,14 @@ pub fn renew(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives a cluster on one machine a new signing key. The previous key stays valid, and any older
-/// one does not.
-pub fn rotate(cluster: &Cluster) -> anyhow::Result<()> {
-    let has_one_key = |process: &Process| {
-        let config =
-            std::fs::read_to_string(cluster.process_dir(&process.record.id).join(CONFIG_FILE));
-        process.running && config.is_ok_and(|config| !config.contains("auth_keys_file"))
-    };
-
-    if let Some(old) = Processes::new(&cluster.dir).list().into_iter().find(has_one_key) {
-        bail!(
-            "an earlier version has started {}, which would refuse a new key: 'varve down' and \
-             'varve up' come first",
-            old.record.id
-        );
-    }
-
-    let changing = lock(cluster)?;
-    let (old, new) = (cluster.issuer()?, Issuer::generate());
-    write_private(&cluster.dir.join(OLD_KEY_FILE), &old.to_hex())?;
-    sync_dir(&cluster.dir)?;
-    write_keys(cluster, &[new.public_key(), old.public_key()])?;
-    write_private(&cluster.dir.join(KEY_FILE), &new.to_hex())?;
-    sync_dir(&cluster.dir)?;
-    drop(changing);
-    renew(cluster)
-}
-
-/// Makes the key before the last [`rotate`] invalid.
-pub fn retire(cluster: &Cluster) -> anyhow::Result<()> {
-    renew(cluster)?;
-    let file = cluster.dir.join(OLD_KEY_FILE);
-    if file.exists() {
-        std::fs::remove_file(&file).with_context(|| format!("cannot delete {}", file.display()))?;
-        sync_dir(&cluster.dir)?;
-    }
-    renew(cluster)
-}
-
-/// On a node, writes `auth.keys` again if it was deleted. On one machine [`renew`] does that.
+/// Writes `auth.keys` again if it was deleted.
 fn restore_node_keys(state: &SharedState) -> anyhow::Result<()> {
-    let Some(node) = &state.node else { return Ok(()) };
     let _changing = lock(&state.cluster)?;
     if state.cluster.public_keys_file().exists() {
         return Ok(());
     }
 
-    write_keys(&state.cluster, &node.roster.get().token_keys())
+    write_keys(&state.cluster, &state.node.roster.get().token_keys())
 }
 
 /// Renews tokens until the control plane ends.

@@ -479,3 +479,61 @@ fn restores_to_one_moment_leave_two_timelines() {
         assert_eq!(world.model[MAIN].lineage.len(), 2);
     }
 }
+
+/// H-S81
+#[test]
+fn a_late_request_does_not_undo_a_longer_period_of_the_cluster() {
+    let mut world = World::new(); // The cluster's period is 100.
+    let shared = world.branch(MAIN).timeline_id;
+    let now = world.now();
+    world.switch(MAIN, MAIN, now, Some("old"));
+    world.set_period("old", Some(10));
+    world.check_settled();
+
+    world.unanswered.set(Some(0));
+    assert!(run(world.set_cluster_period(200)).is_err());
+    let late_version = world.get().version;
+    world.unanswered.set(None);
+    run(world.set_cluster_period(1000)).unwrap();
+
+    let late = world.set_retention(shared, Retention { seconds: Some(200) }, late_version);
+    assert_eq!(run(late).unwrap_err().code, ErrorCode::OldCatalog);
+}
+
+/// A control plane whose answers are slow: meanwhile another one shortens the period of `main`.
+struct Slow<'a>(&'a World);
+impl Backend for Slow<'_> {
+    async fn catalog(&self) -> Result<Arc<Catalog>, ApiError> {
+        self.0.catalog().await
+    }
+    async fn refresh_catalog(&self) -> Result<(), ApiError> {
+        self.0.refresh_catalog().await
+    }
+    async fn update_catalog<T>(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        self.0.update_catalog(change).await
+    }
+    async fn set_retention(
+        &self,
+        id: TimelineId,
+        retention: Retention,
+        version: u64,
+    ) -> Result<(), ApiError> {
+        self.0.set_retention(id, retention, version).await?;
+        self.0.set_period(MAIN, Some(10));
+        Ok(())
+    }
+}
+
+#[test]
+fn a_retention_that_another_control_plane_has_replaced_is_not_noted() {
+    let world = World::new();
+    world.set_period(MAIN, Some(10_000));
+    world.unanswered.set(Some(0));
+    world.set_period(MAIN, Some(1000));
+    world.unanswered.set(None);
+    run(reconciler::reconcile(&Slow(&world), 100)).unwrap();
+    world.set_period(MAIN, Some(1000));
+}

@@ -15,7 +15,7 @@ pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub const ERROR_DELAY: Duration = Duration::from_secs(5);
 
 /// A process with this much uptime was healthy, and is restarted without backoff.
-const HEALTHY_UPTIME: SignedDuration = SignedDuration::from_secs(30);
+pub const HEALTHY_UPTIME: SignedDuration = SignedDuration::from_secs(30);
 /// Longest backoff before a start.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 /// Failures are remembered, and reported, for this long.

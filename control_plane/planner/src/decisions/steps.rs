@@ -4,22 +4,7 @@ use catalog::Catalog;
 use catalog::branch::{Branch, Stage};
 use types::TimelineId;
 
-/// The next thing to do about one branch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Take a draft away from its restore, which has failed or died.
-    GiveUp,
-    /// Remove the endpoints of a deleted branch, and free its name.
-    FreeName,
-    /// Delete its timeline everywhere, and forget it.
-    Delete,
-    /// Make its timeline where that is missing.
-    Complete,
-    /// Tell the pageserver to keep only what its children need.
-    Reduce,
-    /// Let one entry of the catalog stand for this timeline and its ancestor, which are both gone.
-    MergeGone,
-}
+use crate::actions::Step;
 
 impl Step {
     /// The next step for `branch`, if storage and the catalog disagree about it.

@@ -1,0 +1,193 @@
+//! The changes of the catalog that start, stop and move endpoints. No IO.
+//!
+//! Each change names the placement that its author saw, and is refused if that has changed. So of
+//! two nodes that decide at the same time, only one succeeds.
+
+use std::collections::BTreeSet;
+
+use types::{Generation, NodeId, TimelineId};
+
+use crate::addresses::{FIRST_BRANCH_PORT, LAST_BRANCH_PORT, POSTGRES_PORT};
+use crate::branch::{Branch, Placement};
+use crate::roles::EndpointKind;
+use crate::{Catalog, CatalogError, MAIN};
+
+/// An endpoint, as the author of a change saw it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SeenEndpoint {
+    /// The name of its branch.
+    pub branch: String,
+    /// Its branch's timeline.
+    pub timeline_id: TimelineId,
+    /// Which of the branch's endpoints it is.
+    pub kind: EndpointKind,
+    /// See [`Placement::placed_at`].
+    pub placed_at: u64,
+}
+
+impl SeenEndpoint {
+    /// An endpoint of `branch`.
+    pub fn of(branch: &Branch, kind: EndpointKind) -> SeenEndpoint {
+        SeenEndpoint {
+            branch: branch.name.clone(),
+            timeline_id: branch.timeline_id,
+            kind,
+            placed_at: branch.placement(kind).placed_at,
+        }
+    }
+
+    /// The id of its process.
+    pub fn process_id(&self) -> String {
+        self.kind.process_id(&self.branch)
+    }
+
+    fn changed(&self) -> CatalogError {
+        CatalogError::Changed(self.branch.clone())
+    }
+}
+
+impl Catalog {
+    /// The branch of an endpoint whose placement is still the one that was seen.
+    pub fn same_endpoint(&self, seen: &SeenEndpoint) -> Result<&Branch, CatalogError> {
+        let branch = self.branches.get(seen.timeline_id).ok_or_else(|| seen.changed())?;
+        if branch.placement(seen.kind).placed_at != seen.placed_at {
+            return Err(seen.changed());
+        }
+        Ok(branch)
+    }
+
+    /// Gives an endpoint to a node, and returns its branch.
+    ///
+    /// A primary gets a generation above all that the catalog knows, and above `generation_seen`.
+    /// Safekeepers know a higher one than the catalog if the object store was restored from a copy.
+    pub fn place(
+        &mut self,
+        seen: &SeenEndpoint,
+        node_id: NodeId,
+        generation_seen: Generation,
+    ) -> Result<Branch, CatalogError> {
+        let mut branch = self.same_endpoint(seen)?.clone();
+        if branch.deleting {
+            return Err(seen.changed());
+        }
+
+        if branch.port_of(seen.kind) == 0 {
+            let is_main = branch.name == MAIN && seen.kind == EndpointKind::Primary;
+            let port = if is_main { POSTGRES_PORT } else { self.take_port(|_| true)? };
+            branch.set_port_of(seen.kind, port);
+        }
+
+        let mut placement = Placement {
+            should_run: true,
+            node_id: Some(node_id),
+            placed_at: self.version + 1,
+            generation: None,
+        };
+        if seen.kind == EndpointKind::Primary {
+            placement.generation = Some(branch.take_generation(generation_seen));
+        }
+
+        branch.set_placement(seen.kind, placement);
+        self.branches.put(branch.clone());
+        Ok(branch)
+    }
+
+    /// Takes an endpoint from its node, which then stops it. Returns its branch.
+    pub fn release(
+        &mut self,
+        seen: &SeenEndpoint,
+        should_run: bool,
+    ) -> Result<Branch, CatalogError> {
+        let mut branch = self.same_endpoint(seen)?.clone();
+        let placement = Placement {
+            should_run: should_run && !branch.deleting,
+            placed_at: self.version + 1,
+            ..Placement::default()
+        };
+
+        branch.set_placement(seen.kind, placement);
+        self.branches.put(branch.clone());
+        Ok(branch)
+    }
+
+    /// Gives a generation to a placement that an earlier version has written. Returns its branch.
+    pub fn complete_placement(&mut self, seen: &SeenEndpoint) -> Result<Branch, CatalogError> {
+        let mut branch = self.same_endpoint(seen)?.clone();
+        branch.placement.generation = Some(branch.take_generation(Generation(0)));
+        self.branches.put(branch.clone());
+        Ok(branch)
+    }
+
+    /// Records that the primary of this placement has disabled the subscriptions that came with
+    /// its branch.
+    pub fn confirm_subscriptions(&mut self, seen: &SeenEndpoint) -> Result<(), CatalogError> {
+        self.same_endpoint(seen)?;
+        self.branches.change(seen.timeline_id, |branch| branch.may_inherit_subscriptions = false);
+        Ok(())
+    }
+
+    /// The next port that no endpoint has and that `is_free`.
+    ///
+    /// Branches share passwords, so the port of a deleted branch would lead its clients into
+    /// another one (hazard H-N85). Ports therefore count up, and begin again only after the last.
+    pub fn take_port(&mut self, is_free: impl Fn(u16) -> bool) -> Result<u16, CatalogError> {
+        let ports = |branch: &Branch| [branch.port, branch.replica_port];
+        let taken: BTreeSet<u16> = self.branches.all().flat_map(ports).collect();
+
+        // Earlier versions gave out the lowest free port, at most two for each branch.
+        let used_before =
+            2 * self.pg_timeline_id_last.0 % u32::from(LAST_BRANCH_PORT - FIRST_BRANCH_PORT);
+        let last = self.port_last.unwrap_or(FIRST_BRANCH_PORT + used_before as u16);
+
+        let port = (last.saturating_add(1)..=LAST_BRANCH_PORT)
+            .chain(FIRST_BRANCH_PORT..=last.min(LAST_BRANCH_PORT))
+            .find(|port| !taken.contains(port) && is_free(*port))
+            .ok_or(CatalogError::NoPort)?;
+        self.port_last = Some(port);
+        Ok(port)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::catalog;
+
+    fn place(catalog: &mut Catalog, name: &str) -> Branch {
+        let seen = SeenEndpoint::of(catalog.branch(name).unwrap(), EndpointKind::Primary);
+        let placed = catalog.place(&seen, NodeId(1), Generation(0)).unwrap();
+        catalog.version += 1;
+        placed
+    }
+
+    #[test]
+    fn the_port_of_a_deleted_branch_comes_again_only_after_all_others() {
+        let mut catalog = catalog();
+        let test = place(&mut catalog, "test");
+        catalog.branches.remove(test.timeline_id);
+        assert_eq!((test.port, place(&mut catalog, "dev").port), (7600, 7601));
+
+        catalog.port_last = Some(LAST_BRANCH_PORT);
+        assert_eq!(catalog.take_port(|_| true), Ok(7600));
+        assert_eq!(catalog.take_port(|port| port != 7602), Ok(7603));
+        assert_eq!(catalog.take_port(|_| false), Err(CatalogError::NoPort));
+    }
+
+    #[test]
+    fn ports_that_an_earlier_version_may_have_given_out_are_skipped() {
+        let mut catalog = Catalog { port_last: None, ..catalog() };
+        assert!(catalog.take_port(|_| true).unwrap() >= 7600 + 2 * 3);
+    }
+
+    #[test]
+    fn of_two_changes_that_saw_the_same_placement_one_is_refused() {
+        let mut catalog = catalog();
+        let seen = SeenEndpoint::of(catalog.branch("dev").unwrap(), EndpointKind::Primary);
+        let placed = catalog.place(&seen, NodeId(1), Generation(7)).unwrap();
+
+        assert_eq!(placed.placement.generation, Some(Generation(8)));
+        assert!(placed.may_inherit_subscriptions);
+        assert!(catalog.place(&seen, NodeId(2), Generation(0)).is_err());
+        assert!(catalog.release(&seen, false).is_err());
+    }
+}

@@ -1,0 +1,107 @@
+//! Postgres's settings as `varve config` stores them, for the cluster and for single branches. No
+//! IO.
+
+use std::collections::BTreeMap;
+
+use crate::Catalog;
+use crate::branch::Branch;
+
+/// Values by name. Names are in lower case, since Postgres ignores their case.
+pub type Settings = BTreeMap<String, String>;
+
+/// Postgres has about 400 settings, and extensions add some dozens.
+const SETTINGS_MAX: usize = 1000;
+const NAME_LEN_MAX: usize = 200;
+/// Each change of the catalog stores the cluster's settings again.
+const VALUE_LEN_MAX: usize = 8 << 10;
+
+/// Sets `name` to `value`, or removes it. Whether Postgres knows the name shows at an endpoint's
+/// next start.
+pub fn change(settings: &mut Settings, name: &str, value: Option<&str>) -> Result<(), String> {
+    let name = name.trim().to_ascii_lowercase();
+    let Some(value) = value else {
+        settings.remove(&name);
+        return Ok(());
+    };
+
+    let is_word = |word: &str| {
+        word.starts_with(|letter: char| letter.is_ascii_alphabetic() || letter == '_')
+            && word.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+    };
+    if name.len() > NAME_LEN_MAX || !name.split('.').all(is_word) {
+        return Err(format!(
+            "'{name}' cannot be the name of a setting: give name and value apart, as in work_mem \
+             64MB"
+        ));
+    }
+    if name.starts_with("include") && !name.contains('.') {
+        return Err(format!(
+            "'{name}' names a file, which other hosts may lack: set each setting by itself"
+        ));
+    }
+    if value.len() > VALUE_LEN_MAX || value.contains(['\0', '\n', '\r']) {
+        return Err(format!(
+            "the value of {name} must be one line of at most {VALUE_LEN_MAX} bytes"
+        ));
+    }
+    if settings.len() >= SETTINGS_MAX && !settings.contains_key(&name) {
+        return Err(format!("there are {SETTINGS_MAX} settings already: remove some"));
+    }
+
+    settings.insert(name, value.into());
+    Ok(())
+}
+
+impl Catalog {
+    /// The settings of a branch's endpoints: those in this host's `files`, overridden by the
+    /// cluster's, and those by the branch's own.
+    pub fn settings_for(&self, branch: &Branch, mut files: Settings) -> Settings {
+        for (name, value) in self.settings.iter().chain(&branch.settings) {
+            files.retain(|other, _| !other.eq_ignore_ascii_case(name));
+            files.insert(name.clone(), value.clone());
+        }
+        files
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::catalog;
+
+    fn settings(pairs: &[(&str, &str)]) -> Settings {
+        pairs.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
+    }
+
+    #[test]
+    fn a_branch_overrides_the_cluster_and_that_the_files_in_any_case_of_letters() {
+        let catalog = Catalog {
+            settings: settings(&[("timezone", "UTC"), ("work_mem", "1MB")]),
+            ..catalog()
+        };
+        let branch = Branch {
+            settings: settings(&[("work_mem", "2MB")]),
+            ..catalog.branch("dev").unwrap().clone()
+        };
+
+        assert_eq!(
+            catalog.settings_for(&branch, settings(&[("TimeZone", "CET"), ("jit", "off")])),
+            settings(&[("jit", "off"), ("timezone", "UTC"), ("work_mem", "2MB")])
+        );
+    }
+
+    #[test]
+    fn nothing_gets_in_that_could_be_read_as_another_line() {
+        let mut all = Settings::new();
+        for (name, value) in
+            [("a=1", ""), ("", "1"), ("a.", "1"), ("1a", "1"), ("a", "1\nb = 2"), ("include", "/x")]
+        {
+            assert!(change(&mut all, name, Some(value)).is_err(), "{name}");
+        }
+
+        change(&mut all, " pgaudit.Log", Some("it's")).unwrap();
+        assert_eq!(all, settings(&[("pgaudit.log", "it's")]));
+        change(&mut all, "PGAUDIT.LOG", None).unwrap();
+        assert_eq!(all, Settings::new());
+    }
+}

@@ -1,0 +1,110 @@
+//! Postgres's settings for the whole cluster and for single branches. Endpoints take them at their
+//! next start.
+
+use catalog::Catalog;
+use catalog::roles::EndpointKind;
+use catalog::settings::{self, Settings};
+use node::shared::state::SharedState;
+use serde::{Deserialize, Serialize};
+use wire::http::{ApiError, ErrorCode};
+
+/// One setting.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Setting {
+    /// Its name, in lower case.
+    pub name: String,
+    /// Its value, without quotes.
+    pub value: String,
+    /// The branch for which it is set; absent if it is set for the cluster.
+    pub branch: Option<String>,
+}
+
+/// A change of one setting.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetConfig {
+    /// Its name.
+    pub name: String,
+    /// Its new value; without one, it is removed.
+    #[serde(default)]
+    pub value: Option<String>,
+    /// The branch for which it is set; the cluster if absent.
+    #[serde(default)]
+    pub branch: Option<String>,
+}
+
+/// What a change of a setting means for the endpoints.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ConfigChanged {
+    /// The value that it had before.
+    pub previous: Option<String>,
+    /// The branches whose endpoints run, and keep the previous value until they are restarted.
+    pub needs_restart: Vec<String>,
+}
+
+/// All settings, or those that count for one branch.
+pub async fn list(state: &SharedState, branch: Option<&str>) -> Result<Vec<Setting>, ApiError> {
+    let catalog = state.catalog.get().await?;
+    let describe = |settings: &Settings, branch: Option<&String>| -> Vec<Setting> {
+        let describe = |(name, value): (&String, &String)| Setting {
+            name: name.clone(),
+            value: value.clone(),
+            branch: branch.cloned(),
+        };
+        settings.iter().map(describe).collect()
+    };
+
+    let mut all = describe(&catalog.settings, None);
+    if let Some(name) = branch {
+        let branch = catalog.live_branch(name)?;
+        all.retain(|setting| !branch.settings.contains_key(&setting.name));
+        all.extend(describe(&branch.settings, Some(&branch.name)));
+    } else {
+        all.extend(
+            catalog
+                .live_branches()
+                .flat_map(|branch| describe(&branch.settings, Some(&branch.name))),
+        );
+    }
+    Ok(all)
+}
+
+/// Sets or removes a setting.
+pub async fn set(state: &SharedState, change: &SetConfig) -> Result<ConfigChanged, ApiError> {
+    let view = state.node.view();
+    if let Some((id, _)) = view.reports.iter().find(|(_, report)| !report.has_planner) {
+        let message = format!(
+            "the node '{}' runs an earlier version, which would ignore the setting: upgrade it",
+            view.roster.name_of(*id)
+        );
+        return Err(ApiError::conflict(ErrorCode::NodeOutdated, message));
+    }
+
+    let name = change.name.trim().to_ascii_lowercase();
+    let apply = |settings: &mut Settings| {
+        let previous = settings.get(&name).cloned();
+        let changed = settings::change(settings, &name, change.value.as_deref());
+        changed
+            .map(|()| previous)
+            .map_err(|reason| ApiError::bad_request(ErrorCode::SettingInvalid, reason))
+    };
+    let update = |catalog: &mut Catalog| {
+        let Some(branch) = &change.branch else { return apply(&mut catalog.settings) };
+        let mut branch = catalog.live_branch(branch)?.clone();
+        let previous = apply(&mut branch.settings)?;
+        catalog.branches.put(branch);
+        Ok(previous)
+    };
+    let previous = state.catalog.update(update).await?;
+
+    let catalog = state.catalog.get().await?;
+    let concerned = catalog.live_branches().filter(|branch| match &change.branch {
+        Some(only) => branch.name == *only,
+        None => !branch.settings.contains_key(&name),
+    });
+    let running = concerned
+        .filter(|branch| EndpointKind::ALL.iter().any(|kind| branch.placement(*kind).should_run));
+    let needs_restart =
+        running.filter(|_| previous != change.value).map(|branch| branch.name.clone()).collect();
+    Ok(ConfigChanged { previous, needs_restart })
+}

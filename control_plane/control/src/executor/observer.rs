@@ -1,0 +1,94 @@
+//! Asks the storage roles what the planner has to know about them. They answer from memory, so this
+//! costs no request to the object store.
+
+use std::time::Duration;
+
+use catalog::branch::Stage;
+use catalog::roles::Role;
+use node::shared::state::SharedState;
+use planner::observed::storage::StorageReport;
+use tokio::time::sleep;
+use types::TimelineId;
+
+use crate::branches::garbage;
+use crate::status;
+
+/// Between two questions to the safekeepers about their disks: until the cluster has data, and
+/// afterwards.
+const FIRST_DISKS_INTERVAL: Duration = Duration::from_millis(250);
+const DISKS_INTERVAL: Duration = Duration::from_secs(1);
+/// Between two searches for what deleted timelines have left.
+const GARBAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Between two checks of all timelines on all roles.
+const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
+/// Added to that for each branch, because the safekeepers' answers grow with their number.
+const INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
+
+/// Keeps the node's [`StorageReport`] up to date, until the caller drops the future.
+pub async fn run(state: &SharedState) {
+    tokio::join!(watch_disks(state), watch_garbage(state), watch_timelines(state));
+}
+
+/// Drops what was observed. It would be outdated by the time that this node is in control again.
+pub fn forget(state: &SharedState) {
+    let mut storage = state.node.storage.lock();
+    *storage = StorageReport { is_empty: storage.is_empty, ..StorageReport::default() };
+}
+
+async fn watch_disks(state: &SharedState) {
+    let mut last_generation = None;
+    loop {
+        let disks = state.storage.answering_members().await;
+        let generation = state.catalog.get().await.ok().map(|catalog| catalog.quorum.generation);
+        {
+            // A safekeeper that comes back may have missed branches, and any may have missed a new
+            // quorum.
+            let mut storage = state.node.storage.lock();
+            let has_returned = storage
+                .disks
+                .as_ref()
+                .is_none_or(|last| disks.iter().any(|disk| !last.contains(disk)));
+            storage.needs_repair |= has_returned || generation != last_generation;
+            (storage.disks, last_generation) = (Some(disks), generation);
+        }
+
+        sleep(if generation.is_some() { DISKS_INTERVAL } else { FIRST_DISKS_INTERVAL }).await;
+    }
+}
+
+async fn watch_garbage(state: &SharedState) {
+    loop {
+        // A catalog that cannot be read, or a role that does not answer, is a problem of the
+        // cluster already.
+        if let Ok(catalog) = state.catalog.get().await {
+            let reduced =
+                catalog.branches.watched().filter(|branch| branch.stage == Stage::Reduced);
+            let reduced: Vec<TimelineId> = reduced.map(|branch| branch.timeline_id).collect();
+            let dropped = state.storage.deleted_on_pageserver(&reduced).await.unwrap_or_default();
+            let has_old_tombstones = garbage::has_old_tombstones(state).await;
+
+            let mut storage = state.node.storage.lock();
+            (storage.dropped_parents, storage.has_old_tombstones) = (dropped, has_old_tombstones);
+        }
+        sleep(GARBAGE_INTERVAL).await;
+    }
+}
+
+/// Collects the cluster's status, which also notes each position in WAL: it takes two observations
+/// to see that one makes no progress.
+async fn watch_timelines(state: &SharedState) {
+    loop {
+        let status = status::collect(state).await;
+        let (processes, timelines) =
+            status.map(|status| (status.processes, status.timelines)).unwrap_or_default();
+
+        let running = processes
+            .iter()
+            .filter(|process| process.running && process.record.role == Role::Safekeeper);
+        let running = running.count();
+        state.node.storage.lock().has_gaps =
+            timelines.iter().any(|timeline| timeline.safekeepers.len() < running);
+
+        sleep(TIMELINES_INTERVAL + INTERVAL_PER_BRANCH * timelines.len() as u32).await;
+    }
+}

@@ -1,0 +1,121 @@
+//! Keeps the first superuser's password in the object store, encrypted with a key that only nodes
+//! have. So `varve connection-string` can print it, and whoever reads the store cannot.
+//!
+//! # Crash story
+//! The key is on disk before anything is encrypted with it. A node that has lost it gets it from
+//! another node. If none has it, Postgres still takes the password, and Varve no longer prints it.
+
+use std::path::Path;
+
+use anyhow::{Context as _, anyhow};
+use catalog::roster::Roster;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+
+use crate::directory::private_files::{sync_dir, write_private};
+
+/// The key, below a node's directory.
+pub const KEY_FILE: &str = "password.key";
+
+/// Letters and digits that cannot be confused with each other. None needs escaping in a connection
+/// string.
+const LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
+const LEN: usize = 24;
+
+/// A password for the first superuser.
+pub fn generate() -> String {
+    (0..LEN).map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())])).collect()
+}
+
+/// A key with which the password is encrypted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct PasswordKey([u8; 32]);
+
+impl PasswordKey {
+    /// A new random key.
+    pub fn generate() -> PasswordKey {
+        PasswordKey(rand::random())
+    }
+
+    /// The key that [`PasswordKey::to_hex`] has turned into `text`.
+    pub fn from_hex(text: &str) -> Option<PasswordKey> {
+        Some(PasswordKey(hex::decode(text.trim()).ok()?.try_into().ok()?))
+    }
+
+    /// The key as files and messages have it.
+    pub fn to_hex(self) -> String {
+        hex::encode(self.0)
+    }
+
+    /// The key of the node in `dir`, if it has one.
+    pub fn read(dir: &Path) -> Option<PasswordKey> {
+        PasswordKey::from_hex(&wire::text_file::read(&dir.join(KEY_FILE)).ok()?)
+    }
+
+    /// The key of the node in `dir`, which gets a new one if it has none.
+    pub fn read_or_make(dir: &Path) -> anyhow::Result<PasswordKey> {
+        let key = PasswordKey::read(dir).unwrap_or_else(PasswordKey::generate);
+        key.write(dir).map(|()| key)
+    }
+
+    /// Makes this the key of the node in `dir`.
+    pub fn write(self, dir: &Path) -> anyhow::Result<()> {
+        write_private(&dir.join(KEY_FILE), &self.to_hex())?;
+        sync_dir(dir)
+    }
+
+    fn cipher(self) -> Option<LessSafeKey> {
+        UnboundKey::new(&CHACHA20_POLY1305, &self.0).ok().map(LessSafeKey::new)
+    }
+
+    /// Puts `password` into a roster: as Postgres's verifier, and encrypted.
+    pub fn store(self, password: &str, roster: &mut Roster) -> anyhow::Result<()> {
+        let nonce: [u8; NONCE_LEN] = rand::random();
+        let mut sealed = password.as_bytes().to_vec();
+        self.cipher()
+            .context("the key has the wrong length")?
+            .seal_in_place_append_tag(
+                Nonce::assume_unique_for_key(nonce),
+                Aad::from(roster.tenant_id.0),
+                &mut sealed,
+            )
+            .map_err(|_| anyhow!("the password cannot be encrypted"))?;
+
+        roster.encrypted_password = Some(hex::encode([&nonce[..], &sealed].concat()));
+        roster.password_verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
+        Ok(())
+    }
+
+    /// The password in a roster, if it was encrypted with this key.
+    pub fn decrypt(self, roster: &Roster) -> Option<String> {
+        let mut bytes = hex::decode(roster.encrypted_password.as_ref()?).ok()?;
+        let (nonce, sealed) = bytes.split_first_chunk_mut()?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let password =
+            self.cipher()?.open_in_place(nonce, Aad::from(roster.tenant_id.0), sealed).ok()?;
+        String::from_utf8(password.to_vec()).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::TenantId;
+
+    use super::*;
+
+    #[test]
+    fn only_its_key_gives_the_password_back() {
+        let (key, password) = (PasswordKey::generate(), generate());
+        let mut roster = Roster::new(TenantId([1; 16]), String::new(), 60);
+        key.store(&password, &mut roster).unwrap();
+
+        assert!(
+            password.bytes().all(|letter| letter.is_ascii_alphanumeric()) && password != generate()
+        );
+        assert!(!serde_json::to_string(&roster).unwrap().contains(&password));
+        assert_eq!(PasswordKey::from_hex(&key.to_hex()).unwrap().decrypt(&roster), Some(password));
+        assert_eq!(PasswordKey::generate().decrypt(&roster), None);
+
+        roster.encrypted_password = Some("00".into());
+        assert_eq!(key.decrypt(&roster), None);
+    }
+}

@@ -1,0 +1,339 @@
+//! One placement of an endpoint on this node: starts its compute, starts it again when it dies, and
+//! stops it in the end. All that the planner has to know goes into the node's report.
+//!
+//! Every start has the placement's generation, so a crashed compute comes back without the object
+//! store, and only the node in control writes the catalog (hazard H-V3).
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::branch::Branch;
+use catalog::placement::SeenEndpoint;
+use catalog::roles::EndpointKind;
+use compute_ctl::Notes;
+use jiff::Timestamp;
+use planner::host::restarts::{self, Decision, ERROR_DELAY, HEALTHY_UPTIME};
+use planner::host::{duties, health};
+use planner::observed::report::EndpointReport;
+use planner::observed::view::View;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use types::{EXIT_FENCED, Generation};
+use wire::http::{ApiError, ErrorCode};
+use wire::problems::ProblemCode;
+
+use crate::processes::background::log_tail;
+use crate::shared::blocking::internal;
+use crate::shared::state::SharedState;
+use crate::supervisor::{computes, watchdog};
+
+/// The interval between checks of whether a compute is alive.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A start that takes longer waits for something else than this host, and lets the next one begin.
+const START_TURN: Duration = Duration::from_secs(5);
+
+/// One endpoint that is placed here.
+#[derive(Clone)]
+pub struct Hosted {
+    state: Arc<SharedState>,
+    seen: SeenEndpoint,
+    id: String,
+    starts: Arc<Semaphore>,
+}
+
+impl Hosted {
+    /// The endpoint is in the node's report from now until [`Hosted::run`] ends.
+    pub fn new(state: Arc<SharedState>, seen: SeenEndpoint, starts: Arc<Semaphore>) -> Hosted {
+        let hosted = Hosted { state, id: seen.process_id(), seen, starts };
+        hosted.report(|_| {});
+        hosted
+    }
+
+    fn report(&self, change: impl FnOnce(&mut EndpointReport)) {
+        let new = EndpointReport { placed_at: self.seen.placed_at, ..EndpointReport::default() };
+        self.state
+            .node
+            .report(|report| change(report.endpoints.entry(self.id.clone()).or_insert(new)));
+    }
+
+    /// Serves until `stop`. `is_resumed` says that the placement is older than this process of the
+    /// node.
+    pub async fn run(self, is_resumed: bool, stop: CancellationToken) {
+        let (state, id) = (&*self.state, &self.id);
+        stop.run_until_cancelled(self.keep_serving(is_resumed)).await;
+        self.close();
+
+        // Wait for a process that is being spawned.
+        let _stopping = state.process_lock(id).lock_owned().await;
+        let must_kill = state.node.until(|view| duties::must_kill(view, &self.seen).then_some(()));
+        let stopped = tokio::select! {
+            biased;
+            () = must_kill => computes::kill(state, id).await,
+            stopped = computes::stop(state, id) => stopped,
+        };
+        if let Err(error) = stopped {
+            tracing::error!("{id} was not stopped: {error}");
+        }
+
+        state.problems.clear_subject(id);
+        state.node.report(|report| drop(report.endpoints.remove(id)));
+    }
+
+    /// Leads no more clients here.
+    fn close(&self) {
+        self.report(|report| (report.boot_id, report.awaits_confirmation) = (None, false));
+        self.state.node.serving.lock().remove(&self.id);
+    }
+
+    /// Starts the compute again and again, and never returns.
+    async fn keep_serving(&self, is_resumed: bool) {
+        let (processes, id) = (&self.state.processes, &self.id);
+        if !is_resumed && let Err(error) = processes.allow_start(id) {
+            tracing::error!("{error:#}");
+        }
+
+        if is_resumed && self.seen.kind == EndpointKind::Replica {
+            // After a reboot the safekeepers start too, and a replica does not wait for them.
+            let _ = timeout(START_TURN, async {
+                while 2 * self.state.storage.answering_members().await.len()
+                    <= self.state.storage.safekeepers().len()
+                {
+                    sleep(POLL_INTERVAL).await;
+                }
+            })
+            .await;
+        }
+
+        let is_ours = |branch: &Branch| computes::is_current(&self.state, branch, self.seen.kind);
+        let mut has_run = is_resumed
+            && processes.find(id).is_some()
+            && self.branch().is_ok_and(|branch| is_ours(&branch));
+        let mut failures = 0;
+        loop {
+            if !processes.is_running(id) {
+                self.stay_down_if_meant(has_run).await;
+            }
+            self.state.node.until(|view| view.has_majority().then_some(())).await;
+
+            let attempted_at = Instant::now();
+            self.report(|report| report.is_down = false);
+            let outcome = tokio::select! {
+                outcome = self.serve() => outcome,
+                never = watchdog::watch(&self.state, &self.seen, |change| self.report(change)) => {
+                    match never {}
+                }
+            };
+            self.close();
+            has_run |= outcome.is_ok();
+
+            if let Err(error) = &outcome {
+                self.note_failed_start(error).await;
+            }
+            if processes.is_running(id) {
+                // Its start only takes long.
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+
+            failures = if attempted_at.elapsed() > HEALTHY_UPTIME.unsigned_abs() {
+                1
+            } else {
+                failures + 1
+            };
+            self.report(|report| {
+                (report.is_down, report.is_failing) = (true, failures >= health::FAILURES_MAX)
+            });
+            sleep(self.restart_delay(attempted_at, outcome.is_ok())).await;
+        }
+    }
+
+    /// Does not return if the compute has ended and is not to be started for this placement again.
+    async fn stay_down_if_meant(&self, has_run: bool) {
+        // The session for which an ephemeral branch was made has ended with its compute.
+        let is_spent = has_run && self.branch().is_ok_and(|branch| branch.ephemeral);
+        let is_stopped_by_hand = is_spent || self.state.processes.is_stopped_alone(&self.id);
+
+        // With automatic restarts, two computes would depose each other for ever (hazard H-D26).
+        let is_deposed = has_run && self.was_fenced();
+        if is_stopped_by_hand || is_deposed {
+            self.report(|report| {
+                (report.is_down, report.is_stopped_by_hand) = (true, is_stopped_by_hand)
+            });
+            pending::<()>().await;
+        }
+    }
+
+    fn was_fenced(&self) -> bool {
+        let process = self.state.processes.find(&self.id);
+        process.is_some_and(|process| {
+            !process.running && process.record.exit_code == Some(EXIT_FENCED)
+        })
+    }
+
+    /// Records how the compute has ended, and says how long to wait before the next attempt.
+    fn restart_delay(&self, attempted_at: Instant, has_served: bool) -> Duration {
+        let attempt = attempted_at.elapsed();
+        let is_of_attempt = |started_at: Timestamp| {
+            Timestamp::now().duration_since(started_at).unsigned_abs() <= attempt
+        };
+        let process = self.state.processes.find(&self.id);
+        let Some(process) = process
+            .filter(|process| has_served || process.record.started_at.is_some_and(is_of_attempt))
+        else {
+            return ERROR_DELAY;
+        };
+
+        let log = self.state.cluster.process_log(&self.id);
+        match restarts::decide(
+            &self.state.processes.note_failure(&process.record, &log),
+            Timestamp::now(),
+        ) {
+            Decision::Wait(delay) => delay,
+            Decision::Start | Decision::Leave => Duration::ZERO,
+        }
+    }
+
+    /// The branch, unless its placement has changed.
+    fn branch(&self) -> Result<Branch, ApiError> {
+        let catalog = self.state.node.view().catalog;
+        let catalog = catalog.ok_or_else(|| ApiError::internal("there is no catalog"))?;
+        Ok(catalog.same_endpoint(&self.seen)?.clone())
+    }
+
+    /// Starts the compute unless it runs, and returns when it has ended. Fails if it never accepted
+    /// connections.
+    async fn serve(&self) -> Result<(), ApiError> {
+        let (state, id) = (&*self.state, &self.id);
+        let branch = self.start().await?;
+        if branch.may_inherit_subscriptions && self.seen.kind == EndpointKind::Primary {
+            self.confirm_subscriptions().await?;
+        }
+
+        tracing::info!("{id} accepts connections");
+        state.problems.clear(ProblemCode::StartFailed, id);
+        state
+            .node
+            .serving
+            .lock()
+            .extend(state.processes.find(id).map(|process| (id.clone(), process.record)));
+        self.report(|report| {
+            let placed_at = report.placed_at;
+            *report = EndpointReport {
+                placed_at,
+                boot_id: Some(rand::random()),
+                ..EndpointReport::default()
+            };
+        });
+
+        while state.processes.is_running(id) {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Returns once a compute for this placement accepts connections.
+    async fn start(&self) -> Result<Branch, ApiError> {
+        let (state, id, kind) = (&*self.state, &self.id, self.seen.kind);
+        let mut branch = self.branch()?;
+
+        // A compute that has been killed keeps its lock until its last thread is gone, so only an
+        // answer proves that it runs.
+        if state.processes.is_running(id) {
+            if !computes::is_current(state, &branch, kind) {
+                computes::stop(state, id).await?;
+            } else if computes::await_ready(state, &branch, kind).await? {
+                return Ok(branch);
+            }
+        }
+
+        if kind == EndpointKind::Primary && branch.placement.generation.is_none() {
+            branch =
+                state.catalog.update(|catalog| Ok(catalog.complete_placement(&self.seen)?)).await?;
+        }
+
+        // The semaphore is never closed.
+        let turn = self.starts.acquire().await;
+        self.launch(branch.clone()).await?;
+        let mut readiness = std::pin::pin!(computes::await_ready(state, &branch, kind));
+        let early = timeout(START_TURN, &mut readiness).await;
+        drop(turn);
+
+        let is_ready = match early {
+            Ok(outcome) => outcome?,
+            Err(_) => readiness.await?,
+        };
+        if !is_ready {
+            let log = log_tail(&state.cluster.process_log(id));
+            let message =
+                format!("the endpoint of '{}' ended while it started:\n{log}", branch.name);
+            return Err(ApiError::unavailable(ErrorCode::EndpointStartFailed, message));
+        }
+        Ok(branch.clone())
+    }
+
+    /// Spawns the process. That goes on if the caller is cancelled, so that a stop finds it.
+    async fn launch(&self, branch: Branch) -> Result<(), ApiError> {
+        let starting = self.state.process_lock(&self.id).lock_owned().await;
+        let (state, kind) = (self.state.clone(), self.seen.kind);
+        let launching = tokio::spawn(async move {
+            let _starting = starting;
+            computes::launch(&state, &branch, kind).await
+        });
+
+        launching.await.map_err(|error| internal(error.into()))?.map_err(|error| {
+            let message =
+                format!("the endpoint of '{}' does not start: {error:#}", self.seen.branch);
+            ApiError::unavailable(ErrorCode::EndpointStartFailed, message)
+        })
+    }
+
+    /// Waits until the catalog knows that the inherited subscriptions are disabled. Until then a
+    /// start on another host would also disable those that a client creates.
+    async fn confirm_subscriptions(&self) -> Result<(), ApiError> {
+        let state = &*self.state;
+        if Notes::in_dir(state.cluster.process_dir(&self.id)).has_inherited_subscriptions() {
+            // A prepared transaction is in the way, and the branch is read-only.
+            return Ok(());
+        }
+
+        self.report(|report| report.awaits_confirmation = true);
+        let is_confirmed = |view: &View| {
+            let branch = view.catalog.as_ref()?.branches.get(self.seen.timeline_id)?;
+            let is_ignored = view.controller().is_some_and(|id| !view.reports[&id].has_planner);
+            (!branch.may_inherit_subscriptions || is_ignored)
+                .then_some(!branch.may_inherit_subscriptions)
+        };
+
+        // A controller of an earlier version leaves that to the endpoint's node.
+        if !state.node.until(is_confirmed).await {
+            state.catalog.update(|catalog| Ok(catalog.confirm_subscriptions(&self.seen)?)).await?;
+        }
+        Ok(())
+    }
+
+    /// Reports a failed start. Does not return if only a higher generation can help.
+    async fn note_failed_start(&self, error: &ApiError) {
+        let (state, id) = (&*self.state, &self.id);
+        let branch =
+            self.branch().ok().filter(|branch| computes::is_current(state, branch, self.seen.kind));
+        if let Some(branch) = branch.filter(|_| self.was_fenced()) {
+            let newest =
+                state.storage.newest_generation(branch.timeline_id).await.unwrap_or(Generation(0));
+            tracing::info!("{id} needs a generation after {newest}");
+            if newest <= branch.generation {
+                // Something else has fenced it, and may do so again.
+                sleep(Duration::from_secs(1)).await;
+            }
+
+            self.report(|report| report.fenced_by = Some(newest));
+            return pending().await;
+        }
+
+        tracing::error!("{id} does not start: {error}");
+        let message = format!("{id} does not start, and is being retried: {error}");
+        state.problems.set(ProblemCode::StartFailed, id, message);
+        self.report(|report| report.failure = Some(error.message.clone()));
+    }
+}

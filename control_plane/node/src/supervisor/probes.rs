@@ -1,0 +1,190 @@
+//! Probes the host: its disk, its Postgres, its clock, and the node's own threads.
+//!
+//! Each probe that can hang has a thread of its own, and only leaves its result here. The verdicts
+//! are made on the thread of the heartbeats, which does no disk IO, so they get out whatever hangs
+//! (hazard H-N88).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+use catalog::roster::NodeRole;
+use consensus::Member;
+use parking_lot::Mutex;
+use planner::host::duties;
+use planner::host::health::{self, LATE, PROBE_INTERVAL, Silence};
+use planner::observed::report::Health;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
+use types::{Major, NodeId};
+
+use crate::directory::{local_dirs, postgres, settings};
+use crate::shared::state::SharedState;
+
+/// How often the verdicts are renewed.
+const VERDICT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What the probes have found.
+#[derive(Default)]
+struct Findings {
+    /// Whether a write has ended since the last verdict, with success or for lack of room.
+    has_written: bool,
+    /// Whether the node's main threads have run a task since then.
+    has_worked: bool,
+    disk_is_full: bool,
+    lacks_postgres: bool,
+    extensions: Option<Arc<BTreeSet<String>>>,
+}
+
+/// Keeps the health in the node's report up to date. `main` runs the node's ordinary work.
+pub async fn run(state: Arc<SharedState>, main: Handle) {
+    let findings = Arc::new(Mutex::new(Findings::default()));
+    let (probed, found) = (state.clone(), Arc::downgrade(&findings));
+    let thread = std::thread::Builder::new().name("probe".into());
+    if let Err(error) = thread.spawn(move || keep_probing(&probed, &found)) {
+        return tracing::error!(%error, "cannot probe this host");
+    }
+
+    let node = &state.node;
+    let (mut disk, mut work, mut clock_error) = (Silence::default(), Silence::default(), None);
+    loop {
+        let started_at = Instant::now();
+        if work.unanswered.is_zero() {
+            let findings = findings.clone();
+            main.spawn(async move { findings.lock().has_worked = true });
+        }
+        sleep(VERDICT_INTERVAL).await;
+
+        let mut found = findings.lock();
+        disk.note(started_at.elapsed(), std::mem::take(&mut found.has_written), false);
+        work.note(started_at.elapsed(), std::mem::take(&mut found.has_worked), false);
+        let offsets: Vec<i64> = node.clock_offsets.lock().values().copied().collect();
+        clock_error = health::clock_error(&offsets, clock_error);
+
+        let health = Health {
+            disk_hangs: disk.unanswered >= LATE + PROBE_INTERVAL / 2,
+            is_stalled: work.unanswered >= LATE,
+            disk_is_full: found.disk_is_full,
+            lacks_postgres: found.lacks_postgres,
+            clock_error,
+        };
+        let is_cut = node.decide(duties::is_cut_from_pageserver);
+        node.report(|report| {
+            report.health = health;
+            report.is_cut_from_pageserver = is_cut;
+            report.extensions.clone_from(&found.extensions);
+        });
+    }
+}
+
+/// Keeps the disks of this node's safekeepers in its report. A safekeeper counts until it has been
+/// silent for long.
+pub async fn report_disks(state: Arc<SharedState>) {
+    let mut known: BTreeMap<NodeId, (Option<Member>, Silence)> = BTreeMap::new();
+    loop {
+        let own = state.own_safekeepers();
+        known.retain(|id, _| own.iter().any(|own| own.node_id == *id));
+
+        for safekeeper in own.iter().filter_map(|own| state.storage.safekeeper(own.node_id).ok()) {
+            let node_id = safekeeper.node.node_id;
+            let answer = safekeeper
+                .status()
+                .await
+                .ok()
+                .map(|status| Member { node_id, incarnation: status.incarnation });
+            let (member, silence) = known.entry(node_id).or_default();
+            silence.note(PROBE_INTERVAL, answer.is_some(), false);
+            *member = answer.or(*member);
+        }
+
+        // While one is starting, nothing is known.
+        let heard = known.values().filter(|(_, silence)| silence.unanswered < LATE);
+        let disks: Option<Vec<Member>> = heard.map(|(member, _)| *member).collect();
+        state.node.report(|report| report.disks = disks);
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Runs the probes that use the disk, for as long as somebody wants their findings.
+fn keep_probing(state: &SharedState, findings: &Weak<Mutex<Findings>>) {
+    let mut checked = None;
+    while let Some(findings) = findings.upgrade() {
+        let written = write_probe(&state.processes.disk_probe());
+        let has_no_room = written.as_ref().is_err_and(|error| {
+            matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        });
+        let free_bytes = free_bytes(state).unwrap_or(u64::MAX);
+        let installed = check_postgres(state, &mut checked);
+
+        let mut found = findings.lock();
+        found.has_written |= written.is_ok() || has_no_room;
+        found.disk_is_full = has_no_room || health::is_full(free_bytes, found.disk_is_full);
+        if let Some(installed) = installed {
+            found.lacks_postgres = installed.is_err();
+            found.extensions = installed.ok().flatten().map(Arc::new);
+        }
+
+        drop(found);
+        std::thread::sleep(PROBE_INTERVAL);
+    }
+}
+
+/// Writes one block in place, and waits until the disk has it.
+fn write_probe(file: &Path) -> io::Result<()> {
+    // Its folder is disposable. A node's directory that was deleted stays so.
+    let _ = file.parent().map(std::fs::create_dir);
+    let file = File::options().write(true).create(true).truncate(false).open(file)?;
+    file.write_all_at(&[0; 4096], 0)?;
+    file.sync_data()
+}
+
+/// The free space on the node's disk, or on that of its endpoints if that has less.
+fn free_bytes(state: &SharedState) -> Option<u64> {
+    let endpoints = local_dirs::reachable_by_postgres(&state.cluster, "probe").ok();
+    let of_endpoints =
+        endpoints.and_then(|dir| dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok()));
+    let of_endpoints = of_endpoints.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    state.cluster.free_bytes().ok().into_iter().chain(of_endpoints).min()
+}
+
+/// An installation that has passed the check, and when its program was changed last.
+type Checked = Option<(PathBuf, Major, SystemTime)>;
+
+/// The extensions of the Postgres with which this host would start an endpoint, or an error if it
+/// has none. `None` if it runs no endpoints, or does not know the cluster's major yet.
+fn check_postgres(
+    state: &SharedState,
+    checked: &mut Checked,
+) -> Option<anyhow::Result<Option<BTreeSet<String>>>> {
+    let major = state
+        .node
+        .view()
+        .catalog
+        .filter(|_| state.node.entry.is(NodeRole::Compute))?
+        .postgres_version;
+    let settings = settings::read(&state.cluster.dir).ok()?;
+
+    let changed_at = |dir: &Path| std::fs::metadata(dir.join("bin/postgres"))?.modified();
+    let mut check = || {
+        // Checking runs the program, so that is repeated only if something has changed.
+        let is_same = |(dir, known, at): &(PathBuf, Major, SystemTime)| {
+            let is_chosen = settings.postgres_version != major || *dir == settings.postgres_dir;
+            is_chosen && *known == major && changed_at(dir).is_ok_and(|now| now == *at)
+        };
+        let (dir, ..) = match checked.take().filter(is_same) {
+            Some(same) => checked.insert(same),
+            None => {
+                let dir =
+                    postgres::check(&settings::postgres_for(&settings, major)?, Some(major))?.dir;
+                let at = changed_at(&dir)?;
+                checked.insert((dir, major, at))
+            }
+        };
+        Ok(postgres::extensions(dir, major))
+    };
+    Some(check())
+}

@@ -1,0 +1,157 @@
+//! Probes one compute: does its own process answer, and does its Postgres take a new connection?
+//!
+//! A process that answers late because it waits for the processor or a disk is only named. One that
+//! neither answers nor wants to run hangs, and is killed (hazard H-N88).
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use catalog::placement::SeenEndpoint;
+use catalog::roles::EndpointKind;
+use planner::host::health::{ELECTION_TIMEOUT, HUNG, LATE, PROBE_INTERVAL, Silence};
+use planner::observed::report::EndpointReport;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use types::Term;
+use wire::client::connect_unix;
+use wire::compute::{State, Status};
+use wire::problems::ProblemCode;
+
+use crate::processes::ProcessRecord;
+use crate::processes::api_client::ApiClient;
+use crate::shared::state::SharedState;
+use crate::supervisor::computes;
+
+/// Asks for TLS. Postgres answers with one byte from a new process, before it looks at any limit or
+/// password, and does not log that the client leaves afterwards.
+const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+/// How often a compute is asked for its extensions, while nodes differ in theirs. That connects to
+/// each database.
+const EXTENSIONS_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A change of the endpoint's report.
+type Change<'a> = &'a dyn Fn(&mut EndpointReport);
+
+/// Probes the compute of `endpoint` until the caller drops the future.
+pub async fn watch(
+    state: &SharedState,
+    endpoint: &SeenEndpoint,
+    report: impl Fn(Change<'_>),
+) -> Infallible {
+    let id = endpoint.process_id();
+    tokio::select! {
+        never = keep_probing(state, &id, endpoint.kind, &report) => never,
+        never = keep_listing_extensions(state, &id, &report) => never,
+    }
+}
+
+async fn keep_probing(
+    state: &SharedState,
+    id: &str,
+    kind: EndpointKind,
+    report: &impl Fn(Change<'_>),
+) -> Infallible {
+    let started_at = Instant::now();
+    let (mut silence, mut postmaster, mut probed_at) = (Silence::default(), None, started_at);
+
+    loop {
+        sleep_until(probed_at + PROBE_INTERVAL).await;
+        let elapsed = std::mem::replace(&mut probed_at, Instant::now()).elapsed();
+        let Some(process) = state.processes.find(id).filter(|process| process.running) else {
+            continue;
+        };
+        let record = process.record;
+
+        let api = ApiClient::new(&record.listen_http, &state.cluster, PROBE_INTERVAL);
+        let status = api.get::<Status>("/v1/status", &[]).await.ok();
+        let silent = match &status {
+            None => Some(("it does not answer", Some(record.pid))),
+            Some(status)
+                if status.state == State::Running
+                    && !takes_connection(&record, &mut postmaster).await =>
+            {
+                Some(("its Postgres takes no new connection", postmaster))
+            }
+            Some(_) => None,
+        };
+
+        let is_unelected =
+            |status: &Status| kind == EndpointKind::Primary && status.term == Term(0);
+        if status.as_ref().is_some_and(is_unelected) && started_at.elapsed() > ELECTION_TIMEOUT {
+            report(&|report| report.is_failing = true);
+        }
+
+        silence.note(
+            elapsed,
+            silent.is_none(),
+            silent.is_some_and(|(_, pid)| pid.is_some_and(wants_to_run)),
+        );
+        match silent.filter(|_| silence.unanswered >= LATE) {
+            Some((what, _)) if silence.idle >= HUNG => {
+                tracing::error!("{id} hangs, and is killed: {what}");
+                // If it cannot be killed, the next probe tries again.
+                let _ = computes::kill(state, id).await;
+            }
+            Some((what, _)) => {
+                let message =
+                    format!("{id} is overloaded or hangs: {what}. If it hangs, it is restarted");
+                state.problems.set(ProblemCode::NoAnswer, id, message);
+            }
+            None => state.problems.clear(ProblemCode::NoAnswer, id),
+        }
+    }
+}
+
+/// Whether Postgres begins a new session in time. `postmaster` gets the id of the process that
+/// listens.
+async fn takes_connection(record: &ProcessRecord, postmaster: &mut Option<u32>) -> bool {
+    let asking = async {
+        let mut socket = connect_unix(&record.socket()).await?;
+        *postmaster = socket.peer_cred()?.pid().and_then(|pid| pid.try_into().ok());
+        socket.write_all(&SSL_REQUEST).await?;
+        socket.read_u8().await
+    };
+
+    match timeout(PROBE_INTERVAL, asking).await {
+        // A full queue of connections is a sign of a hang. A missing socket file, say, is none.
+        Ok(Err(error)) => error.kind() != ErrorKind::WouldBlock,
+        outcome => outcome.is_ok(),
+    }
+}
+
+/// Whether a thread of the process is running, or waits for the processor or a disk.
+fn wants_to_run(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok()).any(
+        |stat| {
+            // The state follows the program's name, which may contain anything.
+            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'D']))
+        },
+    )
+}
+
+/// Reports which of the extensions that some node lacks the compute uses.
+async fn keep_listing_extensions(
+    state: &SharedState,
+    id: &str,
+    report: &impl Fn(Change<'_>),
+) -> Infallible {
+    let mut last: Option<(BTreeSet<String>, Instant)> = None;
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        let disputed = state.node.history.lock().disputed_extensions(&state.node.view());
+        let is_known = last
+            .as_ref()
+            .is_some_and(|(asked, at)| *asked == disputed && at.elapsed() < EXTENSIONS_INTERVAL);
+        let record = state.node.serving.lock().get(id).cloned();
+        let Some(record) = record.filter(|_| !disputed.is_empty() && !is_known) else { continue };
+
+        let api = ApiClient::new(&record.listen_http, &state.cluster, EXTENSIONS_INTERVAL);
+        if let Ok(used) = api.get::<BTreeSet<String>>("/v1/extensions", &[]).await {
+            report(&|report| report.extensions = &used & &disputed);
+        }
+        last = Some((disputed, Instant::now()));
+    }
+}

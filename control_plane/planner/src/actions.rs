@@ -1,0 +1,219 @@
+//! What a plan consists of. The changes of the catalog and the roster are applied by the pure
+//! functions here, so that production and simulation make the same ones.
+
+use catalog::branch::BranchId;
+use catalog::placement::SeenEndpoint;
+use catalog::roster::{NodeState, Roster};
+use catalog::{Catalog, CatalogError};
+use consensus::{Configuration, Member};
+use types::{Generation, NodeId, TimelineId};
+
+/// What is to be done now, and what has to wait.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// They do not depend on each other, and may run at the same time.
+    pub actions: Vec<Planned>,
+    /// What should be done and cannot be.
+    pub obstacles: Vec<Obstacle>,
+}
+
+/// An action with its explanation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Planned {
+    /// What the executor does.
+    pub action: Action,
+    /// The process, branch or node that it concerns; empty for the whole cluster.
+    pub subject: String,
+    /// The same for people: "move endpoint-main from db1 to db2".
+    pub what: String,
+    /// Why: "a majority cannot reach db1".
+    pub why: String,
+}
+
+/// Something that should be done and cannot be.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Obstacle {
+    /// What kind of thing is in the way.
+    pub kind: ObstacleKind,
+    /// As in [`Planned`].
+    pub subject: String,
+    /// As in [`Planned`].
+    pub what: String,
+    /// What is in the way, and what people can do about it.
+    pub why_not: String,
+}
+
+/// What is in the way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ObstacleKind {
+    /// Only time has to pass.
+    Delay,
+    /// No node can take the work.
+    NoNode,
+    /// The quorum that should be cannot be reached without stopping commits.
+    Quorum,
+    /// A branch has expired by a clock that may be wrong.
+    Grace,
+}
+
+/// One thing to do. Each action is safe at any time, twice, and on two nodes at once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// All of these that are due share one put.
+    Catalog(CatalogChange),
+    /// One put.
+    Roster(RosterChange),
+    /// Calls of the safekeepers and the pageserver.
+    Storage(StorageWork),
+}
+
+/// A change that needs nothing but the catalog.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CatalogChange {
+    /// See [`Catalog::place`].
+    Place(SeenEndpoint, NodeId, Generation),
+    /// Stops an endpoint cleanly, so that a later plan can place it elsewhere.
+    Release(SeenEndpoint),
+    /// Lets an endpoint stay stopped.
+    Stop(SeenEndpoint),
+    /// See [`Catalog::confirm_subscriptions`].
+    ConfirmSubscriptions(SeenEndpoint),
+    /// Goes from this quorum to a joint one with these successors.
+    BeginQuorumChange(Configuration, Vec<Member>),
+    /// Goes from this joint quorum back to its old members.
+    AbortQuorumChange(Configuration),
+}
+
+/// A change that needs nothing but the roster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RosterChange {
+    /// Gives the pageserver to another node, or takes it away for a clean stop.
+    MovePageserver {
+        /// The node that had it.
+        from: Option<NodeId>,
+        /// The node that gets it.
+        to: Option<NodeId>,
+    },
+    /// Takes a node that has left off the roster. From then on no node accepts its keys.
+    Forget(NodeId),
+    /// Notes that the endpoints are spread evenly.
+    EndRebalancing,
+}
+
+/// Work of several steps, each of which can be repeated after a crash.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StorageWork {
+    /// Makes the first branch, with a quorum of these members.
+    Bootstrap(Vec<Member>),
+    /// Lets the successors of the joint quorum go on alone, once they have all WAL.
+    FinishQuorumChange,
+    /// Gives safekeepers the branches and the quorum that they have missed.
+    Repair,
+    /// The same, for single branches that were made while a safekeeper did not answer.
+    FillGaps,
+    /// Deposes a primary whose node does not learn that it is to stop.
+    Fence(SeenEndpoint),
+    /// Runs the primary of this branch for a moment, so that its replica has a checkpoint.
+    WriteCheckpoint(String),
+    /// The next step of creating or deleting a branch.
+    Branch(TimelineId, Step),
+    /// Deletes a branch whose time is over.
+    Expire(BranchId),
+    /// Tells the pageserver how much history each timeline needs.
+    SetRetention,
+    /// Deletes the WAL of a deleted parent whose pages its children have now.
+    DeleteDroppedParent(TimelineId),
+    /// Lets safekeepers and the object store forget timelines that were deleted long ago.
+    RemoveTombstones,
+}
+
+/// The next thing to do about one branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Take a draft away from its restore, which has failed or died.
+    GiveUp,
+    /// Remove the endpoints of a deleted branch, and free its name.
+    FreeName,
+    /// Delete its timeline everywhere, and forget it.
+    Delete,
+    /// Make its timeline where that is missing.
+    Complete,
+    /// Tell the pageserver to keep only what its children need.
+    Reduce,
+    /// Let one entry of the catalog stand for this timeline and its ancestor, which are both gone.
+    MergeGone,
+}
+
+impl Plan {
+    pub(crate) fn act(
+        &mut self,
+        action: Action,
+        subject: &str,
+        what: String,
+        why: impl Into<String>,
+    ) {
+        self.actions.push(Planned { action, subject: subject.into(), what, why: why.into() });
+    }
+
+    pub(crate) fn wait(
+        &mut self,
+        kind: ObstacleKind,
+        subject: &str,
+        what: String,
+        why_not: String,
+    ) {
+        self.obstacles.push(Obstacle { kind, subject: subject.into(), what, why_not });
+    }
+}
+
+impl CatalogChange {
+    /// Makes the change, unless the catalog is no longer as the planner saw it. Returns whether it
+    /// was made.
+    pub fn apply(&self, catalog: &mut Catalog) -> Result<bool, CatalogError> {
+        let outcome = match self {
+            CatalogChange::Place(seen, node_id, generation) => {
+                catalog.place(seen, *node_id, *generation).map(drop)
+            }
+            CatalogChange::Release(seen) => catalog.release(seen, true).map(drop),
+            CatalogChange::Stop(seen) => catalog.release(seen, false).map(drop),
+            CatalogChange::ConfirmSubscriptions(seen) => catalog.confirm_subscriptions(seen),
+            CatalogChange::BeginQuorumChange(seen, successors) => {
+                let is_same = catalog.quorum == *seen;
+                return Ok(is_same && catalog.begin_quorum_change(successors.clone()).is_ok());
+            }
+            CatalogChange::AbortQuorumChange(seen) => {
+                let is_same = catalog.quorum == *seen;
+                if is_same {
+                    catalog.abort_quorum_change();
+                }
+                return Ok(is_same);
+            }
+        };
+
+        match outcome {
+            Err(CatalogError::Changed(_)) => Ok(false),
+            outcome => outcome.map(|()| true),
+        }
+    }
+}
+
+impl RosterChange {
+    /// Makes the change, unless the roster is no longer as the planner saw it.
+    pub fn apply(&self, roster: &mut Roster) {
+        match *self {
+            RosterChange::MovePageserver { from, to } => {
+                if roster.pageserver == from && to.is_none_or(|id| roster.node(id).is_some()) {
+                    roster.pageserver = to;
+                }
+            }
+            RosterChange::Forget(id) => {
+                if roster.pageserver != Some(id) {
+                    roster
+                        .nodes
+                        .retain(|node| node.node_id != id || node.state != NodeState::Leaving);
+                }
+            }
+            RosterChange::EndRebalancing => roster.is_rebalancing = false,
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Decides which endpoints and which pageserver start, stop and move.
+//!
+//! A move is one conditional put, and copies nothing. It is safe at any time, also if the old node
+//! lives: the next compute has a higher term, and the next pageserver a higher writer epoch. Where
+//! the old node works, a move has two steps: the work is released, and a later plan places it once
+//! it has stopped cleanly.
+
+use std::time::Duration;
+
+use catalog::branch::Branch;
+use catalog::placement::SeenEndpoint;
+use catalog::roles::{EndpointKind, PAGESERVER};
+use catalog::roster::SAFEKEEPERS_MIN;
+use types::{Generation, NodeId};
+
+use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
+use crate::decisions::placement::{Objection, Placer, Subject};
+use crate::observed::deadlines::Now;
+use crate::observed::history::{Condition, History};
+use crate::observed::report::Report;
+use crate::observed::view::View;
+
+/// Longest that released work may take to stop before it is started elsewhere. Nothing that was
+/// committed is lost by that.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
+const NO_NODE: &str = "no other node can take it. A node needs the role, access to a majority and \
+                       to the object store, and FUSE if any node has it";
+
+/// Adds all starts, stops and moves to `plan`.
+pub fn plan(view: &View, history: &History, now: Now, plan: &mut Plan) {
+    let heard = view.roster.nodes.iter().filter(|node| view.reports.contains_key(&node.node_id));
+    let safekeepers: usize = heard.map(|node| node.safekeeper_ids().len()).sum();
+    if view.catalog.is_none() && safekeepers < SAFEKEEPERS_MIN {
+        // The first node of a new cluster would get everything.
+        return;
+    }
+
+    let mut placer = Placer::new(view, history, now);
+    plan_move(&mut placer, Subject::Pageserver, plan);
+    for (branch, kind) in view.wanted_endpoints() {
+        plan_endpoint(&mut placer, branch, kind, plan);
+    }
+
+    plan_fences(&placer, plan);
+    if view.roster.is_rebalancing {
+        plan_rebalancing(&placer, plan);
+    }
+}
+
+/// Decides what happens to one endpoint that should run.
+pub fn plan_endpoint(
+    placer: &mut Placer<'_>,
+    branch: &Branch,
+    kind: EndpointKind,
+    plan: &mut Plan,
+) {
+    let view = placer.view;
+    let subject = Subject::Endpoint(branch, kind);
+    let Some(node_id) = branch.placement(kind).node_id else {
+        if view.is_in_operation(branch.timeline_id) {
+            // A restore or a restart has stopped it, and starts it again.
+        } else if kind == EndpointKind::Primary || !branch.lacks_checkpoint() {
+            plan_move(placer, subject, plan);
+        } else if !branch.placement.should_run {
+            let what = format!("run the primary of '{}' for a moment", branch.name);
+            let work = StorageWork::WriteCheckpoint(branch.name.clone());
+            plan.act(
+                Action::Storage(work),
+                &id_of(subject),
+                what,
+                "its replica needs a checkpoint",
+            );
+        }
+        return;
+    };
+
+    let report = view.endpoint(branch, kind);
+    let mut change = |change: &dyn Fn(SeenEndpoint) -> CatalogChange, what: &str, why: &str| {
+        let id = id_of(subject);
+        let action = Action::Catalog(change(SeenEndpoint::of(branch, kind)));
+        plan.act(action, &id, format!("{what} {id}"), why);
+    };
+
+    if report.is_some_and(|report| report.is_stopped_by_hand) {
+        return change(&CatalogChange::Stop, "keep stopped:", "it was stopped on its host");
+    }
+    if branch.may_inherit_subscriptions && report.is_some_and(|report| report.awaits_confirmation) {
+        let why = "the subscriptions that came with its branch are disabled";
+        return change(&CatalogChange::ConfirmSubscriptions, "let clients into", why);
+    }
+
+    // A restore that failed after its fence, or a store that was restored from a copy.
+    let fenced_by = report.and_then(|report| report.fenced_by);
+    let is_outdated = branch.placement(kind).generation.is_some_and(|own| own < branch.generation);
+    if (is_outdated || fenced_by.is_some()) && view.is_able(node_id) {
+        let place = |seen| CatalogChange::Place(seen, node_id, fenced_by.unwrap_or(Generation(0)));
+        return change(&place, "restart", "the safekeepers know a newer generation than it has");
+    }
+
+    // A standby on its primary's node protects nothing. Once the primary serves, the standby has
+    // handed over its pages and can move.
+    let is_beside_primary = kind == EndpointKind::Replica
+        && branch.has_standby
+        && branch.placement.node_id == Some(node_id)
+        && view.is_serving(branch, EndpointKind::Primary);
+    if is_beside_primary
+        && placer
+            .choose(subject)
+            .is_some_and(|(id, objection)| id != node_id && objection.is_none())
+    {
+        return change(
+            &CatalogChange::Release,
+            "stop and move",
+            "it is a standby on its primary's node",
+        );
+    }
+
+    plan_move(placer, subject, plan);
+}
+
+/// Places `subject` if it has no node, and moves it if it cannot stay on the one that it has.
+fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
+    let Some(origin) = placer.node_of(subject) else { return plan_start(placer, subject, plan) };
+    let Some(reason) = placer.reason_to_leave(subject, origin) else { return };
+
+    let (view, id) = (placer.view, id_of(subject));
+    let name = view.roster.name_of(origin);
+    let why = reason.describe(&name);
+    let is_better = |(target, objection): &(NodeId, Option<Objection>)| {
+        *target != origin && *objection < Some(reason)
+    };
+    let Some((target, _)) = placer.choose(subject).filter(is_better) else {
+        if !view.roster.is_standalone() {
+            let what = format!("move {id} from {name}");
+            plan.wait(ObstacleKind::NoNode, &id, what, format!("{why}, and {NO_NODE}"));
+        }
+        return;
+    };
+
+    let what = format!("move {id} from {name} to {}", view.roster.name_of(target));
+    let objections = placer.objections(subject, origin);
+    let works = |objection: &Objection| {
+        objection.allows_clean_stop() || *objection == Objection::FailedLately
+    };
+    if objections.iter().all(works)
+        && view.reports.get(&origin).is_some_and(|report| report.reaches_store)
+    {
+        placer.note_move(Some(origin), Some(target));
+        return plan.act(assign(subject, Some(origin), None), &id, format!("stop and {what}"), why);
+    }
+
+    let backoff = placer.history.move_backoff(subject.work(), placer.now);
+    if !backoff.is_zero() {
+        let seconds = backoff.as_secs() + 1;
+        let why_not = format!("{why}, but it has just moved, and stays for another {seconds} s");
+        return plan.wait(ObstacleKind::Delay, &id, what, why_not);
+    }
+
+    placer.note_move(Some(origin), Some(target));
+    plan.act(assign(subject, Some(origin), Some(target)), &id, what, why);
+}
+
+/// Places `subject`, which has no node, once its last process has stopped.
+fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
+    let (view, id) = (placer.view, id_of(subject));
+    let has_process = |report: &Report| match subject {
+        Subject::Pageserver => report.runs_pageserver,
+        Subject::Endpoint(..) => report.endpoints.contains_key(&id),
+    };
+    let is_stopping_at = |node_id: NodeId| {
+        let report = &view.reports[&node_id];
+        has_process(report) && report.reaches_store && placer.follows_catalog(node_id)
+    };
+
+    let is_late =
+        placer.history.has_lasted(Condition::Unplaced(subject.work()), STOP_TIMEOUT, placer.now);
+    if !is_late && let Some(last) = view.reports.keys().find(|node_id| is_stopping_at(**node_id)) {
+        let why_not = format!("it is still stopping on {}", view.roster.name_of(*last));
+        return plan.wait(ObstacleKind::Delay, &id, format!("start {id}"), why_not);
+    }
+
+    let Some((target, _)) = placer.choose(subject) else {
+        return plan.wait(
+            ObstacleKind::NoNode,
+            &id,
+            format!("start {id}"),
+            NO_NODE.replace("other ", ""),
+        );
+    };
+    placer.note_move(None, Some(target));
+    let what = format!("start {id} on {}", view.roster.name_of(target));
+    plan.act(assign(subject, None, Some(target)), &id, what, "it should run, and has no node");
+}
+
+/// Deposes primaries that should have stopped, on nodes that do not learn of it. One that has a
+/// successor is deposed by that.
+fn plan_fences(placer: &Placer<'_>, plan: &mut Plan) {
+    let view = placer.view;
+    let Some(catalog) = &view.catalog else { return };
+
+    for (node_id, report) in view.reports.iter().filter(|(id, _)| !placer.follows_catalog(**id)) {
+        for (id, _) in report.endpoints.iter().filter(|(_, endpoint)| endpoint.boot_id.is_some()) {
+            let Some((kind @ EndpointKind::Primary, name)) = EndpointKind::of_process(id) else {
+                continue;
+            };
+            let is_unplaced = |branch: &&Branch| branch.placement.node_id.is_none();
+            let Some(branch) = catalog.live_branch(&name).ok().filter(is_unplaced) else {
+                continue;
+            };
+
+            // A node that hangs reports the same for ever, so one fence has to be enough.
+            if !report.health.hangs() && !view.is_in_operation(branch.timeline_id) {
+                let node = view.roster.name_of(*node_id);
+                let action = Action::Storage(StorageWork::Fence(SeenEndpoint::of(branch, kind)));
+                let why =
+                    format!("it was stopped, and {node} cannot read that in the object store");
+                plan.act(action, id, format!("depose {id} on {node}"), why);
+            }
+        }
+    }
+}
+
+/// Moves one endpoint to a node with less load. It waits until all others serve, so that at most
+/// one is away at a time.
+fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
+    let view = placer.view;
+    let is_under_way = |(branch, kind): (&Branch, EndpointKind)| {
+        let report = view.endpoint(branch, kind);
+        report
+            .is_none_or(|report| report.boot_id.is_none() && !report.is_down && !report.is_failing)
+    };
+    if view.wanted_endpoints().any(is_under_way) || !plan.actions.is_empty() {
+        let why_not = "other starts and moves come first".to_owned();
+        return plan.wait(ObstacleKind::Delay, "", "spread the endpoints evenly".into(), why_not);
+    }
+
+    let gains = view.wanted_endpoints().filter_map(|(branch, kind)| {
+        let origin = branch.placement(kind).node_id.filter(|id| view.is_able(*id))?;
+        let (target, objection) = placer.choose(Subject::Endpoint(branch, kind))?;
+        let gain = placer.load(origin).saturating_sub(placer.load(target));
+        let is_to_standby = branch.has_standby && branch.replica_placement.node_id == Some(target);
+        (objection.is_none() && gain > 1 && !is_to_standby).then_some((gain, branch, kind, origin))
+    });
+
+    // Among equals the newest branch moves, and so `main` last.
+    let Some((_, branch, kind, origin)) =
+        gains.max_by_key(|(gain, branch, ..)| (*gain, branch.branch_id))
+    else {
+        let action = Action::Roster(RosterChange::EndRebalancing);
+        return plan.act(
+            action,
+            "",
+            "end the rebalancing".into(),
+            "no move would make the loads more even",
+        );
+    };
+
+    let subject = Subject::Endpoint(branch, kind);
+    let (id, name) = (id_of(subject), view.roster.name_of(origin));
+    let why = format!("{name} has more to run than another node");
+    plan.act(
+        assign(subject, Some(origin), None),
+        &id,
+        format!("stop and move {id} from {name}"),
+        why,
+    );
+}
+
+/// The action that gives `subject` to the node `to`, or releases it.
+fn assign(subject: Subject<'_>, from: Option<NodeId>, to: Option<NodeId>) -> Action {
+    let Subject::Endpoint(branch, kind) = subject else {
+        return Action::Roster(RosterChange::MovePageserver { from, to });
+    };
+
+    let seen = SeenEndpoint::of(branch, kind);
+    Action::Catalog(match to {
+        Some(node_id) => CatalogChange::Place(seen, node_id, Generation(0)),
+        None => CatalogChange::Release(seen),
+    })
+}
+
+fn id_of(subject: Subject<'_>) -> String {
+    match subject {
+        Subject::Pageserver => PAGESERVER.into(),
+        Subject::Endpoint(branch, kind) => kind.process_id(&branch.name),
+    }
+}

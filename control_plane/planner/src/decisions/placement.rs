@@ -1,0 +1,319 @@
+//! Decides which node is best for an endpoint or the pageserver.
+//!
+//! One ranking serves both new work and work that has a node already, which moves only to a node
+//! against which there is a milder [`Objection`]. So no move can be undone by the next plan.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use catalog::roster::{NodeEntry, NodeRole, NodeState};
+use types::NodeId;
+
+use crate::observed::deadlines::Now;
+use crate::observed::history::{Condition, History, Work};
+use crate::observed::view::View;
+
+/// After a partition heals, nodes that were isolated still report the others as unreachable for a
+/// moment. For this long, no node counts as lost.
+const REUNION: Duration = Duration::from_secs(3);
+/// Work leaves a node when what its probes found, or its lack of the object store, has lasted this
+/// long. Load makes a probe late, but not for so long.
+const TROUBLE_GRACE: Duration = Duration::from_secs(8);
+/// A node that has not read a newer catalog after this long will not act on it soon.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Why some work should not be on a node, from the mildest reason to the gravest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Objection {
+    /// The node is drained, or is being removed.
+    Drained,
+    /// Commits would get wrong times.
+    WrongClock,
+    /// The endpoint uses an extension that the node lacks.
+    MissingExtension,
+    /// The work has failed there lately. That keeps it away, and makes nothing move.
+    FailedLately,
+    /// The work fails there now.
+    Failing,
+    /// The node's disk is full.
+    DiskFull,
+    /// The endpoint would get no pages, or the pageserver would have no readers.
+    CutOff,
+    /// The node reaches too few safekeepers that can write.
+    NoQuorum,
+    /// The node has no Postgres of the cluster's major.
+    NoPostgres,
+    /// The node cannot read or write the object store.
+    NoStore,
+    /// The node's disk or the node itself hangs.
+    Hangs,
+    /// The node was asked to end.
+    Stopping,
+    /// The node and a majority cannot reach each other.
+    Lost,
+}
+
+impl Objection {
+    /// The objection to the node `name` in words.
+    pub fn describe(self, name: &str) -> String {
+        match self {
+            Objection::Drained => format!("{name} is drained"),
+            Objection::WrongClock => format!("the clock of {name} is wrong"),
+            Objection::MissingExtension => format!("{name} lacks an extension that it uses"),
+            Objection::FailedLately => format!("it has failed on {name} lately"),
+            Objection::Failing => format!("it keeps failing on {name}"),
+            Objection::DiskFull => format!("the disk of {name} is full"),
+            Objection::CutOff => format!("{name} is cut off between endpoints and pageserver"),
+            Objection::NoQuorum => format!("{name} reaches too few safekeepers that can write"),
+            Objection::NoPostgres => format!("{name} lacks the cluster's major of PostgreSQL"),
+            Objection::NoStore => format!("{name} cannot use the object store"),
+            Objection::Hangs => format!("{name} hangs"),
+            Objection::Stopping => format!("{name} is stopping"),
+            Objection::Lost => format!("a majority cannot reach {name}"),
+        }
+    }
+
+    /// Whether work on such a node can be stopped cleanly, which keeps statistics and sequences
+    /// exact.
+    pub fn allows_clean_stop(self) -> bool {
+        use Objection::{Drained, MissingExtension, NoPostgres, Stopping, WrongClock};
+        matches!(self, Drained | WrongClock | MissingExtension | NoPostgres | Stopping)
+    }
+}
+
+/// An endpoint, or the pageserver.
+#[derive(Clone, Copy, Debug)]
+pub enum Subject<'a> {
+    /// The pageserver.
+    Pageserver,
+    /// An endpoint of this branch.
+    Endpoint(&'a Branch, EndpointKind),
+}
+
+impl Subject<'_> {
+    /// Its name in the [`History`].
+    pub fn work(self) -> Work {
+        match self {
+            Subject::Pageserver => Work::Pageserver,
+            Subject::Endpoint(branch, kind) => Work::Endpoint(branch.branch_id, kind),
+        }
+    }
+}
+
+/// Ranks nodes, and counts the work that a plan has given them so far.
+pub struct Placer<'a> {
+    /// What the ranking is based on.
+    pub view: &'a View,
+    /// The same.
+    pub history: &'a History,
+    /// The same.
+    pub now: Now,
+    /// How many endpoints and pageservers each node has.
+    loads: BTreeMap<NodeId, usize>,
+}
+
+impl<'a> Placer<'a> {
+    /// Begins with the loads that the catalog and the roster give.
+    pub fn new(view: &'a View, history: &'a History, now: Now) -> Placer<'a> {
+        let mut placer = Placer { view, history, now, loads: BTreeMap::new() };
+        placer.note_move(None, view.roster.pageserver);
+        for (branch, kind) in view.wanted_endpoints() {
+            placer.note_move(None, branch.placement(kind).node_id);
+        }
+        placer
+    }
+
+    /// Counts a move, so that the next choice goes by the loads after it.
+    pub fn note_move(&mut self, origin: Option<NodeId>, target: Option<NodeId>) {
+        if let Some(load) = origin.and_then(|id| self.loads.get_mut(&id)) {
+            *load -= 1;
+        }
+        if let Some(id) = target {
+            *self.loads.entry(id).or_default() += 1;
+        }
+    }
+
+    /// How many endpoints and pageservers a node has.
+    pub fn load(&self, id: NodeId) -> usize {
+        self.loads.get(&id).copied().unwrap_or_default()
+    }
+
+    /// The node that has `subject` now.
+    pub fn node_of(&self, subject: Subject<'_>) -> Option<NodeId> {
+        match subject {
+            Subject::Pageserver => self.view.roster.pageserver,
+            Subject::Endpoint(branch, kind) => branch.placement(kind).node_id,
+        }
+    }
+
+    fn has_lasted(&self, condition: Condition, time: Duration) -> bool {
+        self.history.has_lasted(condition, time, self.now)
+    }
+
+    /// Whether a node acts on changes of the catalog, as far as can be told.
+    pub fn follows_catalog(&self, id: NodeId) -> bool {
+        self.view.reports.get(&id).is_some_and(|report| {
+            !report.health.hangs()
+                && !self.has_lasted(Condition::Behind(id, report.catalog_version), FOLLOW_TIMEOUT)
+        })
+    }
+
+    /// The best node for `subject`, and the gravest objection to it. That may be its present node.
+    ///
+    /// Among equals, a primary goes to its standby, and any other endpoint away from the branch's
+    /// other one. Then comes the least load. Then comes the last node, since the first is in
+    /// control: a lost host then takes less with it.
+    pub fn choose(&self, subject: Subject<'_>) -> Option<(NodeId, Option<Objection>)> {
+        let present = self.node_of(subject);
+        let (mut standby, mut sibling) = (None, None);
+        if let Subject::Endpoint(branch, kind) = subject {
+            let is_primary = kind == EndpointKind::Primary;
+            sibling = if is_primary { branch.replica_placement } else { branch.placement }.node_id;
+            let is_warm = branch.has_standby && self.view.is_serving(branch, EndpointKind::Replica);
+            standby = sibling.filter(|_| is_primary && is_warm);
+        }
+
+        let rank = |node: &NodeEntry| {
+            let id = node.node_id;
+            let objection = self.objections(subject, id).into_iter().max();
+            let failed_at = self.history.failed_at(subject.work(), id, self.now);
+            let load = self.load(id) - usize::from(present == Some(id));
+            (objection, failed_at, Some(id) != standby, Some(id) == sibling, load, Reverse(id))
+        };
+        let (objection, .., Reverse(id)) = self.candidates(subject).map(rank).min()?;
+        Some((id, objection))
+    }
+
+    /// The nodes that could take `subject` at all.
+    ///
+    /// A compute without FUSE would forget replication slots at its first crash. So where any node
+    /// has FUSE, only those run endpoints (hazard H-N15).
+    fn candidates(&self, subject: Subject<'_>) -> impl Iterator<Item = &'a NodeEntry> {
+        let has_fuse = |node: &NodeEntry| node.is(NodeRole::Compute) && node.has_fuse;
+        let (role, needs_fuse) = match subject {
+            Subject::Pageserver => (NodeRole::Pageserver, false),
+            Subject::Endpoint(..) => {
+                (NodeRole::Compute, self.view.roster.nodes.iter().any(has_fuse))
+            }
+        };
+        self.view.able(role).filter(move |node| node.has_fuse || !needs_fuse)
+    }
+
+    /// The gravest objection to the present node of `subject` that has lasted long enough for a
+    /// move.
+    pub fn reason_to_leave(&self, subject: Subject<'_>, id: NodeId) -> Option<Objection> {
+        let is_certain = |objection: &Objection| match objection {
+            Objection::FailedLately => false,
+            Objection::Lost => self.has_lasted(Condition::HasMajority, REUNION),
+            Objection::NoQuorum => self.has_lasted(Condition::WithoutQuorum(id), TROUBLE_GRACE),
+            Objection::NoStore if matches!(subject, Subject::Pageserver) => {
+                self.has_lasted(Condition::WithoutStore(id), TROUBLE_GRACE)
+            }
+            Objection::Hangs
+            | Objection::DiskFull
+            | Objection::NoPostgres
+            | Objection::WrongClock => self.has_lasted(Condition::Unhealthy(id), TROUBLE_GRACE),
+            _ => true,
+        };
+        self.objections(subject, id).into_iter().filter(is_certain).max()
+    }
+
+    /// All that speaks against `subject` on the node `id`.
+    pub fn objections(&self, subject: Subject<'_>, id: NodeId) -> Vec<Objection> {
+        let view = self.view;
+        let entry = view.roster.node(id).filter(|node| node.key.is_some() && !view.is_lost(id));
+        let Some(entry) = entry else { return vec![Objection::Lost] };
+
+        let mut all = Vec::new();
+        let mut note = |holds: bool, objection| all.extend(holds.then_some(objection));
+        note(entry.state != NodeState::Active, Objection::Drained);
+        let Some(report) = view.reports.get(&id) else { return all };
+
+        let is_present = self.node_of(subject) == Some(id);
+        let has_failed = self.history.failed_at(subject.work(), id, self.now).is_some();
+        note(has_failed, Objection::FailedLately);
+        note(report.is_stopping, Objection::Stopping);
+        note(report.health.hangs(), Objection::Hangs);
+        note(report.health.disk_is_full, Objection::DiskFull);
+        // With as many safekeepers on one side as on the other, a node is neither lost nor able.
+        note(!report.has_majority, Objection::NoQuorum);
+
+        let Subject::Endpoint(branch, kind) = subject else {
+            note(is_present && report.is_pageserver_failing, Objection::Failing);
+            note(!report.reaches_store, Objection::NoStore);
+            note(self.lacks_readers(id, is_present), Objection::CutOff);
+            return all;
+        };
+
+        let endpoint = view.endpoint(branch, kind).filter(|_| is_present);
+        let is_failing = endpoint.is_some_and(|endpoint| endpoint.is_failing);
+        note(is_failing && view.has_pageserver(), Objection::Failing);
+
+        // An endpoint that serves needs no object store.
+        let is_serving = endpoint.is_some_and(|endpoint| endpoint.boot_id.is_some());
+        note(!is_serving && !self.follows_catalog(id), Objection::NoStore);
+
+        let is_cut = view.roster.pageserver.is_some_and(|owner| view.is_cut(id, owner));
+        note(is_cut && (report.is_cut_from_pageserver || !is_present), Objection::CutOff);
+        note(!view.can_commit(id), Objection::NoQuorum);
+        note(report.health.lacks_postgres, Objection::NoPostgres);
+        note(report.health.clock_error.is_some(), Objection::WrongClock);
+
+        let mut needed = self.history.extensions_of(subject.work());
+        let lacks =
+            |name| report.extensions.as_ref().is_some_and(|offered| !offered.contains(name));
+        note(needed.any(lacks), Objection::MissingExtension);
+        all
+    }
+
+    /// Whether no node that could run endpoints, or none that could be in control, reaches a
+    /// pageserver on the node `id`.
+    fn lacks_readers(&self, id: NodeId, is_present: bool) -> bool {
+        let view = self.view;
+        let is_cut = |node: &NodeEntry| {
+            let has_lasted = view.reports[&node.node_id].is_cut_from_pageserver;
+            view.is_cut(node.node_id, id) && (has_lasted || !is_present)
+        };
+        let can_serve = |node: &&NodeEntry| {
+            let health = view.reports[&node.node_id].health;
+            view.can_commit(node.node_id) && !health.lacks_postgres && !health.disk_is_full
+        };
+
+        let all_are_cut =
+            |nodes: Vec<&NodeEntry>| !nodes.is_empty() && nodes.into_iter().all(is_cut);
+        let has_cut = view.reports.keys().any(|other| view.is_cut(*other, id));
+        has_cut
+            && (all_are_cut(view.able(NodeRole::Compute).filter(can_serve).collect())
+                || all_are_cut(view.able(NodeRole::Control).collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use catalog::testing::catalog;
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::observed::view::tests::views;
+
+    /// Hazard H-N15.
+    #[test]
+    fn an_endpoint_goes_to_no_node_without_fuse_while_one_with_it_may_come_back() {
+        let main = catalog().branch("main").unwrap().clone();
+        let mut seen = views(3, &[(1, 2), (1, 3)]).remove(1);
+        let (history, now) =
+            (History::default(), Now { clock: Timestamp::MIN, uptime: Duration::ZERO });
+
+        for (without_fuse, expected) in [(1, Some(3)), (2, None), (0, Some(3))] {
+            Arc::make_mut(&mut seen.roster).nodes[without_fuse].has_fuse = false;
+            let subject = Subject::Endpoint(&main, EndpointKind::Primary);
+            let chosen = Placer::new(&seen, &history, now).choose(subject);
+            assert_eq!(chosen.map(|(id, _)| id), expected.map(NodeId));
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Decides which safekeepers the quorum should have, and when it changes.
+//!
+//! A joint quorum commits only with a majority of both its lists. So a change begins only while
+//! both have one, and is taken back if its successors lose theirs (hazard H-N84).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::roster::{NodeEntry, NodeState, Roster, SAFEKEEPERS_MIN};
+use consensus::Member;
+use types::NodeId;
+
+use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
+use crate::observed::deadlines::Now;
+use crate::observed::history::{Condition, History};
+use crate::observed::storage::StorageReport;
+use crate::observed::view::View;
+
+/// Longest that commits wait for the successors of a joint quorum.
+const JOINT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Adds the next step towards the quorum that the roster asks for to `plan`.
+pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, plan: &mut Plan) {
+    let Some(disks) = &storage.disks else { return };
+    let Some(catalog) = &view.catalog else { return plan_bootstrap(view, storage, disks, plan) };
+    let quorum = &catalog.quorum;
+
+    let works = |member: &&Member| {
+        let report = view.reports.get(&view.roster.node_of_safekeeper(member.node_id));
+        let can_write =
+            report.is_some_and(|report| !report.health.hangs() && !report.health.disk_is_full);
+        disks.contains(member) && (can_write || view.roster.is_standalone())
+    };
+    let has_majority =
+        |members: &[Member]| 2 * members.iter().filter(works).count() > members.len();
+
+    if storage.needs_repair && quorum.successors.is_empty() && has_majority(&quorum.members) {
+        let what = "give the safekeepers what they have missed".to_owned();
+        plan.act(Action::Storage(StorageWork::Repair), "", what, "one may have been away");
+    } else if storage.has_gaps {
+        let what = "copy branches to safekeepers that lack them".to_owned();
+        plan.act(
+            Action::Storage(StorageWork::FillGaps),
+            "",
+            what,
+            "they did not answer when those were made",
+        );
+    }
+
+    let wanted = match quorum.successors.as_slice() {
+        [] => wanted_members(&view.roster, &quorum.members, disks),
+        successors => successors.to_vec(),
+    };
+    if quorum.successors.is_empty() && wanted == quorum.members {
+        return plan_leavers(view, catalog, plan);
+    }
+
+    let what = format!("change the quorum to {}", names(&view.roster, &wanted));
+    let is_stuck =
+        history.has_lasted(Condition::JointQuorumStuck(quorum.generation), JOINT_TIMEOUT, now);
+    let silent: Vec<Member> = wanted.iter().filter(|member| !works(member)).copied().collect();
+    let silent = names(&view.roster, &silent);
+
+    if !has_majority(&quorum.members) {
+        let why_not =
+            "most of its present members do not answer, or have lost their disks".to_owned();
+        plan.wait(ObstacleKind::Delay, "", what, why_not);
+    } else if quorum.successors.is_empty() && wanted.len() < SAFEKEEPERS_MIN {
+        let why_not = format!("it needs {SAFEKEEPERS_MIN} members: add a node, or resume one");
+        plan.wait(ObstacleKind::Quorum, "", what, why_not);
+    } else if has_majority(&wanted) && quorum.successors.is_empty() {
+        let action = Action::Catalog(CatalogChange::BeginQuorumChange(quorum.clone(), wanted));
+        plan.act(action, "", what, "nodes or their disks have changed");
+    } else if has_majority(&wanted) {
+        plan.act(
+            Action::Storage(StorageWork::FinishQuorumChange),
+            "",
+            what,
+            "that change has begun",
+        );
+    } else if is_stuck {
+        let action = Action::Catalog(CatalogChange::AbortQuorumChange(quorum.clone()));
+        let why = format!("commits wait for {silent}");
+        plan.act(action, "", "take back the change of the quorum".into(), why);
+    } else {
+        let why_not = format!(
+            "without {silent} it would have no majority, and commits would stop. Start or remove \
+             what is down; 'varve node resume' takes back a removal"
+        );
+        plan.wait(ObstacleKind::Quorum, "", what, why_not);
+    }
+}
+
+/// The members that the quorum should have, in ascending order.
+///
+/// A node with one safekeeper gives the disk that answers there, or else the one that is a member
+/// now. A node with several keeps the members that commands have given it. Once enough other nodes
+/// vote, it keeps only one: its host must not take a majority with it.
+pub fn wanted_members(roster: &Roster, members: &[Member], disks: &[Member]) -> Vec<Member> {
+    if roster.is_standalone() {
+        return members.to_vec();
+    }
+
+    let known: BTreeMap<NodeId, Member> =
+        members.iter().chain(disks).map(|member| (member.node_id, *member)).collect();
+    let (several, single): (Vec<&NodeEntry>, Vec<&NodeEntry>) = roster
+        .nodes
+        .iter()
+        .filter(|node| node.should_vote())
+        .partition(|node| node.safekeepers.is_some());
+
+    let mut wanted: Vec<Member> =
+        single.iter().filter_map(|node| known.get(&node.node_id).copied()).collect();
+    let most = if wanted.len() + several.len() >= SAFEKEEPERS_MIN { 1 } else { usize::MAX };
+    for node in several {
+        let mut own: Vec<Member> = members.to_vec();
+        own.retain(|member| node.safekeeper_ids().contains(&member.node_id));
+        own.sort_by_key(|member| !disks.contains(member));
+        wanted.extend(own.into_iter().take(most));
+    }
+
+    wanted.sort();
+    wanted
+}
+
+/// Makes the first branch, once there are enough safekeepers and a pageserver.
+fn plan_bootstrap(view: &View, storage: &StorageReport, disks: &[Member], plan: &mut Plan) {
+    let should_vote = |disk: &&Member| {
+        let node = view.roster.node(view.roster.node_of_safekeeper(disk.node_id));
+        node.is_some_and(NodeEntry::should_vote)
+    };
+    let members: Vec<Member> = disks.iter().filter(should_vote).copied().collect();
+
+    let is_new =
+        storage.is_empty && view.reports.values().all(|report| report.catalog_version == 0);
+    if is_new && members.len() >= SAFEKEEPERS_MIN && view.has_pageserver() {
+        let action = Action::Storage(StorageWork::Bootstrap(members));
+        plan.act(action, "", "make the branch 'main'".into(), "the cluster has no data yet");
+    }
+}
+
+/// Forgets nodes that were to leave, and have nothing any more.
+fn plan_leavers(view: &View, catalog: &Catalog, plan: &mut Plan) {
+    for node in view.roster.nodes.iter().filter(|node| node.state == NodeState::Leaving) {
+        let id = node.node_id;
+        let votes = |member: &Member| node.safekeeper_ids().contains(&member.node_id);
+        let is_needed = catalog.quorum.members.iter().any(votes)
+            || view.roster.pageserver == Some(id)
+            || view
+                .wanted_endpoints()
+                .any(|(branch, kind)| branch.placement(kind).node_id == Some(id));
+
+        if !is_needed {
+            let action = Action::Roster(RosterChange::Forget(id));
+            let why = "it has handed over its work and its vote";
+            plan.act(action, &node.name, format!("forget the node {}", node.name), why);
+        }
+    }
+}
+
+/// What people call these members.
+fn names(roster: &Roster, members: &[Member]) -> String {
+    let name = |member: &Member| match roster.node(roster.node_of_safekeeper(member.node_id)) {
+        Some(node) if node.safekeepers.is_none() => node.name.clone(),
+        _ => catalog::roles::safekeeper_id(member.node_id),
+    };
+    members.iter().map(name).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use types::Incarnation;
+
+    use catalog::testing::roster_of;
+
+    use super::*;
+
+    fn member(node_id: u32, disk: u8) -> Member {
+        Member { node_id: NodeId(node_id), incarnation: Incarnation([disk; 16]) }
+    }
+
+    #[test]
+    fn silent_members_stay_new_disks_replace_old_ones_and_silent_newcomers_wait() {
+        let mut roster = roster_of(6);
+        roster.set_state("n3", NodeState::Leaving).unwrap();
+        let members = [member(1, 1), member(2, 1), member(3, 1), member(4, 1)];
+        let disks = [member(2, 2), member(3, 1), member(4, 1), member(5, 1)];
+
+        assert_eq!(
+            wanted_members(&roster, &members, &disks),
+            [member(1, 1), member(2, 2), member(4, 1), member(5, 1)]
+        );
+    }
+
+    #[test]
+    fn a_host_with_three_safekeepers_keeps_one_once_two_other_hosts_vote() {
+        let mut roster = roster_of(5);
+        roster.nodes.drain(1..3);
+        roster.nodes[0].safekeepers = Some([1, 2, 3].map(NodeId).into());
+        let members = [member(1, 1), member(2, 1), member(3, 1)];
+
+        let with_one = [&members[..], &[member(4, 1)]].concat();
+        assert_eq!(wanted_members(&roster, &members, &with_one), with_one);
+
+        let disks = [member(2, 1), member(3, 1), member(4, 1), member(5, 1)];
+        assert_eq!(
+            wanted_members(&roster, &with_one, &disks),
+            [member(2, 1), member(4, 1), member(5, 1)]
+        );
+    }
+}

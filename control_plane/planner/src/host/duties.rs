@@ -1,0 +1,80 @@
+//! What one node runs, and which clients it lets in.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catalog::branch::Branch;
+use catalog::placement::SeenEndpoint;
+use catalog::roles::EndpointKind;
+
+use crate::observed::deadlines::Now;
+use crate::observed::history::{Condition, History};
+use crate::observed::view::View;
+
+/// A node without a majority ends its endpoints after this time: they may have successors, and
+/// their sessions would read the past (hazard H-N19).
+pub const ALONE_MAX: Duration = Duration::from_secs(10);
+/// A node that is lost is so to all others within this time. After it, the network is at fault.
+const CUT_MIN: Duration = Duration::from_secs(3);
+
+/// The endpoints that this node should run, by the ids of their processes. `None` while it has no
+/// catalog: then it starts nothing and stops nothing.
+pub fn endpoints(
+    view: &View,
+    history: &History,
+    now: Now,
+) -> Option<BTreeMap<String, SeenEndpoint>> {
+    view.catalog.as_ref()?;
+    if view.own().is_stopping || history.has_lasted(Condition::IsAlone, ALONE_MAX, now) {
+        return Some(BTreeMap::new());
+    }
+
+    let here = view
+        .wanted_endpoints()
+        .filter(|(branch, kind)| branch.placement(*kind).node_id == Some(view.own_id))
+        .map(|(branch, kind)| (kind.process_id(&branch.name), SeenEndpoint::of(branch, kind)))
+        .filter(|(_, seen)| !view.has_successor(seen));
+    Some(here.collect())
+}
+
+/// Whether an endpoint that has to leave this node must be killed. A clean stop needs the quorum,
+/// and the term that the compute has.
+pub fn must_kill(view: &View, endpoint: &SeenEndpoint) -> bool {
+    let branch =
+        view.catalog.as_ref().and_then(|catalog| catalog.branches.get(endpoint.timeline_id));
+    let node_id = branch.and_then(|branch| branch.placement(endpoint.kind).node_id);
+    node_id.is_some_and(|id| id != view.own_id)
+        || view.has_successor(endpoint)
+        || !view.has_majority()
+}
+
+/// Whether this node may start the pageserver.
+///
+/// A start on a remembered roster could fence a successor, so the node must reach the object store,
+/// unless there is no other node.
+pub fn may_start_pageserver(view: &View) -> bool {
+    view.roster.pageserver == Some(view.own_id)
+        && (view.own().reaches_store || view.roster.is_standalone())
+}
+
+/// The value of [`Report::is_cut_from_pageserver`](crate::observed::report::Report).
+pub fn is_cut_from_pageserver(view: &View, history: &History, now: Now) -> bool {
+    let is_cut = |owner| history.has_lasted(Condition::OnlyOthersHear(owner), CUT_MIN, now);
+    view.pageserver().is_some_and(is_cut)
+}
+
+/// Whether this node should take the clients of an endpoint, if only to hold them while it moves. A
+/// node that cannot lead there refuses them, so that they try the next host (hazard H-N86).
+pub fn accepts_clients(
+    view: &View,
+    history: &History,
+    branch: &Branch,
+    kind: EndpointKind,
+    now: Now,
+) -> bool {
+    let lasts = |condition| history.has_lasted(condition, CUT_MIN, now);
+    let is_cut =
+        branch.placement(kind).node_id.is_some_and(|id| lasts(Condition::OnlyOthersHear(id)));
+    let is_behind = lasts(Condition::Behind(view.own_id, view.own().catalog_version));
+    view.has_majority() && !is_cut && (!is_behind || view.is_serving(branch, kind))
+}

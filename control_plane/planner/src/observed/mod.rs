@@ -1,0 +1,8 @@
+//! What a node knows of the cluster: what each node reports, and how long things have been so.
+
+pub mod deadlines;
+pub mod heartbeat;
+pub mod history;
+pub mod report;
+pub mod storage;
+pub mod view;

@@ -1,0 +1,113 @@
+//! What a node tells the others about itself.
+//!
+//! Fields that are unknown or missing are passed over, so each field's default is what holds for a
+//! node of an earlier version (hazard H-N18).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use catalog::branch::BranchId;
+use consensus::Member;
+use serde::{Deserialize, Serialize};
+use types::{Generation, NodeId, TimelineId};
+
+/// The state of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// Random for each start of the node.
+    #[serde(rename = "life")]
+    pub boot_id: u64,
+    /// Whether it would act on a [plan](crate::plan) if it were in control.
+    pub has_planner: bool,
+    /// The version of the roster whose keys it accepts.
+    pub roster_version: u64,
+    /// The version of the catalog whose endpoints it runs.
+    pub catalog_version: u64,
+    /// The version of the catalog whose ports it has opened.
+    pub routed_version: Option<u64>,
+    /// The ports for endpoints that another program has on its host.
+    pub taken_ports: BTreeSet<u16>,
+    /// The nodes from which it has heard nothing for too long.
+    #[serde(rename = "misses")]
+    pub unreachable: BTreeSet<NodeId>,
+    /// Whether it hears a majority of the quorum's nodes.
+    pub has_majority: bool,
+    /// Whether its last read from the object store succeeded.
+    pub reaches_store: bool,
+    /// For some seconds it has not reached the pageserver's node, although others do.
+    pub is_cut_from_pageserver: bool,
+    /// It was asked to end.
+    pub is_stopping: bool,
+    /// Whether it does all that it should.
+    pub is_ready: bool,
+    /// What its probes have found.
+    pub health: Health,
+    /// Its safekeepers that answer, each with the disk that it has; absent if that is not known.
+    pub disks: Option<Vec<Member>>,
+    /// The extensions that its Postgres can load; absent if it runs no endpoints.
+    pub extensions: Option<Arc<BTreeSet<String>>>,
+    /// Whether it has a pageserver process, even one that is stopping.
+    pub runs_pageserver: bool,
+    /// The retention period with which its pageserver runs; absent if the pageserver does not
+    /// answer.
+    pub history_seconds: Option<u64>,
+    /// Its pageserver should run, and has not answered for long.
+    pub is_pageserver_failing: bool,
+    /// The timelines on which a command is working at this node. The planner leaves their stopped
+    /// endpoints and their drafts to that command.
+    pub operations: BTreeSet<TimelineId>,
+    /// How often each ephemeral branch was used through this node.
+    pub renewals: BTreeMap<BranchId, u64>,
+    /// The endpoints that it runs, starts or stops, by the ids of their processes.
+    pub endpoints: BTreeMap<String, EndpointReport>,
+}
+
+/// What keeps a host from serving. The default is a healthy host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Health {
+    /// A write to its disk has not returned for seconds, or has failed.
+    pub disk_hangs: bool,
+    /// Its node sends heartbeats, and does none of its other work.
+    pub is_stalled: bool,
+    /// Its disk has no room for another Postgres.
+    pub disk_is_full: bool,
+    /// It has no Postgres of the cluster's major.
+    pub lacks_postgres: bool,
+    /// By how many seconds its clock is ahead of most others, if that is too many.
+    pub clock_error: Option<i64>,
+}
+
+impl Health {
+    /// Whether nothing on the host can be counted on, not even a clean stop.
+    pub fn hangs(self) -> bool {
+        self.disk_hangs || self.is_stalled
+    }
+}
+
+/// An endpoint as its node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EndpointReport {
+    /// The [placement](catalog::branch::Placement::placed_at) for which it runs.
+    pub placed_at: u64,
+    /// While it accepts connections: a number that is new with each start.
+    #[serde(rename = "life")]
+    pub boot_id: Option<u64>,
+    /// Why its last start failed, until one succeeds.
+    pub failure: Option<String>,
+    /// It fails again and again, or its start makes no progress: another node may do better.
+    pub is_failing: bool,
+    /// It has no process now: it waits for its next attempt, or for a new placement.
+    pub is_down: bool,
+    /// Its Postgres was stopped on its host, and is to stay stopped.
+    pub is_stopped_by_hand: bool,
+    /// The safekeepers have refused its start, because they know this newer generation.
+    pub fenced_by: Option<Generation>,
+    /// It has disabled the subscriptions that came with its branch. Clients are let in once the
+    /// catalog says so.
+    pub awaits_confirmation: bool,
+    /// The extensions that its databases use, of those that some node lacks.
+    pub extensions: BTreeSet<String>,
+}

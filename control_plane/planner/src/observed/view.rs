@@ -1,0 +1,334 @@
+//! What one node knows of the whole cluster now, and what follows from it: who is lost, who is in
+//! control.
+//!
+//! A node passes on the reports of those that its neighbour cannot reach. Any two majorities have a
+//! node in common, so all nodes with a majority see each other's reports, and choose the same
+//! controller (hazard H-N83). While reports travel, two nodes may see different things. That costs
+//! time and never data: terms, writer epochs and conditional puts decide who may write.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use catalog::Catalog;
+use catalog::branch::Branch;
+use catalog::placement::SeenEndpoint;
+use catalog::roles::EndpointKind;
+use catalog::roster::{NodeEntry, NodeRole, Roster};
+use types::{NodeId, TimelineId};
+
+use crate::observed::heartbeat::Reports;
+use crate::observed::report::{EndpointReport, Report};
+
+/// One node's picture of the cluster: the desired state, and the nodes' reports.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// The node that sees this.
+    pub own_id: NodeId,
+    /// The newest roster that it has read.
+    pub roster: Arc<Roster>,
+    /// The newest catalog that it has read, if any.
+    pub catalog: Option<Arc<Catalog>>,
+    /// Its own report, and the latest one of each node that it or a neighbour can reach.
+    pub reports: Reports,
+    /// What each node that it can reach has told it last.
+    told: BTreeMap<NodeId, Reports>,
+}
+
+impl View {
+    /// The view of a node that has not heard from any other.
+    pub fn new(own_id: NodeId, roster: Arc<Roster>, own: Report) -> View {
+        let reports = [(own_id, Arc::new(own))].into();
+        let mut view = View { own_id, roster, catalog: None, reports, told: BTreeMap::new() };
+        view.update();
+        view
+    }
+
+    /// What this node says about itself.
+    pub fn own(&self) -> &Report {
+        &self.reports[&self.own_id]
+    }
+
+    /// The same, to be changed.
+    pub fn own_mut(&mut self) -> &mut Report {
+        Arc::make_mut(self.reports.entry(self.own_id).or_default())
+    }
+
+    /// Takes in a newer desired state.
+    pub fn set_desired(&mut self, roster: Arc<Roster>, catalog: Option<Arc<Catalog>>) {
+        let has_started = |id: &NodeId| roster.node(*id).is_some_and(|node| node.key.is_some());
+        self.told.retain(|id, _| has_started(id));
+        if !self.own().unreachable.iter().all(has_started) {
+            self.own_mut().unreachable.retain(has_started);
+        }
+
+        (self.roster, self.catalog) = (roster, catalog);
+        self.update();
+    }
+
+    /// The reports that `asker` is to get: this node's own, and those of its neighbours that
+    /// `asker` cannot reach.
+    pub fn reports_for(&self, asker: NodeId) -> Reports {
+        let is_wanted =
+            |id: NodeId| id == self.own_id || (self.hears(id) && self.cannot_reach(asker, id));
+        let wanted = self.reports.iter().filter(|(id, _)| is_wanted(**id));
+        wanted.map(|(id, report)| (*id, report.clone())).collect()
+    }
+
+    /// Takes in what a neighbour has told.
+    pub fn receive(&mut self, from: NodeId, reports: Reports) {
+        if self.told.get(&from) == Some(&reports) {
+            return;
+        }
+
+        if self.own().unreachable.contains(&from) {
+            self.own_mut().unreachable.remove(&from);
+        }
+        self.told.insert(from, reports);
+        self.update();
+    }
+
+    /// Notes that a node has been silent for too long.
+    pub fn lose(&mut self, id: NodeId) {
+        if !self.own().unreachable.contains(&id) {
+            self.own_mut().unreachable.insert(id);
+            self.told.remove(&id);
+            self.update();
+        }
+    }
+
+    /// Computes the reports from what was told. A node's own words count before those passed on.
+    fn update(&mut self) {
+        self.reports.retain(|id, _| *id == self.own_id);
+        let direct = self.told.iter().filter_map(|(from, told)| told.get_key_value(from));
+        for (id, report) in direct.chain(self.told.values().flatten()) {
+            if self.roster.node(*id).is_some() {
+                self.reports.entry(*id).or_insert_with(|| report.clone());
+            }
+        }
+
+        let has_majority = self.is_majority(|id| self.hears(id));
+        if self.own().has_majority != has_majority {
+            self.own_mut().has_majority = has_majority;
+        }
+    }
+
+    /// Whether this node talks to `id` itself, or is that node.
+    pub fn hears(&self, id: NodeId) -> bool {
+        id == self.own_id || self.told.contains_key(&id)
+    }
+
+    /// Whether `holds` is true of the nodes of a majority of the quorum's members. Without a
+    /// catalog those are all safekeepers.
+    ///
+    /// The successors of a joint quorum do not count: if too many of them are lost, some node must
+    /// still be in control, to take the change back.
+    fn is_majority(&self, holds: impl Fn(NodeId) -> bool) -> bool {
+        let (mut all, mut holding) = (0, 0);
+        let mut count = |node_id| {
+            all += 1;
+            holding += usize::from(holds(node_id));
+        };
+
+        match &self.catalog {
+            Some(catalog) => {
+                for member in &catalog.quorum.members {
+                    count(self.roster.node_of_safekeeper(member.node_id));
+                }
+            }
+            None => {
+                let voting = |node: &&NodeEntry| node.should_vote() && node.key.is_some();
+                for node in self.roster.nodes.iter().filter(voting) {
+                    node.safekeeper_ids().iter().for_each(|_| count(node.node_id));
+                }
+            }
+        }
+
+        2 * holding > all
+    }
+
+    /// Whether this node and a majority can reach each other.
+    pub fn has_majority(&self) -> bool {
+        self.own().has_majority && !self.is_lost(self.own_id)
+    }
+
+    fn cannot_reach(&self, witness: NodeId, target: NodeId) -> bool {
+        self.reports.get(&witness).is_some_and(|report| report.unreachable.contains(&target))
+    }
+
+    /// Whether one of two nodes says that it cannot reach the other.
+    pub fn is_cut(&self, one: NodeId, other: NodeId) -> bool {
+        self.cannot_reach(one, other) || self.cannot_reach(other, one)
+    }
+
+    /// Whether a node and a majority cannot reach each other. A node that is cut off itself reports
+    /// all others as unreachable, but is no majority (hazard H-N9).
+    pub fn is_lost(&self, id: NodeId) -> bool {
+        self.is_majority(|other| self.is_cut(other, id))
+    }
+
+    /// Whether a compute on this node would find a majority of safekeepers that can write.
+    pub fn can_commit(&self, id: NodeId) -> bool {
+        let Some(catalog) = &self.catalog else { return true };
+        catalog.quorum.has_majority(|member| {
+            let other = self.roster.node_of_safekeeper(member.node_id);
+            let works = |report: &Arc<Report>| {
+                let answers = report.disks.as_ref().is_none_or(|disks| disks.contains(&member));
+                answers && !report.health.hangs() && !report.health.disk_is_full
+            };
+            self.reports.get(&other).is_some_and(works) && !self.is_cut(id, other)
+        })
+    }
+
+    /// Whether a node could take on work now. A cluster's only node is always worth trying.
+    pub fn is_able(&self, id: NodeId) -> bool {
+        let Some(report) = self.reports.get(&id) else { return false };
+        let works = report.has_majority && report.reaches_store && !report.health.hangs();
+        !report.is_stopping && (self.roster.is_standalone() || (works && !self.is_lost(id)))
+    }
+
+    /// The nodes with this role that [are able](View::is_able).
+    pub fn able(&self, role: NodeRole) -> impl Iterator<Item = &NodeEntry> {
+        self.roster.nodes.iter().filter(move |node| node.is(role) && self.is_able(node.node_id))
+    }
+
+    /// The node that is in control: the first that is able, and that lacks the least.
+    pub fn controller(&self) -> Option<NodeId> {
+        let rank = |node: &&NodeEntry| {
+            let Report { is_cut_from_pageserver, health, .. } = *self.reports[&node.node_id];
+            // Only bootstrap needs Postgres.
+            let cannot_bootstrap = health.lacks_postgres && self.catalog.is_none();
+            let troubles = (health.clock_error.is_some(), cannot_bootstrap, health.disk_is_full);
+            (
+                !self.can_commit(node.node_id),
+                is_cut_from_pageserver,
+                troubles,
+                node.state,
+                node.node_id,
+            )
+        };
+        self.able(NodeRole::Control).min_by_key(rank).map(|node| node.node_id)
+    }
+
+    /// Whether that is this node.
+    pub fn is_in_control(&self) -> bool {
+        self.controller() == Some(self.own_id)
+    }
+
+    /// Whether this node cannot reach another one, or no node is in control.
+    pub fn is_degraded(&self) -> bool {
+        !self.own().unreachable.is_empty() || self.controller().is_none()
+    }
+
+    /// How many nodes cannot reach the object store. When that changes, this node checks whether it
+    /// can: an idle one would not notice, and would take work away from the others.
+    pub fn nodes_without_store(&self) -> usize {
+        self.reports.values().filter(|report| !report.reaches_store).count()
+    }
+
+    /// Whether another node runs an endpoint for a later placement than `seen`. That tells a node
+    /// which cannot read the catalog.
+    pub fn has_successor(&self, seen: &SeenEndpoint) -> bool {
+        let id = seen.process_id();
+        let mut others = self.reports.iter().filter(|(node_id, _)| **node_id != self.own_id);
+        others.any(|(_, report)| {
+            report.endpoints.get(&id).is_some_and(|other| other.placed_at > seen.placed_at)
+        })
+    }
+
+    /// The endpoints that should run.
+    pub fn wanted_endpoints(&self) -> impl Iterator<Item = (&Branch, EndpointKind)> {
+        let branches = self.catalog.iter().flat_map(|catalog| catalog.branches.watched());
+        branches
+            .filter(|branch| !branch.deleting)
+            .flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind)))
+            .filter(|(branch, kind)| branch.placement(*kind).should_run)
+    }
+
+    /// What an endpoint's node says about it, if that node is heard and knows that it is to run it.
+    pub fn endpoint(&self, branch: &Branch, kind: EndpointKind) -> Option<&EndpointReport> {
+        let placement = branch.placement(kind);
+        let report = self.reports.get(&placement.node_id?)?;
+        let report = report.endpoints.get(&kind.process_id(&branch.name))?;
+        (report.placed_at == placement.placed_at).then_some(report)
+    }
+
+    /// Whether an endpoint accepts connections.
+    pub fn is_serving(&self, branch: &Branch, kind: EndpointKind) -> bool {
+        self.endpoint(branch, kind).is_some_and(|report| report.boot_id.is_some())
+    }
+
+    /// The node that has the pageserver. A node that cannot read a newer roster goes by the reports
+    /// of those that have.
+    pub fn pageserver(&self) -> Option<NodeId> {
+        let newer =
+            self.reports.iter().filter(|(_, report)| report.roster_version > self.roster.version);
+        let owners =
+            newer.filter(|(_, report)| report.runs_pageserver && !self.own().reaches_store);
+        owners
+            .max_by_key(|(_, report)| report.roster_version)
+            .map(|(id, _)| *id)
+            .or(self.roster.pageserver)
+    }
+
+    /// Whether a pageserver answers on the node that should have it.
+    pub fn has_pageserver(&self) -> bool {
+        let report = self.roster.pageserver.and_then(|id| self.reports.get(&id));
+        report.is_some_and(|report| report.history_seconds.is_some())
+    }
+
+    /// Whether a command is working on this timeline, at a node that can finish it.
+    pub fn is_in_operation(&self, id: TimelineId) -> bool {
+        let mut reports = self.reports.iter();
+        reports.any(|(node_id, report)| report.operations.contains(&id) && self.is_able(*node_id))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use catalog::testing::roster_of;
+
+    use super::*;
+
+    /// What each of `count` healthy nodes sees once all reports have travelled, if these pairs
+    /// cannot talk.
+    pub fn views(count: u32, cuts: &[(u32, u32)]) -> Vec<View> {
+        let roster = Arc::new(roster_of(count));
+        let own = Report { reaches_store: true, has_planner: true, ..Report::default() };
+        let mut views: Vec<View> =
+            (1..=count).map(|id| View::new(NodeId(id), roster.clone(), own.clone())).collect();
+
+        let pairs = (1..=count).flat_map(|one| (1..=count).map(move |other| (one, other)));
+        for (one, other) in pairs.filter(|(one, other)| one != other).cycle().take(4 * 20) {
+            if cuts.contains(&(one, other)) || cuts.contains(&(other, one)) {
+                views[one as usize - 1].lose(NodeId(other));
+            } else {
+                let told = views[other as usize - 1].reports_for(NodeId(one));
+                views[one as usize - 1].receive(NodeId(other), told);
+            }
+        }
+
+        views
+    }
+
+    /// Hazards H-N9 and H-N83, for every way in which five nodes can be cut from each other.
+    #[test]
+    fn a_node_that_hears_a_majority_is_lost_to_nobody_and_one_such_node_is_in_control() {
+        let pairs: Vec<(u32, u32)> =
+            (1..=5).flat_map(|one| (one + 1..=5).map(move |other| (one, other))).collect();
+
+        for choice in 0..1_u32 << pairs.len() {
+            let chosen = pairs.iter().enumerate().filter(|(bit, _)| choice >> bit & 1 == 1);
+            let cuts: Vec<(u32, u32)> = chosen.map(|(_, pair)| *pair).collect();
+            let views = views(5, &cuts);
+
+            for seen in views.iter().filter(|seen| seen.own().has_majority) {
+                assert!(views.iter().all(|other| !other.is_lost(seen.own_id)), "{cuts:?}");
+            }
+
+            let in_control: Vec<&View> = views.iter().filter(|view| view.is_in_control()).collect();
+            assert!(in_control.iter().all(|view| view.has_majority()), "{cuts:?}");
+            let expected = usize::from(views.iter().any(View::has_majority));
+            assert_eq!(in_control.len(), expected, "{cuts:?}");
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! Compares what the nodes do with what is really true. Some invariants are checked where they
+//! could break, in `node`, `executor` and `operator`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use catalog::roster::{NodeRole, NodeState};
+use planner::actions::{Action, CatalogChange, ObstacleKind, Planned, RosterChange};
+use planner::decisions::placement::{Placer, Subject};
+use planner::host::duties;
+use types::NodeId;
+
+use crate::rules::{Flaw, Invariant};
+use crate::store::Access;
+use crate::world::{Disk, Host, Phase, World};
+
+/// After this long at rest, reports have travelled and probes have spoken.
+const SETTLING_TIME: Duration = Duration::from_secs(12);
+/// See [`Invariant::EndpointsServe`].
+const RECOVERY_TIME: Duration = Duration::from_secs(25);
+pub const SEARCH_TIME: Duration = Duration::from_secs(60);
+/// See [`Invariant::DeposedPrimariesEnd`].
+const STALE_READS_MAX: Duration = Duration::from_secs(15);
+/// Trouble is a reason for a move for this long after it has ended.
+const TROUBLE_MEMORY: Duration = Duration::from_secs(6);
+
+fn is_sound(host: &Host) -> bool {
+    host.node.is_some() && matches!(host.disk, Disk::Works | Disk::Slow(_))
+}
+
+fn can_compute(host: &Host) -> bool {
+    host.has_postgres && host.has_extension && !host.is_broken
+}
+
+fn wanted_endpoints(catalog: &Catalog) -> impl Iterator<Item = (&Branch, EndpointKind)> {
+    let all =
+        catalog.live_branches().flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind)));
+    all.filter(|(branch, kind)| branch.placement(*kind).should_run)
+}
+
+impl World {
+    /// Whether nothing is wrong with any host of the roster.
+    pub fn is_without_faults(&self) -> bool {
+        let is_perfect = |host: &Host| {
+            is_sound(host)
+                && can_compute(host)
+                && host.clock_error == 0
+                && *host.store.access.lock() == Access::Works
+        };
+        self.cuts.is_empty()
+            && self.roster.nodes.iter().all(|node| is_perfect(&self.hosts[&node.node_id]))
+    }
+
+    /// Checks what must hold after each step.
+    pub fn check_safety(&mut self) {
+        let Some(catalog) = self.catalog.clone() else { return };
+
+        for branch in catalog.live_branches() {
+            for port in [branch.port, branch.replica_port].into_iter().filter(|port| *port != 0) {
+                if *self.ledger.ports.entry(port).or_insert(branch.branch_id) != branch.branch_id {
+                    self.violate(
+                        Invariant::PortsAreNotReused,
+                        format!("'{}' has {port}", branch.name),
+                    );
+                }
+            }
+        }
+
+        if catalog.epoch > self.ledger.epochs_allowed + 1 {
+            self.violate(Invariant::CatalogStaysSmall, format!("it has {} epochs", catalog.epoch));
+        }
+
+        // A host that hangs answers no query.
+        let awake = self.hosts.iter().filter(|(id, _)| !self.hangs(**id));
+        let computes = awake.flat_map(|(id, host)| {
+            host.node.iter().flat_map(|node| &node.computes).map(move |compute| (id, compute))
+        });
+        let stale = computes
+            .filter(|(_, (_, compute))| {
+                compute.phase == Phase::Running && compute.seen.kind == EndpointKind::Primary
+            })
+            .find(|(id, (_, compute))| {
+                let promise = self.timelines.get(&compute.seen.timeline_id);
+                let since = promise
+                    .filter(|(promised, _)| *promised > compute.generation)
+                    .map(|(_, at)| *at);
+                since.is_some_and(|since| self.now - since.max(self.disturbed_at) > STALE_READS_MAX)
+                    && self.roster.node(**id).is_some()
+            });
+        if let Some((id, (process, _))) = stale {
+            self.violate(Invariant::DeposedPrimariesEnd, format!("{process} still runs on n{id}"));
+        }
+    }
+
+    /// Notes on which hosts there is a reason to leave.
+    pub fn note_troubles(&mut self) {
+        let some_reach_store =
+            self.hosts.values().any(|host| host.node.is_some() && host.store.works());
+        let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
+        for id in ids {
+            let host = &self.hosts[&id];
+            let is_troubled = !is_sound(host)
+                || !can_compute(host)
+                || (some_reach_store && !host.store.works())
+                || self.hosts.values().any(|other| other.clock_error != host.clock_error)
+                || self.cuts.iter().any(|(from, to)| *from == id || *to == id)
+                || self.roster.node(id).is_none_or(|node| node.state != NodeState::Active)
+                || !self.has_quorum(id)
+                || host
+                    .node
+                    .iter()
+                    .flat_map(|node| node.computes.values())
+                    .any(|compute| compute.report.boot_id.is_none());
+            if is_troubled {
+                self.host(id).troubled_at = Some(self.now);
+            }
+        }
+    }
+
+    /// Checks the moves that the node `id` has planned.
+    pub fn check_moves(&mut self, id: NodeId, actions: &[Planned]) {
+        let Some(catalog) = self
+            .node(id)
+            .filter(|_| !actions.is_empty())
+            .and_then(|node| node.view.catalog.clone())
+        else {
+            return;
+        };
+        let mut gains: BTreeMap<NodeId, usize> = BTreeMap::new();
+
+        for planned in actions {
+            let origin = match &planned.action {
+                Action::Roster(RosterChange::MovePageserver { from, .. }) => *from,
+                Action::Catalog(CatalogChange::Place(seen, target, _)) => {
+                    let Ok(branch) = catalog.same_endpoint(seen) else { continue };
+                    let origin =
+                        branch.placement(seen.kind).node_id.filter(|origin| origin != target);
+                    if origin.is_some() && self.has_free_choice(id, branch, seen.kind) {
+                        *gains.entry(*target).or_default() += 1;
+                    }
+                    origin
+                }
+                _ => None,
+            };
+
+            let is_healthy = |origin: &NodeId| {
+                self.hosts[origin].troubled_at.is_none_or(|at| self.now - at > TROUBLE_MEMORY)
+            };
+            if origin.as_ref().is_some_and(is_healthy) {
+                self.violate(
+                    Invariant::HealthyWorkStays,
+                    format!("{}: {}", planned.what, planned.why),
+                );
+            }
+        }
+
+        let Some(node) = self.node(id).filter(|_| !gains.is_empty()) else { return };
+        let placer = Placer::new(&node.view, &node.history, self.clocks(id));
+        let load = |id: NodeId| placer.load(id) + gains.get(&id).copied().unwrap_or_default();
+        let Ok(main) = catalog.branch(catalog::MAIN) else { return };
+        let is_fine = |id: &NodeId| {
+            placer.objections(Subject::Endpoint(main, EndpointKind::Primary), *id).is_empty()
+        };
+        let least = node
+            .view
+            .able(NodeRole::Compute)
+            .map(|node| node.node_id)
+            .filter(is_fine)
+            .map(|id| load(id) + actions.len() - gains.values().sum::<usize>())
+            .min();
+
+        if let Some((target, _)) =
+            gains.iter().find(|(target, _)| least.is_some_and(|least| load(**target) > least + 1))
+        {
+            self.violate(
+                Invariant::MovesSpreadEvenly,
+                format!("n{target} gets too much: {gains:?}"),
+            );
+        }
+    }
+
+    /// Whether only load decides where an endpoint goes.
+    fn has_free_choice(&self, id: NodeId, branch: &Branch, kind: EndpointKind) -> bool {
+        let (Some(node), clocks) = (self.node(id), self.clocks(id)) else { return false };
+        let work = Subject::Endpoint(branch, kind).work();
+        let has_failed =
+            self.hosts.keys().any(|other| node.history.failed_at(work, *other, clocks).is_some());
+        !has_failed
+            && !branch.replica_placement.should_run
+            && self.hosts.values().all(|host| host.has_extension)
+    }
+
+    /// Nodes that are sound, reach the store and each other, and have a majority of the quorum and
+    /// every role among them. Found greedily from each node, so this may miss some.
+    fn able_majority(&self, catalog: &Catalog) -> Option<Vec<NodeId>> {
+        let is_fit = |id: &NodeId| is_sound(&self.hosts[id]) && self.hosts[id].store.works();
+        let fit: Vec<NodeId> =
+            self.roster.nodes.iter().map(|node| node.node_id).filter(is_fit).collect();
+
+        fit.iter().find_map(|first| {
+            let mut group = vec![*first];
+            for id in &fit {
+                if !group.contains(id) && group.iter().all(|other| self.is_linked(*id, *other)) {
+                    group.push(*id);
+                }
+            }
+
+            let members = &catalog.quorum.members;
+            let voting = members.iter().filter(|member| {
+                group.contains(&self.roster.node_of_safekeeper(member.node_id))
+                    && self.member_works(**member, *first)
+            });
+            let has_role = |role| {
+                let is_able =
+                    |id: &&NodeId| role != NodeRole::Compute || can_compute(&self.hosts[id]);
+                group
+                    .iter()
+                    .filter(is_able)
+                    .any(|id| self.roster.node(*id).is_some_and(|node| node.is(role)))
+            };
+            let is_whole = [NodeRole::Compute, NodeRole::Pageserver, NodeRole::Control]
+                .into_iter()
+                .all(has_role);
+            (2 * voting.count() > members.len() && is_whole).then(|| group.clone())
+        })
+    }
+
+    /// Checks what must hold at rest. Returns whether nothing more is to be expected.
+    pub fn check_rest(&mut self) -> bool {
+        let rest = self.now - self.disturbed_at;
+        let Some(catalog) =
+            self.catalog.clone().filter(|_| rest >= SETTLING_TIME && self.restore.is_none())
+        else {
+            return false;
+        };
+        self.check_control();
+        let Some(group) = self.able_majority(&catalog) else {
+            return rest > STALE_READS_MAX + SETTLING_TIME / 2;
+        };
+
+        // Rebalancing takes one endpoint after the other away for a moment, and a branch may expire
+        // at any time.
+        let is_searching = self.ledger.broken_at.is_some_and(|at| self.now - at < SEARCH_TIME)
+            || self.roster.is_rebalancing;
+        let Some((branch, kind)) =
+            wanted_endpoints(&catalog).find(|(branch, kind)| !self.is_serving(branch, *kind))
+        else {
+            self.ledger.served_at = self.now;
+            self.check_clients(&catalog);
+            return rest > STALE_READS_MAX + SETTLING_TIME / 2;
+        };
+
+        let outage = self.now - self.disturbed_at.max(self.ledger.served_at);
+        if outage > if is_searching { SEARCH_TIME } else { RECOVERY_TIME } {
+            let (process, node_id) =
+                (kind.process_id(&branch.name), branch.placement(kind).node_id);
+            let compute = node_id.and_then(|id| self.node(id)?.computes.get(&process));
+            let phase = compute.map(|compute| compute.phase);
+            let details =
+                format!("{process} is {phase:?} on {node_id:?}, and {group:?} could serve it");
+            self.violate(Invariant::EndpointsServe, details);
+            return true;
+        }
+        false
+    }
+
+    fn check_control(&mut self) {
+        // Control changes hands when a node finds that the store is away, which may be late.
+        if self.is_busy {
+            return;
+        }
+
+        let is_in_control = |id: &NodeId| {
+            self.node(*id).is_some_and(|node| node.view.is_in_control())
+                && self.roster.node(*id).is_some()
+        };
+        let controllers: Vec<NodeId> = self.running().into_iter().filter(is_in_control).collect();
+        if controllers.iter().filter(|id| self.hosts[id].store.works()).count() > 1 {
+            return self.violate(Invariant::OneController, format!("{controllers:?} are"));
+        }
+
+        let wrong = self.hosts.values().filter(|host| host.clock_error != 0).count();
+        let is_the_only_fault = wrong == 1
+            && self.cuts.is_empty()
+            && self.roster.nodes.iter().all(|node| {
+                is_sound(&self.hosts[&node.node_id]) && self.hosts[&node.node_id].store.works()
+            });
+        let others = self.roster.nodes.iter().filter(|node| node.is(NodeRole::Control)).count();
+        if is_the_only_fault
+            && self.roster.nodes.len() > 2
+            && others > 1
+            && let Some(id) = controllers.iter().find(|id| self.hosts[id].clock_error != 0)
+        {
+            self.violate(Invariant::ControllerHasRightClock, format!("n{id} has not"));
+        }
+    }
+
+    fn check_clients(&mut self, catalog: &Catalog) {
+        for id in self.running().into_iter().filter(|_| !self.is_busy).collect::<Vec<_>>() {
+            let Some(node) =
+                self.node(id).filter(|_| !self.hangs(id) && self.roster.node(id).is_some())
+            else {
+                continue;
+            };
+            let is_trapped = |(known, kind): &(&Branch, EndpointKind)| {
+                let accepts = self.has(Flaw::CutOffHostTakesClients)
+                    || duties::accepts_clients(
+                        &node.view,
+                        &node.history,
+                        known,
+                        *kind,
+                        self.clocks(id),
+                    );
+                let newest =
+                    catalog.branches.live(known.branch_id).map(|branch| branch.placement(*kind));
+                let leads_there =
+                    known.placement(*kind).node_id.is_some_and(|host| self.is_linked(id, host))
+                        && node.view.is_serving(known, *kind);
+                accepts && !leads_there && newest.is_some_and(|placement| placement.should_run)
+            };
+
+            let trapped = node
+                .view
+                .wanted_endpoints()
+                .find(is_trapped)
+                .map(|(branch, kind)| kind.process_id(&branch.name));
+            let since = self.ledger.trapped_since.remove(&id).unwrap_or(self.now);
+            let Some(process) = trapped else { continue };
+            self.ledger.trapped_since.insert(id, since);
+            if self.now - since.max(self.disturbed_at) > SETTLING_TIME / 2 {
+                self.violate(
+                    Invariant::ClientsAreNotTrapped,
+                    format!("n{id} holds those of {process}"),
+                );
+            }
+        }
+    }
+
+    /// What the planner still has to do in a world without faults, if anything. What waits for
+    /// people does not count.
+    pub fn work_left(&mut self) -> Option<String> {
+        let Some(id) = self
+            .running()
+            .into_iter()
+            .find(|id| self.node(*id).is_some_and(|node| node.view.is_in_control()))
+        else {
+            return Some("no node is in control".into());
+        };
+
+        let plan = self.plan_of(id);
+        let waits = plan.obstacles.iter().find(|obstacle| obstacle.kind == ObstacleKind::Delay);
+        let left = plan
+            .actions
+            .first()
+            .map(|planned| planned.what.clone())
+            .or(waits.map(|obstacle| obstacle.why_not.clone()));
+        left.or_else(|| self.catalog.is_none().then(|| "there is no catalog".into()))
+    }
+}

@@ -1,0 +1,26 @@
+//! Simulates clusters of 1 to 9 nodes, with the faults of real hosts and commands at random.
+//!
+//! The planner, the views, the nodes' duties, and the catalog and the roster with their stores are
+//! the production code, over an object store in memory. What does IO in production is a small model
+//! here: heartbeats and processes (`node`), the executor (`executor`) and commands (`operator`). A
+//! seed replays exactly.
+//!
+//! [`Invariant`] lists what must hold. A [`Flaw`] puts a known fault back, to show that the
+//! simulation finds it.
+
+// From the bottom up: a module uses only those in its own paragraph and above it.
+mod rules;
+mod store;
+
+mod world;
+
+mod executor;
+mod faults;
+mod invariants;
+mod node;
+mod operator;
+
+mod run;
+
+pub use rules::{Flaw, Invariant, Violation};
+pub use run::{Run, simulate};

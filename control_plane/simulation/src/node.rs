@@ -1,0 +1,414 @@
+//! A model of what a node does on its host: heartbeats, reading the store, probes, and its
+//! processes. All decisions in it are the planner's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use catalog::roster::NodeRole;
+use catalog::store::catalog_store::CatalogStore;
+use catalog::store::roster_store::RosterStore;
+use planner::host::{duties, health};
+use planner::observed::heartbeat::SILENCE_MAX;
+use planner::observed::history::History;
+use planner::observed::report::{EndpointReport, Health, Report};
+use planner::observed::storage::StorageReport;
+use planner::observed::view::View;
+use rand::Rng as _;
+use types::{Generation, NodeId};
+
+use crate::rules::{Flaw, Invariant};
+use crate::store::finish;
+use crate::world::{Compute, Disk, Node, Phase, TENANT, World};
+
+/// Some request of a node finds within this time that the store is away.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(18);
+const PAGESERVER_SILENCE_MAX: Duration = Duration::from_secs(8);
+const EXTENSION: &str = "vector";
+
+impl World {
+    /// Starts the node of a host. A new disk has no copy of the roster, and needs the store.
+    pub fn boot(&mut self, id: NodeId) {
+        let (newest, boot_id, now) = (self.roster.clone(), self.random.random(), self.now);
+        let host = self.host(id);
+        let roster = if host.store.works() { Some((*newest).clone()) } else { host.roster.clone() };
+        let Some(roster) = roster.filter(|_| host.node.is_none() && newest.node(id).is_some())
+        else {
+            return;
+        };
+
+        let own = Report { boot_id, has_planner: true, ..Report::default() };
+        host.node = Some(Node {
+            view: View::new(id, Arc::new(roster.clone()), own),
+            history: History::default(),
+            storage: StorageReport::default(),
+            catalog: CatalogStore::unread(host.store.clone(), TENANT, None),
+            roster: RosterStore::resume(host.store.clone(), roster, None),
+            last_read: (u64::MAX, now),
+            must_read: true,
+            nodes_without_store: 0,
+            heard_at: BTreeMap::new(),
+            computes: BTreeMap::new(),
+            pageserver: None,
+            silent_since: None,
+            slow_actions: vec![],
+        });
+    }
+
+    /// Lets a node ask all others for their reports.
+    pub fn exchange_reports(&mut self, id: NodeId) {
+        let Some(roster) = self.node(id).map(|node| node.view.roster.clone()) else { return };
+        let now = self.now;
+
+        for other in roster.nodes.iter().map(|node| node.node_id).filter(|other| *other != id) {
+            let answerer = self.node(other).filter(|node| node.view.roster.node(id).is_some());
+            let mut told =
+                answerer.filter(|_| self.can_call(id, other)).map(|node| node.view.reports_for(id));
+            if self.has(Flaw::ReportsAreNotPassedOn) {
+                told.iter_mut().for_each(|told| told.retain(|about, _| *about == other));
+            }
+
+            let Some(node) = self.node_mut(id) else { return };
+            let heard_at = node.heard_at.entry(other).or_insert(now);
+            let is_waiting = told.is_none() && !node.view.own().unreachable.contains(&other);
+            match told {
+                Some(told) => {
+                    *heard_at = now;
+                    node.view.receive(other, told);
+                }
+                None if now - *heard_at >= SILENCE_MAX => node.view.lose(other),
+                None => {}
+            }
+            self.is_busy |= is_waiting;
+        }
+    }
+
+    /// Reads roster and catalog if the node has a reason to.
+    pub fn follow_store(&mut self, id: NodeId) {
+        let (now, changes) = (self.now, self.objects.lock().changes);
+        let host = self.host(id);
+        let Some(node) = &mut host.node else { return };
+
+        let version = node.view.catalog.as_ref().map_or(0, |catalog| catalog.version);
+        let is_newer = |report: &Arc<Report>| {
+            report.catalog_version > version || report.roster_version > node.view.roster.version
+        };
+        let lacking = node.view.nodes_without_store();
+        let is_due = lacking > std::mem::replace(&mut node.nodes_without_store, lacking)
+            || node.must_read
+            || node.view.reports.values().any(is_newer)
+            || node.view.is_degraded()
+            || now - node.last_read.1 >= REQUEST_INTERVAL;
+        if !is_due {
+            return;
+        }
+
+        let has_news = node.must_read || node.last_read.0 != changes;
+        let has_read = host.store.works()
+            && (!has_news
+                || (finish(node.roster.refresh()).is_ok()
+                    && finish(node.catalog.refresh()).is_ok()));
+        (node.last_read, node.must_read) = ((changes, now), !has_read);
+        if has_read && has_news {
+            node.update_view();
+            node.storage.is_empty = node.view.catalog.is_none();
+            host.roster = Some((*node.view.roster).clone());
+        }
+
+        if node.view.own().reaches_store != has_read {
+            node.view.own_mut().reaches_store = has_read;
+            self.is_busy = true;
+        }
+    }
+
+    /// What the probes of a host have found by now.
+    fn probe(&self, id: NodeId, node: &Node) -> Health {
+        let host = &self.hosts[&id];
+        let heard =
+            node.view.reports.keys().filter(|other| **other != id && node.view.hears(**other));
+        let offsets: Vec<i64> =
+            heard.map(|other| self.hosts[other].clock_error - host.clock_error).collect();
+        let is_late = match host.disk {
+            Disk::Hangs(since) => {
+                self.now - since >= health::LATE && !self.has(Flaw::HungDiskIsUnseen)
+            }
+            Disk::Slow(until) => self.now < until,
+            Disk::Works | Disk::Full => false,
+        };
+        let compares_clocks =
+            !self.has(Flaw::ClocksAreNotCompared) && !self.has(Flaw::ClockIsTrusted);
+
+        Health {
+            disk_hangs: is_late,
+            is_stalled: false,
+            disk_is_full: host.disk == Disk::Full && !self.has(Flaw::FullDiskIsUnseen),
+            lacks_postgres: !host.has_postgres && !self.has(Flaw::MissingMajorIsUnseen),
+            clock_error: health::clock_error(&offsets, node.view.own().health.clock_error)
+                .filter(|_| compares_clocks),
+        }
+    }
+
+    /// Runs the processes of a host for one step, and renews its report.
+    pub fn run_host(&mut self, id: NodeId) {
+        let now = self.clocks(id);
+        let Some(node) = self.node_mut(id) else { return };
+        node.history.observe(&node.view, now);
+        if node.view.roster.node(id).is_none() {
+            self.host(id).node = None;
+            return self.note(format_args!("n{id} finds that it was removed"));
+        }
+
+        if !self.hangs(id) {
+            self.run_pageserver(id);
+            self.run_computes(id);
+        }
+
+        let Some(node) = self.node(id) else { return };
+        let (view, own) = (&node.view, node.view.own());
+        let offers = view.roster.node(id).is_some_and(|entry| entry.is(NodeRole::Compute))
+            && !self.has(Flaw::MissingExtensionIsUnseen);
+        let extensions =
+            BTreeSet::from_iter(self.hosts[&id].has_extension.then(|| EXTENSION.to_owned()));
+        let restore = self
+            .restore
+            .iter()
+            .filter(|restore| restore.node_id == id && !self.has(Flaw::OperationsAreNotShared));
+        let answers = node.pageserver.is_some_and(|since| since <= self.now) && self.can_write(id);
+
+        let report = Report {
+            roster_version: view.roster.version,
+            catalog_version: view.catalog.as_ref().map_or(0, |catalog| catalog.version),
+            is_cut_from_pageserver: duties::is_cut_from_pageserver(view, &node.history, now),
+            health: self.probe(id, node),
+            disks: view.roster.node(id).map(|entry| {
+                entry.safekeeper_ids().iter().filter_map(|id| self.disk_of(*id)).collect()
+            }),
+            extensions: offers.then(|| Arc::new(extensions)),
+            runs_pageserver: node.pageserver.is_some(),
+            history_seconds: if self.hangs(id) {
+                own.history_seconds
+            } else {
+                answers.then_some(view.roster.history_seconds)
+            },
+            is_pageserver_failing: node
+                .silent_since
+                .is_some_and(|since| self.now - since > PAGESERVER_SILENCE_MAX),
+            operations: restore
+                .flat_map(|restore| [restore.branch.timeline_id, restore.draft])
+                .collect(),
+            endpoints: node
+                .computes
+                .iter()
+                .map(|(id, compute)| (id.clone(), compute.report.clone()))
+                .collect(),
+            unreachable: own.unreachable.clone(),
+            taken_ports: BTreeSet::new(),
+            renewals: BTreeMap::new(),
+            ..*own
+        };
+        if report != *own
+            && let Some(node) = self.node_mut(id)
+        {
+            *node.view.own_mut() = report;
+            self.is_busy = true;
+        }
+    }
+
+    fn run_pageserver(&mut self, id: NodeId) {
+        let (now, can_write) = (self.now, self.can_write(id));
+        let blames_outage = self.has(Flaw::OutageBlamesPageserver);
+        let has_store = self.hosts[&id].store.works();
+        let Some(node) = self.node_mut(id) else { return };
+
+        let (is_ours, may_start) =
+            (node.view.pageserver() == Some(id), duties::may_start_pageserver(&node.view));
+        if !is_ours {
+            node.pageserver = None;
+        } else if may_start && node.pageserver.is_none() {
+            node.pageserver = has_store.then_some(now + Duration::from_millis(500));
+            node.must_read |= !has_store;
+        }
+
+        let is_silent = match may_start {
+            true => !can_write || node.pageserver.is_none_or(|since| since > now),
+            false => is_ours && blames_outage,
+        };
+        node.silent_since = is_silent.then(|| node.silent_since.unwrap_or(now));
+        self.is_busy |= is_silent && can_write;
+    }
+
+    fn run_computes(&mut self, id: NodeId) {
+        let (now, clocks) = (self.now, self.clocks(id));
+        let keeps_serving = self.has(Flaw::LoneHostKeepsServing);
+        let Some(node) = self.node_mut(id) else { return };
+        let Some(wanted) = duties::endpoints(&node.view, &node.history, clocks) else { return };
+        if keeps_serving && !node.view.has_majority() {
+            return;
+        }
+
+        let mut computes = std::mem::take(&mut node.computes);
+        computes.retain(|process, compute| {
+            let is_stopping = matches!(compute.phase, Phase::Stopping(_));
+            if wanted.get(process) != Some(&compute.seen) && !is_stopping {
+                compute.phase = Phase::Stopping(now + Duration::from_millis(500));
+                (compute.report.boot_id, compute.report.awaits_confirmation) = (None, false);
+            }
+            let Phase::Stopping(until) = compute.phase else { return true };
+            now < until && !duties::must_kill(&node.view, &compute.seen)
+        });
+
+        for (process, seen) in wanted {
+            let report = EndpointReport { placed_at: seen.placed_at, ..EndpointReport::default() };
+            let new = Compute {
+                seen,
+                generation: Generation(0),
+                phase: Phase::Down(now),
+                failures: 0,
+                report,
+            };
+            computes.entry(process).or_insert(new);
+        }
+
+        let catalog = node.view.catalog.clone();
+        for compute in computes.values_mut() {
+            match catalog.as_ref().and_then(|catalog| catalog.same_endpoint(&compute.seen).ok()) {
+                Some(branch) => self.run_compute(id, branch, compute),
+                None => self.is_busy = true,
+            }
+        }
+        self.node_mut(id)
+            .into_iter()
+            .for_each(|node| node.computes = std::mem::take(&mut computes));
+    }
+
+    fn run_compute(&mut self, id: NodeId, branch: &Branch, compute: &mut Compute) {
+        let host = &self.hosts[&id];
+        let is_full = host.disk == Disk::Full;
+        let crashes = host.is_broken || is_full;
+
+        match compute.phase {
+            Phase::Down(until)
+                if until <= self.now
+                    && self.node(id).is_some_and(|node| node.view.has_majority()) =>
+            {
+                compute.generation = branch.placement.generation.unwrap_or_default();
+                (compute.phase, compute.report.is_down) = (Phase::Starting(self.now), false);
+                self.is_busy = true;
+                if self.has(Flaw::HostsWriteCatalog)
+                    && let Some(node) = self.node(id)
+                {
+                    let _ = finish(node.catalog.update(|_| Ok(())));
+                }
+            }
+            Phase::Starting(_) if !host.has_postgres => {
+                self.crash(compute, !self.has(Flaw::MissingMajorIsUnseen))
+            }
+            Phase::Starting(_) | Phase::Running if crashes => {
+                self.ledger.broken_at =
+                    if host.is_broken { Some(self.now) } else { self.ledger.broken_at };
+                self.crash(compute, !is_full || !self.has(Flaw::FullDiskIsUnseen));
+            }
+            Phase::Starting(since) => self.try_start(id, branch, compute, since),
+            Phase::Running => self.keep_running(id, branch, compute),
+            Phase::Down(until) => {
+                self.is_busy |= until > self.now && until - self.now < Duration::from_secs(3)
+            }
+            Phase::Stopping(_) => self.is_busy = true,
+        }
+    }
+
+    fn crash(&mut self, compute: &mut Compute, is_counted: bool) {
+        compute.failures += 1;
+        let delay = if compute.failures < 2 { 0 } else { 1 << (compute.failures - 2).min(4) };
+        compute.phase = Phase::Down(self.now + Duration::from_secs(delay));
+
+        let report = &mut compute.report;
+        (report.boot_id, report.is_down, report.awaits_confirmation) = (None, true, false);
+        report.is_failing = is_counted && compute.failures >= health::FAILURES_MAX;
+        self.is_busy = true;
+    }
+
+    /// A primary wins its election and gets its first pages, or waits for that.
+    fn try_start(&mut self, id: NodeId, branch: &Branch, compute: &mut Compute, since: Duration) {
+        let is_primary = compute.seen.kind == EndpointKind::Primary;
+        let promise =
+            self.timelines.get(&branch.timeline_id).copied().filter(|_| self.has_quorum(id));
+        let Some((promised, _)) = promise else {
+            compute.report.is_failing |= is_primary && self.now - since > health::ELECTION_TIMEOUT;
+            return;
+        };
+
+        if is_primary && promised > compute.generation {
+            let learned =
+                if self.has(Flaw::GenerationIsNotLearned) { Generation(0) } else { promised };
+            (compute.phase, compute.report.fenced_by) = (Phase::Down(Duration::MAX), Some(learned));
+            return self.note_fenced_start(branch);
+        }
+        if is_primary && promised < compute.generation {
+            self.timelines.insert(branch.timeline_id, (compute.generation, self.now));
+        }
+        if is_primary {
+            self.ledger.fenced_starts.remove(&branch.timeline_id);
+            let first = *self
+                .ledger
+                .generations
+                .entry((branch.timeline_id, compute.generation))
+                .or_insert(id);
+            if first != id {
+                let details = format!(
+                    "n{first} and n{id} start '{}' with {}",
+                    branch.name, compute.generation
+                );
+                self.violate(Invariant::GenerationHasOneHost, details);
+            }
+        }
+
+        if self.has_pageserver(id) {
+            compute.phase = Phase::Running;
+            self.is_busy = true;
+        }
+    }
+
+    fn note_fenced_start(&mut self, branch: &Branch) {
+        // A node with an old catalog learns nothing from the refusal, and needs to learn nothing.
+        let newest =
+            self.catalog.as_ref().and_then(|catalog| catalog.branches.get(branch.timeline_id));
+        if newest.is_some_and(|newest| newest.placement == branch.placement) {
+            let count = self.ledger.fenced_starts.entry(branch.timeline_id).or_default();
+            *count += 1;
+            if *count > 2 {
+                self.violate(
+                    Invariant::FencedStartsEnd,
+                    format!("'{}' is refused again", branch.name),
+                );
+            }
+        }
+    }
+
+    fn keep_running(&mut self, id: NodeId, branch: &Branch, compute: &mut Compute) {
+        let is_primary = compute.seen.kind == EndpointKind::Primary;
+        let promised = self.timelines.get(&branch.timeline_id).map(|(generation, _)| *generation);
+        if is_primary && promised != Some(compute.generation) && self.has_quorum(id) {
+            // It hears of its successor, and stays down for this placement.
+            (compute.phase, compute.report.boot_id, compute.report.is_down) =
+                (Phase::Down(Duration::MAX), None, true);
+            return;
+        }
+
+        compute.report.awaits_confirmation = is_primary && branch.may_inherit_subscriptions;
+        if compute.report.boot_id.is_none() && !compute.report.awaits_confirmation {
+            let (placed_at, boot_id) = (compute.seen.placed_at, Some(self.random.random()));
+            (compute.report, compute.failures) =
+                (EndpointReport { placed_at, boot_id, ..EndpointReport::default() }, 0);
+        }
+
+        let is_asked = compute.report.boot_id.is_some()
+            && compute.report.extensions.is_empty()
+            && World::uses_extension(branch);
+        if let Some(node) = self.node(id).filter(|_| is_asked) {
+            compute.report.extensions = node.history.disputed_extensions(&node.view);
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! Commands, given at random and at any node: also those that make no sense just now.
+
+use std::time::Duration;
+
+use catalog::MAIN;
+use catalog::addresses::NODE_PORT;
+use catalog::branch::{Branch, Stage};
+use catalog::placement::SeenEndpoint;
+use catalog::roles::EndpointKind;
+use catalog::roster::{NodeRole, NodeState, Roster};
+use catalog::testing::{new_node, roster_of};
+use rand::Rng as _;
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
+use types::{Lsn, NodeId, TimelineId};
+use wire::safekeeper::Boundary;
+
+use crate::executor::outdated;
+use crate::rules::Invariant;
+use crate::store::{Route, finish};
+use crate::world::{Disk, Host, Restore, World};
+
+const NODES_MAX: usize = 9;
+/// A restore waits no longer for its endpoints to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+const START: Boundary = Boundary { lsn: Lsn(1000), prev_record_lsn: Lsn(992) };
+
+#[derive(Clone, Copy, Debug)]
+enum Command {
+    Create,
+    Delete,
+    Start(EndpointKind),
+    Stop(EndpointKind),
+    Restart,
+    Restore,
+    SetState(NodeState),
+    AddNode,
+    Rebalance,
+}
+
+const COMMANDS: [Command; 16] = {
+    use {Command::*, EndpointKind::*, NodeState::*};
+    [
+        Create,
+        Create,
+        Delete,
+        Start(Primary),
+        Start(Replica),
+        Stop(Primary),
+        Stop(Replica),
+        Restart,
+        Restore,
+        Restore,
+        SetState(Drained),
+        SetState(Active),
+        SetState(Leaving),
+        SetState(Leaving),
+        AddNode,
+        Rebalance,
+    ]
+};
+
+/// Adds a node that has started once to `roster`. The first three have all roles.
+pub fn add_node(roster: &mut Roster, roles: &[NodeRole]) -> Option<NodeId> {
+    let number = roster.node_id_last.0 + 1;
+    let mut new = new_node(&format!("n{number}"), &format!("host{number}"));
+    new.roles.retain(|role| roster.nodes.len() < 3 || roles.contains(role));
+    let id = roster.add(&new).ok()?.node_id;
+
+    let started = roster_of(1).nodes.remove(0);
+    let entry = roster.node_mut(id).ok()?;
+    (entry.key, entry.version, entry.has_fuse) = (started.key, started.version, true);
+    Some(id)
+}
+
+impl World {
+    /// The roles of a further node: mostly all.
+    pub fn random_roles(random: &mut impl rand::Rng) -> Vec<NodeRole> {
+        use NodeRole::{Compute, Control, Pageserver, Proxy, Safekeeper};
+        [Safekeeper, Pageserver, Compute, Control, Proxy]
+            .into_iter()
+            .filter(|_| random.random_ratio(3, 4))
+            .collect()
+    }
+
+    /// Makes a healthy host, and starts its node.
+    pub fn add_host(&mut self, id: NodeId) {
+        let host = Host {
+            store: Route::to(&self.objects),
+            disk: Disk::Works,
+            disks_lost: 0,
+            clock_error: 0,
+            has_postgres: true,
+            has_extension: true,
+            is_broken: false,
+            roster: None,
+            node: None,
+            troubled_at: Some(self.now),
+        };
+        self.hosts.insert(id, host);
+        self.boot(id);
+    }
+
+    /// Gives one command.
+    pub fn give_command(&mut self) -> Option<()> {
+        let command = *COMMANDS.choose(&mut self.random)?;
+        let asked = *self.running().choose(&mut self.random)?;
+        let view = self.node(asked)?.view.clone();
+        let id = view.controller().filter(|id| self.is_linked(asked, *id)).unwrap_or(asked);
+        let catalog = self.node(id).filter(|_| !self.hangs(id))?.view.catalog.clone()?;
+        let branch = catalog.live_branches().choose(&mut self.random)?;
+
+        let subject = match command {
+            Command::SetState(_) => self.roster.nodes.choose(&mut self.random)?.name.clone(),
+            _ => branch.name.clone(),
+        };
+        let outcome = match command {
+            Command::Create => self.create_branch(id, branch),
+            Command::Delete if branch.name == MAIN => None,
+            Command::Delete => self.change_catalog(id, |catalog| {
+                Ok(catalog.change_branch(branch, |branch| branch.deleting = true).map(drop)?)
+            }),
+            Command::Start(EndpointKind::Replica) if branch.lacks_checkpoint() => None,
+            Command::Start(kind) => {
+                let has_standby = self.random.random();
+                self.change_catalog(id, |catalog| {
+                    Ok(catalog.change_branch(branch, |branch| branch.has_standby = has_standby)?)
+                });
+                self.start_endpoint(id, &branch.name, kind)
+            }
+            Command::Stop(kind) => self.release(id, branch, kind, false),
+            Command::Restart => self.release(id, branch, EndpointKind::Primary, true),
+            Command::Restore => self.begin_restore(id, branch),
+            Command::SetState(state) => {
+                self.change_nodes(|roster| roster.set_state(&subject, state).ok().map(drop))
+            }
+            Command::AddNode => self.grow(),
+            Command::Rebalance => self.change_nodes(|roster| {
+                roster.is_rebalancing = true;
+                Some(())
+            }),
+        };
+
+        self.note(format_args!(
+            "{command:?} {subject} at n{id}: {}",
+            if outcome.is_some() { "done" } else { "refused" }
+        ));
+        self.restore
+            .iter_mut()
+            .filter(|restore| restore.began_at < self.now)
+            .for_each(|restore| restore.is_calm = false);
+        self.disturbed_at = self.now;
+        outcome
+    }
+
+    /// Makes a branch, and starts its endpoint. Its storage is left to the planner.
+    pub fn create_branch(&mut self, id: NodeId, parent: &Branch) -> Option<()> {
+        let (timeline_id, clock) = (TimelineId(self.random.random()), self.clocks(id).clock);
+        let lifetime = self
+            .random
+            .random_ratio(1, 4)
+            .then(|| Duration::from_secs(self.random.random_range(20..200)));
+        let branch = self.change_catalog(id, |catalog| {
+            let name = format!("b{}", catalog.pg_timeline_id_last.0 + 1);
+            let branch = Branch {
+                parent_id: Some(catalog.same_branch(parent)?.branch_id),
+                expires_at: lifetime.map(|lifetime| clock + lifetime),
+                ..catalog.next_branch(&name, timeline_id, parent.timeline_id, START, clock)
+            };
+            catalog.branches.put(branch.clone());
+            Ok(branch)
+        })?;
+
+        // A command on a host whose clock is behind has really asked for an earlier end.
+        if self.hosts[&id].clock_error == 0 {
+            self.ledger
+                .expiries
+                .extend(lifetime.map(|lifetime| (branch.branch_id, self.now + lifetime)));
+        }
+        self.start_endpoint(id, &branch.name, EndpointKind::Primary)
+    }
+
+    fn release(
+        &mut self,
+        id: NodeId,
+        branch: &Branch,
+        kind: EndpointKind,
+        should_run: bool,
+    ) -> Option<()> {
+        let seen = SeenEndpoint::of(branch, kind);
+        self.change_catalog(id, |catalog| Ok(catalog.release(&seen, should_run).map(drop)?))
+    }
+
+    /// Changes the roster from the operator's own machine, and calls all nodes.
+    fn change_nodes(&mut self, change: impl Fn(&mut Roster) -> Option<()>) -> Option<()> {
+        change(&mut (*self.roster).clone())?;
+        finish(self.reader.0.update(|roster| Ok(change(roster)))).ok()??;
+        self.read_store();
+        self.backup = None;
+        self.hosts
+            .values_mut()
+            .flat_map(|host| &mut host.node)
+            .for_each(|node| node.must_read = true);
+        Some(())
+    }
+
+    fn grow(&mut self) -> Option<()> {
+        let roles = World::random_roles(&mut self.random);
+        self.change_nodes(|roster| {
+            // As `varve up --address` does.
+            roster.nodes.iter_mut().for_each(|node| node.port = NODE_PORT);
+            (roster.nodes.len() < NODES_MAX).then(|| add_node(roster, &roles))?.map(drop)
+        })?;
+        self.add_host(self.roster.node_id_last);
+        Some(())
+    }
+
+    fn begin_restore(&mut self, id: NodeId, branch: &Branch) -> Option<()> {
+        let is_possible = self.restore.is_none()
+            && branch.stage == Stage::Complete
+            && self.has_pageserver(id)
+            && self.has_quorum(id);
+        let (draft, clock) = (TimelineId(self.random.random()), self.clocks(id).clock);
+        let is_calm = self.is_without_faults()
+            && self.now - self.disturbed_at > Duration::from_secs(15)
+            && branch.expires_at.is_none();
+        is_possible.then_some(())?;
+
+        self.change_catalog(id, |catalog| {
+            let mut new = catalog.next_branch(
+                &branch.name,
+                draft,
+                catalog.same_branch(branch)?.timeline_id,
+                START,
+                clock,
+            );
+            new.hide();
+            catalog.branches.put(Branch { stage: Stage::Draft, ..new });
+            Ok(())
+        })?;
+
+        self.timelines.entry(draft).or_default();
+        let boot_id = self.node(id)?.view.own().boot_id;
+        self.restore = Some(Restore {
+            node_id: id,
+            boot_id,
+            branch: branch.clone(),
+            draft,
+            began_at: self.now,
+            has_released: false,
+            is_calm,
+        });
+        self.run_host(id);
+        Some(())
+    }
+
+    /// Carries a restore one step further, if one is under way.
+    pub fn continue_restore(&mut self) {
+        let Some(mut restore) = self.restore.take() else { return };
+        self.is_busy = true;
+        match self.restore_step(&mut restore) {
+            Some(false) => self.restore = Some(restore),
+            Some(true) => self.note(format_args!("'{}' is restored", restore.branch.name)),
+            None if restore.is_calm => self.violate(
+                Invariant::RestoresSucceed,
+                format!("that of '{}' has failed", restore.branch.name),
+            ),
+            None => self.note(format_args!("the restore of '{}' has failed", restore.branch.name)),
+        }
+    }
+
+    /// Returns whether the restore is finished.
+    fn restore_step(&mut self, restore: &mut Restore) -> Option<bool> {
+        let id = restore.node_id;
+        let node = self
+            .node(id)
+            .filter(|node| node.view.own().boot_id == restore.boot_id && !self.hangs(id))?;
+        let branch = node.view.catalog.as_ref()?.same_branch(&restore.branch).ok()?.clone();
+        let has_process = |kind: EndpointKind| {
+            node.view
+                .reports
+                .values()
+                .any(|report| report.endpoints.contains_key(&kind.process_id(&branch.name)))
+        };
+        let is_stopping = EndpointKind::ALL.into_iter().any(has_process)
+            && self.now - restore.began_at < STOP_TIMEOUT;
+
+        if !std::mem::replace(&mut restore.has_released, true) {
+            for kind in EndpointKind::ALL {
+                self.release(id, &branch, kind, branch.placement(kind).should_run)?;
+            }
+            return Some(false);
+        }
+        if is_stopping {
+            return Some(false);
+        }
+
+        let fenced = self.fence(id, &branch)?;
+        let keep_as = self.random.random::<bool>().then(|| format!("old{}", self.now.as_millis()));
+        self.backup = None;
+        self.change_catalog(id, |catalog| {
+            catalog
+                .switch_timeline(&fenced, restore.draft, keep_as.as_deref())
+                .map(|_| true)
+                .map_err(|_| outdated())
+        })
+    }
+}

@@ -1,0 +1,120 @@
+//! What must hold in every world, and the faults that can be put back.
+
+/// What must hold. "At rest" means that no fault has begun or ended, and no command was given, for
+/// some time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Invariant {
+    /// Two hosts never start a branch's primary with the same generation.
+    GenerationHasOneHost,
+    /// A port that has led to one branch never leads to another.
+    PortsAreNotReused,
+    /// No timeline is deleted while a branch stands on it.
+    NeededDataStays,
+    /// No branch is deleted before its time has really come.
+    NothingExpiresEarly,
+    /// A primary that has a successor answers no query for longer than 15 seconds.
+    DeposedPrimariesEnd,
+    /// Work moves only from a node that has some trouble, or on request.
+    HealthyWorkStays,
+    /// Work that moves together is spread evenly.
+    MovesSpreadEvenly,
+    /// Safekeepers refuse at most two starts of an endpoint in a row.
+    FencedStartsEnd,
+    /// A new epoch of the catalog, which leaves objects for ever, begins only when another node
+    /// takes control or runs a command.
+    CatalogStaysSmall,
+    /// A restore succeeds in a cluster without faults.
+    RestoresSucceed,
+    /// At rest, at most one node is in control.
+    OneController,
+    /// At rest, the node in control has the right time if one that could be has.
+    ControllerHasRightClock,
+    /// At rest, all endpoints serve within 25 seconds, if a majority, able hosts and the store can
+    /// reach each other. It may take a minute where endpoints have to find out which hosts are
+    /// broken.
+    EndpointsServe,
+    /// At rest, a node that takes clients can lead them to their endpoint.
+    ClientsAreNotTrapped,
+    /// Once all faults have ended, nothing is left to do.
+    PlanRunsOut,
+}
+
+/// A way in which a control plane can go wrong. Most of them were faults of an earlier version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// A move leaves the generation as it is.
+    MoveKeepsGeneration,
+    /// A new endpoint gets the lowest free port.
+    LowestFreePort,
+    /// A deleted parent's timeline goes at once.
+    ParentGoesAtOnce,
+    /// Expiry goes by the clock alone.
+    ClockIsTrusted,
+    /// A node without a majority keeps its computes.
+    LoneHostKeepsServing,
+    /// Time without the object store counts as a failure of the pageserver.
+    OutageBlamesPageserver,
+    /// Moves that are decided together go by the loads before all of them.
+    LoadsAreStale,
+    /// A fenced start does not learn the safekeepers' generation.
+    GenerationIsNotLearned,
+    /// Each start is a put by the endpoint's node.
+    HostsWriteCatalog,
+    /// Only its own node knows of a restore.
+    OperationsAreNotShared,
+    /// Nodes pass on no reports.
+    ReportsAreNotPassedOn,
+    /// Nothing compares the clocks.
+    ClocksAreNotCompared,
+    /// A disk that hangs goes unnoticed.
+    HungDiskIsUnseen,
+    /// A host with a full disk takes starts, and their failures are forgotten.
+    FullDiskIsUnseen,
+    /// The same for a host without the cluster's major.
+    MissingMajorIsUnseen,
+    /// Nothing compares the extensions.
+    MissingExtensionIsUnseen,
+    /// The quorum changes whoever answers, and never goes back.
+    QuorumChangesBlindly,
+    /// A move waits for a node that cannot read of it.
+    MoveWaitsForOldHost,
+    /// A node that is cut off takes clients.
+    CutOffHostTakesClients,
+    /// A node that has left stays on the roster.
+    LeaversStay,
+}
+
+impl Flaw {
+    /// Each flaw, with the invariant that it breaks.
+    pub const ALL: [(Flaw, Invariant); 20] = [
+        (Flaw::MoveKeepsGeneration, Invariant::GenerationHasOneHost),
+        (Flaw::LowestFreePort, Invariant::PortsAreNotReused),
+        (Flaw::ParentGoesAtOnce, Invariant::NeededDataStays),
+        (Flaw::ClockIsTrusted, Invariant::NothingExpiresEarly),
+        (Flaw::LoneHostKeepsServing, Invariant::DeposedPrimariesEnd),
+        (Flaw::OutageBlamesPageserver, Invariant::HealthyWorkStays),
+        (Flaw::LoadsAreStale, Invariant::MovesSpreadEvenly),
+        (Flaw::GenerationIsNotLearned, Invariant::FencedStartsEnd),
+        (Flaw::HostsWriteCatalog, Invariant::CatalogStaysSmall),
+        (Flaw::OperationsAreNotShared, Invariant::RestoresSucceed),
+        (Flaw::ReportsAreNotPassedOn, Invariant::OneController),
+        (Flaw::ClocksAreNotCompared, Invariant::ControllerHasRightClock),
+        (Flaw::HungDiskIsUnseen, Invariant::EndpointsServe),
+        (Flaw::FullDiskIsUnseen, Invariant::EndpointsServe),
+        (Flaw::MissingMajorIsUnseen, Invariant::EndpointsServe),
+        (Flaw::MissingExtensionIsUnseen, Invariant::EndpointsServe),
+        (Flaw::QuorumChangesBlindly, Invariant::EndpointsServe),
+        (Flaw::MoveWaitsForOldHost, Invariant::EndpointsServe),
+        (Flaw::CutOffHostTakesClients, Invariant::ClientsAreNotTrapped),
+        (Flaw::LeaversStay, Invariant::PlanRunsOut),
+    ];
+}
+
+/// An invariant that did not hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// Which one.
+    pub invariant: Invariant,
+    /// What was seen.
+    pub details: String,
+}

@@ -1,0 +1,334 @@
+//! The state of a simulated cluster, and what is really true in it, whatever its nodes believe.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::branch::{Branch, BranchId};
+use catalog::placement::SeenEndpoint;
+use catalog::roles::EndpointKind;
+use catalog::roster::Roster;
+use catalog::store::catalog_store::CatalogStore;
+use catalog::store::roster_store::RosterStore;
+use consensus::Member;
+use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
+use planner::actions::Planned;
+use planner::observed::deadlines::Now;
+use planner::observed::history::History;
+use planner::observed::report::EndpointReport;
+use planner::observed::storage::StorageReport;
+use planner::observed::view::View;
+use rand::rngs::StdRng;
+use types::{Generation, Incarnation, NodeId, TenantId, TimelineId};
+use wire::http::ApiError;
+
+use crate::rules::{Flaw, Invariant, Violation};
+use crate::store::{Objects, Route, finish};
+
+pub const TENANT: TenantId = TenantId([1; 16]);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Disk {
+    #[default]
+    Works,
+    Full,
+    /// Since this time. The node does nothing but send heartbeats.
+    Hangs(Duration),
+    /// Until this time. Probes are late, and everything works.
+    Slow(Duration),
+}
+
+/// A machine.
+pub struct Host {
+    pub store: Arc<Route>,
+    pub disk: Disk,
+    /// Counts its disks.
+    pub disks_lost: u8,
+    /// By how many seconds its clock is ahead.
+    pub clock_error: i64,
+    pub has_postgres: bool,
+    pub has_extension: bool,
+    /// Computes crash here, for a reason that no probe shows.
+    pub is_broken: bool,
+    /// The copy on its disk.
+    pub roster: Option<Roster>,
+    /// Absent while it is down.
+    pub node: Option<Node>,
+    /// When it last had some trouble that is a reason to leave it.
+    pub troubled_at: Option<Duration>,
+}
+
+/// A running node.
+pub struct Node {
+    pub view: View,
+    pub history: History,
+    pub storage: StorageReport,
+    pub catalog: CatalogStore,
+    pub roster: RosterStore,
+    /// [`Objects::changes`] at its last read, and the time of that read.
+    pub last_read: (u64, Duration),
+    /// A request has failed, or a command has called.
+    pub must_read: bool,
+    pub nodes_without_store: usize,
+    pub heard_at: BTreeMap<NodeId, Duration>,
+    pub computes: BTreeMap<String, Compute>,
+    /// From when its pageserver answers.
+    pub pageserver: Option<Duration>,
+    /// Since when its pageserver should answer and does not.
+    pub silent_since: Option<Duration>,
+    /// Actions that were planned in the last step, and are slow.
+    pub slow_actions: Vec<Planned>,
+}
+
+/// The process of one placement.
+pub struct Compute {
+    pub seen: SeenEndpoint,
+    pub generation: Generation,
+    pub phase: Phase,
+    pub failures: u32,
+    pub report: EndpointReport,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// Since this time.
+    Starting(Duration),
+    Running,
+    /// Until this time.
+    Down(Duration),
+    /// Until this time.
+    Stopping(Duration),
+}
+
+/// A restore that a command is carrying out.
+pub struct Restore {
+    pub node_id: NodeId,
+    pub boot_id: u64,
+    pub branch: Branch,
+    pub draft: TimelineId,
+    pub began_at: Duration,
+    pub has_released: bool,
+    /// Whether there was no fault, and no other command, since well before it began.
+    pub is_calm: bool,
+}
+
+/// What the invariants remember.
+#[derive(Default)]
+pub struct Ledger {
+    pub generations: BTreeMap<(TimelineId, Generation), NodeId>,
+    pub ports: BTreeMap<u16, BranchId>,
+    /// When each branch really expires.
+    pub expiries: BTreeMap<BranchId, Duration>,
+    pub fenced_starts: BTreeMap<TimelineId, u32>,
+    /// The process that has last written the catalog for the executor or a command.
+    pub last_writer: Option<u64>,
+    pub epochs_allowed: u64,
+    /// The last time at which an endpoint failed on a host for a reason that no probe shows.
+    pub broken_at: Option<Duration>,
+    /// When all endpoints last served.
+    pub served_at: Duration,
+    /// Since when each node holds clients that it cannot lead anywhere.
+    pub trapped_since: BTreeMap<NodeId, Duration>,
+}
+
+/// A cluster with its hosts, its network and its object store.
+pub struct World {
+    pub random: StdRng,
+    pub flaw: Option<Flaw>,
+    pub now: Duration,
+    /// When a fault last began or ended, or a command was given.
+    pub disturbed_at: Duration,
+    /// Whether anything has changed in this step.
+    pub is_busy: bool,
+    pub hosts: BTreeMap<NodeId, Host>,
+    /// The first host cannot call the second.
+    pub cuts: BTreeSet<(NodeId, NodeId)>,
+    pub objects: Arc<Mutex<Objects>>,
+    /// A backup of the store, with the roster and the catalog that it holds.
+    pub backup: Option<(Objects, Arc<Roster>, Arc<Catalog>)>,
+    /// The timelines that storage has: each with the newest generation that the safekeepers have
+    /// promised, and when they did.
+    pub timelines: BTreeMap<TimelineId, (Generation, Duration)>,
+    pub restore: Option<Restore>,
+    /// The newest roster and catalog in the store.
+    pub roster: Arc<Roster>,
+    pub catalog: Option<Arc<Catalog>>,
+    /// Reads them, and has read this many changes.
+    pub reader: (RosterStore, CatalogStore, u64),
+    pub ledger: Ledger,
+    pub log: Vec<String>,
+    pub violations: Vec<Violation>,
+}
+
+impl World {
+    pub fn note(&mut self, event: impl std::fmt::Display) {
+        self.is_busy = true;
+        self.log.push(format!("{:7.1}  {event}", self.now.as_secs_f32()));
+    }
+
+    pub fn violate(&mut self, invariant: Invariant, details: String) {
+        if self.violations.iter().all(|known| known.invariant != invariant) {
+            self.note(format_args!("{invariant:?} is violated: {details}"));
+            self.violations.push(Violation { invariant, details });
+        }
+    }
+
+    pub fn has(&self, flaw: Flaw) -> bool {
+        self.flaw == Some(flaw)
+    }
+
+    pub fn host(&mut self, id: NodeId) -> &mut Host {
+        self.hosts.get_mut(&id).unwrap_or_else(|| unreachable!("hosts are never forgotten"))
+    }
+
+    pub fn node(&self, id: NodeId) -> Option<&Node> {
+        self.hosts.get(&id)?.node.as_ref()
+    }
+
+    pub fn node_mut(&mut self, id: NodeId) -> Option<&mut Node> {
+        self.hosts.get_mut(&id)?.node.as_mut()
+    }
+
+    /// The hosts whose nodes run.
+    pub fn running(&self) -> Vec<NodeId> {
+        self.hosts.iter().filter(|(_, host)| host.node.is_some()).map(|(id, _)| *id).collect()
+    }
+
+    /// The clocks of a host.
+    pub fn clocks(&self, id: NodeId) -> Now {
+        let error = self.hosts[&id].clock_error;
+        let elapsed = SignedDuration::from_millis(self.now.as_millis() as i64 + 1000 * error);
+        let jump = if self.has(Flaw::ClockIsTrusted) { error.max(0).unsigned_abs() } else { 0 };
+        Now {
+            clock: Timestamp::constant(1_800_000_000, 0) + elapsed,
+            uptime: self.now + Duration::from_secs(jump),
+        }
+    }
+
+    /// Whether the node on `from` can call the one on `to`.
+    pub fn can_call(&self, from: NodeId, to: NodeId) -> bool {
+        let is_listed = |id| self.roster.node(id).is_some();
+        self.node(from).is_some()
+            && self.node(to).is_some()
+            && is_listed(to)
+            && !self.cuts.contains(&(from, to))
+    }
+
+    /// Whether roles on these hosts can talk. A relay refuses a caller that it cannot call itself.
+    pub fn is_linked(&self, one: NodeId, other: NodeId) -> bool {
+        self.can_call(one, other) && self.can_call(other, one)
+    }
+
+    pub fn hangs(&self, id: NodeId) -> bool {
+        matches!(self.hosts[&id].disk, Disk::Hangs(_))
+    }
+
+    pub fn can_write(&self, id: NodeId) -> bool {
+        matches!(self.hosts[&id].disk, Disk::Works | Disk::Slow(_))
+    }
+
+    /// The disk that a safekeeper has now.
+    pub fn disk_of(&self, safekeeper: NodeId) -> Option<Member> {
+        let host = self.hosts.get(&self.roster.node_of_safekeeper(safekeeper))?;
+        Some(Member { node_id: safekeeper, incarnation: Incarnation([host.disks_lost; 16]) })
+    }
+
+    /// Whether a member still has its disk, can write to it, and is linked to `from`.
+    pub fn member_works(&self, member: Member, from: NodeId) -> bool {
+        let id = self.roster.node_of_safekeeper(member.node_id);
+        self.disk_of(member.node_id) == Some(member)
+            && self.can_write(id)
+            && self.is_linked(from, id)
+    }
+
+    pub fn has_quorum(&self, from: NodeId) -> bool {
+        let works = |member| self.member_works(member, from);
+        self.catalog.as_ref().is_some_and(|catalog| catalog.quorum.has_majority(works))
+    }
+
+    /// Whether the pageserver that a node believes in answers it.
+    pub fn has_pageserver(&self, from: NodeId) -> bool {
+        let owner = self.node(from).and_then(|node| node.view.pageserver());
+        let answers = |id| {
+            self.node(id).and_then(|node| node.pageserver).is_some_and(|since| since <= self.now)
+        };
+        owner.is_some_and(|id| answers(id) && self.can_write(id) && self.is_linked(from, id))
+    }
+
+    /// Whether a branch uses the extension that some hosts may lack.
+    pub fn uses_extension(branch: &Branch) -> bool {
+        branch.branch_id.0 % 2 == 1
+    }
+
+    /// Whether clients of an endpoint get answers, and on a primary their commits.
+    pub fn is_serving(&self, branch: &Branch, kind: EndpointKind) -> bool {
+        let Some(id) = branch.placement(kind).node_id else { return false };
+        let compute =
+            self.node(id).and_then(|node| node.computes.get(&kind.process_id(&branch.name)));
+        let Some(compute) = compute.filter(|compute| compute.report.boot_id.is_some()) else {
+            return false;
+        };
+
+        let promised = self.timelines.get(&branch.timeline_id).map(|(generation, _)| *generation);
+        let leads = promised == Some(compute.generation) && self.has_quorum(id);
+        compute.seen.timeline_id == branch.timeline_id
+            && (leads || kind == EndpointKind::Replica)
+            && self.can_write(id)
+            && self.has_pageserver(id)
+            && (self.hosts[&id].has_extension || !World::uses_extension(branch))
+    }
+
+    /// Brings [`World::roster`] and [`World::catalog`] up to date.
+    pub fn read_store(&mut self) {
+        let (rosters, catalogs, read) = &mut self.reader;
+        let changes = self.objects.lock().changes;
+        if std::mem::replace(read, changes) != changes {
+            let unreadable = |error: &dyn std::fmt::Display| -> ! {
+                panic!("the store cannot be read: {error}")
+            };
+            self.roster =
+                finish(rosters.refresh_if_changed()).unwrap_or_else(|error| unreadable(&error));
+            finish(catalogs.catch_up()).unwrap_or_else(|error| unreadable(&error));
+            self.catalog = finish(catalogs.get()).ok();
+        }
+    }
+
+    /// Changes the catalog through a node, for its executor or a command. `None` if that has
+    /// failed.
+    pub fn change_catalog<T>(
+        &mut self,
+        id: NodeId,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Option<T> {
+        let lowest_free_port = self.has(Flaw::LowestFreePort);
+        let node = self.node_mut(id)?;
+        let outcome = finish(node.catalog.update(|catalog| {
+            catalog.port_last =
+                catalog.port_last.map(|last| if lowest_free_port { 7599 } else { last });
+            change(catalog)
+        }));
+
+        let has_failed = outcome.as_ref().is_err_and(|error| error.status.is_server_error());
+        node.must_read |= has_failed;
+        node.update_view();
+
+        // A put whose outcome was open may count after another node's.
+        let writer = Some(node.view.own().boot_id);
+        if outcome.is_ok() || has_failed {
+            let is_new = std::mem::replace(&mut self.ledger.last_writer, writer) != writer;
+            self.ledger.epochs_allowed += u64::from(is_new) + 2 * u64::from(has_failed);
+        }
+
+        self.read_store();
+        outcome.ok()
+    }
+}
+
+impl Node {
+    /// Puts the newest roster and catalog that it has read or written into its view.
+    pub fn update_view(&mut self) {
+        self.view.set_desired(self.roster.get(), finish(self.catalog.get()).ok());
+    }
+}

@@ -1,0 +1,74 @@
+//! `VARVE_SEEDS` says how many worlds are simulated; `VARVE_SEED` replays one, and prints what
+//! happens in it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use simulation::{Flaw, Invariant, simulate};
+
+/// Worlds in an ordinary run.
+const SEEDS: u64 = 2000;
+/// A flaw shows within this many worlds.
+const FLAW_SEEDS: u64 = 3000;
+
+fn number(variable: &str) -> Option<u64> {
+    Some(std::env::var(variable).ok()?.parse().expect("a number"))
+}
+
+/// The seeds below `count` whose worlds break an invariant.
+fn failing_seeds(count: u64) -> BTreeMap<Invariant, Vec<u64>> {
+    let next = AtomicU64::new(0);
+    let search = || {
+        let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
+            .take_while(|seed| *seed < count);
+        let failures = seeds
+            .filter_map(|seed| Some((simulate(seed, None).violations.first()?.invariant, seed)));
+        failures.collect::<Vec<_>>()
+    };
+
+    let mut found: BTreeMap<Invariant, Vec<u64>> = BTreeMap::new();
+    std::thread::scope(|scope| {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(search)).collect();
+        for (invariant, seed) in
+            threads.into_iter().flat_map(|thread| thread.join().expect("no panic"))
+        {
+            found.entry(invariant).or_default().push(seed);
+        }
+    });
+    found
+}
+
+#[test]
+fn simulated_clusters_keep_all_invariants() {
+    if let Some(seed) = number("VARVE_SEED") {
+        let run = simulate(seed, None);
+        println!("{}", run.log.join("\n"));
+        return assert_eq!(run.violations, []);
+    }
+
+    let found = failing_seeds(number("VARVE_SEEDS").unwrap_or(SEEDS));
+    assert!(found.is_empty(), "VARVE_SEED replays these: {found:?}");
+}
+
+#[test]
+fn each_flaw_breaks_its_invariant() {
+    let mut unseen = Vec::new();
+    for (flaw, invariant) in Flaw::ALL {
+        let breaks = |seed: &u64| {
+            simulate(*seed, Some(flaw)).violations.iter().any(|found| found.invariant == invariant)
+        };
+        match (0..FLAW_SEEDS).find(breaks) {
+            Some(seed) => println!("{flaw:?} breaks {invariant:?} in world {seed}"),
+            None => unseen.push(flaw),
+        }
+    }
+    assert_eq!(unseen, []);
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    for seed in 0..20 {
+        assert_eq!(simulate(seed, None), simulate(seed, None));
+    }
+}

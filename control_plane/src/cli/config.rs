@@ -1,0 +1,100 @@
+//! `varve config`
+
+use clap::{Args, Subcommand};
+use control::endpoints::config::{ConfigChanged, SetConfig, Setting};
+
+use crate::cli::{Options, Session, print, print_json, print_table, warn};
+
+/// Most branches that are named as needing a restart.
+const NAMED_MAX: usize = 5;
+
+/// Subcommands of `varve config`.
+#[derive(Subcommand)]
+pub enum Config {
+    /// Set one of Postgres's settings. Endpoints take it at their next start.
+    Set {
+        /// Its name, as in postgresql.conf.
+        name: String,
+        /// Its value, without quotes of its own.
+        #[arg(allow_negative_numbers = true)]
+        value: String,
+        #[command(flatten)]
+        scope: Scope,
+    },
+    /// Remove a setting. A branch then has the cluster's value, and the cluster that of its files
+    /// or Postgres's default.
+    Unset {
+        /// Its name.
+        name: String,
+        #[command(flatten)]
+        scope: Scope,
+    },
+    /// List the settings that were set with this command.
+    List(Scope),
+}
+
+/// The cluster, or one branch.
+#[derive(Args)]
+pub struct Scope {
+    /// Only for this branch. A new branch begins with its parent's settings [default: the whole
+    /// cluster]
+    #[arg(long)]
+    branch: Option<String>,
+}
+
+impl Config {
+    /// Runs the subcommand.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let session = Session::open(options)?;
+        let change = match self {
+            Config::Set { name, value, scope } => {
+                SetConfig { name, value: Some(value), branch: scope.branch }
+            }
+            Config::Unset { name, scope } => SetConfig { name, value: None, branch: scope.branch },
+            Config::List(scope) => return list(&session, scope.branch, options.json),
+        };
+
+        let changed: ConfigChanged = session.wait(session.api.put("/v1/config", &change))?;
+        if options.json {
+            return print_json(&changed);
+        }
+
+        let (name, whom) = (
+            &change.name,
+            change.branch.map_or("the cluster".into(), |branch| format!("'{branch}'")),
+        );
+        match (&change.value, &changed.previous) {
+            (Some(value), _) => print(format_args!("{name} is {value} for {whom}."))?,
+            (None, Some(previous)) => {
+                print(format_args!("{name} is no longer set for {whom}. It was {previous}."))?
+            }
+            (None, None) => print(format_args!("{name} was not set for {whom}."))?,
+        }
+
+        let mut branches = changed.needs_restart;
+        if branches.len() > NAMED_MAX {
+            let more = branches.split_off(NAMED_MAX).len();
+            branches.push(format!("{more} more"));
+        }
+        if !branches.is_empty() {
+            warn(format_args!(
+                "endpoints that run keep the old value until 'varve endpoint restart BRANCH': {}",
+                branches.join(", ")
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn list(session: &Session, branch: Option<String>, json: bool) -> anyhow::Result<()> {
+    let query: Vec<(&str, String)> = branch.into_iter().map(|branch| ("branch", branch)).collect();
+    let settings: Vec<Setting> = session.wait(session.api.get("/v1/config", &query))?;
+    if json {
+        return print_json(&settings);
+    }
+
+    let rows = settings.into_iter().map(|setting| {
+        vec![setting.name, setting.value, setting.branch.unwrap_or_else(|| "(cluster)".into())]
+    });
+    print_table(&["SETTING", "VALUE", "SET FOR"], &rows.collect::<Vec<_>>())
+}

@@ -1,0 +1,285 @@
+//! `varve up --restore`: brings a cluster back from its object store alone, on one machine.
+//!
+//! # Crash story
+//! The directory is made first, and `restoring` in it says that the rest is unfinished. Each later
+//! step can be repeated: the same command goes on where it ended.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use bucket::Bucket;
+use catalog::Catalog;
+use catalog::branch::Branch;
+use catalog::branch_name::encode;
+use catalog::store::catalog_store::CatalogStore;
+use catalog::store::roster_store::RosterStore;
+use control::api::BranchLsn;
+use control::endpoints::Endpoint;
+use control::safekeepers::lost_quorum::Recovered;
+use control::status::ClusterStatus;
+use jiff::Timestamp;
+use node::directory::cluster::{Cluster, NewCluster, StoredCluster, object_store_url};
+use node::directory::password::{self, PasswordKey};
+use node::directory::private_files::{sync_dir, write_private};
+use node::peers::founding;
+use node::processes::api_client::CallError;
+use node::processes::control_plane_process;
+use serde::Serialize;
+use types::{Lsn, TenantId};
+use wire::http::ErrorCode;
+use wire::pageserver::History;
+
+use crate::cli::node::tell_own_node;
+use crate::cli::{Options, Session, block_on, confirm, moment, print, print_table, psql, warn};
+
+/// Exists in the cluster's directory until the restore is finished.
+const UNFINISHED_FILE: &str = "restoring";
+/// A store of an earlier version does not say how much history the cluster kept. With ten years,
+/// none is deleted.
+const UNKNOWN_RETENTION_SECONDS: u64 = 3650 * 24 * 3600;
+/// Longest wait for the node to learn of a new password.
+const PASSWORD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How far one branch has come back.
+#[derive(Serialize)]
+pub struct RestoredBranch {
+    branch: String,
+    /// Where its WAL ends.
+    lsn: Lsn,
+    /// The time of its last commit, to the second.
+    last_commit: Option<Timestamp>,
+}
+
+/// Brings the cluster in `new.object_store` back into `options.dir`. `tenant` names it if the store
+/// has several.
+pub fn run(
+    options: &Options,
+    mut new: NewCluster,
+    tenant: Option<TenantId>,
+) -> anyhow::Result<Vec<RestoredBranch>> {
+    let url =
+        object_store_url(new.object_store.as_deref().context("--restore needs --object-store")?)?;
+    let marker = options.dir.join(UNFINISHED_FILE);
+
+    if !Cluster::exists(&options.dir) {
+        let stored = block_on(inspect(&url, tenant))?;
+        let question = format!(
+            "This takes over the cluster {} in {url}. If it still runs elsewhere, it stops taking \
+             commits, and those that are not in the store yet are lost.",
+            stored.tenant_id
+        );
+        confirm::ask(options, || Ok(Some(question)))?;
+
+        std::fs::create_dir_all(&options.dir)?;
+        write_private(&marker, "")?;
+        new.stored = Some(stored);
+        Cluster::create(&options.dir, &new)?;
+    }
+
+    let cluster = Cluster::adopt_edits(&options.dir)?;
+    ensure!(
+        marker.exists() && cluster.settings.object_store == url,
+        "there is a cluster in {} already: name another --dir to restore into",
+        options.dir.display()
+    );
+
+    let key = PasswordKey::read_or_make(&cluster.dir)?;
+    let session = Session::new(cluster)?;
+    let bucket = session.block_on(bucket::open(&url))?;
+    session.block_on(founding::replace_nodes(&session.cluster, bucket.clone()))?;
+    session.block_on(control_plane_process::start(&session.cluster))?;
+
+    let restored = recover(&session)?;
+    let rosters =
+        session.block_on(RosterStore::of_tenant(bucket, session.cluster.settings.tenant_id))?;
+    if key.decrypt(&rosters.get()).is_none() {
+        set_new_password(&session, options, &rosters, key)?;
+    }
+
+    std::fs::remove_file(&marker)?;
+    sync_dir(&options.dir)?;
+    Ok(restored)
+}
+
+/// Whether a restore into `dir` was interrupted.
+pub fn is_unfinished(dir: &Path) -> bool {
+    dir.join(UNFINISHED_FILE).exists()
+}
+
+/// Finds the cluster in the store at `url`, and what a machine must know to run it.
+async fn inspect(url: &str, tenant: Option<TenantId>) -> anyhow::Result<StoredCluster> {
+    // Opening a folder would make it.
+    if let Some(folder) = url.strip_prefix("file://").filter(|folder| !Path::new(folder).exists()) {
+        bail!("there is no folder {folder}");
+    }
+    let bucket = bucket::open(url).await?;
+    let catalog = choose_catalog(&bucket, url, tenant).await?;
+
+    let roster =
+        RosterStore::of_tenant(bucket, catalog.tenant_id).await.ok().map(|store| store.get());
+    if roster.is_none() {
+        warn(
+            "the store does not say how much history the cluster kept. It now keeps all: set that \
+             with 'varve history'",
+        );
+    }
+
+    let mut safekeepers: Vec<u32> =
+        catalog.quorum.voters().iter().map(|member| member.node_id.0).collect();
+    safekeepers.sort_unstable();
+    safekeepers.dedup();
+    Ok(StoredCluster {
+        tenant_id: catalog.tenant_id,
+        major: catalog.postgres_version,
+        safekeepers,
+        data_checksums: roster.as_ref().is_some_and(|roster| roster.data_checksums),
+        history_seconds: roster.map_or(UNKNOWN_RETENTION_SECONDS, |roster| roster.history_seconds),
+    })
+}
+
+async fn choose_catalog(
+    bucket: &Arc<dyn Bucket>,
+    url: &str,
+    tenant: Option<TenantId>,
+) -> anyhow::Result<Arc<Catalog>> {
+    let folders = bucket.folders("").await?;
+    let tenants = folders
+        .iter()
+        .filter_map(|name| name.parse().ok())
+        .filter(|id| tenant.is_none_or(|wanted| wanted == *id));
+
+    let mut catalogs = Vec::new();
+    for tenant_id in tenants {
+        let store = CatalogStore::unread(bucket.clone(), tenant_id, None);
+        store.catch_up().await.with_context(|| format!("the cluster {tenant_id}"))?;
+        catalogs.extend(store.get().await.ok());
+    }
+
+    match catalogs.as_slice() {
+        [] => bail!(
+            "there is no such cluster in {url}: name the folder or prefix that was its object store"
+        ),
+        [only] => Ok(only.clone()),
+        several => {
+            let describe = |catalog: &Arc<Catalog>| {
+                let made = catalog
+                    .branches
+                    .all()
+                    .map(|branch| branch.created_at)
+                    .min()
+                    .unwrap_or_default();
+                format!(
+                    "\n  --restore={}  made at {}, {} branches",
+                    catalog.tenant_id,
+                    moment::in_words(made),
+                    catalog.live_branches().count()
+                )
+            };
+            bail!(
+                "there are several clusters in {url}: choose one{}",
+                several.iter().map(describe).collect::<String>()
+            )
+        }
+    }
+}
+
+/// Gives the new safekeepers what the store has of each branch, and finds out how far that goes.
+fn recover(session: &Session) -> anyhow::Result<Vec<RestoredBranch>> {
+    let is_lost = |error: &CallError| match error {
+        CallError::Refused { body, .. } => body.code == ErrorCode::QuorumLost.as_str(),
+        _ => false,
+    };
+    let up = || session.block_on(session.api.post::<ClusterStatus>("/v1/up", &()));
+    match up() {
+        Err(error) if is_lost(&error) => {
+            session.wait(session.api.post::<Vec<Recovered>>("/v1/safekeepers/recover", &()))?;
+            up()?
+        }
+        outcome => outcome?,
+    };
+
+    let mut restored = Vec::new();
+    for branch in branches(session)? {
+        // Asking for a time makes the pageserver apply all WAL first.
+        let path = format!("/v1/branches/{}", encode(&branch.name));
+        let _ = session.wait(
+            session
+                .api
+                .get::<BranchLsn>(&format!("{path}/lsn"), &[("at", Timestamp::now().to_string())]),
+        );
+        let end: BranchLsn = session.wait(session.api.get(&format!("{path}/lsn"), &[]))?;
+
+        let history =
+            session.wait(session.api.get::<History>(&format!("{path}/history"), &[])).ok();
+        let last_commit = history.and_then(|history| history.last_commit_time?.parse().ok());
+        restored.push(RestoredBranch { branch: branch.name, lsn: end.lsn, last_commit });
+    }
+    Ok(restored)
+}
+
+fn branches(session: &Session) -> anyhow::Result<Vec<Branch>> {
+    let mut all: Vec<Branch> = session.wait(session.api.get("/v1/branches", &[]))?;
+    all.retain(|branch| !branch.ephemeral);
+    Ok(all)
+}
+
+/// Gives the first superuser a new password on every branch, since this machine cannot decrypt the
+/// old one. The roster gets it last, so after a crash this begins again.
+fn set_new_password(
+    session: &Session,
+    options: &Options,
+    rosters: &RosterStore,
+    key: PasswordKey,
+) -> anyhow::Result<()> {
+    warn(
+        "the key of the old password is not here, so the user postgres gets a new password on each \
+         branch",
+    );
+    let password = password::generate();
+    let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
+    let endpoints: Vec<Endpoint> = session.wait(session.api.get("/v1/endpoints", &[]))?;
+
+    for Branch { name, .. } in branches(session)? {
+        if let Err(error) =
+            psql::run_sql(session, &name, &format!("ALTER ROLE postgres PASSWORD '{verifier}'"))
+        {
+            warn(format_args!("'{name}' keeps the old password: {error:#}"));
+        }
+        if !endpoints
+            .iter()
+            .any(|endpoint| endpoint.branch == name && !endpoint.replica && endpoint.should_run)
+        {
+            session.wait(
+                session.api.post::<Endpoint>(&format!("/v1/endpoints/{}/stop", encode(&name)), &()),
+            )?;
+        }
+    }
+
+    session.block_on(rosters.update(|roster| key.store(&password, roster)))?;
+    tell_own_node(options);
+
+    let deadline = Instant::now() + PASSWORD_TIMEOUT;
+    let is_known =
+        |endpoint: Endpoint| endpoint.connection_string.is_some_and(|url| url.contains(&password));
+    while !is_known(session.wait(session.api.post("/v1/endpoints/main/start", &()))?)
+        && Instant::now() < deadline
+    {
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
+
+/// Says up to which moment each branch is there.
+pub fn print_branches(restored: &[RestoredBranch]) -> anyhow::Result<()> {
+    let row = |branch: &RestoredBranch| {
+        let last_commit = branch.last_commit.map_or_else(|| "none".into(), moment::in_words);
+        vec![branch.branch.clone(), last_commit, branch.lsn.to_string()]
+    };
+    print_table(
+        &["BRANCH", "LAST COMMIT", "RESUMES AT"],
+        &restored.iter().map(row).collect::<Vec<_>>(),
+    )?;
+    print("What was committed later had not reached the object store, and is lost.\n")
+}

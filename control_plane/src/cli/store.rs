@@ -1,0 +1,170 @@
+//! `varve store move`: gives a cluster on one machine another object store.
+//!
+//! Objects never change, so most of them are copied while the cluster runs. It is stopped only for
+//! the rest.
+//!
+//! # Crash story
+//! The line in `cluster.toml` decides, and is changed last. Before that the cluster has its old
+//! store, and the same command goes on with what is still missing. The old store is never changed.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use bucket::{Bucket, BucketError};
+use catalog::roles::CONTROL_PLANE;
+use catalog::store::catalog_store::CatalogStore;
+use catalog::store::roster_store;
+use clap::Subcommand;
+use futures::{StreamExt as _, TryStreamExt as _};
+use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
+use node::directory::cluster::{Cluster, object_store_url};
+use node::processes::Processes;
+use serde_json::json;
+
+use crate::cli::up::Up;
+use crate::cli::{Options, block_on, down, print, print_json, warn};
+
+/// Objects that are copied at the same time. Each is in memory meanwhile.
+const PARALLEL: usize = 4;
+
+/// Subcommands of `varve store`.
+#[derive(Subcommand)]
+pub enum Store {
+    /// Copy the cluster's data to another object store, and go on with that one.
+    ///
+    /// The cluster runs during the copy. It is then stopped for as long as the newest objects take,
+    /// and started again. The old store is left as it is. This is for a cluster on one machine:
+    /// move its store before adding hosts.
+    Move {
+        /// The new object store.
+        #[arg(value_name = "s3://...|DIR")]
+        object_store: String,
+    },
+}
+
+impl Store {
+    /// Runs the subcommand.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let Store::Move { object_store } = self;
+        let cluster = Cluster::open_as_edited(&options.dir)?;
+        let (old, new) = (cluster.settings.object_store.clone(), object_store_url(&object_store)?);
+        ensure!(old != new, "the cluster has its data in {new} already");
+
+        let nodes = roster_store::read_copy(&cluster.dir)?.map_or(1, |roster| roster.nodes.len());
+        ensure!(
+            nodes == 1 && cluster.settings.profile().roles_outlive_node,
+            "each host names the object store in a file of its own: stop all nodes, copy the data, \
+             and change those files"
+        );
+
+        let mut bytes = block_on(copy(&cluster, &new, false))?;
+        let processes = Processes::new(&cluster.dir);
+        let was_running = processes.is_running(CONTROL_PLANE);
+        down::stop_all(&processes)?;
+
+        let switched = block_on(copy(&cluster, &new, true)).and_then(|more| {
+            bytes += more;
+            cluster.change_setting("object_store", &new)?;
+            Cluster::adopt_edits(&cluster.dir).map(drop)
+        });
+        if was_running {
+            let started = Up::default().start(options);
+            switched.context("the cluster keeps its old store")?;
+            started.with_context(|| {
+                format!("the data is in {new} now, and the cluster does not start")
+            })?;
+        } else {
+            switched?;
+        }
+
+        if options.json {
+            return print_json(
+                &json!({ "object_store": new, "previous": old, "copied_bytes": bytes }),
+            );
+        }
+        print(format_args!(
+            "The cluster keeps its data in {new} now; {} were copied.",
+            BinaryBytes(bytes)
+        ))?;
+        warn(format_args!(
+            "{old}/{} is no longer used, and can be deleted",
+            cluster.settings.tenant_id
+        ));
+        Ok(())
+    }
+}
+
+/// Makes the cluster's folder in the store at `url` equal to that in its present store. Returns the
+/// bytes that were copied.
+///
+/// While the cluster runs, it may delete an object that was listed. Once it `is_stopped`, every
+/// object must arrive.
+async fn copy(cluster: &Cluster, url: &str, is_stopped: bool) -> anyhow::Result<u64> {
+    let (source, target) =
+        (bucket::open(&cluster.settings.object_store).await?, bucket::open(url).await?);
+    let tenant_id = cluster.settings.tenant_id;
+    bucket::probe(&*target).await?;
+
+    // An unmounted store would look like one whose objects are all deleted.
+    let catalogs = CatalogStore::unread(source.clone(), tenant_id, cluster.catalog_version_file());
+    catalogs.catch_up().await?;
+    catalogs.get().await?;
+    check_not_newer(&*source, &*target, &format!("{tenant_id}/catalog/")).await?;
+
+    let folder = format!("{tenant_id}/");
+    let wanted: BTreeMap<String, u64> = source.sizes(&folder).await?.into_iter().collect();
+    let mut present: BTreeMap<String, u64> = target.sizes(&folder).await?.into_iter().collect();
+    let stale: Vec<String> = present
+        .extract_if(.., |key, size| wanted.get(key) != Some(size))
+        .map(|(key, _)| key)
+        .collect();
+    target.delete_all(&stale).await?;
+
+    if let Some(folder) = url.strip_prefix("file://") {
+        // All data is there, so other users stay out.
+        node::directory::private_files::make_private_dir(
+            &Path::new(folder).join(tenant_id.to_string()),
+            None,
+        )?;
+    }
+
+    let missing: Vec<(&String, &u64)> =
+        wanted.iter().filter(|(key, _)| !present.contains_key(*key)).collect();
+    let bar = ProgressBar::new(missing.iter().map(|(_, size)| **size).sum());
+    bar.set_style(ProgressStyle::with_template(
+        "{bar:40} {binary_bytes}/{binary_total_bytes}, {eta} left",
+    )?);
+
+    let copies = futures::stream::iter(missing).map(async |(key, size)| {
+        match source.get(key).await {
+            Err(BucketError::NotFound(_)) if !is_stopped => {}
+            bytes => {
+                ensure!(bucket::put_once(&*target, key, bytes?).await?, "{url} has another '{key}'")
+            }
+        }
+        bar.inc(*size);
+        Ok(())
+    });
+    copies.buffer_unordered(PARALLEL).try_collect::<()>().await?;
+
+    bar.finish_and_clear();
+    Ok(bar.position())
+}
+
+/// Refuses a target in which the cluster has gone on: this directory is then an old copy.
+async fn check_not_newer(
+    source: &dyn Bucket,
+    target: &dyn Bucket,
+    catalogs: &str,
+) -> anyhow::Result<()> {
+    // The newest version sorts first.
+    let (theirs, ours) =
+        (target.list(catalogs, 1).await?.pop(), source.list(catalogs, 1).await?.pop());
+    ensure!(
+        theirs.is_none() || theirs >= ours,
+        "the object store {} has a newer state of this cluster, which the move would overwrite",
+        target.address()
+    );
+    Ok(())
+}
