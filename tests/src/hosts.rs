@@ -20,6 +20,18 @@ use crate::{Cluster, TIMEOUT, eventually, lock_machine, postgres_dir, varve_bina
 /// Where clients and the object store are.
 const OUTSIDE: &str = "10.74.0.254";
 
+/// The size of a host's own disk.
+const DISK_BYTES: u64 = 3 << 30;
+
+/// A file system on which writes hang, until this is dropped.
+pub struct FrozenDisk(String);
+
+impl Drop for FrozenDisk {
+    fn drop(&mut self) {
+        let _ = run_network_tool(&["fsfreeze", "--unfreeze", &self.0]);
+    }
+}
+
 /// A running cluster of several hosts, which a test can kill, cut off and restore. All its
 /// processes are killed when it is dropped.
 pub struct Hosts {
@@ -31,6 +43,7 @@ pub struct Hosts {
     weed: Option<Weed>,
     namespaces: BTreeMap<usize, Namespace>,
     running: BTreeMap<usize, Child>,
+    has_own_disks: bool,
     scratch: tempfile::TempDir,
     _lock: File,
 }
@@ -38,6 +51,18 @@ pub struct Hosts {
 impl Hosts {
     /// Installs and starts `count` hosts, and waits until they are ready.
     pub async fn start(count: usize) -> Hosts {
+        Hosts::in_network().await.install(count)
+    }
+
+    /// As [`Hosts::start`], and each host has a file system of its own, which can hang or fill up.
+    /// Needs root.
+    pub async fn start_on_own_disks(count: usize) -> Hosts {
+        let mut hosts = Hosts::in_network().await;
+        hosts.has_own_disks = true;
+        hosts.install(count)
+    }
+
+    async fn in_network() -> Hosts {
         let lock = lock_machine();
         run_network_tool(&[
             "ip",
@@ -54,16 +79,21 @@ impl Hosts {
         run_network_tool(&["ip", "address", "add", &format!("{OUTSIDE}/24"), "dev", "lan"])
             .expect("an address");
 
-        Hosts::install(count, Some(Weed::start_at(OUTSIDE).await), lock)
+        Hosts::new(Some(Weed::start_at(OUTSIDE).await), lock)
     }
 
     /// As [`Hosts::start`], with nodes at 127.0.0.2 and so on, and a folder as their object store.
     /// Nothing can be cut there.
     pub fn start_on_loopback(count: usize) -> Hosts {
-        Hosts::install(count, None, lock_machine())
+        Hosts::without_nodes().install(count)
     }
 
-    fn install(count: usize, weed: Option<Weed>, lock: File) -> Hosts {
+    /// Addresses on loopback and a folder, with no cluster yet.
+    pub fn without_nodes() -> Hosts {
+        Hosts::new(None, lock_machine())
+    }
+
+    fn new(weed: Option<Weed>, lock: File) -> Hosts {
         let scratch =
             tempfile::Builder::new().prefix("varve-test-").tempdir().expect("a directory");
         // Postgres's own user must be able to pass.
@@ -76,17 +106,63 @@ impl Hosts {
             scratch.path().join("bucket").display().to_string()
         };
         let (password, namespaces, running) = Default::default();
-        let mut hosts =
-            Hosts { object_store, password, weed, namespaces, running, scratch, _lock: lock };
+        Hosts {
+            object_store,
+            password,
+            weed,
+            namespaces,
+            running,
+            has_own_disks: false,
+            scratch,
+            _lock: lock,
+        }
+    }
 
+    fn install(mut self, count: usize) -> Hosts {
         let made: Value =
-            serde_json::from_str(&hosts.varve(0, &["init", &hosts.object_store, "--json"]))
+            serde_json::from_str(&self.varve(0, &["init", &self.object_store, "--json"]))
                 .expect("JSON");
-        hosts.password = made["password"].as_str().expect("a password").into();
+        self.password = made["password"].as_str().expect("a password").into();
 
-        (1..=count).for_each(|host| hosts.add(host));
-        hosts.await_ready();
-        hosts
+        (1..=count).for_each(|host| self.add(host));
+        self.await_ready();
+        self
+    }
+
+    /// Mounts a new file system as a host's folder. Its image takes only the space that is written.
+    fn make_disk(&self, host: usize) {
+        let (dir, image) = (self.dir(host), self.dir(host).with_extension("disk"));
+        std::fs::create_dir(&dir).expect("a directory");
+        File::create(&image).and_then(|file| file.set_len(DISK_BYTES)).expect("an image");
+
+        let [dir, image] = [dir, image].map(|path| path.display().to_string());
+        for command in [
+            &["mkfs.ext4", "-qm0", &image][..],
+            &["mount", "-o", "loop,discard,noinit_itable", &image, &dir],
+        ] {
+            run_network_tool(command).expect("a file system");
+        }
+    }
+
+    /// Lets all writes to a host's [own disk](Hosts::start_on_own_disks) hang, until the result is
+    /// dropped.
+    pub fn freeze_disk(&self, host: usize) -> FrozenDisk {
+        let frozen = FrozenDisk(self.dir(host).display().to_string());
+        run_network_tool(&["fsfreeze", "--freeze", &frozen.0]).expect("a file system of its own");
+        frozen
+    }
+
+    /// Takes all free space of a host's own disk. Returns the file that has it.
+    pub fn fill_disk(&self, host: usize) -> PathBuf {
+        let filler = self.dir(host).join("filler");
+        let taken = run_network_tool(&[
+            "fallocate",
+            "-l",
+            &DISK_BYTES.to_string(),
+            &filler.display().to_string(),
+        ]);
+        assert!(taken.is_err() && filler.exists(), "the disk has less room than its size");
+        filler
     }
 
     /// Adds a host, and starts its node.
@@ -96,6 +172,10 @@ impl Hosts {
 
     /// The same, with a name and options of the caller's for `varve node add`.
     pub fn add_as(&mut self, host: usize, node: &[&str]) {
+        if self.has_own_disks {
+            self.make_disk(host);
+        }
+
         let address = self.address(host);
         if self.weed.is_some() {
             self.namespaces.insert(host, Namespace::plug_in(&format!("cable{host}"), &address));
@@ -250,6 +330,11 @@ impl Hosts {
 
     /// The same, with another build of Varve.
     pub fn boot_with(&mut self, host: usize, program: PathBuf) {
+        self.boot_in(host, program, &[]);
+    }
+
+    /// The same, with further variables in its environment.
+    pub fn boot_in(&mut self, host: usize, program: PathBuf, environment: &[(&str, &str)]) {
         self.set_cable(host, "up");
         let log = File::options()
             .create(true)
@@ -263,6 +348,7 @@ impl Hosts {
             &["node", "--config", &self.config_file(host).display().to_string()],
         );
         let node = command
+            .envs(environment.iter().copied())
             .stdout(log.try_clone().expect("a log"))
             .stderr(log)
             .spawn()
@@ -378,7 +464,15 @@ impl Hosts {
     pub fn replace_disk(&self, host: usize, copy: Option<PathBuf>) {
         unmount_below(&self.dir(host));
         eventually("the old disk is gone", || std::fs::remove_dir_all(self.dir(host)).is_ok());
-        copy.inspect(|copy| std::fs::rename(copy, self.dir(host)).expect("a copy"));
+        if self.has_own_disks {
+            self.make_disk(host);
+        }
+
+        if let Some(copy) = copy {
+            let copied = Command::new("cp").arg("-aT").arg(&copy).arg(self.dir(host)).status();
+            assert!(copied.expect("cp runs").success());
+            std::fs::remove_dir_all(copy).expect("a copy");
+        }
     }
 
     /// Commits a new transaction through one host, however long that takes, as a client that
@@ -407,6 +501,7 @@ fn unmount_below(dir: &std::path::Path) {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     for mount in mounts
         .lines()
+        .rev()
         .filter_map(|line| line.split(' ').nth(1))
         .filter(|mount| std::path::Path::new(mount).starts_with(dir))
     {
@@ -416,6 +511,11 @@ fn unmount_below(dir: &std::path::Path) {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
+        // A cluster that `varve up` has made is nobody's child.
+        if !self.config_file(1).exists() {
+            self.output(1, &["down"]);
+        }
+
         for host in self.running() {
             self.signal(host, libc::SIGKILL);
             let _ = self.running.get_mut(&host).map(Child::wait);

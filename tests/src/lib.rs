@@ -24,7 +24,7 @@ use serde_json::Value;
 use tokio_postgres::{Client, NoTls};
 
 pub use disk::{Disk, disk_bytes};
-pub use hosts::Hosts;
+pub use hosts::{FrozenDisk, Hosts};
 pub use ledger::Ledger;
 pub use line::line;
 pub use namespaces::{in_own_network, isolate, run_network_tool};

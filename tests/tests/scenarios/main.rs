@@ -8,6 +8,8 @@ mod durability;
 mod files_without_wal;
 mod first_run;
 mod garbage_collection;
+mod growing;
+mod health;
 mod hosts;
 mod majors;
 mod manual;

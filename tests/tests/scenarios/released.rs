@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 /// The folders of `tests/released`.
-const RELEASES: [u32; 3] = [1, 2, 3];
+const RELEASES: [u32; 4] = [1, 2, 3, 4];
 
 fn recorded(release: u32, name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("released/{release}/{name}"))
@@ -55,6 +55,27 @@ fn what_was_stored_for_another_major_opens_whole() {
     let facts = "SELECT current_setting('server_version_num')::int / 10000, \
                  current_setting('data_checksums')";
     assert_eq!(open_and_ask(3).sql("child", facts), "18|on");
+}
+
+/// It has a roster of format 2, and a catalog of format 4.
+#[test]
+fn what_was_stored_by_a_founding_node_opens_whole() {
+    assert_eq!(open_and_ask(4).sql("child", "SHOW statement_timeout"), "1h");
+}
+
+/// Hazard H-N16. Earlier versions kept the password in the catalog.
+#[test]
+fn a_takeover_leaves_no_password_in_the_store() {
+    let cluster = Cluster::unpack(&recorded(2, "cluster.tar.zst"));
+    let before: Value = serde_json::from_str(&text(2, "commands.json")).expect("JSON");
+    let password = |url: &str| url.split([':', '@']).nth(2).expect("a password").to_owned();
+    let old = password(before["up"]["connection_string"].as_str().expect("a URL"));
+    assert_eq!(password(&cluster.url("main")), old);
+
+    let search =
+        Command::new("grep").args(["-rlF", &old]).arg(cluster.dir.join("objects")).output();
+    let search = search.expect("grep runs");
+    assert_eq!(search.status.code(), Some(1), "{}", String::from_utf8_lossy(&search.stdout));
 }
 
 /// What is stored only after rare events. `tests/released/make-extras` says how each came about.

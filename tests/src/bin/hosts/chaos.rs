@@ -2,9 +2,13 @@
 //! hosts to five on the way.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use harness::eventually;
 use harness::{Hosts, Ledger};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
@@ -14,6 +18,25 @@ use tokio::time::sleep;
 const HOSTS_MAX: usize = 5;
 /// The whole ledger is compared after this many faults.
 const FAULTS_PER_ROUND: usize = 8;
+/// Longest that a commit may wait while a majority and one able host are there.
+const WAIT_MAX: Duration = Duration::from_secs(25);
+/// The clients of a burst.
+const BURST: usize = 600;
+
+/// Shifts the clock of the programs that load it by `CLOCK_ERROR` seconds.
+const WRONG_CLOCK: &str = r#"
+#define _GNU_SOURCE
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t id, struct timespec *time) {
+    int outcome = syscall(SYS_clock_gettime, id, time);
+    const char *error = getenv("CLOCK_ERROR");
+    if (id == CLOCK_REALTIME && error) time->tv_sec += atol(error);
+    return outcome;
+}
+"#;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -36,9 +59,17 @@ enum Fault {
     Restart,
     Drain,
     RotateKeys,
+    /// Writes to one host's disk hang.
+    HangDisk,
+    FillDisk,
+    /// One host comes back from a restart with a clock that is two hours ahead or behind.
+    WrongClock,
+    /// Hundreds of clients connect through one host at once.
+    Burst,
+    Rebalance,
 }
 
-const FAULTS: [Fault; 12] = {
+const FAULTS: [Fault; 17] = {
     use Fault::*;
     [
         KillMinority,
@@ -53,6 +84,11 @@ const FAULTS: [Fault; 12] = {
         Restart,
         Drain,
         RotateKeys,
+        HangDisk,
+        FillDisk,
+        WrongClock,
+        Burst,
+        Rebalance,
     ]
 };
 
@@ -69,7 +105,7 @@ pub async fn run(length: Duration, seed: u64) {
     println!("seed {seed}");
     let started = Instant::now();
     let mut chaos = Chaos {
-        hosts: Hosts::start(3).await,
+        hosts: Hosts::start_on_own_disks(3).await,
         random: StdRng::seed_from_u64(seed),
         copies: BTreeMap::new(),
         worst: Duration::ZERO,
@@ -113,9 +149,72 @@ pub async fn run(length: Duration, seed: u64) {
          invented"
     );
     println!("a majority waited at most {:.1?} for a commit", chaos.worst);
+    assert!(chaos.worst <= WAIT_MAX, "that is too long");
 }
 
 impl Chaos {
+    /// Restarts a node with a clock that is wrong by `seconds`.
+    fn restart_with_clock(&mut self, host: usize, seconds: i64) {
+        let [source, library] = ["c", "so"].map(|kind| self.hosts.dir(0).with_extension(kind));
+        if !library.exists() {
+            std::fs::write(&source, WRONG_CLOCK).expect("a file");
+            let compiler = Command::new("cc")
+                .args(["-shared", "-fPIC", "-o"])
+                .args([&library, &source])
+                .status();
+            assert!(compiler.expect("a C compiler").success());
+        }
+
+        self.hosts.kill(host);
+        let environment =
+            [("LD_PRELOAD", &*library.to_string_lossy()), ("CLOCK_ERROR", &seconds.to_string())];
+        self.hosts.boot_in(host, harness::varve_binary(), &environment);
+    }
+
+    /// Opens many connections through a host, each with the first packet of a login.
+    fn connect_many(&self, host: usize) -> Vec<TcpStream> {
+        let connect = |_| {
+            let mut client = TcpStream::connect((self.hosts.address(host), 5432)).ok()?;
+            client.write_all(b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0").ok()?;
+            Some(client)
+        };
+        (0..BURST).filter_map(connect).collect()
+    }
+
+    /// Injects a fault of a host that stays alive, and undoes it.
+    async fn weaken(&mut self, fault: Fault, host: usize, others: &[usize], ledger: &Ledger) {
+        match fault {
+            Fault::HangDisk => {
+                let _frozen = self.hosts.freeze_disk(host);
+                self.goes_on(others, ledger).await;
+                self.linger().await;
+            }
+            Fault::FillDisk => {
+                let filler = self.hosts.fill_disk(host);
+                for _ in 0..2 {
+                    self.goes_on(others, ledger).await;
+                    self.linger().await;
+                }
+                std::fs::remove_file(filler).expect("the filler");
+            }
+            Fault::WrongClock => {
+                let seconds = if self.random.random() { 7200 } else { -7200 };
+                self.restart_with_clock(host, seconds);
+                self.goes_on(others, ledger).await;
+                eventually("the clock is named", || {
+                    self.hosts.status(others[0]).to_string().contains("clock-wrong")
+                });
+                self.restart_with_clock(host, 0);
+            }
+            _ => {
+                let clients = self.connect_many(host);
+                self.linger().await;
+                drop(clients);
+                self.goes_on(others, ledger).await;
+            }
+        }
+    }
+
     /// Demands a commit through each of these hosts, and that the clients go on.
     async fn goes_on(&mut self, through: &[usize], ledger: &Ledger) {
         let started = Instant::now();
@@ -186,6 +285,10 @@ impl Chaos {
                 self.hosts.varve(host, &["node", "resume", &format!("n{host}")]);
             }
             Fault::RotateKeys => drop(self.hosts.varve(host, &["key", "rotate"])),
+            Fault::Rebalance => drop(self.hosts.varve(host, &["node", "rebalance"])),
+            Fault::HangDisk | Fault::FillDisk | Fault::WrongClock | Fault::Burst => {
+                self.weaken(fault, host, others, ledger).await
+            }
         }
     }
 }
