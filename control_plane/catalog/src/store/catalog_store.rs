@@ -764,7 +764,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let memory = tempfile::NamedTempFile::new().unwrap();
         let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
-        let store = CatalogStore::open(bucket.clone(), TENANT, memory.path().into()).await;
+        let store = CatalogStore::open(bucket.clone(), TENANT, memory.path().to_owned()).await;
         store.create(catalog()).await.unwrap();
 
         change(&store).await.unwrap();

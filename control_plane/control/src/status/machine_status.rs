@@ -94,8 +94,9 @@ pub async fn collect_all(state: &SharedState) -> MachineStatus {
     let routes = node.routes_to_apis.lock().clone();
 
     // A node that hangs would only delay the answer, and its report says what is wrong.
-    let answers =
-        |id: &&NodeId| **id == node.id() || (view.hears(**id) && !view.reports[id].health.hangs());
+    let answers = |id: &&NodeId| {
+        **id == node.id() || (view.can_call(**id) && !view.reports[id].health.hangs())
+    };
     let asked = view.reports.keys().filter(answers).map(async |id| {
         let Some(address) = routes.get(id) else {
             return if *id == node.id() { collect(state).await } else { MachineStatus::default() };

@@ -43,7 +43,8 @@ async fn situation(state: &SharedState, view: &View) -> Situation {
     Situation {
         is_behind: is_behind(view, own_versions(state).await),
         has_majority: view.has_majority(),
-        is_degraded: view.is_degraded(),
+        // Until there is a catalog, nodes are being added, and may not reach this one.
+        is_degraded: view.is_degraded() || view.catalog.is_none(),
         is_in_control: view.is_in_control(),
         is_standalone: state.node.is_standalone(),
         has_unsettled_change: state.catalog.has_unsettled_change(),

@@ -39,7 +39,7 @@ pub struct Situation {
     pub is_behind: bool,
     /// It hears a majority.
     pub has_majority: bool,
-    /// It cannot reach a node, or no node is in control.
+    /// It cannot reach a node, no node is in control, or the cluster waits for its first nodes.
     pub is_degraded: bool,
     /// It is in control.
     pub is_in_control: bool,

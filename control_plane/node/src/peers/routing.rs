@@ -99,7 +99,7 @@ fn routes(state: &SharedState, view: &View) -> Routes {
     }
 
     // If it cannot reach a node in control, this node answers itself.
-    let controller = view.controller().filter(|id| view.hears(*id));
+    let controller = view.controller().filter(|id| view.can_call(*id));
     routes.aliases.insert(API.into(), api_service(controller.unwrap_or(view.own_id)));
     routes.trusted = view.roster.nodes.iter().filter_map(|node| node.key.clone()).collect();
     routes.lost =

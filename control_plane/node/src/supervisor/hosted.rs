@@ -62,7 +62,7 @@ impl Hosted {
     /// node.
     pub async fn run(self, is_resumed: bool, stop: CancellationToken) {
         let (state, id) = (&*self.state, &self.id);
-        stop.run_until_cancelled(self.keep_serving(is_resumed)).await;
+        stop.run_until_cancelled(Box::pin(self.keep_serving(is_resumed))).await;
         self.close();
 
         // Wait for a process that is being spawned.

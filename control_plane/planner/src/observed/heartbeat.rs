@@ -93,8 +93,11 @@ fn difference<K: Ord + Clone, V: Eq, D>(
 mod tests {
     use super::*;
 
-    fn reports(nodes: &[(u32, u64, &[(u32, u64)])]) -> Reports {
-        let report = |(id, boot_id, endpoints): &(u32, u64, &[(u32, u64)])| {
+    /// A node's number, its boot id, and the names and placements of its endpoints.
+    type Node<'a> = (u32, u64, &'a [(u32, u64)]);
+
+    fn reports(nodes: &[Node]) -> Reports {
+        let report = |(id, boot_id, endpoints): &Node| {
             let endpoint = |(name, placed_at): &(u32, u64)| {
                 (name.to_string(), EndpointReport { placed_at: *placed_at, ..Default::default() })
             };

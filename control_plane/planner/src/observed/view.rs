@@ -117,6 +117,12 @@ impl View {
         id == self.own_id || self.told.contains_key(&id)
     }
 
+    /// Whether `id` would answer this node's requests. A node refuses those of one that it cannot
+    /// reach itself.
+    pub fn can_call(&self, id: NodeId) -> bool {
+        self.hears(id) && !self.is_cut(self.own_id, id)
+    }
+
     /// Whether `holds` is true of the nodes of a majority of the quorum's members. Without a
     /// catalog those are all safekeepers.
     ///
@@ -308,6 +314,18 @@ pub(crate) mod tests {
         }
 
         views
+    }
+
+    /// As when a firewall lets a node's connections out, and none in.
+    #[test]
+    fn a_node_that_is_heard_but_cannot_call_back_is_not_called() {
+        let mut views = views(3, &[]);
+        views[1].lose(NodeId(1));
+        let told = views[1].reports_for(NodeId(1));
+        views[0].receive(NodeId(2), told);
+
+        assert!(views[0].hears(NodeId(2)));
+        assert_eq!([1, 2, 3].map(|id| views[0].can_call(NodeId(id))), [true, false, true]);
     }
 
     /// Hazards H-N9 and H-N83, for every way in which five nodes can be cut from each other.
