@@ -49,6 +49,8 @@ const SETTINGS_INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the replay position is polled while a new primary waits for it.
 const REPLAY_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a replica that is not consistent yet looks for a newer checkpoint.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// For a fast shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -86,7 +88,11 @@ async fn follow(
     let mut relaying = std::pin::pin!(WalRelay::bind(&compute.config, &nodes, local)?.run());
 
     let started = tokio::select! {
-        started = start(compute, &nodes, local) => started?,
+        started = start(compute, &nodes, local) => match started? {
+            Some(started) => started,
+            None => return Ok(Some("it is not consistent yet, and there is a newer \
+                                    checkpoint".into())),
+        },
         reason = &mut relaying => return Err(reason),
         () = stop.cancelled() => return Ok(None),
     };
@@ -212,8 +218,12 @@ struct Started {
 }
 
 /// The start of a replica: a snapshot, a data directory that looks like a stopped standby's, and
-/// Postgres.
-async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow::Result<Started> {
+/// Postgres. Returns `None` if a new start would be quicker.
+async fn start(
+    compute: &mut Compute,
+    nodes: &Nodes,
+    local: &LocalDir,
+) -> anyhow::Result<Option<Started>> {
     let (config, board) = (&compute.config, &*compute.board);
     let token = read_token(&config.token_file)
         .with_context(|| format!("cannot read {}", config.token_file.display()))?;
@@ -229,7 +239,7 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
         board.problems.clone(),
     );
     let snapshot = page_client.get_snapshot(base_lsn).await?;
-    let pages: Arc<dyn PageSource> = page_client;
+    let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
 
     let control = boot::standby_control(&snapshot, config.pg_timeline_id)?;
@@ -252,11 +262,44 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
     compute.mount = hydrate(config, board, local, directory, &pages, None).await?;
     board.step("data directory");
 
-    let launched = launch.start(&mut compute.postmaster).await?;
+    let launched = tokio::select! {
+        launched = launch.start(&mut compute.postmaster) => launched?,
+        () = checkpoint_after(base_lsn, config, nodes, &token, &page_client) => return Ok(None),
+    };
     board.step("postgres");
     let socket = launch.socket();
     report::left_out_settings(&compute.board, launched.left_out);
-    Ok(Started { primary: control.settings, read_lsn, socket, role: launched.role, _pages: pages })
+    Ok(Some(Started {
+        primary: control.settings,
+        read_lsn,
+        socket,
+        role: launched.role,
+        _pages: pages,
+    }))
+}
+
+/// Returns when the primary has made a checkpoint that begins at or after `base_lsn`.
+///
+/// After `varve safekeeper recover`, WAL between the last checkpoint and the end of the pages may
+/// be lost. A replica that began at that checkpoint would wait for it for ever.
+async fn checkpoint_after(
+    base_lsn: Lsn,
+    config: &Config,
+    nodes: &Nodes,
+    token: &str,
+    pages: &PageClient,
+) {
+    let newest_redo = async || {
+        let snapshot = pages.get_snapshot(find_base(config, nodes, token).await?).await?;
+        anyhow::Ok(ControlFile::decode(&snapshot.control_file)?.check_point.redo)
+    };
+
+    loop {
+        sleep(CHECKPOINT_INTERVAL).await;
+        if newest_redo().await.is_ok_and(|redo| redo >= base_lsn) {
+            return;
+        }
+    }
 }
 
 /// The committed end of the branch's WAL, as the best informed safekeeper knows it.
