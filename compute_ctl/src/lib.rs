@@ -33,6 +33,7 @@ mod testing;
 
 pub use config::{Config, Hydrate, Pageserver, Standby};
 pub use configuration::locale::initdb_locale_options;
+pub use configuration::settings::check as check_setting;
 pub use endpoint::notes::Notes;
 /// Whether computes can fetch pages when they need them.
 pub use files::fuse::{available as fuse_available, try_mount as try_fuse_mount};

@@ -7,6 +7,9 @@
 //! Settings that cannot work by their name or value are left out at once. Others that prevent a
 //! start are found by trying (`culprits`).
 
+use std::path::Path;
+use std::process::Command;
+
 use types::Major;
 
 use crate::configuration::parameters::{self, BACKENDS_MAX, Handling, Settings, parse_count};
@@ -271,6 +274,39 @@ pub fn parse_auto_conf(text: &str) -> Settings {
         Some((name.trim().to_ascii_lowercase(), value.replace("''", "'").replace("\\\\", "\\")))
     };
     text.lines().filter_map(setting).collect()
+}
+
+/// Why an endpoint of `major` would run without this setting, if that shows before its start.
+/// Postgres itself is asked if `postgres_dir` has it.
+pub fn check(name: &str, value: &str, major: Major, postgres_dir: Option<&Path>) -> Option<String> {
+    let setting =
+        UserSetting { source: Source::Configuration, name: name.into(), value: value.into() };
+    objection(&setting, major).or_else(|| {
+        // With -C, Postgres checks its options and prints one. It opens no data directory, and
+        // runs as root too.
+        let output = Command::new(postgres_dir?.join("bin/postgres"))
+            .args([
+                "-C",
+                "port",
+                "-D",
+                "/",
+                "--config-file=/dev/null",
+                "-c",
+                &format!("{name}={value}"),
+            ])
+            .env("LC_ALL", "C")
+            .output()
+            .ok()?;
+
+        let log = String::from_utf8_lossy(&output.stderr);
+        let words = |line: &'_ str| {
+            ["FATAL:  ", "DETAIL:  ", "HINT:  "]
+                .iter()
+                .find_map(|mark| Some(line.split_once(mark)?.1.to_owned()))
+        };
+        let reasons: Vec<String> = log.lines().filter_map(words).collect();
+        Some(reasons.join(". ")).filter(|reason| !output.status.success() && !reason.is_empty())
+    })
 }
 
 #[cfg(test)]

@@ -15,8 +15,7 @@ const NAME_LEN_MAX: usize = 200;
 /// Each change of the catalog stores the cluster's settings again.
 const VALUE_LEN_MAX: usize = 8 << 10;
 
-/// Sets `name` to `value`, or removes it. Whether Postgres knows the name shows at an endpoint's
-/// next start.
+/// Sets `name` to `value`, or removes it. This does not check whether Postgres accepts it.
 pub fn change(settings: &mut Settings, name: &str, value: Option<&str>) -> Result<(), String> {
     let name = name.trim().to_ascii_lowercase();
     let Some(value) = value else {

@@ -78,7 +78,8 @@ impl Config {
         }
         if !branches.is_empty() {
             warn(format_args!(
-                "endpoints that run keep the old value until 'varve endpoint restart BRANCH': {}",
+                "endpoints that run keep the old value until 'varve endpoint restart BRANCH', and \
+                 replicas until that with --replica: {}",
                 branches.join(", ")
             ));
         }

@@ -4,6 +4,8 @@
 use catalog::Catalog;
 use catalog::roles::EndpointKind;
 use catalog::settings::{self, Settings};
+use node::directory::settings::postgres_for;
+use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
 use wire::http::{ApiError, ErrorCode};
@@ -81,6 +83,10 @@ pub async fn set(state: &SharedState, change: &SetConfig) -> Result<ConfigChange
     }
 
     let name = change.name.trim().to_ascii_lowercase();
+    if let Some(value) = &change.value {
+        check(state, &name, value).await?;
+    }
+
     let apply = |settings: &mut Settings| {
         let previous = settings.get(&name).cloned();
         let changed = settings::change(settings, &name, change.value.as_deref());
@@ -107,4 +113,18 @@ pub async fn set(state: &SharedState, change: &SetConfig) -> Result<ConfigChange
     let needs_restart =
         running.filter(|_| previous != change.value).map(|branch| branch.name.clone()).collect();
     Ok(ConfigChanged { previous, needs_restart })
+}
+
+/// Refuses a setting that endpoints would run without.
+async fn check(state: &SharedState, name: &str, value: &str) -> Result<(), ApiError> {
+    let invalid = |reason| ApiError::bad_request(ErrorCode::SettingInvalid, reason);
+    settings::change(&mut Settings::new(), name, Some(value)).map_err(invalid)?;
+
+    let major = state.catalog.get().await?.postgres_version;
+    let (cluster, setting) = (state.cluster.clone(), (name.to_owned(), value.to_owned()));
+    let objection = blocking::run(move || {
+        let postgres_dir = postgres_for(&cluster.current_settings()?, major).ok();
+        Ok(compute_ctl::check_setting(&setting.0, &setting.1, major, postgres_dir.as_deref()))
+    });
+    objection.await?.map_or(Ok(()), |reason| Err(invalid(format!("{name} was not set: {reason}"))))
 }
