@@ -112,7 +112,10 @@ impl RunRole {
 fn start_logging() {
     let filter = tracing_subscriber::EnvFilter::try_from_env("VARVE_LOG")
         .unwrap_or_else(|_| "info,fuser=warn".into());
+    // Reporting that a line could not be written would panic, as the report goes to the same full
+    // disk.
     tracing_subscriber::fmt()
+        .log_internal_errors(false)
         .with_env_filter(filter)
         .with_ansi(false)
         .with_writer(std::io::stderr)
@@ -259,7 +262,9 @@ impl RoleArguments {
         if settings::read(cluster_dir).is_ok_and(|settings| !settings.profile().roles_outlive_node)
         {
             control_plane_process::end_with_node(cluster_dir)?;
-        } else if role != Role::Compute {
+        } else if role == Role::Compute {
+            control_plane_process::end_with_stalled_node(cluster_dir.clone())?;
+        } else {
             control_plane_process::watch(cluster_dir.clone(), id.clone());
         }
 

@@ -6,11 +6,15 @@
 //! machine does, an operator has to run `varve up`.
 
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use catalog::roles::{CONTROL_PLANE, Role};
+use catalog::roster::SAFEKEEPERS_MIN;
+use catalog::store::roster_store;
 use jiff::Timestamp;
+use planner::host::health::{HUNG, PROBE_INTERVAL};
 use planner::host::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
 
 use crate::directory::cluster::Cluster;
@@ -83,8 +87,12 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
 pub fn watch(cluster_dir: PathBuf, own_id: String) {
     let watch = move || {
         let processes = Processes::new(&cluster_dir);
+        let mut pulse = Pulse::new(&processes);
         loop {
             std::thread::sleep(CHECK_INTERVAL);
+            if pulse.check(CHECK_INTERVAL) >= HUNG && kill_if_hung(&processes, &pulse) {
+                pulse = Pulse::new(&processes);
+            }
             if let Err(error) = start_again(&cluster_dir, &processes, &own_id) {
                 tracing::error!("the control plane does not start: {error:#}");
                 std::thread::sleep(ERROR_DELAY);
@@ -95,6 +103,47 @@ pub fn watch(cluster_dir: PathBuf, own_id: String) {
     if let Err(error) = std::thread::Builder::new().name("watch".into()).spawn(watch) {
         tracing::error!(%error, "the control plane is not supervised here");
     }
+}
+
+/// Tells whether a control plane works, by the file that it writes to probe its disk.
+struct Pulse {
+    file: PathBuf,
+    written_at: Option<SystemTime>,
+    silence: Duration,
+}
+
+impl Pulse {
+    fn new(processes: &Processes) -> Pulse {
+        Pulse { file: processes.disk_probe(), written_at: None, silence: Duration::ZERO }
+    }
+
+    /// For how long the file has not changed, given that this is called each `interval`. Time in
+    /// which the whole machine slept does not count.
+    fn check(&mut self, interval: Duration) -> Duration {
+        let written_at = std::fs::metadata(&self.file).and_then(|file| file.modified()).ok();
+        let is_new = std::mem::replace(&mut self.written_at, written_at) != written_at;
+        self.silence = if is_new { Duration::ZERO } else { self.silence + interval };
+        self.silence
+    }
+}
+
+/// Kills a silent control plane unless it waits for the processor or a disk, so that it is started
+/// again. Returns whether it was killed.
+fn kill_if_hung(processes: &Processes, pulse: &Pulse) -> bool {
+    let Some(process) = processes.find(CONTROL_PLANE).filter(|process| process.running) else {
+        return false;
+    };
+
+    // One of an earlier version never writes the file.
+    let has_written = pulse
+        .written_at
+        .zip(process.record.started_at)
+        .is_some_and(|(written_at, started_at)| written_at >= SystemTime::from(started_at));
+    let is_hung = has_written && !super::wants_to_run(process.record.pid);
+    if is_hung {
+        tracing::error!("the control plane hangs, and is killed");
+    }
+    is_hung && processes.stop(CONTROL_PLANE, Duration::ZERO).is_ok()
 }
 
 /// Runs beside a role of a node, and kills this process once that node has exited. The node's next
@@ -130,6 +179,27 @@ pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
             let _ = std::thread::Builder::new()
                 .spawn(move || done.send(compute_ctl::clean_up_after(&local_dir)));
             let _ = is_done.recv_timeout(CLEAN_UP_TIMEOUT);
+        }
+
+        // SAFETY: a plain system call. Every role is designed to survive being killed.
+        unsafe { libc::raise(libc::SIGKILL) };
+    };
+    Ok(std::thread::Builder::new().name("watch".into()).spawn(watch).map(drop)?)
+}
+
+/// Runs beside a compute that outlives its node, and kills this process if the node stands still
+/// while other hosts could take over. The compute would not learn of its successor, and its clients
+/// would read the past (hazard H-N19).
+pub fn end_with_stalled_node(cluster_dir: PathBuf) -> anyhow::Result<()> {
+    let mut pulse = Pulse::new(&Processes::new(&cluster_dir));
+    let can_be_replaced = move || {
+        let roster = roster_store::read_copy(&cluster_dir).ok().flatten();
+        roster.is_some_and(|roster| roster.nodes.len() >= SAFEKEEPERS_MIN)
+    };
+
+    let watch = move || {
+        while pulse.check(PROBE_INTERVAL) < HUNG || !can_be_replaced() {
+            std::thread::sleep(PROBE_INTERVAL);
         }
 
         // SAFETY: a plain system call. Every role is designed to survive being killed.

@@ -455,6 +455,17 @@ impl Processes {
     }
 }
 
+/// Whether a thread of the process is running, or waits for the processor or a disk.
+pub fn wants_to_run(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok()).any(
+        |stat| {
+            // The state follows the program's name, which may contain anything.
+            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'D']))
+        },
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,8 +19,8 @@ use wire::client::connect_unix;
 use wire::compute::{State, Status};
 use wire::problems::ProblemCode;
 
-use crate::processes::ProcessRecord;
-use crate::processes::api_client::ApiClient;
+use crate::processes::api_client::{ApiClient, CallError};
+use crate::processes::{ProcessRecord, wants_to_run};
 use crate::shared::state::SharedState;
 use crate::supervisor::computes;
 
@@ -65,16 +65,17 @@ async fn keep_probing(
         let record = process.record;
 
         let api = ApiClient::new(&record.listen_http, &state.cluster, PROBE_INTERVAL);
-        let status = api.get::<Status>("/v1/status", &[]).await.ok();
-        let silent = match &status {
-            None => Some(("it does not answer", Some(record.pid))),
-            Some(status)
-                if status.state == State::Running
-                    && !takes_connection(&record, &mut postmaster).await =>
-            {
-                Some(("its Postgres takes no new connection", postmaster))
-            }
-            Some(_) => None,
+        let answer = api.get::<Status>("/v1/status", &[]).await;
+        // A refusal, as of a token that could not be made, is an answer too.
+        let is_silent = matches!(answer, Err(CallError::Unreachable { .. }));
+        let status = answer.ok();
+        let is_running = status.as_ref().is_some_and(|status| status.state == State::Running);
+        let silent = if is_silent {
+            Some(("it does not answer", Some(record.pid)))
+        } else if is_running && !takes_connection(&record, &mut postmaster).await {
+            Some(("its Postgres takes no new connection", postmaster))
+        } else {
+            None
         };
 
         let is_unelected =
@@ -119,17 +120,6 @@ async fn takes_connection(record: &ProcessRecord, postmaster: &mut Option<u32>) 
         Ok(Err(error)) => error.kind() != ErrorKind::WouldBlock,
         outcome => outcome.is_ok(),
     }
-}
-
-/// Whether a thread of the process is running, or waits for the processor or a disk.
-fn wants_to_run(pid: u32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok()).any(
-        |stat| {
-            // The state follows the program's name, which may contain anything.
-            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'D']))
-        },
-    )
 }
 
 /// Reports which of the extensions that some node lacks the compute uses.
