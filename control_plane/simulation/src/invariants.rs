@@ -105,7 +105,8 @@ impl World {
             let is_troubled = !is_sound(host)
                 || !can_compute(host)
                 || (some_reach_store && !host.store.works())
-                || self.hosts.values().any(|other| other.clock_error != host.clock_error)
+                || host.clock_error != 0
+                || self.hosts.values().filter(|other| other.clock_error != 0).count() > 1
                 || self.cuts.iter().any(|(from, to)| *from == id || *to == id)
                 || self.roster.node(id).is_none_or(|node| node.state != NodeState::Active)
                 || !self.has_quorum(id)
@@ -129,6 +130,7 @@ impl World {
         else {
             return;
         };
+        let is_rebalancing = self.node(id).is_some_and(|node| node.view.roster.is_rebalancing);
         let mut gains: BTreeMap<NodeId, usize> = BTreeMap::new();
 
         for planned in actions {
@@ -142,6 +144,11 @@ impl World {
                         *gains.entry(*target).or_default() += 1;
                     }
                     origin
+                }
+                Action::Catalog(CatalogChange::Release(seen)) if !is_rebalancing => {
+                    let Ok(branch) = catalog.same_endpoint(seen) else { continue };
+                    // A replica also makes way for its primary.
+                    branch.placement.node_id.filter(|_| seen.kind == EndpointKind::Primary)
                 }
                 _ => None,
             };
