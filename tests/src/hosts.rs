@@ -310,7 +310,8 @@ impl Hosts {
                     .flatten()
                     .any(|node| node["name"] == format!("n{host}") && node["ready"] == true)
             };
-            if running.iter().all(is_ready) {
+            // The others may still have the last report of a node that has just been killed.
+            if running.iter().all(|host| is_ready(host) && !self.status(*host).is_null()) {
                 return;
             }
 

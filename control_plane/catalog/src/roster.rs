@@ -404,7 +404,8 @@ impl Roster {
         }
 
         if state == NodeState::Leaving && has_started && node.should_vote() {
-            let left = others().filter(|other| other.should_vote()).count();
+            let voting = others().filter(|other| other.should_vote());
+            let left: usize = voting.map(|other| other.safekeeper_ids().len()).sum();
             ensure!(
                 left >= SAFEKEEPERS_MIN,
                 "without '{name}' the quorum would have {left} members and would stop if one more \

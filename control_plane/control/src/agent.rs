@@ -84,6 +84,7 @@ async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> 
         let is_removed = shutdown.run_until_cancelled(node.until(is_gone)).await.is_some();
         if is_removed {
             tracing::info!("this node was removed from the cluster, or replaced");
+            kill_roles(&state).await?;
         }
         if is_removed || !state.profile().roles_outlive_node {
             stop(&state).await?;
@@ -214,6 +215,19 @@ async fn keep_renewing_registration(
             }
         }
     }
+}
+
+/// Ends the roles of a node that has no place in the cluster any more. A clean stop would write
+/// WAL, and archive it beside that of the node's successor (hazard H-N89).
+async fn kill_roles(state: &SharedState) -> anyhow::Result<()> {
+    let processes = state.processes.clone();
+    let kill = move || {
+        processes.keep_stopped(CLUSTER)?;
+        let mut roles = processes.list();
+        roles.retain(|process| process.record.id != CONTROL_PLANE);
+        roles.iter().try_for_each(|process| processes.stop(&process.record.id, Duration::ZERO))
+    };
+    Ok(blocking::run(kill).await?)
 }
 
 /// Stops computes first, so that their last WAL finds its quorum, and the safekeeper last (hazard

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
+use catalog::store::roster_store;
 use clap::Args;
 use node::directory::cluster::{Cluster, OBJECTS_DIR};
 use node::directory::{local_dirs, mistakes};
@@ -42,6 +43,7 @@ impl Down {
         cluster.check_local()?;
         mistakes::find(&cluster).iter().for_each(|mistake| warn(&mistake.message));
         if self.delete {
+            refuse_shared_store(&cluster)?;
             confirm::ask(options, || Ok(Some(loss_by_deletion(&cluster))))?;
         }
 
@@ -89,6 +91,19 @@ fn print_stopped(dir: &Path, options: &Options) -> anyhow::Result<()> {
         return print_json(&json!({ "dir": dir, "deleted": false }));
     }
     print(format_args!("Varve is down; its data stays in {}.", options.dir.display()))
+}
+
+/// Fails if the object store would be deleted with the directory, and other hosts have joined.
+fn refuse_shared_store(cluster: &Cluster) -> anyhow::Result<()> {
+    let is_inside = cluster.settings.object_folder() == Some(&cluster.dir.join(OBJECTS_DIR));
+    let roster = roster_store::read_copy(&cluster.dir).ok().flatten();
+    ensure!(
+        !is_inside || roster.is_none_or(|roster| roster.nodes.len() == 1),
+        "other hosts keep their data in {}, which this would delete. If the whole cluster is to \
+         go, stop all nodes, run 'varve down' here, and delete their folders and this one",
+        cluster.settings.object_store
+    );
+    Ok(())
 }
 
 fn loss_by_deletion(cluster: &Cluster) -> String {

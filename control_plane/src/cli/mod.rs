@@ -39,6 +39,7 @@ use ::node::processes::api_client::{ApiClient, CallError};
 use catalog::roles::CONTROL_PLANE;
 use clap::Args;
 use serde::Serialize;
+use wire::http::ErrorCode;
 
 /// Starting a cluster or an endpoint may take a while; a command never waits longer than this.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -229,7 +230,14 @@ pub fn exit_with(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     }
 
     warn(format_args!("{error:#}"));
-    match error.downcast_ref::<CallError>() {
+    let call = error.downcast_ref::<CallError>();
+    if let Some(CallError::Refused { body, .. }) = call
+        && body.code == ErrorCode::PathNotFound.as_str()
+    {
+        warn("the cluster seems to run an earlier version than this command: upgrade it first");
+    }
+
+    match call {
         Some(error) if error.is_not_found() => ExitCode::from(3),
         Some(CallError::Refused { status, .. }) if status.as_u16() == 503 => ExitCode::from(4),
         Some(CallError::Unreachable { .. }) => ExitCode::from(4),

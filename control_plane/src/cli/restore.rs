@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use bucket::Bucket;
-use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::branch_name::encode;
+use catalog::roster::SAFEKEEPERS_MIN;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::store::roster_store::RosterStore;
+use catalog::{Catalog, MAIN};
 use control::api::BranchLsn;
 use control::endpoints::Endpoint;
 use control::safekeepers::lost_quorum::Recovered;
@@ -24,6 +25,7 @@ use node::directory::cluster::{Cluster, NewCluster, StoredCluster, object_store_
 use node::directory::password::{self, PasswordKey};
 use node::directory::private_files::{sync_dir, write_private};
 use node::peers::founding;
+use node::peers::polling::WATCH_TIME;
 use node::processes::api_client::CallError;
 use node::processes::control_plane_process;
 use serde::Serialize;
@@ -39,6 +41,8 @@ const UNFINISHED_FILE: &str = "restoring";
 /// A store of an earlier version does not say how much history the cluster kept. With ten years,
 /// none is deleted.
 const UNKNOWN_RETENTION_SECONDS: u64 = 3650 * 24 * 3600;
+/// A cluster on one machine that is being written changes its store within this time.
+const ONE_MACHINE_WATCH_TIME: Duration = Duration::from_secs(65);
 /// Longest wait for the node to learn of a new password.
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -53,11 +57,12 @@ pub struct RestoredBranch {
 }
 
 /// Brings the cluster in `new.object_store` back into `options.dir`. `tenant` names it if the store
-/// has several.
+/// has several. Without `force`, a cluster that still writes there is refused.
 pub fn run(
     options: &Options,
     mut new: NewCluster,
     tenant: Option<TenantId>,
+    force: bool,
 ) -> anyhow::Result<Vec<RestoredBranch>> {
     let url =
         object_store_url(new.object_store.as_deref().context("--restore needs --object-store")?)?;
@@ -65,9 +70,13 @@ pub fn run(
 
     if !Cluster::exists(&options.dir) {
         let stored = block_on(inspect(&url, tenant))?;
+        if !force {
+            block_on(refuse_if_running(&url, stored.tenant_id))?;
+        }
+
         let question = format!(
-            "This takes over the cluster {} in {url}. If it still runs elsewhere, it stops taking \
-             commits, and those that are not in the store yet are lost.",
+            "This takes over the cluster {} in {url}. If it still runs elsewhere, it ends within \
+             seconds of its next commit, and what it has not stored by now is lost.",
             stored.tenant_id
         );
         confirm::ask(options, || Ok(Some(question)))?;
@@ -75,7 +84,7 @@ pub fn run(
         std::fs::create_dir_all(&options.dir)?;
         write_private(&marker, "")?;
         new.stored = Some(stored);
-        Cluster::create(&options.dir, &new)?;
+        Cluster::create(&options.dir, &new).inspect_err(|_| drop(std::fs::remove_file(&marker)))?;
     }
 
     let cluster = Cluster::adopt_edits(&options.dir)?;
@@ -126,10 +135,13 @@ async fn inspect(url: &str, tenant: Option<TenantId>) -> anyhow::Result<StoredCl
         );
     }
 
-    let mut safekeepers: Vec<u32> =
-        catalog.quorum.voters().iter().map(|member| member.node_id.0).collect();
-    safekeepers.sort_unstable();
-    safekeepers.dedup();
+    // With the numbers of the old safekeepers, the new ones and any that still run would each take
+    // the other's registration for a sign that their own disk is an old copy (hazard H-N89).
+    let used = catalog.quorum.voters().into_iter().map(|member| member.node_id);
+    let last =
+        used.chain(roster.as_ref().map(|roster| roster.node_id_last)).max().map_or(0, |id| id.0);
+    let safekeepers = (last + 1..).take(SAFEKEEPERS_MIN).collect();
+
     Ok(StoredCluster {
         tenant_id: catalog.tenant_id,
         major: catalog.postgres_version,
@@ -137,6 +149,30 @@ async fn inspect(url: &str, tenant: Option<TenantId>) -> anyhow::Result<StoredCl
         data_checksums: roster.as_ref().is_some_and(|roster| roster.data_checksums),
         history_seconds: roster.map_or(UNKNOWN_RETENTION_SECONDS, |roster| roster.history_seconds),
     })
+}
+
+/// Fails if the cluster's objects change while they are watched. Nodes of `varve node` write even
+/// when idle, and a safekeeper renews its registration after each minute in which it got WAL.
+async fn refuse_if_running(url: &str, tenant_id: TenantId) -> anyhow::Result<()> {
+    let (bucket, folder) = (bucket::open(url).await?, format!("{tenant_id}/"));
+    let roster = RosterStore::of_tenant(bucket.clone(), tenant_id).await.map(|store| store.get());
+    let has_nodes = roster.is_ok_and(|roster| roster.nodes.len() > 1);
+    let time = if has_nodes { WATCH_TIME } else { ONE_MACHINE_WATCH_TIME };
+    warn(format_args!(
+        "checking for {} s whether this cluster runs elsewhere; --force skips that",
+        time.as_secs()
+    ));
+
+    let (before, deadline) = (bucket.sizes(&folder).await?, Instant::now() + time);
+    while Instant::now() < deadline {
+        tokio::time::sleep(WATCH_TIME / 4).await;
+        ensure!(
+            bucket.sizes(&folder).await? == before,
+            "the cluster in {url} is still running, and a restore would lose its newest commits: \
+             stop it first. To try a restore, make a copy of the store and name that"
+        );
+    }
+    Ok(())
 }
 
 async fn choose_catalog(
@@ -239,13 +275,17 @@ fn set_new_password(
     );
     let password = password::generate();
     let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
+    let sql = format!(
+        "SET default_transaction_read_only = off;\nALTER ROLE postgres PASSWORD '{verifier}'"
+    );
     let endpoints: Vec<Endpoint> = session.wait(session.api.get("/v1/endpoints", &[]))?;
 
     for Branch { name, .. } in branches(session)? {
-        if let Err(error) =
-            psql::run_sql(session, &name, &format!("ALTER ROLE postgres PASSWORD '{verifier}'"))
-        {
-            warn(format_args!("'{name}' keeps the old password: {error:#}"));
+        match psql::run_sql(session, &name, &sql) {
+            Err(error) if name != MAIN => {
+                warn(format_args!("'{name}' keeps the old password: {error:#}"))
+            }
+            outcome => outcome.context("the password cannot be set")?,
         }
         if !endpoints
             .iter()

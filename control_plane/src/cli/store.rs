@@ -6,6 +6,8 @@
 //! # Crash story
 //! The line in `cluster.toml` decides, and is changed last. Before that the cluster has its old
 //! store, and the same command goes on with what is still missing. The old store is never changed.
+//! `moving` in the cluster's directory says that the command has stopped the cluster, and has yet
+//! to start it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,8 +20,9 @@ use catalog::store::roster_store;
 use clap::Subcommand;
 use futures::{StreamExt as _, TryStreamExt as _};
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
-use node::directory::cluster::{Cluster, object_store_url};
-use node::processes::Processes;
+use node::directory::cluster::{Cluster, MOVING_FILE, object_store_url};
+use node::directory::private_files::{make_private_dir, write_private};
+use node::processes::{CLUSTER, Processes};
 use serde_json::json;
 
 use crate::cli::up::Up;
@@ -49,7 +52,12 @@ impl Store {
         let Store::Move { object_store } = self;
         let cluster = Cluster::open_as_edited(&options.dir)?;
         let (old, new) = (cluster.settings.object_store.clone(), object_store_url(&object_store)?);
-        ensure!(old != new, "the cluster has its data in {new} already");
+        let marker = cluster.dir.join(MOVING_FILE);
+        ensure!(
+            old != new,
+            "the cluster has its data in {new} already{}",
+            if marker.exists() { ": 'varve up' starts it there" } else { "" }
+        );
 
         let nodes = roster_store::read_copy(&cluster.dir)?.map_or(1, |roster| roster.nodes.len());
         ensure!(
@@ -60,11 +68,18 @@ impl Store {
 
         let mut bytes = block_on(copy(&cluster, &new, false))?;
         let processes = Processes::new(&cluster.dir);
-        let was_running = processes.is_running(CONTROL_PLANE);
+        if processes.is_running(CONTROL_PLANE) {
+            write_private(&marker, "")?;
+        }
+        let was_running = marker.exists();
         down::stop_all(&processes)?;
 
         let switched = block_on(copy(&cluster, &new, true)).and_then(|more| {
             bytes += more;
+            ensure!(
+                processes.is_stopped(CLUSTER),
+                "another command has started the cluster meanwhile"
+            );
             cluster.change_setting("object_store", &new)?;
             Cluster::adopt_edits(&cluster.dir).map(drop)
         });
@@ -104,30 +119,32 @@ async fn copy(cluster: &Cluster, url: &str, is_stopped: bool) -> anyhow::Result<
     let (source, target) =
         (bucket::open(&cluster.settings.object_store).await?, bucket::open(url).await?);
     let tenant_id = cluster.settings.tenant_id;
-    bucket::probe(&*target).await?;
 
     // An unmounted store would look like one whose objects are all deleted.
     let catalogs = CatalogStore::unread(source.clone(), tenant_id, cluster.catalog_version_file());
     catalogs.catch_up().await?;
-    catalogs.get().await?;
-    check_not_newer(&*source, &*target, &format!("{tenant_id}/catalog/")).await?;
+    ensure!(
+        !catalogs.get().await?.predates_nodes(),
+        "an earlier version has run this cluster last: 'varve down' and 'varve up' come first"
+    );
+    bucket::probe(&*target).await?;
+    for versions in ["catalog", "roster"] {
+        check_not_newer(&*source, &*target, &format!("{tenant_id}/{versions}/")).await?;
+    }
+
+    if let Some(folder) = url.strip_prefix("file://") {
+        // All data is there, so other users stay out.
+        make_private_dir(&Path::new(folder).join(tenant_id.to_string()), None)?;
+    }
 
     let folder = format!("{tenant_id}/");
-    let wanted: BTreeMap<String, u64> = source.sizes(&folder).await?.into_iter().collect();
+    let wanted = list_unless_same(&*source, &*target, &folder).await?;
     let mut present: BTreeMap<String, u64> = target.sizes(&folder).await?.into_iter().collect();
     let stale: Vec<String> = present
         .extract_if(.., |key, size| wanted.get(key) != Some(size))
         .map(|(key, _)| key)
         .collect();
     target.delete_all(&stale).await?;
-
-    if let Some(folder) = url.strip_prefix("file://") {
-        // All data is there, so other users stay out.
-        node::directory::private_files::make_private_dir(
-            &Path::new(folder).join(tenant_id.to_string()),
-            None,
-        )?;
-    }
 
     let missing: Vec<(&String, &u64)> =
         wanted.iter().filter(|(key, _)| !present.contains_key(*key)).collect();
@@ -152,18 +169,49 @@ async fn copy(cluster: &Cluster, url: &str, is_stopped: bool) -> anyhow::Result<
     Ok(bar.position())
 }
 
-/// Refuses a target in which the cluster has gone on: this directory is then an old copy.
+/// The sizes of the objects below `folder` in `source`. Fails if `target` is that store under
+/// another name, or lies inside it: whoever then deleted the old store would delete the only copy.
+///
+/// Links, mounts and aliases of S3 endpoints do not show in names, so this puts an object into the
+/// one and looks for it in the other.
+async fn list_unless_same(
+    source: &dyn Bucket,
+    target: &dyn Bucket,
+    folder: &str,
+) -> anyhow::Result<BTreeMap<String, u64>> {
+    let marker = format!("{folder}moving-{:032x}", rand::random::<u128>());
+    bucket::put_once(target, &marker, "".into()).await?;
+    let listed = source.sizes(folder).await;
+    target.delete_all(std::slice::from_ref(&marker)).await?;
+
+    let listed: BTreeMap<String, u64> = listed?.into_iter().collect();
+    ensure!(
+        !listed.keys().any(|key| key.ends_with(&marker)),
+        "{} is the cluster's present store, or a part of it: name another place",
+        target.address()
+    );
+    Ok(listed)
+}
+
+/// Refuses a target in which the cluster, or a restored copy of it, has gone on: its newest object
+/// below `versions` is newer than all in `source`, or differs from the one there.
 async fn check_not_newer(
     source: &dyn Bucket,
     target: &dyn Bucket,
-    catalogs: &str,
+    versions: &str,
 ) -> anyhow::Result<()> {
     // The newest version sorts first.
-    let (theirs, ours) =
-        (target.list(catalogs, 1).await?.pop(), source.list(catalogs, 1).await?.pop());
+    let Some(theirs) = target.list(versions, 1).await?.pop() else { return Ok(()) };
+    let is_own_past = match source.get(&theirs).await {
+        Err(BucketError::NotFound(_)) => {
+            source.list(versions, 1).await?.pop().is_some_and(|ours| ours < theirs)
+        }
+        ours => ours? == target.get(&theirs).await?,
+    };
+
     ensure!(
-        theirs.is_none() || theirs >= ours,
-        "the object store {} has a newer state of this cluster, which the move would overwrite",
+        is_own_past,
+        "this cluster, or a copy of it, has gone on in {}, and the move would overwrite that",
         target.address()
     );
     Ok(())

@@ -4,10 +4,9 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::ensure;
-use anyhow::{Context as _, bail};
-use catalog::roles::CONTROL_PLANE;
-use catalog::roles::{PAGESERVER, Role};
+use anyhow::{Context as _, bail, ensure};
+use catalog::roles::{CONTROL_PLANE, PAGESERVER, Role};
+use catalog::store::roster_store;
 use catalog::{MAIN, branch_name};
 use clap::Args;
 use control::branches::retention_settings::Period;
@@ -15,7 +14,7 @@ use control::endpoints::Endpoint;
 use control::status::ClusterStatus;
 use futures::StreamExt as _;
 use indicatif::ProgressBar;
-use node::directory::cluster::{Cluster, NewCluster, history_in};
+use node::directory::cluster::{Cluster, HISTORY_KEY, MOVING_FILE, NewCluster, history_in};
 use node::directory::postgres;
 use node::processes::{Process, Processes, control_plane_process};
 use node::supervisor::process_start;
@@ -65,6 +64,9 @@ pub struct Up {
     #[arg(long, value_name = "TENANT", requires = "object_store")]
     #[arg(num_args = 0..=1, require_equals = true)]
     restore: Option<Option<TenantId>>,
+    /// With --restore: do not watch the store first for signs that the old cluster still runs
+    #[arg(long, requires = "restore")]
+    force: bool,
 }
 
 fn parse_address(text: &str) -> anyhow::Result<String> {
@@ -90,7 +92,7 @@ impl Up {
     pub fn run(mut self, options: &Options) -> anyhow::Result<()> {
         let restored = self
             .restore
-            .map(|tenant| restore::run(options, self.new_cluster(), tenant))
+            .map(|tenant| restore::run(options, self.new_cluster(), tenant, self.force))
             .transpose()?;
         self.object_store.take_if(|_| restored.is_some());
         ensure!(
@@ -99,12 +101,15 @@ impl Up {
             options.dir.display()
         );
 
+        if let Some(branches) = restored.as_ref().filter(|_| !options.json) {
+            restore::print_branches(branches)?;
+        }
+
         let ready = Ready { restored, ..self.start(options)? };
         if options.json {
             return print_json(&ready);
         }
 
-        ready.restored.as_deref().map_or(Ok(()), restore::print_branches)?;
         print(format_args!("Varve is up in {}.", ready.dir.display()))?;
         print(format_args!("  Postgres  {}", ready.connection_string.unwrap_or_default()))?;
         print(format_args!("  API       {}", ready.api))?;
@@ -116,6 +121,7 @@ impl Up {
     /// Starts the cluster, and prints only warnings.
     pub fn start(&self, options: &Options) -> anyhow::Result<Ready> {
         let cluster = self.open_or_create(options)?;
+
         let spinner = ProgressBar::new_spinner();
         spinner.enable_steady_tick(Duration::from_millis(100));
         let has_retention_in_file = cluster.settings.profile().has_retention_in_file;
@@ -124,8 +130,7 @@ impl Up {
         }
 
         spinner.set_message("starting the safekeepers and the pageserver");
-        let mut session = Session::new(cluster)?;
-        session.block_on(control_plane_process::start(&session.cluster))?;
+        let mut session = self.start_control_plane(cluster)?;
 
         // Also without a terminal: a start that hangs in CI should leave its reason in the log.
         let report = |line: &str| spinner.suspend(|| warn(line));
@@ -137,12 +142,16 @@ impl Up {
         if let Some(seconds) = self.history.filter(|_| !has_retention_in_file) {
             session.block_on(session.api.put::<Period>("/v1/history", &Period { seconds }))?;
         }
-        if let Some(address) = self
-            .address
-            .as_ref()
-            .filter(|new| session.cluster.settings.address.as_ref() != Some(new))
-        {
-            session = open_to_other_hosts(&session.cluster, address)?;
+        // Each control plane of this version keeps a copy of the roster.
+        if roster_store::read_copy(&session.cluster.dir).is_ok_and(|copy| copy.is_none()) {
+            let advice =
+                "an earlier version runs this cluster: 'varve down' and 'varve up' upgrade it";
+            ensure!(self.address.is_none(), "{advice}, and then it can get an address");
+            warn(advice);
+        }
+        if let Some(address) = self.new_address(&session.cluster) {
+            session = restart_with_address(&session.cluster, address)?;
+            session.block_on(session.api.post::<ClusterStatus>("/v1/up", &()))?;
         }
 
         let dead_safekeepers = status
@@ -163,6 +172,7 @@ impl Up {
             start_endpoints(&session),
         ))?;
         spinner.finish_and_clear();
+        let _ = std::fs::remove_file(options.dir.join(MOVING_FILE));
 
         let Cluster { dir, .. } = session.cluster.clone();
         Ok(Ready {
@@ -171,6 +181,26 @@ impl Up {
             dir,
             restored: None,
         })
+    }
+
+    /// A cluster gets its first address only after this, once its files have taken effect. But the
+    /// address that it has may be gone, or it may be unable to start without one.
+    fn start_control_plane(&self, cluster: Cluster) -> anyhow::Result<Session> {
+        let address = self.new_address(&cluster);
+        if let Some(address) = address.filter(|_| cluster.settings.address.is_some()) {
+            return restart_with_address(&cluster, address);
+        }
+
+        let session = Session::new(cluster)?;
+        match (session.block_on(control_plane_process::start(&session.cluster)), address) {
+            (Err(_), Some(address)) => restart_with_address(&session.cluster, address),
+            (started, _) => started.map(|()| session),
+        }
+    }
+
+    /// The given address, unless `cluster` has it already.
+    fn new_address(&self, cluster: &Cluster) -> Option<&String> {
+        self.address.as_ref().filter(|new| cluster.settings.address.as_ref() != Some(new))
     }
 
     fn new_cluster(&self) -> NewCluster {
@@ -190,7 +220,7 @@ impl Up {
             return Cluster::create(dir, &self.new_cluster());
         }
 
-        let cluster = Cluster::open_as_edited(dir)?;
+        let mut cluster = Cluster::open_as_edited(dir)?;
         cluster.check_local()?;
         if self.object_store.is_some() {
             let present = &cluster.settings.object_store;
@@ -216,6 +246,10 @@ impl Up {
             );
         }
 
+        if let Some(seconds) = retention_without_address(&cluster) {
+            cluster.set_history(seconds)?;
+            cluster = Cluster::open_as_edited(dir)?;
+        }
         confirm::ask(options, || self.loss_of_history(&cluster))?;
         self.change_settings(&cluster)?;
         Cluster::adopt_edits(dir)
@@ -227,7 +261,8 @@ impl Up {
         let in_file = history_in(&cluster.settings.configuration.pageserver);
         let old = process_start::last_configuration(cluster, PAGESERVER)?
             .map_or(in_file, |last| history_in(&last));
-        Ok(confirm::shorter_cluster_history(old, self.history.unwrap_or(in_file)))
+        let new = if cluster.settings.profile().has_retention_in_file { in_file } else { old };
+        Ok(confirm::shorter_cluster_history(old, self.history.unwrap_or(new)))
     }
 
     /// Writes the given Postgres directory and hydration mode into `cluster.toml`.
@@ -277,8 +312,18 @@ impl Up {
     }
 }
 
+/// The retention period that belongs into `cluster.toml` again, if the address was deleted there.
+/// Without it the default would count, and delete history.
+fn retention_without_address(cluster: &Cluster) -> Option<u64> {
+    let roster = roster_store::read_copy(&cluster.dir).ok()??;
+    let settings = &cluster.settings;
+    let is_missing =
+        settings.address.is_none() && !settings.configuration.pageserver.contains_key(HISTORY_KEY);
+    (is_missing && !roster.is_standalone()).then_some(roster.history_seconds)
+}
+
 /// Starts the control plane again with an address. All other processes go on meanwhile.
-fn open_to_other_hosts(cluster: &Cluster, address: &str) -> anyhow::Result<Session> {
+fn restart_with_address(cluster: &Cluster, address: &str) -> anyhow::Result<Session> {
     TcpListener::bind((address, 0))
         .with_context(|| format!("{address} is not an address of this machine"))?;
 
@@ -287,10 +332,15 @@ fn open_to_other_hosts(cluster: &Cluster, address: &str) -> anyhow::Result<Sessi
     processes.keep_stopped(CONTROL_PLANE)?;
     processes.stop(CONTROL_PLANE, STOP_TIMEOUT)?;
     cluster.set_address(address)?;
+    if cluster.settings.configuration.compute.contains_key("settings") {
+        warn(
+            "Postgres's settings in cluster.toml count only while an endpoint runs on this host: \
+             'varve config set' makes them count on all",
+        );
+    }
 
     let session = Session::new(Cluster::adopt_edits(&cluster.dir)?)?;
     session.block_on(control_plane_process::start(&session.cluster))?;
-    session.block_on(session.api.post::<ClusterStatus>("/v1/up", &()))?;
     Ok(session)
 }
 

@@ -11,12 +11,27 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a name in UTF-8")
 }
 
+fn await_archive(cluster: &Cluster) {
+    let written: Lsn = cluster.varve(&["lsn"]).parse().expect("an LSN");
+    let archived = || cluster.json(&["archive", "verify"])["end_lsn"].as_str()?.parse::<Lsn>().ok();
+    eventually("the WAL is in the store", || archived() >= Some(written));
+}
+
 #[test]
 fn a_branchs_setting_overrides_the_clusters_and_that_the_files() {
     let cluster = Cluster::start(&[]);
     cluster.configure("compute", "settings = { work_mem = '5MB', temp_buffers = '5MB' }");
     cluster.varve(&["config", "set", "Work_Mem", "6MB"]);
     cluster.varve(&["config", "set", "log_min_duration_statement", "-1"]);
+    for (name, value, reason) in [
+        ("wrok_mem", "1MB", "unrecognized"),
+        ("work_mem", "banana", "invalid value"),
+        ("port", "1", "cannot be changed"),
+    ] {
+        let (_, message) = cluster.refused(&["config", "set", name, value]);
+        assert!(message.contains(reason), "{message}");
+    }
+
     cluster.varve(&["branch", "create", "dev"]);
     cluster.varve(&["config", "set", "work_mem", "7MB", "--branch", "dev"]);
     cluster.varve(&["branch", "create", "test", "--from", "dev"]);
@@ -44,20 +59,24 @@ fn the_store_moves_and_the_cluster_comes_back_from_it_alone() {
     cluster.varve(&["branch", "create", "dev"]);
     let (url, store) = (cluster.url("main"), cluster.dir.with_file_name("moved"));
 
+    std::os::unix::fs::symlink(cluster.dir.join("objects"), &store).expect("a link");
+    let (_, message) = cluster.refused(&["store", "move", text(&store)]);
+    assert!(message.contains("present store"), "{message}");
+    std::fs::remove_file(&store).expect("a link");
+
+    cluster.varve(&["endpoint", "start", "--replica"]);
     cluster.varve(&["store", "move", text(&store)]);
     std::fs::remove_dir_all(cluster.dir.join("objects")).expect("the old store");
     assert_eq!(query(&url, "INSERT INTO t VALUES (1); SELECT count(*) FROM t"), "1001");
 
-    let written: Lsn = cluster.varve(&["lsn"]).parse().expect("an LSN");
-    let archived = || cluster.json(&["archive", "verify"])["end_lsn"].as_str()?.parse::<Lsn>().ok();
-    eventually("the WAL is in the store", || archived() >= Some(written));
+    await_archive(&cluster);
 
     let password = url.split([':', '@']).nth(2).expect("a password");
     let found = std::process::Command::new("grep").args(["-rlF", password, text(&store)]).output();
     assert_eq!(found.expect("grep runs").stdout, b"");
 
     cluster.varve(&["down", "--delete"]);
-    let up = cluster.json(&["up", "--object-store", text(&store), "--restore"]);
+    let up = cluster.json(&["up", "--object-store", text(&store), "--restore", "--force"]);
     let last_commit = up["restored"][1]["last_commit"].as_str().expect("a time");
     let age = jiff::Timestamp::now().duration_since(last_commit.parse().expect("a time"));
     assert!(up["restored"][1]["branch"] == "main" && (0..120).contains(&age.as_secs()), "{up}");
@@ -66,6 +85,48 @@ fn the_store_moves_and_the_cluster_comes_back_from_it_alone() {
     assert_eq!(query(&cluster.url("main"), "SELECT count(*) FROM t"), "1001");
     assert_eq!(query(&cluster.url("dev"), "SELECT count(*) FROM t"), "1000");
     assert_eq!(cluster.varve(&["history"]), "30d");
+
+    cluster.sql("main", "DELETE FROM t");
+    let replica = cluster.varve(&["connection-string", "--replica"]);
+    eventually("the replica follows", || query(&replica, "SELECT count(*) FROM t") == "0");
+}
+
+/// Hazard H-N89.
+#[test]
+fn a_cluster_that_still_runs_is_not_restored_and_ends_if_that_is_forced() {
+    let old = Cluster::start(&[]);
+    let (store, dir) = (old.dir.join("objects"), old.dir.with_file_name("new"));
+    let varve = |arguments: &[&str]| {
+        let mut command = std::process::Command::new(harness::varve_binary());
+        command
+            .arg("--dir")
+            .arg(&dir)
+            .args(arguments)
+            .env("VARVE_POSTGRES", harness::postgres_dir());
+        command.output().expect("varve runs")
+    };
+    let restore = ["up", "--object-store", text(&store), "--restore"];
+
+    let url = old.url("main");
+    old.sql("main", "CREATE TABLE t AS SELECT 1 a");
+    let message = String::from_utf8_lossy(&varve(&restore).stderr).into_owned();
+    assert!(message.contains("is still running") && !dir.exists(), "{message}");
+
+    await_archive(&old);
+    let forced = varve(&[&restore[..], &["--force"]].concat());
+    let insert = || {
+        let mut psql = std::process::Command::new(harness::postgres_dir().join("bin/psql"));
+        psql.args([&url, "-c", "INSERT INTO t VALUES (2)"]).output().expect("psql runs").status
+    };
+    eventually("the old cluster takes no more commits", || !insert().success());
+    eventually("its node has exited", || old.refused(&["status"]).1.contains("not running"));
+    let (_, message) = old.refused(&["up"]);
+    let rows = varve(&["psql", "--", "-XAtc", "SELECT count(*) FROM t"]);
+    varve(&["down", "--delete"]);
+
+    assert!(forced.status.success(), "{forced:?}");
+    assert!(message.contains("must not start again"), "{message}");
+    assert_eq!(rows.stdout, b"1\n");
 }
 
 /// Hazard H-V14.
@@ -96,6 +157,22 @@ fn one_machine_grows_into_three_hosts_under_load_and_then_leaves() {
         });
         session.batch_execute("SELECT 1").await.expect("no session has ended");
         assert!(hosts.varve(3, &["connection-string"]).contains(&hosts.password));
+
+        // Hazard H-N19: the first host's Postgres takes its clients without the relay.
+        let status = hosts.status(1);
+        let processes = status["processes"].as_array().expect("processes");
+        let is_first = |process: &&serde_json::Value| {
+            process["id"] == "control-plane" && process["node"] == "first"
+        };
+        let pid = processes.iter().find(is_first).and_then(|process| process["pid"].as_i64());
+        // SAFETY: a plain system call, to a process of this test.
+        unsafe { libc::kill(pid.expect("a process") as i32, libc::SIGSTOP) };
+        hosts.commit_through(2).await;
+        let sleeping = session.batch_execute("SELECT pg_sleep(60)").await;
+        assert!(sleeping.is_err(), "a session of the deposed primary goes on");
+        eventually("the hung control plane is replaced", || {
+            hosts.status(2)["problems"] == serde_json::json!([])
+        });
 
         hosts.varve(2, &["node", "drain", "first"]);
         ledger.progress(20).await;

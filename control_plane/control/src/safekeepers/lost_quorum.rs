@@ -16,7 +16,8 @@ use std::cmp::Reverse;
 use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::{Branch, Stage};
-use catalog::roles::safekeeper_id;
+use catalog::placement::SeenEndpoint;
+use catalog::roles::{EndpointKind, safekeeper_id};
 use consensus::{Configuration, Member};
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
@@ -62,8 +63,18 @@ pub fn describe_loss(quorum: &Configuration, disks: &[Member]) -> Option<String>
 /// Refuses to go on if so many members are gone for good that the others cannot know what was
 /// committed.
 pub async fn check(state: &SharedState, quorum: &Configuration) -> Result<(), ApiError> {
-    describe_loss(quorum, &state.storage.answering_members().await)
-        .map_or(Ok(()), |message| Err(ApiError::conflict(ErrorCode::QuorumLost, message)))
+    let has_none =
+        quorum.voters().iter().all(|member| state.storage.safekeeper(member.node_id).is_err());
+    let loss = if has_none && state.node.is_standalone() {
+        Some(
+            "this machine has none of the quorum's safekeepers. Bring them back, or continue \
+              without the commits that only they had: 'varve safekeeper recover'"
+                .into(),
+        )
+    } else {
+        describe_loss(quorum, &state.storage.answering_members().await)
+    };
+    loss.map_or(Ok(()), |message| Err(ApiError::conflict(ErrorCode::QuorumLost, message)))
 }
 
 /// Makes a quorum of the disks that are there, with what is left of every branch.
@@ -120,10 +131,24 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
             for (id, term) in &terms {
                 catalog.branches.change(*id, |branch| branch.quorum_term = *term);
             }
-            Ok(())
+            restart_replicas(catalog)
         })
         .await?;
     Ok(recovered)
+}
+
+/// Takes all replicas from their nodes, so that they start again. They may have replayed WAL that
+/// is lost now, or have started without any.
+fn restart_replicas(catalog: &mut Catalog) -> Result<(), ApiError> {
+    let placed = catalog
+        .live_branches()
+        .filter(|branch| branch.placement(EndpointKind::Replica).node_id.is_some());
+    let replicas: Vec<SeenEndpoint> =
+        placed.map(|branch| SeenEndpoint::of(branch, EndpointKind::Replica)).collect();
+    for replica in &replicas {
+        catalog.release(replica, true)?;
+    }
+    Ok(())
 }
 
 /// The catalog as it will be with a quorum of all safekeepers. Only the number of that quorum is

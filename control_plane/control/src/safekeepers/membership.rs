@@ -118,6 +118,11 @@ pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekee
 /// Starts one more safekeeper on this machine and admits it. Branches can be written all the time.
 pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
     check_has_several(state)?;
+    if state.node.roster.get().nodes.len() > 1 {
+        let message = "other hosts have joined this cluster: 'varve node add' adds a safekeeper";
+        return Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message));
+    }
+
     let _changing = state.change_lock.lock().await;
     complete_change(state).await?;
 

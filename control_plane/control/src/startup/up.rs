@@ -24,6 +24,8 @@ use crate::startup::bootstrap;
 const FIRST_START_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 /// Longest that a start waits to learn whether the object store is the right one.
 const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest that a start waits for the other nodes.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts what is not running, bootstraps the cluster if it has no data, and finishes interrupted
 /// operations. Safe to repeat.
@@ -41,6 +43,7 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     retention_settings::adopt_from_file(state).await?;
     protect_objects(state);
     if let Ok(catalog) = state.catalog.get().await {
+        await_majority(state).await?;
         delete_abandoned(state, &catalog).await?;
         return repair(state).await;
     }
@@ -61,6 +64,16 @@ async fn refuse_older_store(state: &SharedState) -> Result<(), ApiError> {
         Ok(Ok(Some(_))) => state.catalog.refresh().await,
         _ => Ok(()),
     }
+}
+
+/// Fails if too few of the other hosts answer. The node goes on running, and waits for them.
+async fn await_majority(state: &SharedState) -> Result<(), ApiError> {
+    let waiting = state.node.until(|view| view.has_majority().then_some(()));
+    tokio::time::timeout(MAJORITY_TIMEOUT, waiting).await.map_err(|_| {
+        let message = "this node runs, but too few of the others answer: start them, and the \
+                       cluster serves by itself. 'varve status' names them";
+        ApiError::unavailable(ErrorCode::NoQuorum, message)
+    })
 }
 
 /// Keeps the machine's other users out of an object store that is a folder. A failure is reported

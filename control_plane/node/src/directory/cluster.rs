@@ -48,6 +48,8 @@ pub const SAFEKEEPERS_FILE: &str = "safekeepers.toml";
 pub const KEY_FILE: &str = "auth.key";
 /// `auth.keys`, below DIR.
 pub const PUBLIC_KEYS_FILE: &str = "auth.keys";
+/// Exists while `varve store move` has the cluster stopped.
+pub const MOVING_FILE: &str = "moving";
 /// A process's configuration, in its directory.
 pub const CONFIG_FILE: &str = "config.toml";
 /// A process's log, in its directory.
@@ -416,6 +418,9 @@ pub fn role_token_ttl_secs(scope: Scope) -> u64 {
 
 /// The URL of an object store that a user has named; a plain path is a folder.
 pub fn object_store_url(given: &str) -> anyhow::Result<String> {
+    let is_typo = given.to_ascii_lowercase().starts_with("s3:") && !given.contains("://");
+    anyhow::ensure!(!is_typo, "'{given}' is no object store: write s3://BUCKET/PREFIX");
+
     Ok(if given.contains("://") {
         given.to_owned()
     } else {

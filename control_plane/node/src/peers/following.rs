@@ -3,6 +3,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -50,6 +51,7 @@ async fn situation(state: &SharedState, view: &View) -> Situation {
         has_unsettled_change: state.catalog.has_unsettled_change(),
         unknown_callers: state.node.relay.unknown_callers() + signal,
         nodes_without_store: view.nodes_without_store(),
+        writes: state.node.writes.load(Ordering::Relaxed),
         failures: bucket::requests::failures(),
     }
 }
@@ -109,7 +111,12 @@ async fn read_and_report(state: &SharedState, view: &View, what: Read) -> bool {
 async fn read(state: &SharedState, what: Read) -> anyhow::Result<()> {
     let (node, store) = (&state.node, &*state.bucket);
     if node.entry.safekeepers.is_some() && what == Read::Everything {
-        return Ok(read_now(state).await.map(drop)?);
+        let reading = async { Ok(read_now(state).await.map(drop)?) };
+        if node.is_standalone() {
+            return reading.await;
+        }
+        // Until this fails, the other nodes leave control to this one.
+        return bucket::within(store, 2 * STORE_TIMEOUT, reading).await?;
     }
 
     let is_poll = matches!(what, Read::RosterVersion | Read::BothVersions);

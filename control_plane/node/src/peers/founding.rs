@@ -16,8 +16,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use bucket::Bucket;
 use catalog::addresses::{FIRST_BRANCH_PORT, NODE_PORT};
 use catalog::branch::{Branch, Placement};
@@ -46,6 +47,8 @@ use crate::supervisor::tokens::OLD_KEY_FILE;
 const FOUNDER: NodeId = NodeId(1);
 /// Exists while a takeover may have left the password in old versions of the catalog.
 const TAKEOVER_FILE: &str = "takeover";
+/// Longest that a start waits for the stored roster, which it can do without.
+const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a founding node's entry says, as its files have it now.
 struct Facts {
@@ -144,11 +147,12 @@ fn first_roster(cluster: &Cluster) -> Roster {
     roster
 }
 
-/// Makes the node of `cluster`. It asks the object store only if other hosts may have joined, and
+/// Makes the node of `cluster`. It needs the object store only if other hosts may have joined, and
 /// it does not remember them.
 pub async fn found(cluster: Cluster) -> anyhow::Result<Joined> {
     let (dir, settings) = (&cluster.dir, &cluster.settings);
     let bucket = bucket::open(&settings.object_store).await?;
+    let had_key = dir.join(joining::NODE_KEY_FILE).exists();
     let relay = Relay::new(joining::open_identity(dir)?);
 
     let copy = roster_store::read_copy(dir).inspect_err(|error| tracing::warn!("{error:#}"));
@@ -162,6 +166,21 @@ pub async fn found(cluster: Cluster) -> anyhow::Result<Joined> {
         None => first_roster(&cluster),
     };
 
+    let newer = read_newer(&bucket, &roster).await;
+    let newest = newer.as_deref().unwrap_or(&roster);
+    // Only a successor's entry has a ticket, and another key than this node.
+    let is_successor = |entry: &NodeEntry| {
+        !entry.ticket_hash.is_empty() && entry.key.as_ref() != Some(relay.public_key())
+    };
+    ensure!(
+        !(had_key && newest.node(FOUNDER).is_some_and(is_successor)),
+        "another node has taken this one's place, as after 'varve up --restore': the cluster goes \
+         on there, and this folder must not start again"
+    );
+    if newest.nodes.len() > 1 {
+        roster = newest.clone();
+    }
+
     // Only among several hosts does it matter which have FUSE.
     let has_fuse = settings.address.is_some() && joining::has_fuse(&cluster)?;
     let facts = Facts::read(&cluster, relay.public_key(), has_fuse)?;
@@ -171,7 +190,7 @@ pub async fn found(cluster: Cluster) -> anyhow::Result<Joined> {
         .node(FOUNDER)
         .cloned()
         .context("this node was removed from its cluster: its folder can be deleted")?;
-    anyhow::ensure!(
+    ensure!(
         entry.port != 0 || own.nodes.len() == 1,
         "other hosts have joined this cluster: give this one its address with 'varve up --address'"
     );
@@ -188,6 +207,14 @@ pub async fn found(cluster: Cluster) -> anyhow::Result<Joined> {
     Ok(Joined { node, cluster, listener, numbers: None })
 }
 
+/// The stored roster, if the store answers at once and has a newer one than `known`. This folder
+/// may be an old copy, and its pageserver must not fence a successor (hazard H-N89).
+async fn read_newer(bucket: &Arc<dyn Bucket>, known: &Roster) -> Option<Arc<Roster>> {
+    let reading = RosterStore::of_tenant(bucket.clone(), known.tenant_id);
+    let stored = tokio::time::timeout(STORE_TIMEOUT, reading).await.ok()?.ok()?.get();
+    (stored.version > known.version).then_some(stored)
+}
+
 /// Makes the roster in the store say what the files of a founding node say. The caller has read the
 /// catalog, which shows that this is the right store.
 pub async fn register(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
@@ -198,7 +225,10 @@ pub async fn register(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
         if let Some(entry) = roster.node_mut(FOUNDER).ok().filter(|_| adopts) {
             entry.ticket_hash.clone_from(&node.entry.ticket_hash);
         }
-        if node.own_entry(roster).is_ok() {
+        // A folder from before other hosts joined has no address, and must not erase the stored
+        // one.
+        let is_outdated = node.entry.port == 0 && roster.nodes.len() > 1;
+        if node.own_entry(roster).is_ok() && !is_outdated {
             facts.record(roster);
         }
     };

@@ -18,6 +18,8 @@ const RECENT: Duration = Duration::from_secs(60);
 /// Between two checks by the node in control that the store still has the known catalog. Nothing
 /// else shows an idle cluster that its store was restored from a copy (hazard H-N4).
 const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(200);
+/// Between two checks by a standalone node that the cluster is still its own, while it is written.
+const WRITING_INTERVAL: Duration = Duration::from_secs(30);
 /// Between two reads of everything by every node.
 const FULL_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -52,6 +54,8 @@ pub struct Situation {
     pub unknown_callers: u64,
     /// How many nodes say that they cannot reach the store.
     pub nodes_without_store: usize,
+    /// Changes when the pageserver on this node gets new WAL.
+    pub writes: u64,
     /// Counts the failed requests of this process to the store.
     pub failures: u64,
 }
@@ -128,6 +132,13 @@ impl Polls {
             return Some(Read::Roster);
         }
 
+        // A cluster that was restored elsewhere must not go on acknowledging commits here.
+        if situation.is_standalone
+            && situation.writes != self.last.writes
+            && roster_age >= WRITING_INTERVAL
+        {
+            return Some(Read::RosterVersion);
+        }
         if !situation.is_in_control || situation.is_standalone || roster_age < ROSTER_INTERVAL {
             return None;
         }
@@ -215,6 +226,13 @@ mod tests {
         // The rest is for the safekeepers and the pageserver, as with `varve up`.
         let month = 30 * (requests(true) + 2 * requests(false) + 3 * numbers);
         assert!(month < 720_000 - 150_000, "{month}");
+    }
+
+    #[test]
+    fn a_standalone_node_checks_the_roster_only_after_writes() {
+        let idle = Situation { is_standalone: true, is_in_control: true, ..calm() };
+        assert_eq!(reads(idle, 4000), []);
+        assert_eq!(reads(Situation { writes: 1, ..idle }, 600), [(30, Read::RosterVersion)]);
     }
 
     #[test]

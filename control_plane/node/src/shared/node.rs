@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use catalog::addresses::Loopback;
 use catalog::roster::{NodeEntry, Roster};
@@ -48,6 +49,9 @@ pub struct Node {
     pub clock_offsets: Mutex<BTreeMap<NodeId, i64>>,
     /// The key of the first superuser's password, if this or another node has it.
     pub password_key: Mutex<Option<PasswordKey>>,
+    /// The sum of the positions up to which its pageserver has applied WAL. It changes with each
+    /// write.
+    pub writes: AtomicU64,
     view: watch::Sender<View>,
     /// How many [`Operation`]s there are on each timeline.
     operations: Mutex<BTreeMap<TimelineId, usize>>,
@@ -84,6 +88,7 @@ impl Node {
             serving: Mutex::default(),
             clock_offsets: Mutex::default(),
             password_key: Mutex::default(),
+            writes: AtomicU64::new(0),
             operations: Mutex::default(),
         }
     }

@@ -10,7 +10,8 @@ use catalog::roles::{self, EndpointKind};
 use catalog::store::roster_store;
 
 use crate::directory::cluster::{
-    Cluster, KEY_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR,
+    Cluster, KEY_FILE, MOVING_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE,
+    SOCKETS_DIR,
 };
 use crate::directory::local_dirs;
 use crate::directory::password;
@@ -91,6 +92,7 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         "node.key",
         "takeover",
         "restoring",
+        MOVING_FILE,
         password::KEY_FILE,
         roster_store::COPY_FILE,
         "control-plane.log",

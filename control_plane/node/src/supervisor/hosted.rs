@@ -81,6 +81,11 @@ impl Hosted {
         state.node.report(|report| drop(report.endpoints.remove(id)));
     }
 
+    fn in_words(&self) -> String {
+        let kind = if self.seen.kind == EndpointKind::Replica { "replica" } else { "endpoint" };
+        format!("the {kind} of '{}'", self.seen.branch)
+    }
+
     /// Leads no more clients here.
     fn close(&self) {
         self.report(|report| (report.boot_id, report.awaits_confirmation) = (None, false));
@@ -266,8 +271,7 @@ impl Hosted {
         };
         if !is_ready {
             let log = log_tail(&state.cluster.process_log(id));
-            let message =
-                format!("the endpoint of '{}' ended while it started:\n{log}", branch.name);
+            let message = format!("{} ended while it started:\n{log}", self.in_words());
             return Err(ApiError::unavailable(ErrorCode::EndpointStartFailed, message));
         }
         Ok(branch.clone())
@@ -283,8 +287,7 @@ impl Hosted {
         });
 
         launching.await.map_err(|error| internal(error.into()))?.map_err(|error| {
-            let message =
-                format!("the endpoint of '{}' does not start: {error:#}", self.seen.branch);
+            let message = format!("{} does not start: {error:#}", self.in_words());
             ApiError::unavailable(ErrorCode::EndpointStartFailed, message)
         })
     }

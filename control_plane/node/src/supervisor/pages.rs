@@ -5,6 +5,7 @@
 //! which is then restarted. Nothing here is durable.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catalog::roles::PAGESERVER;
@@ -79,6 +80,10 @@ async fn supervise(state: &SharedState, is_new: bool) -> Result<Option<u64>, Api
     }
 
     let Ok(report) = state.storage.pageserver_report().await else { return Ok(None) };
+    let positions = report.timelines.values().filter_map(|timeline| timeline.positions);
+    let sum = positions.map(|positions| positions.ingest_lsn.0).fold(0, u64::wrapping_add);
+    node.writes.store(sum, Ordering::Relaxed);
+
     let configuration =
         process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
     let Some(history_seconds) = configuration.map(|last| history_in(&last)) else {
