@@ -102,7 +102,12 @@ impl World {
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         for id in ids {
             let host = &self.hosts[&id];
+            // A node without the store does not learn of a new one, and refuses its calls.
+            let mut nodes = self.hosts.values().flat_map(|other| &other.node);
+            let is_unknown = nodes.any(|node| node.view.roster.node(id).is_none());
+
             let is_troubled = !is_sound(host)
+                || is_unknown
                 || !can_compute(host)
                 || (some_reach_store && !host.store.works())
                 || host.clock_error != 0
