@@ -84,11 +84,11 @@ async fn keep_probing(
             report(&|report| report.is_failing = true);
         }
 
-        silence.note(
-            elapsed,
-            silent.is_none(),
-            silent.is_some_and(|(_, pid)| pid.is_some_and(wants_to_run)),
-        );
+        // A compute that was suspended together with its Postgres goes on with all its sessions
+        // when it wakes. Where no other host can take over, that is worth waiting for.
+        let may_wake = is_silent && state.node.is_standalone();
+        let is_busy = silent.is_some_and(|(_, pid)| pid.is_some_and(wants_to_run));
+        silence.note(elapsed, silent.is_none(), is_busy || may_wake);
         match silent.filter(|_| silence.unanswered >= LATE) {
             Some((what, _)) if silence.idle >= HUNG => {
                 tracing::error!("{id} hangs, and is killed: {what}");
@@ -96,8 +96,12 @@ async fn keep_probing(
                 let _ = computes::kill(state, id).await;
             }
             Some((what, _)) => {
-                let message =
-                    format!("{id} is overloaded or hangs: {what}. If it hangs, it is restarted");
+                let next = if may_wake {
+                    "'varve endpoint restart' ends it"
+                } else {
+                    "If it hangs, it is restarted"
+                };
+                let message = format!("{id} is overloaded or hangs: {what}. {next}");
                 state.problems.set(ProblemCode::NoAnswer, id, message);
             }
             None => state.problems.clear(ProblemCode::NoAnswer, id),
