@@ -51,7 +51,7 @@ impl World {
     }
 
     /// Lets a node plan and act, if it believes that it is in control. Some actions take effect
-    /// only in the next step, whoever is in control by then.
+    /// only in the next step, even if another node is in control by then.
     pub fn execute(&mut self, id: NodeId) {
         let Some(node) = self.node_mut(id) else { return };
         let mut actions = std::mem::take(&mut node.slow_actions);

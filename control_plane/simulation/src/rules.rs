@@ -74,7 +74,7 @@ pub enum Flaw {
     MissingMajorIsUnseen,
     /// Nothing compares the extensions.
     MissingExtensionIsUnseen,
-    /// The quorum changes whoever answers, and never goes back.
+    /// The quorum changes even if its new members do not answer, and never goes back.
     QuorumChangesBlindly,
     /// A move waits for a node that cannot read of it.
     MoveWaitsForOldHost,

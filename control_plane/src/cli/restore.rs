@@ -76,7 +76,7 @@ pub fn run(
 
         let question = format!(
             "This takes over the cluster {} in {url}. If it still runs elsewhere, it ends within \
-             seconds of its next commit, and what it has not stored by now is lost.",
+             30 s of its next commit, and what it has not stored by now is lost.",
             stored.tenant_id
         );
         confirm::ask(options, || Ok(Some(question)))?;

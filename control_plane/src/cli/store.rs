@@ -170,7 +170,7 @@ async fn copy(cluster: &Cluster, url: &str, is_stopped: bool) -> anyhow::Result<
 }
 
 /// The sizes of the objects below `folder` in `source`. Fails if `target` is that store under
-/// another name, or lies inside it: whoever then deleted the old store would delete the only copy.
+/// another name, or lies inside it: deleting the old store would then delete the only copy.
 ///
 /// Links, mounts and aliases of S3 endpoints do not show in names, so this puts an object into the
 /// one and looks for it in the other.

@@ -1,5 +1,5 @@
 //! Keeps the first superuser's password in the object store, encrypted with a key that only nodes
-//! have. So `varve connection-string` can print it, and whoever reads the store cannot.
+//! have. So `varve connection-string` can print it, and a reader of the store cannot.
 //!
 //! # Crash story
 //! The key is on disk before anything is encrypted with it. A node that has lost it gets it from

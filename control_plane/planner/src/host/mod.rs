@@ -1,4 +1,4 @@
-//! What each node decides about its own host, whoever is in control.
+//! What each node decides about its own host, no matter which node is in control.
 
 pub mod duties;
 pub mod health;
