@@ -88,6 +88,13 @@ pub struct StockFiles(pub PathBuf);
 /// One for all tests of a process.
 pub fn stock_initdb() -> &'static StockFiles {
     static FILES: OnceLock<(tempfile::TempDir, StockFiles)> = OnceLock::new();
+    // Rust does not drop statics.
+    extern "C" fn remove_files() {
+        if let Some((dir, _)) = FILES.get() {
+            let _ = fs::remove_dir_all(dir);
+        }
+    }
+
     let made = FILES.get_or_init(|| {
         let postgres_dir = postgres_dir();
         let owner = Owner::find("postgres").unwrap();
@@ -113,6 +120,9 @@ pub fn stock_initdb() -> &'static StockFiles {
             "--pgdata",
         ]);
         assert!(command.arg(&data).current_dir("/").output().unwrap().status.success());
+
+        // SAFETY: the function takes no arguments, and does not unwind.
+        assert_eq!(unsafe { libc::atexit(remove_files) }, 0);
         (dir, StockFiles(data))
     });
     &made.1

@@ -5,6 +5,7 @@ mod deps;
 mod layers;
 mod redo_check;
 mod references;
+mod scratch;
 mod tidy;
 
 use std::path::{Path, PathBuf};
@@ -110,20 +111,32 @@ fn ci() -> anyhow::Result<()> {
     // The end-to-end tests start the varve program. Built together with the tests: alone it would
     // be built from other features of its libraries, which takes as long again.
     run("cargo", &["build", "--workspace", "--all-targets", "--locked"])?;
-    run("cargo", &["nextest", "run", "--workspace", "--locked"])?;
+    scratch::with_folder(run_tests)
+}
+
+/// Runs all tests, with their temporary files in `scratch`.
+fn run_tests(scratch: &Path) -> anyhow::Result<()> {
+    let tmpdir = format!("TMPDIR={}", scratch.display());
+    let run_there = |command: &[&str]| run("env", &[&[tmpdir.as_str()], command].concat());
+    let nextest = ["cargo", "nextest", "run", "--workspace", "--locked"];
 
     let [own, other, distribution] = POSTGRES_VARIABLES
         .map(|name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test")));
-    let own = own?;
-    let distribution = distribution?;
-    run_profile("other-major", &other?, &own)?;
-    if !distribution.is_empty() {
-        run_profile("distribution", &distribution, &own)?;
+    let (own, other, distribution) = (own?, other?, distribution?);
+    run_there(&nextest)?;
+
+    // The profiles are in `.config/nextest.toml`.
+    for (profile, postgres) in [("other-major", &other), ("distribution", &distribution)] {
+        let first = format!("VARVE_TEST_POSTGRES={postgres}");
+        let second = format!("VARVE_TEST_OTHER_POSTGRES={own}");
+        if !postgres.is_empty() {
+            run_there(&[&[&*first, &*second], &nextest[..], &["--profile", profile]].concat())?;
+        }
     }
 
     // The benchmarks still work; their figures mean nothing here.
-    run("target/debug/bench", &["--tiny"])?;
-    run("target/debug/soak", &["--tiny"])?;
+    run_there(&["target/debug/bench", "--tiny"])?;
+    run_there(&["target/debug/soak", "--tiny"])?;
     if distribution.is_empty() {
         println!(
             "\nNOT RUN: the tests on the distribution's own PostgreSQL, since it has none that \
@@ -131,26 +144,6 @@ fn ci() -> anyhow::Result<()> {
         );
     }
     Ok(())
-}
-
-/// Runs the tests of a profile in `.config/nextest.toml` on the installation `postgres`.
-fn run_profile(profile: &str, postgres: &str, other: &str) -> anyhow::Result<()> {
-    let first = format!("VARVE_TEST_POSTGRES={postgres}");
-    let second = format!("VARVE_TEST_OTHER_POSTGRES={other}");
-    run(
-        "env",
-        &[
-            &first,
-            &second,
-            "cargo",
-            "nextest",
-            "run",
-            "--workspace",
-            "--locked",
-            "--profile",
-            profile,
-        ],
-    )
 }
 
 /// Runs all tests of the redo verifier on `postgres`: a major that is built from its source, or an
