@@ -1,14 +1,22 @@
 //! Finds free ports for listeners whose address is written into a configuration before they listen.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::TcpListener;
+
+use parking_lot::Mutex;
 
 /// Many well-known services listen below this.
 const PORT_MIN: u16 = 10_240;
 /// Where Linux begins to hand out ports to outgoing connections, unless it was told otherwise.
 const EPHEMERAL_MIN: u16 = 32_768;
+/// How many of the ports that it has given out a process remembers.
+const RECENT_MAX: usize = 500;
 
-/// Different ports on loopback on which nothing listens now.
+/// A port stays free until its listener has started, so the next call could find it too.
+static RECENT: Mutex<VecDeque<u16>> = Mutex::new(VecDeque::new());
+
+/// Ports on loopback on which nothing listens now, and that this process has not given out lately.
 ///
 /// They lie below those that the kernel gives to outgoing connections (`ip_local_port_range`). A
 /// port from `bind(0)` would be one of the latter, and some client's connection could have taken it
@@ -23,14 +31,19 @@ pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
         .unwrap_or(EPHEMERAL_MIN);
     let end = if ephemeral_min > PORT_MIN + 1000 { ephemeral_min } else { u16::MAX };
 
-    let mut listeners: Vec<(u16, TcpListener)> = Vec::new();
+    let (mut ports, mut recent) = (Vec::new(), RECENT.lock());
     for _ in 0..1000 + 10 * count {
-        if listeners.len() == count {
-            return Ok(listeners.into_iter().map(|(port, _)| port).collect());
+        if ports.len() == count {
+            let excess = recent.len().saturating_sub(RECENT_MAX);
+            recent.drain(..excess);
+            return Ok(ports);
         }
+
         let port = rand::random_range(PORT_MIN..end);
-        // Each stays in use until all are found, so that none comes twice.
-        listeners.extend(TcpListener::bind(("127.0.0.1", port)).map(|listener| (port, listener)));
+        if !recent.contains(&port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
+            ports.push(port);
+            recent.push_back(port);
+        }
     }
 
     Err(io::Error::new(io::ErrorKind::AddrInUse, "no free ports on loopback"))
@@ -41,14 +54,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_free_and_distinct() {
-        let mut ports = free_ports(20).unwrap();
-        for port in &ports {
-            TcpListener::bind(("127.0.0.1", *port)).unwrap();
+    fn ports_are_free() {
+        for port in free_ports(20).unwrap() {
+            TcpListener::bind(("127.0.0.1", port)).unwrap();
         }
+    }
 
-        ports.sort_unstable();
-        ports.dedup();
-        assert_eq!(ports.len(), 20);
+    #[test]
+    fn no_port_comes_again_soon_although_nothing_listens_yet() {
+        let ports: Vec<u16> = (0..1000).flat_map(|_| free_ports(2).unwrap()).collect();
+        assert!(ports.windows(400).all(|some| !some[1..].contains(&some[0])));
     }
 }
