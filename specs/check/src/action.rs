@@ -43,6 +43,8 @@ pub enum Action {
     Tell { node: usize },
     /// The new members shall go on alone, if they can.
     HandOver,
+    /// The change is taken back: the old members go on alone.
+    TakeBack,
     /// The control plane restarts, and has forgotten what members told it.
     RestartControlPlane,
     /// A node that is no member any more deletes the timeline.

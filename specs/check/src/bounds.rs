@@ -12,6 +12,9 @@ pub struct Bounds {
     pub spares: usize,
     /// How often the quorum's members may change.
     pub member_changes: u32,
+    /// Whether a change may be taken back. A node that was to join may then be chosen again, with
+    /// the copy that it has got meanwhile.
+    pub take_backs: bool,
     /// Proposers; each is one start of a compute.
     pub computes: usize,
     /// Highest term that anyone campaigns for.
@@ -43,6 +46,7 @@ impl Bounds {
         nodes: 3,
         spares: 0,
         member_changes: 0,
+        take_backs: false,
         computes: 3,
         terms: 12,
         records: 12,

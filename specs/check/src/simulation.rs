@@ -98,7 +98,7 @@ fn choose(
         | Action::Join { .. }
         | Action::Tell { .. }
         | Action::Retire { .. } => 1,
-        Action::HandOver | Action::RestartControlPlane => 1,
+        Action::HandOver | Action::TakeBack | Action::RestartControlPlane => 1,
         Action::Settle { .. } => disk_speed,
         _ => 8,
     };

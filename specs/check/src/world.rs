@@ -334,6 +334,7 @@ impl World {
             Action::Join { node, donor } => self.join(node, donor, bounds),
             Action::Tell { node } => self.tell_member(node, bounds),
             Action::HandOver => self.hand_over(bounds),
+            Action::TakeBack => self.control_plane.take_back(),
             Action::RestartControlPlane => self.control_plane.restart(),
             Action::Retire { node } => self.become_new_member(node, bounds),
         }

@@ -26,6 +26,7 @@ fn bounds_of(seed: u64) -> Bounds {
     if seed.is_multiple_of(2) {
         bounds.spares = 1 + seed as usize % 3;
         bounds.member_changes = 3;
+        bounds.take_backs = seed % 8 < 4;
     }
 
     // Disks return to an earlier state only in worlds with fixed members. After a change, the
@@ -82,6 +83,15 @@ fn simulated_worlds_keep_what_was_committed() {
 
     println!("the members changed in {changed} of {count} worlds");
     assert!(named.is_some() || changed > count / 10, "hardly any world changes its members");
+}
+
+#[test]
+fn changes_are_taken_back_while_records_are_committed() {
+    let is_one = |seed: &u64| {
+        let world = simulate(*seed, 400, &bounds_of(*seed)).world;
+        world.control_plane.take_backs > 0 && world.committed.len() > 2
+    };
+    assert!((0..200).filter(is_one).count() > 10);
 }
 
 #[test]
@@ -153,6 +163,7 @@ fn small_worlds_are_safe_in_every_order() {
         nodes: 3,
         spares: 0,
         member_changes: 0,
+        take_backs: false,
         computes: 2,
         terms: 2,
         records: 1,

@@ -4,7 +4,7 @@
 use consensus::{Configuration, Event, Member, Reply, Report, Standing, check_handover};
 use types::{Lsn, Term};
 
-use super::{Party, TimelineCopy, World};
+use super::{Node, Party, TimelineCopy, World};
 use crate::action::Action;
 use crate::bounds::{Bounds, Mutation, START};
 use crate::disk::{Disk, records};
@@ -19,12 +19,19 @@ pub struct ControlPlane {
     reports: Vec<Report>,
     /// The number of changes started so far.
     changes: u32,
+    /// How many of them were taken back.
+    pub take_backs: u32,
 }
 
 impl ControlPlane {
     /// Nothing has changed yet.
     pub fn new(configuration: Configuration) -> ControlPlane {
-        ControlPlane { decided: (configuration, Term(0)), reports: vec![], changes: 0 }
+        ControlPlane {
+            decided: (configuration, Term(0)),
+            reports: vec![],
+            changes: 0,
+            take_backs: 0,
+        }
     }
 
     /// Records a member's answer.
@@ -44,6 +51,16 @@ impl ControlPlane {
         self.reports.clear();
     }
 
+    /// Goes back from the joint configuration to its old members, without asking any of them
+    /// (hazard H-N84).
+    pub(super) fn take_back(&mut self) {
+        let (joint, _) = &mut self.decided;
+        joint.generation.0 += 1;
+        joint.successors.clear();
+        self.reports.clear();
+        self.take_backs += 1;
+    }
+
     fn is_changing(&self) -> bool {
         let (configuration, _) = &self.decided;
         !configuration.successors.is_empty()
@@ -61,7 +78,10 @@ impl World {
 
         let absent = || self.nodes.iter().enumerate().filter(|(_, node)| node.copy.is_none());
         if !self.control_plane.is_changing() && self.control_plane.changes < bounds.member_changes {
-            for (joining, _) in absent() {
+            let may_join = |(_, node): &(usize, &Node)| {
+                node.copy.is_none() || (bounds.take_backs && !configuration.contains(node.member))
+            };
+            for (joining, _) in self.nodes.iter().enumerate().filter(may_join) {
                 let possible = (0..configuration.members.len())
                     .filter(|leaving| self.joint_configuration(*leaving, joining).is_some());
                 actions.extend(possible.map(|leaving| Action::Replace { leaving, joining }));
@@ -73,6 +93,7 @@ impl World {
         }
         if self.control_plane.is_changing() {
             actions.extend([Action::HandOver, Action::RestartControlPlane]);
+            actions.extend(bounds.take_backs.then_some(Action::TakeBack));
         }
 
         for (node, copy) in self.copies() {
@@ -217,9 +238,9 @@ impl World {
             self.perform(&Action::HandOver, bounds);
         }
 
-        // No further change begins.
-        let actions =
-            self.member_actions(&Bounds { member_changes: self.control_plane.changes, ..*bounds });
+        // No further change begins, and none is taken back.
+        let member_changes = self.control_plane.changes;
+        let actions = self.member_actions(&Bounds { member_changes, take_backs: false, ..*bounds });
         for action in actions
             .into_iter()
             .filter(|action| !matches!(action, Action::RestartControlPlane | Action::HandOver))
