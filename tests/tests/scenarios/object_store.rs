@@ -144,6 +144,28 @@ fn a_store_that_is_not_mounted_gets_no_writes() {
 }
 
 #[test]
+fn a_stopped_branch_is_reset_after_the_store_was_restored_from_a_copy() {
+    let cluster = Cluster::start(&[]);
+    let [store, copy] = ["objects", "copy"].map(|name| cluster.dir.join(name));
+    cluster.varve(&["branch", "create", "dev"]);
+    cluster.varve(&["down"]);
+    let copied = std::process::Command::new("cp").arg("-a").args([&store, &copy]).status();
+    assert!(copied.expect("cp runs").success());
+
+    // The safekeepers learn generations that the copy does not have.
+    cluster.varve(&["up"]);
+    cluster.sql("dev", "CREATE TABLE t ()");
+    cluster.varve(&["endpoint", "restart", "dev"]);
+    cluster.varve(&["down"]);
+    std::fs::remove_dir_all(&store).and_then(|()| std::fs::rename(&copy, &store)).expect("folders");
+    std::fs::remove_file(cluster.dir.join("catalog.version")).expect("a file");
+
+    cluster.varve(&["up"]);
+    cluster.varve(&["branch", "reset", "dev"]);
+    assert_eq!(cluster.sql("dev", "SELECT to_regclass('t') IS NULL"), "t");
+}
+
+#[test]
 fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
     in_own_network(async {
         const ALL: &[&str] = &["get", "put", "list", "delete"];

@@ -27,7 +27,27 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Deposes every compute of a branch that was started so far. Returns the branch with the
 /// generation that this took.
 pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Branch, ApiError> {
-    let next_start = |branch: &mut Branch| _ = branch.take_generation(Generation(0));
+    let error = match fence_after(state, branch, Generation(0)).await {
+        Err(error) if error.code == ErrorCode::NoQuorum => error,
+        outcome => return outcome,
+    };
+
+    // If the object store was restored from a copy, the safekeepers know generations that the
+    // catalog has lost.
+    let newest = state.storage.newest_generation(branch.timeline_id).await;
+    match newest {
+        Some(newest) if newest > branch.generation => fence_after(state, branch, newest).await,
+        _ => Err(error),
+    }
+}
+
+/// Takes a generation after the catalog's and after `seen`, and has a majority promise it.
+async fn fence_after(
+    state: &SharedState,
+    branch: &Branch,
+    seen: Generation,
+) -> Result<Branch, ApiError> {
+    let next_start = |branch: &mut Branch| _ = branch.take_generation(seen);
     let branch =
         state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await?;
 
