@@ -197,8 +197,8 @@ impl Cluster {
         self.varve(&["up"]);
     }
 
-    /// Runs a `varve` command to its end, whether it succeeds or not.
-    pub fn output(&self, arguments: &[&str]) -> Output {
+    /// A `varve` command for this cluster.
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(varve_binary());
         command
             .arg("--dir")
@@ -206,7 +206,12 @@ impl Cluster {
             .args(arguments)
             .env("VARVE_POSTGRES", postgres_dir())
             .envs(self.environment.iter().cloned());
-        command.output().expect("varve runs")
+        command
+    }
+
+    /// Runs a `varve` command to its end, whether it succeeds or not.
+    pub fn output(&self, arguments: &[&str]) -> Output {
+        self.command(arguments).output().expect("varve runs")
     }
 
     /// Runs a `varve` command that must succeed, and returns what it printed.

@@ -91,6 +91,61 @@ fn the_store_moves_and_the_cluster_comes_back_from_it_alone() {
     eventually("the replica follows", || query(&replica, "SELECT count(*) FROM t") == "0");
 }
 
+#[test]
+fn an_interrupted_move_of_the_store_goes_on_and_starts_the_cluster() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 1000) a");
+    let (url, store) = (cluster.url("main"), cluster.dir.with_file_name("moved"));
+    let arguments = ["store", "move", text(&store)];
+
+    let mut moving = cluster.command(&arguments).spawn().expect("varve runs");
+    eventually("it stops the cluster", || cluster.dir.join("run/cluster.stopped").exists());
+    moving.kill().and_then(|()| moving.wait()).expect("a process");
+
+    cluster.varve(&arguments);
+    std::fs::remove_dir_all(cluster.dir.join("objects")).expect("the old store");
+    assert_eq!(query(&url, "SELECT count(*) FROM t"), "1000");
+}
+
+#[test]
+fn a_cluster_whose_address_is_deleted_keeps_its_retention_period() {
+    in_own_network(async {
+        let cluster = Cluster::start(&["--history", "30d"]);
+        cluster.varve(&["up", "--address", "127.0.0.2"]);
+        cluster.varve(&["down"]);
+
+        let file = cluster.dir.join("cluster.toml");
+        let settings = std::fs::read_to_string(&file).expect("settings");
+        let without = settings.strip_prefix("address = \"127.0.0.2\"\n").expect("an address");
+        std::fs::write(&file, without).expect("settings");
+
+        cluster.varve(&["up"]);
+        assert_eq!(cluster.varve(&["history"]), "30d");
+    });
+}
+
+#[test]
+fn a_first_host_changes_its_address_and_does_not_delete_the_store_of_the_others() {
+    in_own_network(async {
+        let mut hosts = Hosts::without_nodes();
+        hosts.object_store = text(&hosts.dir(1).join("objects")).into();
+        hosts.varve(1, &["up", "--address", &hosts.address(1)]);
+        hosts.add(2);
+        hosts.add(3);
+        hosts.await_ready();
+
+        let message = hosts.refused(1, &["down", "--delete"]);
+        assert!(message.contains("other hosts keep their data"), "{message}");
+
+        let moved = hosts.address(9);
+        hosts.varve(1, &["up", "--address", &moved]);
+        eventually("the others reach it there", || {
+            let status = hosts.status(2);
+            status["nodes"][0]["address"] == moved && status["problems"] == serde_json::json!([])
+        });
+    });
+}
+
 /// Hazard H-N89.
 #[test]
 fn a_cluster_that_still_runs_is_not_restored_and_ends_if_that_is_forced() {

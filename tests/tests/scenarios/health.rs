@@ -1,5 +1,6 @@
 //! Hosts that are alive and do not serve, and work that is spread over those that do.
 
+use std::fs::File;
 use std::time::{Duration, Instant};
 
 use harness::{Cluster, Hosts, eventually, in_own_network, query};
@@ -23,6 +24,44 @@ fn a_postmaster_that_hangs_is_named_and_replaced() {
 
     eventually("it is named", || has_problem(&cluster.json(&["status"]), "no-answer"));
     eventually("clients get in again", || query(&url, "SELECT 1") == "1");
+}
+
+/// Without its signing key, the node has no token for the compute that it probes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compute_that_refuses_its_probes_is_not_taken_for_hung() {
+    let cluster = Cluster::start(&[]);
+    let session = Cluster::connect(&cluster.url("main")).await.expect("a connection");
+
+    let (key, away) = (cluster.dir.join("auth.key"), cluster.dir.with_file_name("key"));
+    std::fs::rename(&key, &away).expect("a key");
+    let sleeping = session.batch_execute("SELECT pg_sleep(16)").await;
+    std::fs::rename(&away, &key).expect("a key");
+
+    sleeping.expect("the session goes on");
+}
+
+#[test]
+fn a_role_serves_although_its_log_cannot_be_written() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["down", "safekeeper-1", "safekeeper-2"]);
+
+    let config = cluster.dir.join("safekeeper-1/config.toml");
+    let full = File::options().write(true).open("/dev/full").expect("a device");
+    let mut command = cluster.command(&["role", "safekeeper", "--config"]);
+    let mut safekeeper = command.arg(config).stderr(full).spawn().expect("varve runs");
+
+    let url = cluster.url("main");
+    let commit = cluster.command(&["psql", "--", "-c", "CREATE TABLE t ()"]).spawn();
+    let mut commit = commit.expect("varve runs");
+    eventually("the commit has its majority, or the safekeeper has exited", || {
+        [&mut commit, &mut safekeeper].iter_mut().any(|one| matches!(one.try_wait(), Ok(Some(_))))
+    });
+    let tables = query(&url, "SELECT count(*) FROM pg_tables WHERE tablename = 't'");
+
+    for process in [&mut commit, &mut safekeeper] {
+        process.kill().and_then(|()| process.wait()).expect("a process");
+    }
+    assert_eq!(tables, "1");
 }
 
 /// Hazard H-N88.

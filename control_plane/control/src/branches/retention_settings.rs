@@ -81,6 +81,7 @@ async fn change_for_cluster(state: &SharedState, seconds: u64) -> Result<(), Api
     }
 
     if state.profile().has_retention_in_file {
+        state.cluster.check_edits().map_err(internal)?;
         state.cluster.set_history(seconds).map_err(internal)?;
     }
     set_in_roster(&state.node, seconds).await?;

@@ -240,9 +240,9 @@ impl Cluster {
         )
     }
 
-    /// Puts the cluster's retention period into `cluster.toml`.
+    /// Puts the cluster's retention period into `cluster.toml`. That makes the file the good copy,
+    /// so the caller must have checked it.
     pub fn set_history(&self, seconds: u64) -> anyhow::Result<()> {
-        self.check_edits()?;
         let file = self.dir.join(SETTINGS_FILE);
         let text = with_history(&Toml::read(&file)?.text, seconds);
         toml::from_str::<Settings>(&text).ok().with_context(|| {
