@@ -225,11 +225,12 @@ impl Roster {
         matches!(self.nodes.as_slice(), [only] if only.port == 0)
     }
 
-    /// The number of the node that has this safekeeper.
+    /// The number of the node that has this safekeeper. Only the node that has founded the cluster
+    /// can have one with another number than its own.
     pub fn node_of_safekeeper(&self, id: NodeId) -> NodeId {
         let has_it =
-            |node: &&NodeEntry| self.is_standalone() || node.safekeeper_ids().contains(&id);
-        self.nodes.iter().find(has_it).map_or(id, |node| node.node_id)
+            |first: &&NodeEntry| self.is_standalone() || first.safekeeper_ids().contains(&id);
+        self.nodes.first().filter(has_it).map_or(id, |first| first.node_id)
     }
 
     /// The node with this number, to be changed.

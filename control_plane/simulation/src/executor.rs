@@ -263,12 +263,12 @@ impl World {
 
     /// Deposes all computes of a branch, and returns it with the generation that this took.
     pub fn fence(&mut self, id: NodeId, branch: &Branch) -> Option<Branch> {
-        let take = |branch: &mut Branch| _ = branch.take_generation(Generation(0));
+        let promise = self.timelines.get(&branch.timeline_id).filter(|_| self.has_quorum(id));
+        let promised = promise.map(|(promised, _)| *promised);
+        let take = |branch: &mut Branch| _ = branch.take_generation(promised.unwrap_or_default());
         let fenced = self.change_catalog(id, |catalog| Ok(catalog.change_branch(branch, take)?))?;
 
-        let (promised, _) =
-            self.timelines.get(&branch.timeline_id).filter(|_| self.has_quorum(id))?;
-        (*promised < fenced.generation).then_some(())?;
+        promised?;
         self.timelines.insert(branch.timeline_id, (fenced.generation, self.now));
         Some(fenced)
     }

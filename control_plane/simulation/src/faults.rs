@@ -169,7 +169,11 @@ impl World {
         self.cuts.retain(|(from, to)| *from != id && *to != id);
         let host = self.host(id);
         *host.store.access.lock() = Access::Works;
-        (host.disk, host.clock_error, host.is_broken) = (Disk::Works, 0, false);
+        // Load ends by itself, with a pause before the next.
+        if !matches!(host.disk, Disk::Slow(_)) {
+            host.disk = Disk::Works;
+        }
+        (host.clock_error, host.is_broken) = (0, false);
         (host.has_postgres, host.has_extension) = (true, true);
         self.boot(id);
     }

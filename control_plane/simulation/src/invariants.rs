@@ -19,6 +19,8 @@ use crate::world::{Disk, Host, Phase, World};
 
 /// After this long at rest, reports have travelled and probes have spoken.
 const SETTLING_TIME: Duration = Duration::from_secs(12);
+/// A report reaches all nodes within this time.
+const REPORT_TIME: Duration = Duration::from_secs(3);
 /// See [`Invariant::EndpointsServe`].
 const RECOVERY_TIME: Duration = Duration::from_secs(25);
 pub const SEARCH_TIME: Duration = Duration::from_secs(60);
@@ -105,9 +107,14 @@ impl World {
             // A node without the store does not learn of a new one, and refuses its calls.
             let mut nodes = self.hosts.values().flat_map(|other| &other.node);
             let is_unknown = nodes.any(|node| node.view.roster.node(id).is_none());
+            let is_outdated = host
+                .node
+                .as_ref()
+                .is_some_and(|node| node.view.roster.node_id_last < self.roster.node_id_last);
 
             let is_troubled = !is_sound(host)
                 || is_unknown
+                || is_outdated
                 || !can_compute(host)
                 || (some_reach_store && !host.store.works())
                 || host.clock_error != 0
@@ -126,17 +133,22 @@ impl World {
         }
     }
 
-    /// Checks the moves that the node `id` has planned.
+    fn is_healthy(&self, id: NodeId) -> bool {
+        self.hosts[&id].troubled_at.is_none_or(|at| self.now - at > TROUBLE_MEMORY)
+    }
+
+    /// Checks the moves that the node `id` has planned, if it can carry them out.
     pub fn check_moves(&mut self, id: NodeId, actions: &[Planned]) {
         let Some(catalog) = self
             .node(id)
-            .filter(|_| !actions.is_empty())
+            .filter(|_| !actions.is_empty() && self.hosts[&id].store.works())
             .and_then(|node| node.view.catalog.clone())
         else {
             return;
         };
         let is_rebalancing = self.node(id).is_some_and(|node| node.view.roster.is_rebalancing);
         let mut gains: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut moved = None;
 
         for planned in actions {
             let origin = match &planned.action {
@@ -147,6 +159,7 @@ impl World {
                         branch.placement(seen.kind).node_id.filter(|origin| origin != target);
                     if origin.is_some() && self.has_free_choice(id, branch, seen.kind) {
                         *gains.entry(*target).or_default() += 1;
+                        moved = Some(Subject::Endpoint(branch, seen.kind));
                     }
                     origin
                 }
@@ -158,10 +171,7 @@ impl World {
                 _ => None,
             };
 
-            let is_healthy = |origin: &NodeId| {
-                self.hosts[origin].troubled_at.is_none_or(|at| self.now - at > TROUBLE_MEMORY)
-            };
-            if origin.as_ref().is_some_and(is_healthy) {
+            if origin.is_some_and(|origin| self.is_healthy(origin)) {
                 self.violate(
                     Invariant::HealthyWorkStays,
                     format!("{}: {}", planned.what, planned.why),
@@ -169,13 +179,12 @@ impl World {
             }
         }
 
-        let Some(node) = self.node(id).filter(|_| !gains.is_empty()) else { return };
+        let (Some(node), Some(moved)) = (self.node(id), moved) else { return };
         let placer = Placer::new(&node.view, &node.history, self.clocks(id));
         let load = |id: NodeId| placer.load(id) + gains.get(&id).copied().unwrap_or_default();
-        let Ok(main) = catalog.branch(catalog::MAIN) else { return };
-        let is_fine = |id: &NodeId| {
-            placer.objections(Subject::Endpoint(main, EndpointKind::Primary), *id).is_empty()
-        };
+
+        let is_fine =
+            |id: &NodeId| self.is_healthy(*id) && placer.objections(moved, *id).is_empty();
         let least = node
             .view
             .able(NodeRole::Compute)
@@ -257,9 +266,10 @@ impl World {
         // at any time.
         let is_searching = self.ledger.broken_at.is_some_and(|at| self.now - at < SEARCH_TIME)
             || self.roster.is_rebalancing;
-        let Some((branch, kind)) =
-            wanted_endpoints(&catalog).find(|(branch, kind)| !self.is_serving(branch, *kind))
-        else {
+        let is_down = |(branch, kind): &(&Branch, EndpointKind)| {
+            !self.is_serving(branch, *kind) && !self.waits_for_extension(branch, *kind)
+        };
+        let Some((branch, kind)) = wanted_endpoints(&catalog).find(is_down) else {
             self.ledger.served_at = self.now;
             self.check_clients(&catalog);
             return rest > STALE_READS_MAX + SETTLING_TIME / 2;
@@ -279,6 +289,21 @@ impl World {
         false
     }
 
+    /// Whether an endpoint does without its extension, because it has lately failed on a host that
+    /// has it. That host gets its next chance only after a backoff.
+    fn waits_for_extension(&self, branch: &Branch, kind: EndpointKind) -> bool {
+        let work = Subject::Endpoint(branch, kind).work();
+        let is_avoided = |id: &NodeId| {
+            self.running().into_iter().any(|own| {
+                self.node(own).is_some_and(|node| {
+                    node.history.failed_at(work, *id, self.clocks(own)).is_some()
+                })
+            })
+        };
+        self.is_running(branch, kind)
+            && self.hosts.iter().any(|(id, host)| host.has_extension && is_avoided(id))
+    }
+
     fn check_control(&mut self) {
         // Control changes hands when a node finds that the store is away, which may be late.
         if self.is_busy {
@@ -290,8 +315,14 @@ impl World {
                 && self.roster.node(*id).is_some()
         };
         let controllers: Vec<NodeId> = self.running().into_iter().filter(is_in_control).collect();
-        if controllers.iter().filter(|id| self.hosts[id].store.works()).count() > 1 {
-            return self.violate(Invariant::OneController, format!("{controllers:?} are"));
+        let are_several = controllers.iter().filter(|id| self.hosts[id].store.works()).count() > 1;
+        let since = self.ledger.rivals_since.take().unwrap_or(self.now).max(self.disturbed_at);
+        if are_several {
+            self.ledger.rivals_since = Some(since);
+            if self.now - since > REPORT_TIME {
+                self.violate(Invariant::OneController, format!("{controllers:?} are"));
+            }
+            return;
         }
 
         let wrong = self.hosts.values().filter(|host| host.clock_error != 0).count();

@@ -63,9 +63,8 @@ impl World {
         let now = self.now;
 
         for other in roster.nodes.iter().map(|node| node.node_id).filter(|other| *other != id) {
-            let answerer = self.node(other).filter(|node| node.view.roster.node(id).is_some());
-            let mut told =
-                answerer.filter(|_| self.can_call(id, other)).map(|node| node.view.reports_for(id));
+            let answerer = self.node(other).filter(|_| self.can_call(id, other));
+            let mut told = answerer.map(|node| node.view.reports_for(id));
             if self.has(Flaw::ReportsAreNotPassedOn) {
                 told.iter_mut().for_each(|told| told.retain(|about, _| *about == other));
             }
@@ -118,7 +117,7 @@ impl World {
         }
 
         if node.view.own().reaches_store != has_read {
-            node.view.own_mut().reaches_store = has_read;
+            node.view.set_reaches_store(has_read);
             self.is_busy = true;
         }
     }
@@ -181,6 +180,7 @@ impl World {
             roster_version: view.roster.version,
             catalog_version: view.catalog.as_ref().map_or(0, |catalog| catalog.version),
             is_cut_from_pageserver: duties::is_cut_from_pageserver(view, &node.history, now),
+            lacks_quorum: !view.can_commit(id),
             health: self.probe(id, node),
             disks: view.roster.node(id).map(|entry| {
                 entry.safekeeper_ids().iter().filter_map(|id| self.disk_of(*id)).collect()
@@ -203,6 +203,7 @@ impl World {
                 .iter()
                 .map(|(id, compute)| (id.clone(), compute.report.clone()))
                 .collect(),
+            voters: own.voters.clone(),
             unreachable: own.unreachable.clone(),
             taken_ports: BTreeSet::new(),
             renewals: BTreeMap::new(),
@@ -390,8 +391,9 @@ impl World {
     fn keep_running(&mut self, id: NodeId, branch: &Branch, compute: &mut Compute) {
         let is_primary = compute.seen.kind == EndpointKind::Primary;
         let promised = self.timelines.get(&branch.timeline_id).map(|(generation, _)| *generation);
-        if is_primary && promised != Some(compute.generation) && self.has_quorum(id) {
-            // It hears of its successor, and stays down for this placement.
+        if is_primary && promised != Some(compute.generation) && self.meets_every_majority(id) {
+            // A safekeeper that has voted for its successor says so. It then stays down for this
+            // placement.
             (compute.phase, compute.report.boot_id, compute.report.is_down) =
                 (Phase::Down(Duration::MAX), None, true);
             return;

@@ -113,6 +113,7 @@ impl World {
             Command::SetState(_) => self.roster.nodes.choose(&mut self.random)?.name.clone(),
             _ => branch.name.clone(),
         };
+        self.restore.iter_mut().for_each(|restore| restore.is_calm = false);
         let outcome = match command {
             Command::Create => self.create_branch(id, branch),
             Command::Delete if branch.name == MAIN => None,
@@ -144,10 +145,7 @@ impl World {
             "{command:?} {subject} at n{id}: {}",
             if outcome.is_some() { "done" } else { "refused" }
         ));
-        self.restore
-            .iter_mut()
-            .filter(|restore| restore.began_at < self.now)
-            .for_each(|restore| restore.is_calm = false);
+
         self.disturbed_at = self.now;
         outcome
     }

@@ -31,7 +31,7 @@ pub enum Invariant {
     ControllerHasRightClock,
     /// At rest, all endpoints serve within 25 seconds, if a majority, able hosts and the store can
     /// reach each other. It may take a minute where endpoints have to find out which hosts are
-    /// broken.
+    /// broken, and an endpoint does without an extension while it avoids the hosts that have it.
     EndpointsServe,
     /// At rest, a node that takes clients can lead them to their endpoint.
     ClientsAreNotTrapped,

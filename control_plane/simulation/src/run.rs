@@ -75,7 +75,9 @@ impl World {
         let mut roster = Roster::new(TENANT, String::new(), 3600);
         add_node(&mut roster, &[]);
 
-        let mut count = [3, 3, 3, 3, 4, 5, 5, 5, 6, 7, 8, 9][random.random_range(0..12)];
+        // Most faults need few nodes, and a world's cost grows with their square.
+        let many = random.random_range(6..=9);
+        let mut count = [3, 3, 3, 3, 3, 4, 4, 5, 5, many][random.random_range(0..10)];
         if random.random_ratio(1, 4) {
             count = random.random_range(1..=3);
             roster.nodes[0].safekeepers = Some([1, 2, 3].map(NodeId).into());

@@ -129,6 +129,8 @@ pub struct Ledger {
     pub broken_at: Option<Duration>,
     /// When all endpoints last served.
     pub served_at: Duration,
+    /// Since when several nodes are in control.
+    pub rivals_since: Option<Duration>,
     /// Since when each node holds clients that it cannot lead anywhere.
     pub trapped_since: BTreeMap<NodeId, Duration>,
 }
@@ -207,12 +209,11 @@ impl World {
         }
     }
 
-    /// Whether the node on `from` can call the one on `to`.
+    /// Whether the node on `from` can call the one on `to`, which must know it.
     pub fn can_call(&self, from: NodeId, to: NodeId) -> bool {
-        let is_listed = |id| self.roster.node(id).is_some();
         self.node(from).is_some()
-            && self.node(to).is_some()
-            && is_listed(to)
+            && self.node(to).is_some_and(|node| node.view.roster.node(from).is_some())
+            && self.roster.node(to).is_some()
             && !self.cuts.contains(&(from, to))
     }
 
@@ -243,6 +244,13 @@ impl World {
             && self.is_linked(from, id)
     }
 
+    /// Whether every majority of the quorum has a member that is linked to `from`.
+    pub fn meets_every_majority(&self, from: NodeId) -> bool {
+        let is_away =
+            |member: Member| !self.is_linked(from, self.roster.node_of_safekeeper(member.node_id));
+        self.catalog.as_ref().is_some_and(|catalog| !catalog.quorum.has_majority(is_away))
+    }
+
     pub fn has_quorum(&self, from: NodeId) -> bool {
         let works = |member| self.member_works(member, from);
         self.catalog.as_ref().is_some_and(|catalog| catalog.quorum.has_majority(works))
@@ -262,8 +270,16 @@ impl World {
         branch.branch_id.0 % 2 == 1
     }
 
-    /// Whether clients of an endpoint get answers, and on a primary their commits.
+    /// Whether an endpoint [runs](World::is_running), with the extension if it uses that.
     pub fn is_serving(&self, branch: &Branch, kind: EndpointKind) -> bool {
+        let has_extension = |id| self.hosts[&id].has_extension;
+        self.is_running(branch, kind)
+            && (!World::uses_extension(branch)
+                || branch.placement(kind).node_id.is_some_and(has_extension))
+    }
+
+    /// Whether clients of an endpoint get answers, and on a primary their commits.
+    pub fn is_running(&self, branch: &Branch, kind: EndpointKind) -> bool {
         let Some(id) = branch.placement(kind).node_id else { return false };
         let compute =
             self.node(id).and_then(|node| node.computes.get(&kind.process_id(&branch.name)));
@@ -277,7 +293,6 @@ impl World {
             && (leads || kind == EndpointKind::Replica)
             && self.can_write(id)
             && self.has_pageserver(id)
-            && (self.hosts[&id].has_extension || !World::uses_extension(branch))
     }
 
     /// Brings [`World::roster`] and [`World::catalog`] up to date.

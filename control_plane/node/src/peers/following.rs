@@ -96,7 +96,7 @@ async fn read_and_report(state: &SharedState, view: &View, what: Read) -> bool {
     state.update_view().await;
     let is_empty = outcome.is_ok() && !state.catalog.exists().await;
     node.storage.lock().is_empty = is_empty;
-    node.report(|report| report.reaches_store = outcome.is_ok());
+    node.change_view(|view| view.set_reaches_store(outcome.is_ok()));
     match &outcome {
         Ok(()) => node.problems.clear(ProblemCode::StoreAway, ""),
         Err(error) => {
@@ -161,7 +161,7 @@ pub async fn read_now(state: &SharedState) -> Result<bool, ApiError> {
 
     state.update_view().await;
     state.node.problems.clear(ProblemCode::StoreAway, "");
-    state.node.report(|report| report.reaches_store = true);
+    state.node.change_view(|view| view.set_reaches_store(true));
     Ok(has_stopped_pageserver)
 }
 

@@ -72,10 +72,13 @@ pub async fn run(state: Arc<SharedState>, main: Handle) {
             lacks_postgres: found.lacks_postgres,
             clock_error,
         };
-        let is_cut = node.decide(duties::is_cut_from_pageserver);
+        let (is_cut, can_commit) = node.decide(|view, history, now| {
+            (duties::is_cut_from_pageserver(view, history, now), view.can_commit(view.own_id))
+        });
         node.report(|report| {
             report.health = health;
             report.is_cut_from_pageserver = is_cut;
+            report.lacks_quorum = !can_commit;
             report.extensions.clone_from(&found.extensions);
         });
     }

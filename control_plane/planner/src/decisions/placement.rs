@@ -13,7 +13,8 @@ use catalog::roster::{NodeEntry, NodeRole, NodeState};
 use types::NodeId;
 
 use crate::observed::deadlines::Now;
-use crate::observed::history::{Condition, History, Work};
+use crate::observed::history::{CUT_MIN, Condition, History, Work};
+use crate::observed::report::Report;
 use crate::observed::view::View;
 
 /// After a partition heals, nodes that were isolated still report the others as unreachable for a
@@ -155,10 +156,18 @@ impl<'a> Placer<'a> {
 
     /// Whether a node acts on changes of the catalog, as far as can be told.
     pub fn follows_catalog(&self, id: NodeId) -> bool {
-        self.view.reports.get(&id).is_some_and(|report| {
-            !report.health.hangs()
-                && !self.has_lasted(Condition::Behind(id, report.catalog_version), FOLLOW_TIMEOUT)
-        })
+        let report = self.view.reports.get(&id);
+        report.is_some_and(|report| !report.health.hangs() && !self.stays_behind(id, report))
+    }
+
+    fn stays_behind(&self, id: NodeId, report: &Report) -> bool {
+        self.has_lasted(Condition::Behind(id, report.catalog_version), FOLLOW_TIMEOUT)
+    }
+
+    /// The node itself may not know: without the object store, it does not learn of a new node that
+    /// has got the pageserver.
+    fn stays_cut_from_pageserver(&self, id: NodeId) -> bool {
+        self.has_lasted(Condition::CutFromPageserver(id), CUT_MIN)
     }
 
     /// The best node for `subject`, and the gravest objection to it. That may be its present node.
@@ -212,6 +221,8 @@ impl<'a> Placer<'a> {
             Objection::NoStore if matches!(subject, Subject::Pageserver) => {
                 self.has_lasted(Condition::WithoutStore(id), TROUBLE_GRACE)
             }
+            // After an outage of the store, some node is the first to read it again.
+            Objection::NoStore => self.has_lasted(Condition::HasController, FOLLOW_TIMEOUT),
             Objection::Hangs
             | Objection::DiskFull
             | Objection::NoPostgres
@@ -254,40 +265,58 @@ impl<'a> Placer<'a> {
 
         // An endpoint that serves needs no object store.
         let is_serving = endpoint.is_some_and(|endpoint| endpoint.boot_id.is_some());
-        note(!is_serving && !self.follows_catalog(id), Objection::NoStore);
+        note(!is_serving && self.stays_behind(id, report), Objection::NoStore);
 
         let is_cut = view.roster.pageserver.is_some_and(|owner| view.is_cut(id, owner));
-        note(is_cut && (report.is_cut_from_pageserver || !is_present), Objection::CutOff);
+        note(is_cut && (!is_present || self.stays_cut_from_pageserver(id)), Objection::CutOff);
         note(!view.can_commit(id), Objection::NoQuorum);
         note(report.health.lacks_postgres, Objection::NoPostgres);
         note(report.health.clock_error.is_some(), Objection::WrongClock);
 
-        let mut needed = self.history.extensions_of(subject.work());
-        let lacks =
-            |name| report.extensions.as_ref().is_some_and(|offered| !offered.contains(name));
-        note(needed.any(lacks), Objection::MissingExtension);
+        note(self.lacks_extension(subject.work(), report), Objection::MissingExtension);
         all
     }
 
-    /// Whether no node that could run endpoints, or none that could be in control, reaches a
+    /// Whether none of the best nodes for endpoints, or none that could be in control, reaches a
     /// pageserver on the node `id`.
     fn lacks_readers(&self, id: NodeId, is_present: bool) -> bool {
         let view = self.view;
         let is_cut = |node: &NodeEntry| {
-            let has_lasted = view.reports[&node.node_id].is_cut_from_pageserver;
-            view.is_cut(node.node_id, id) && (has_lasted || !is_present)
+            view.is_cut(node.node_id, id)
+                && (!is_present || self.stays_cut_from_pageserver(node.node_id))
         };
+        let all_are_cut =
+            |nodes: Vec<&NodeEntry>| !nodes.is_empty() && nodes.into_iter().all(is_cut);
+
+        view.has_cuts()
+            && (all_are_cut(self.best_for_endpoints())
+                || all_are_cut(view.able(NodeRole::Control).collect()))
+    }
+
+    /// The nodes that could run all endpoints if they reached the pageserver. If there are none,
+    /// those that could run some.
+    fn best_for_endpoints(&self) -> Vec<&'a NodeEntry> {
+        let view = self.view;
         let can_serve = |node: &&NodeEntry| {
             let health = view.reports[&node.node_id].health;
             view.can_commit(node.node_id) && !health.lacks_postgres && !health.disk_is_full
         };
+        let suits_all = |node: &&NodeEntry| {
+            view.wanted_endpoints().all(|(branch, kind)| {
+                let work = Subject::Endpoint(branch, kind).work();
+                !self.lacks_extension(work, &view.reports[&node.node_id])
+                    && self.history.failed_at(work, node.node_id, self.now).is_none()
+            })
+        };
 
-        let all_are_cut =
-            |nodes: Vec<&NodeEntry>| !nodes.is_empty() && nodes.into_iter().all(is_cut);
-        let has_cut = view.reports.keys().any(|other| view.is_cut(*other, id));
-        has_cut
-            && (all_are_cut(view.able(NodeRole::Compute).filter(can_serve).collect())
-                || all_are_cut(view.able(NodeRole::Control).collect()))
+        let able = view.able(NodeRole::Compute).filter(can_serve);
+        let (for_all, for_some): (Vec<_>, Vec<_>) = able.partition(suits_all);
+        if for_all.is_empty() { for_some } else { for_all }
+    }
+
+    fn lacks_extension(&self, work: Work, report: &Report) -> bool {
+        let Some(offered) = &report.extensions else { return false };
+        self.history.extensions_of(work).any(|name| !offered.contains(name))
     }
 }
 

@@ -8,14 +8,12 @@ use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 
 use crate::observed::deadlines::Now;
-use crate::observed::history::{Condition, History};
+use crate::observed::history::{CUT_MIN, Condition, History};
 use crate::observed::view::View;
 
 /// A node without a majority ends its endpoints after this time: they may have successors, and
 /// their sessions would read the past (hazard H-N19).
 pub const ALONE_MAX: Duration = Duration::from_secs(10);
-/// A node that is lost is so to all others within this time. After it, the network is at fault.
-const CUT_MIN: Duration = Duration::from_secs(3);
 
 /// The endpoints that this node should run, by the ids of their processes. `None` while it has no
 /// catalog: then it starts nothing and stops nothing.

@@ -14,8 +14,10 @@ use catalog::roster::NodeRole;
 use types::{Generation, NodeId};
 
 use crate::observed::deadlines::{self, Deadlines, Now, Verdict};
-use crate::observed::view::View;
+use crate::observed::view::{Snapshot, View};
 
+/// A node that is lost is so to all others within this time. After it, the network is at fault.
+pub const CUT_MIN: Duration = Duration::from_secs(3);
 /// After a move, the same work stays where it is for this long. The backoff doubles with each
 /// further move, so that hosts which are only slow do not pass it around (hazard H-N9).
 const MOVE_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -41,8 +43,12 @@ pub enum Condition {
     HasMajority,
     /// They do not.
     IsAlone,
+    /// Some node is in control.
+    HasController,
     /// This node cannot reach that one, although others can.
     OnlyOthersHear(NodeId),
+    /// That node and the pageserver's cannot reach each other, although the latter is not lost.
+    CutFromPageserver(NodeId),
     /// The probes of that node have found something.
     Unhealthy(NodeId),
     /// That node cannot commit, and another one could.
@@ -87,6 +93,8 @@ struct Past {
 pub struct History {
     /// The uptime at which each condition that holds now became true.
     since: BTreeMap<Condition, Duration>,
+    /// The view from which the conditions were last computed.
+    last: Option<Snapshot>,
     work: BTreeMap<Work, Past>,
     /// The last boot id that each node has reported.
     boot_ids: BTreeMap<NodeId, u64>,
@@ -104,12 +112,19 @@ impl History {
     /// Takes in the present view. Call this after each change of the view, and several times a
     /// second.
     pub fn observe(&mut self, view: &View, now: Now) {
-        self.boot_ids.extend(view.reports.iter().map(|(id, report)| (*id, report.boot_id)));
+        let has_changed = !self.last.as_ref().is_some_and(|last| last.is_of(view));
+        if has_changed {
+            self.last = Some(view.snapshot());
+            self.boot_ids.extend(view.reports.iter().map(|(id, report)| (*id, report.boot_id)));
 
-        let since = |condition| self.since.get(&condition).copied().unwrap_or(now.uptime);
-        self.since = conditions(view).into_iter().map(|holds| (holds, since(holds))).collect();
+            let since = |condition| self.since.get(&condition).copied().unwrap_or(now.uptime);
+            self.since = conditions(view).into_iter().map(|holds| (holds, since(holds))).collect();
+        }
 
-        self.observe_work(view, now.uptime);
+        // Time alone changes only what is remembered of moves and failures.
+        if has_changed || self.work.values().any(Past::has_memories) {
+            self.observe_work(view, now.uptime);
+        }
         if now.uptime >= self.polled_at + deadlines::POLL_INTERVAL {
             self.polled_at = now.uptime;
             self.poll_deadlines(view, now);
@@ -213,6 +228,10 @@ impl History {
 }
 
 impl Past {
+    fn has_memories(&self) -> bool {
+        self.last_move.is_some() || !self.failures.is_empty()
+    }
+
     fn observe(
         &mut self,
         node_id: Option<NodeId>,
@@ -224,9 +243,9 @@ impl Past {
 
         // A node that has come back as a new process had really died, and may have been repaired.
         self.last_move
-            .take_if(|last| now - last.at >= CALM || boot_id(last.origin.0) != last.origin.1);
+            .take_if(|last| now >= last.at + CALM || boot_id(last.origin.0) != last.origin.1);
         self.failures.retain(|id, failure| {
-            failure.boot_id == boot_id(*id) && now - failure.last_seen_at < 2 * CALM_MAX
+            failure.boot_id == boot_id(*id) && now < failure.last_seen_at + 2 * CALM_MAX
         });
 
         // A move that begins with a clean stop leaves the work without a node for a moment, and
@@ -258,12 +277,15 @@ impl Past {
 fn conditions(view: &View) -> Vec<Condition> {
     let mut all =
         vec![if view.has_majority() { Condition::HasMajority } else { Condition::IsAlone }];
+    all.extend(view.able(NodeRole::Control).next().map(|_| Condition::HasController));
     let newest = view.reports.values().map(|report| report.catalog_version).max().unwrap_or(0);
     let newest = newest.max(view.catalog.as_ref().map_or(0, |catalog| catalog.version));
 
+    let owner = view.roster.pageserver.filter(|owner| !view.is_lost(*owner));
     for (id, report) in &view.reports {
         let mut note = |holds: bool, condition| all.extend(holds.then_some(condition));
         note(view.is_cut(view.own_id, *id) && !view.is_lost(*id), Condition::OnlyOthersHear(*id));
+        note(owner.is_some_and(|owner| view.is_cut(*id, owner)), Condition::CutFromPageserver(*id));
         note(report.health != Default::default(), Condition::Unhealthy(*id));
         note(report.catalog_version < newest, Condition::Behind(*id, report.catalog_version));
         note(

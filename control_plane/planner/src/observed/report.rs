@@ -26,6 +26,8 @@ pub struct Report {
     pub catalog_version: u64,
     /// The version of the catalog whose ports it has opened.
     pub routed_version: Option<u64>,
+    /// The quorum in its catalog.
+    pub voters: Option<Arc<Voters>>,
     /// The ports for endpoints that another program has on its host.
     pub taken_ports: BTreeSet<u16>,
     /// The nodes from which it has heard nothing for too long.
@@ -37,6 +39,9 @@ pub struct Report {
     pub reaches_store: bool,
     /// For some seconds it has not reached the pageserver's node, although others do.
     pub is_cut_from_pageserver: bool,
+    /// It [cannot commit](crate::observed::view::View::can_commit). Others could come to another
+    /// result, if it reaches a node of which they hear nothing.
+    pub lacks_quorum: bool,
     /// It was asked to end.
     pub is_stopping: bool,
     /// Whether it does all that it should.
@@ -61,6 +66,15 @@ pub struct Report {
     pub renewals: BTreeMap<BranchId, u64>,
     /// The endpoints that it runs, starts or stops, by the ids of their processes.
     pub endpoints: BTreeMap<String, EndpointReport>,
+}
+
+/// The nodes of a quorum's members.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Voters {
+    /// The quorum's generation.
+    pub generation: Generation,
+    /// A node is listed once for each member that it has.
+    pub nodes: Vec<NodeId>,
 }
 
 /// What keeps a host from serving. The default is a healthy host.

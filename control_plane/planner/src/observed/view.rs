@@ -17,7 +17,7 @@ use catalog::roster::{NodeEntry, NodeRole, Roster};
 use types::{NodeId, TimelineId};
 
 use crate::observed::heartbeat::Reports;
-use crate::observed::report::{EndpointReport, Report};
+use crate::observed::report::{EndpointReport, Report, Voters};
 
 /// One node's picture of the cluster: the desired state, and the nodes' reports.
 #[derive(Clone, Debug)]
@@ -32,13 +32,44 @@ pub struct View {
     pub reports: Reports,
     /// What each node that it can reach has told it last.
     told: BTreeMap<NodeId, Reports>,
+    /// The newest quorum that any node has reported, also one that is no longer heard.
+    newest_voters: Option<Arc<Voters>>,
+}
+
+/// Tells cheaply whether a view has changed. The shared values of a view are copied when they
+/// change, so their addresses show that.
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    roster: Arc<Roster>,
+    catalog: Option<Arc<Catalog>>,
+    reports: Vec<Arc<Report>>,
+}
+
+impl Snapshot {
+    pub fn is_of(&self, view: &View) -> bool {
+        Arc::ptr_eq(&self.roster, &view.roster)
+            && self.catalog.as_ref().map(Arc::as_ptr) == view.catalog.as_ref().map(Arc::as_ptr)
+            && self.reports.iter().map(Arc::as_ptr).eq(view.reports.values().map(Arc::as_ptr))
+    }
 }
 
 impl View {
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        let reports = self.reports.values().cloned().collect();
+        Snapshot { roster: self.roster.clone(), catalog: self.catalog.clone(), reports }
+    }
+
     /// The view of a node that has not heard from any other.
     pub fn new(own_id: NodeId, roster: Arc<Roster>, own: Report) -> View {
         let reports = [(own_id, Arc::new(own))].into();
-        let mut view = View { own_id, roster, catalog: None, reports, told: BTreeMap::new() };
+        let mut view = View {
+            own_id,
+            roster,
+            catalog: None,
+            reports,
+            told: BTreeMap::new(),
+            newest_voters: None,
+        };
         view.update();
         view
     }
@@ -53,12 +84,29 @@ impl View {
         Arc::make_mut(self.reports.entry(self.own_id).or_default())
     }
 
+    /// Notes whether the last read from the object store has succeeded.
+    pub fn set_reaches_store(&mut self, reaches_store: bool) {
+        if self.own().reaches_store != reaches_store {
+            self.own_mut().reaches_store = reaches_store;
+            self.update();
+        }
+    }
+
     /// Takes in a newer desired state.
     pub fn set_desired(&mut self, roster: Arc<Roster>, catalog: Option<Arc<Catalog>>) {
         let has_started = |id: &NodeId| roster.node(*id).is_some_and(|node| node.key.is_some());
         self.told.retain(|id, _| has_started(id));
         if !self.own().unreachable.iter().all(has_started) {
             self.own_mut().unreachable.retain(has_started);
+        }
+
+        let voters = catalog.as_ref().map(|catalog| {
+            let members = catalog.quorum.members.iter();
+            let nodes = members.map(|member| roster.node_of_safekeeper(member.node_id)).collect();
+            Arc::new(Voters { generation: catalog.quorum.generation, nodes })
+        });
+        if self.own().voters != voters {
+            self.own_mut().voters = voters;
         }
 
         (self.roster, self.catalog) = (roster, catalog);
@@ -106,6 +154,10 @@ impl View {
             }
         }
 
+        let reported = self.reports.values().flat_map(|report| &report.voters);
+        let known = self.newest_voters.iter().chain(reported);
+        self.newest_voters = known.max_by_key(|voters| voters.generation).cloned();
+
         let has_majority = self.is_majority(|id| self.hears(id));
         if self.own().has_majority != has_majority {
             self.own_mut().has_majority = has_majority;
@@ -128,6 +180,9 @@ impl View {
     ///
     /// The successors of a joint quorum do not count: if too many of them are lost, some node must
     /// still be in control, to take the change back.
+    ///
+    /// A node that cannot read the catalog goes by the newest quorum that it has heard of. It might
+    /// be a majority of an older one, and would then go on serving beside its successors.
     fn is_majority(&self, holds: impl Fn(NodeId) -> bool) -> bool {
         let (mut all, mut holding) = (0, 0);
         let mut count = |node_id| {
@@ -135,12 +190,9 @@ impl View {
             holding += usize::from(holds(node_id));
         };
 
-        match &self.catalog {
-            Some(catalog) => {
-                for member in &catalog.quorum.members {
-                    count(self.roster.node_of_safekeeper(member.node_id));
-                }
-            }
+        let own = self.own();
+        match if own.reaches_store { &own.voters } else { &self.newest_voters } {
+            Some(voters) => voters.nodes.iter().copied().for_each(count),
             None => {
                 let voting = |node: &&NodeEntry| node.should_vote() && node.key.is_some();
                 for node in self.roster.nodes.iter().filter(voting) {
@@ -166,22 +218,34 @@ impl View {
         self.cannot_reach(one, other) || self.cannot_reach(other, one)
     }
 
+    /// Whether any node says that it cannot reach another.
+    pub fn has_cuts(&self) -> bool {
+        self.reports.values().any(|report| !report.unreachable.is_empty())
+    }
+
     /// Whether a node and a majority cannot reach each other. A node that is cut off itself reports
     /// all others as unreachable, but is no majority (hazard H-N9).
     pub fn is_lost(&self, id: NodeId) -> bool {
-        self.is_majority(|other| self.is_cut(other, id))
+        // This node refuses the calls of nodes that were added while it could not read the roster.
+        let is_refused = |other| id == self.own_id && self.roster.node(other).is_none();
+        self.has_cuts() && self.is_majority(|other| self.is_cut(other, id) || is_refused(other))
     }
 
     /// Whether a compute on this node would find a majority of safekeepers that can write.
     pub fn can_commit(&self, id: NodeId) -> bool {
         let Some(catalog) = &self.catalog else { return true };
+        let own = self.reports.get(&id);
         catalog.quorum.has_majority(|member| {
             let other = self.roster.node_of_safekeeper(member.node_id);
-            let works = |report: &Arc<Report>| {
+            let works = |report: &Report| {
                 let answers = report.disks.as_ref().is_none_or(|disks| disks.contains(&member));
                 answers && !report.health.hangs() && !report.health.disk_is_full
             };
-            self.reports.get(&other).is_some_and(works) && !self.is_cut(id, other)
+            let is_linked = |report: &Report| {
+                !report.unreachable.contains(&id)
+                    && !own.is_some_and(|own| own.unreachable.contains(&other))
+            };
+            self.reports.get(&other).is_some_and(|report| works(report) && is_linked(report))
         })
     }
 
@@ -199,18 +263,14 @@ impl View {
 
     /// The node that is in control: the first that is able, and that lacks the least.
     pub fn controller(&self) -> Option<NodeId> {
+        // Nodes must agree on this, so the rank goes only by what each node says about itself.
         let rank = |node: &&NodeEntry| {
-            let Report { is_cut_from_pageserver, health, .. } = *self.reports[&node.node_id];
+            let Report { lacks_quorum, is_cut_from_pageserver, health, .. } =
+                *self.reports[&node.node_id];
             // Only bootstrap needs Postgres.
             let cannot_bootstrap = health.lacks_postgres && self.catalog.is_none();
             let troubles = (health.clock_error.is_some(), cannot_bootstrap, health.disk_is_full);
-            (
-                !self.can_commit(node.node_id),
-                is_cut_from_pageserver,
-                troubles,
-                node.state,
-                node.node_id,
-            )
+            (lacks_quorum, is_cut_from_pageserver, troubles, node.state, node.node_id)
         };
         self.able(NodeRole::Control).min_by_key(rank).map(|node| node.node_id)
     }
