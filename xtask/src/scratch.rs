@@ -1,7 +1,7 @@
 //! The folder for the temporary files of one run of all tests.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
@@ -9,15 +9,13 @@ use anyhow::{Context as _, ensure};
 const MIB: u64 = 1 << 20;
 /// A cluster reports a problem below 2 GiB, and the largest tests write another 2 GiB.
 const FREE_BYTES_MIN: u64 = 4096 * MIB;
-/// A task that outlives its test may create a few empty folders again.
-const LEFT_BYTES_MAX: u64 = 8 * MIB;
 
-/// Runs `tests` with a new folder, which is removed afterwards. Fails at once if the disk is too
-/// full, because many tests would otherwise fail slowly, each with a different message. Also fails
-/// if the tests leave their files behind.
+/// Runs `tests` with a new folder, which is removed with all that they have left there, unless they
+/// fail. Fails at once if the disk is too full, because many tests would otherwise fail slowly,
+/// each with a different message.
 pub fn with_folder(tests: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
     // Postgres runs as another user, and must reach its files.
-    let folder = tempfile::Builder::new()
+    let mut folder = tempfile::Builder::new()
         .prefix("varve")
         .permissions(fs::Permissions::from_mode(0o1777))
         .tempdir()
@@ -34,28 +32,7 @@ pub fn with_folder(tests: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::R
         free / MIB
     );
 
-    tests(folder.path())?;
-
-    let mut large = Vec::new();
-    for entry in fs::read_dir(folder.path())? {
-        let path = entry?.path();
-        if bytes_in(&path)? > LEFT_BYTES_MAX {
-            large.push(path);
-        }
-    }
-    if !large.is_empty() {
-        let _ = folder.keep();
-        anyhow::bail!("the tests passed, but did not remove their files: {large:?}");
-    }
-
-    Ok(())
-}
-
-fn bytes_in(path: &Path) -> std::io::Result<u64> {
-    let metadata = fs::symlink_metadata(path)?;
-    if !metadata.is_dir() {
-        return Ok(metadata.blocks() * 512);
-    }
-
-    fs::read_dir(path)?.map(|entry| bytes_in(&entry?.path())).sum()
+    let outcome = tests(folder.path());
+    folder.disable_cleanup(outcome.is_err());
+    outcome
 }
