@@ -26,7 +26,7 @@ use node::processes::{CLUSTER, Processes};
 use node::shared::blocking;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
-use node::supervisor::{hosting, pages, probes, supervision, tokens};
+use node::supervisor::{computes, hosting, pages, probes, supervision, tokens};
 use planner::observed::view::View;
 use safekeeper::{Registration, Verdict};
 use tokio::task::JoinSet;
@@ -220,12 +220,13 @@ async fn keep_renewing_registration(
 /// Ends the roles of a node that has no place in the cluster any more. A clean stop would write
 /// WAL, and archive it beside that of the node's successor (hazard H-N89).
 async fn kill_roles(state: &SharedState) -> anyhow::Result<()> {
-    let processes = state.processes.clone();
+    let (processes, cluster) = (state.processes.clone(), state.cluster.clone());
     let kill = move || {
         processes.keep_stopped(CLUSTER)?;
         let mut roles = processes.list();
         roles.retain(|process| process.record.id != CONTROL_PLANE);
-        roles.iter().try_for_each(|process| processes.stop(&process.record.id, Duration::ZERO))
+        roles.iter().try_for_each(|process| processes.stop(&process.record.id, Duration::ZERO))?;
+        computes::clean_up_after_all(&cluster)
     };
     Ok(blocking::run(kill).await?)
 }

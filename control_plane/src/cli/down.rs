@@ -11,7 +11,7 @@ use node::directory::cluster::{Cluster, OBJECTS_DIR};
 use node::directory::{local_dirs, mistakes};
 use node::peers::joining::PLACE_FILE;
 use node::processes::{CLUSTER, Processes};
-use node::supervisor::cluster_deletion;
+use node::supervisor::{cluster_deletion, computes};
 use serde_json::json;
 
 use crate::cli::{Options, confirm, print, print_json, warn};
@@ -52,7 +52,8 @@ impl Down {
             return stop_some(&processes, &self.processes, options.json);
         }
         stop_all(&processes)?;
-        if let Err(error) = local_dirs::delete_outside(&cluster) {
+        let cleaned = computes::clean_up_after_all(&cluster);
+        if let Err(error) = cleaned.and(local_dirs::delete_outside(&cluster)) {
             warn(format_args!("{error:#}"));
         }
 

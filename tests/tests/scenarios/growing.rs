@@ -175,6 +175,8 @@ fn a_cluster_that_still_runs_is_not_restored_and_ends_if_that_is_forced() {
     };
     eventually("the old cluster takes no more commits", || !insert().success());
     eventually("its node has exited", || old.refused(&["status"]).1.contains("not running"));
+    let data = old.dir.join("endpoint-main/local/data");
+    eventually("its mount is gone", || data.read_dir().is_ok());
     let (_, message) = old.refused(&["up"]);
     let rows = varve(&["psql", "--", "-XAtc", "SELECT count(*) FROM t"]);
     varve(&["down", "--delete"]);

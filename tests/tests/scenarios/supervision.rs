@@ -137,3 +137,16 @@ fn a_start_that_waits_says_what_for() {
     up.kill().and_then(|()| up.wait()).expect("a child");
     assert!(is_named);
 }
+
+/// Hazard H-D47.
+#[test]
+fn a_stop_removes_the_mount_of_a_compute_that_was_killed_with_everything_else() {
+    let cluster = Cluster::start(&[]);
+    cluster.signal_all("", libc::SIGSTOP);
+    cluster.signal_all("", libc::SIGKILL);
+    let data = cluster.dir.join("endpoint-main/local/data");
+    eventually("the mount is dead", || data.read_dir().is_err());
+
+    cluster.varve(&["down"]);
+    data.read_dir().expect("a plain directory");
+}

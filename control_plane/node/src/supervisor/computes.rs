@@ -19,9 +19,11 @@ use wire::compute;
 use wire::http::{ApiError, ErrorCode};
 use wire::port::free_ports;
 
+use crate::directory::cluster::Cluster;
 use crate::directory::private_files::make_private_dir;
 use crate::directory::settings::postgres_for;
 use crate::directory::{local_dirs, postgres};
+use crate::processes::Processes;
 use crate::processes::api_client::ApiClient;
 use crate::processes::background::log_tail;
 use crate::shared::blocking;
@@ -200,6 +202,17 @@ pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
         compute_ctl::clean_up_after(&local_dirs::of_compute(&cluster, &id)?)
     };
     blocking::run(kill).await
+}
+
+/// Removes the mounts and processes that killed computes have left, where no supervision will do
+/// that.
+pub fn clean_up_after_all(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut dead = Processes::new(&cluster.dir).list();
+    dead.retain(|process| process.record.role == Role::Compute && !process.running);
+    dead.iter()
+        .map(|process| &process.record.local_dir)
+        .filter(|dir| local_dirs::is_own(cluster, dir))
+        .try_for_each(|dir| compute_ctl::clean_up_after(dir))
 }
 
 /// The port that an endpoint had before, so that connection strings stay right, or a temporary one
