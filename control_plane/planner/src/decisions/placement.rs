@@ -263,9 +263,12 @@ impl<'a> Placer<'a> {
         let is_failing = endpoint.is_some_and(|endpoint| endpoint.is_failing);
         note(is_failing && view.has_pageserver(), Objection::Failing);
 
-        // An endpoint that serves needs no object store.
+        // An endpoint that serves needs no object store. One that was fenced needs it, to learn its
+        // next generation.
         let is_serving = endpoint.is_some_and(|endpoint| endpoint.boot_id.is_some());
+        let is_fenced = endpoint.is_some_and(|endpoint| endpoint.fenced_by.is_some());
         note(!is_serving && self.stays_behind(id, report), Objection::NoStore);
+        note(is_fenced && !report.reaches_store, Objection::NoStore);
 
         let is_cut = view.roster.pageserver.is_some_and(|owner| view.is_cut(id, owner));
         note(is_cut && (!is_present || self.stays_cut_from_pageserver(id)), Objection::CutOff);
@@ -326,9 +329,29 @@ mod tests {
 
     use catalog::testing::catalog;
     use jiff::Timestamp;
+    use types::Generation;
 
     use super::*;
+    use crate::observed::report::EndpointReport;
     use crate::observed::view::tests::views;
+
+    #[test]
+    fn a_fenced_endpoint_cannot_stay_on_a_node_without_the_store() {
+        let mut main = catalog().branch("main").unwrap().clone();
+        main.placement.node_id = Some(NodeId(1));
+        let subject = Subject::Endpoint(&main, EndpointKind::Primary);
+        let mut seen = views(3, &[]).remove(0);
+        seen.set_reaches_store(false);
+        let (history, now) =
+            (History::default(), Now { clock: Timestamp::MIN, uptime: Duration::ZERO });
+
+        for fenced_by in [None, Some(Generation(7))] {
+            let report = EndpointReport { fenced_by, ..EndpointReport::default() };
+            seen.own_mut().endpoints.insert("endpoint-main".into(), report);
+            let objections = Placer::new(&seen, &history, now).objections(subject, NodeId(1));
+            assert_eq!(objections.contains(&Objection::NoStore), fenced_by.is_some());
+        }
+    }
 
     /// Hazard H-N15.
     #[test]
