@@ -218,6 +218,18 @@ impl View {
         self.cannot_reach(one, other) || self.cannot_reach(other, one)
     }
 
+    /// Whether the node `id` refuses the calls of `caller` because it cannot read the roster that
+    /// names it.
+    pub fn does_not_know(&self, id: NodeId, caller: NodeId) -> bool {
+        let is_outdated = |report: &Arc<Report>| {
+            !report.reaches_store && report.roster_version < self.roster.version
+        };
+        // A node lists as unreachable only those that it knows.
+        self.reports.get(&id).is_some_and(is_outdated)
+            && self.cannot_reach(caller, id)
+            && !self.cannot_reach(id, caller)
+    }
+
     /// Whether any node says that it cannot reach another.
     pub fn has_cuts(&self) -> bool {
         self.reports.values().any(|report| !report.unreachable.is_empty())
@@ -226,7 +238,8 @@ impl View {
     /// Whether a node and a majority cannot reach each other. A node that is cut off itself reports
     /// all others as unreachable, but is no majority (hazard H-N9).
     pub fn is_lost(&self, id: NodeId) -> bool {
-        // This node refuses the calls of nodes that were added while it could not read the roster.
+        // Nodes that were added while this one could not read the roster are missing in its view.
+        // It refuses their calls, so they count it as unreachable, and it must do the same.
         let is_refused = |other| id == self.own_id && self.roster.node(other).is_none();
         self.has_cuts() && self.is_majority(|other| self.is_cut(other, id) || is_refused(other))
     }
@@ -263,6 +276,10 @@ impl View {
 
     /// The node that is in control: the first that is able, and that lacks the least.
     pub fn controller(&self) -> Option<NodeId> {
+        // A node of an earlier version takes the first that is able, whatever that one lacks.
+        let is_mixed =
+            self.able(NodeRole::Control).any(|node| !self.reports[&node.node_id].has_planner);
+
         // Nodes must agree on this, so the rank goes only by what each node says about itself.
         let rank = |node: &&NodeEntry| {
             let Report { lacks_quorum, is_cut_from_pageserver, health, .. } =
@@ -270,7 +287,8 @@ impl View {
             // Only bootstrap needs Postgres.
             let cannot_bootstrap = health.lacks_postgres && self.catalog.is_none();
             let troubles = (health.clock_error.is_some(), cannot_bootstrap, health.disk_is_full);
-            (lacks_quorum, is_cut_from_pageserver, troubles, node.state, node.node_id)
+            let lacks = (!is_mixed).then_some((lacks_quorum, is_cut_from_pageserver, troubles));
+            (lacks, node.state, node.node_id)
         };
         self.able(NodeRole::Control).min_by_key(rank).map(|node| node.node_id)
     }
@@ -386,6 +404,19 @@ pub(crate) mod tests {
 
         assert!(views[0].hears(NodeId(2)));
         assert_eq!([1, 2, 3].map(|id| views[0].can_call(NodeId(id))), [true, false, true]);
+    }
+
+    /// Hazard H-N18.
+    #[test]
+    fn a_node_does_not_leave_control_to_one_of_an_earlier_version_which_would_not_take_it() {
+        for (has_planner, expected) in [(true, 2), (false, 1)] {
+            let mut views = views(3, &[]);
+            views[0].own_mut().lacks_quorum = true;
+            views[1].own_mut().has_planner = has_planner;
+            let told = views[1].reports_for(NodeId(1));
+            views[0].receive(NodeId(2), told);
+            assert_eq!(views[0].controller(), Some(NodeId(expected)));
+        }
     }
 
     /// Hazards H-N9 and H-N83, for every way in which five nodes can be cut from each other.
