@@ -267,7 +267,7 @@ impl World {
         let is_searching = self.ledger.broken_at.is_some_and(|at| self.now - at < SEARCH_TIME)
             || self.roster.is_rebalancing;
         let is_down = |(branch, kind): &(&Branch, EndpointKind)| {
-            !self.is_serving(branch, *kind) && !self.waits_for_extension(branch, *kind)
+            !self.is_serving(branch, *kind) && !self.waits_for_extension(branch, *kind, &group)
         };
         let Some((branch, kind)) = wanted_endpoints(&catalog).find(is_down) else {
             self.ledger.served_at = self.now;
@@ -289,9 +289,9 @@ impl World {
         false
     }
 
-    /// Whether an endpoint does without its extension, because it has lately failed on a host that
-    /// has it. That host gets its next chance only after a backoff.
-    fn waits_for_extension(&self, branch: &Branch, kind: EndpointKind) -> bool {
+    /// Whether an endpoint does without its extension, because it has lately failed on each host of
+    /// `group` that has it. Those get their next chance only after a backoff.
+    fn waits_for_extension(&self, branch: &Branch, kind: EndpointKind, group: &[NodeId]) -> bool {
         let work = Subject::Endpoint(branch, kind).work();
         let is_avoided = |id: &NodeId| {
             self.running().into_iter().any(|own| {
@@ -300,8 +300,11 @@ impl World {
                 })
             })
         };
-        self.is_running(branch, kind)
-            && self.hosts.iter().any(|(id, host)| host.has_extension && is_avoided(id))
+        let could_serve = |id: &&NodeId| {
+            can_compute(&self.hosts[id])
+                && self.roster.node(**id).is_some_and(|node| node.is(NodeRole::Compute))
+        };
+        self.is_running(branch, kind) && group.iter().filter(could_serve).all(is_avoided)
     }
 
     fn check_control(&mut self) {

@@ -133,7 +133,14 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     let Some((target, _)) = placer.choose(subject).filter(is_better) else {
         if !view.roster.is_standalone() {
             let what = format!("move {id} from {name}");
-            plan.wait(ObstacleKind::NoNode, &id, what, format!("{why}, and {NO_NODE}"));
+            let why_not = match placer.choose_except(subject, Some(origin)) {
+                Some((other, Some(objection))) => {
+                    let objection = objection.describe(&view.roster.name_of(other));
+                    format!("{why}, and no other node is better: {objection}")
+                }
+                _ => format!("{why}, and {NO_NODE}"),
+            };
+            plan.wait(ObstacleKind::NoNode, &id, what, why_not);
         }
         return;
     };
@@ -147,7 +154,12 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
         && view.reports.get(&origin).is_some_and(|report| report.reaches_store)
     {
         placer.note_move(Some(origin), Some(target));
-        return plan.act(assign(subject, Some(origin), None), &id, format!("stop and {what}"), why);
+        return plan.act(
+            assign(view, subject, Some(origin), None),
+            &id,
+            format!("stop and {what}"),
+            why,
+        );
     }
 
     let backoff = placer.history.move_backoff(subject.work(), placer.now);
@@ -158,7 +170,7 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     }
 
     placer.note_move(Some(origin), Some(target));
-    plan.act(assign(subject, Some(origin), Some(target)), &id, what, why);
+    plan.act(assign(view, subject, Some(origin), Some(target)), &id, what, why);
 }
 
 /// Places `subject`, which has no node, once its last process has stopped.
@@ -190,7 +202,12 @@ fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     };
     placer.note_move(None, Some(target));
     let what = format!("start {id} on {}", view.roster.name_of(target));
-    plan.act(assign(subject, None, Some(target)), &id, what, "it should run, and has no node");
+    plan.act(
+        assign(view, subject, None, Some(target)),
+        &id,
+        what,
+        "it should run, and has no node",
+    );
 }
 
 /// Deposes primaries that should have stopped, on nodes that do not learn of it. One that has a
@@ -260,7 +277,7 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
     let (id, name) = (id_of(subject), view.roster.name_of(origin));
     let why = format!("{name} has more to run than another node");
     plan.act(
-        assign(subject, Some(origin), None),
+        assign(view, subject, Some(origin), None),
         &id,
         format!("stop and move {id} from {name}"),
         why,
@@ -268,14 +285,15 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
 }
 
 /// The action that gives `subject` to the node `to`, or releases it.
-fn assign(subject: Subject<'_>, from: Option<NodeId>, to: Option<NodeId>) -> Action {
+fn assign(view: &View, subject: Subject<'_>, from: Option<NodeId>, to: Option<NodeId>) -> Action {
     let Subject::Endpoint(branch, kind) = subject else {
         return Action::Roster(RosterChange::MovePageserver { from, to });
     };
 
     let seen = SeenEndpoint::of(branch, kind);
+    let fenced_by = view.endpoint(branch, kind).and_then(|report| report.fenced_by);
     Action::Catalog(match to {
-        Some(node_id) => CatalogChange::Place(seen, node_id, Generation(0)),
+        Some(node_id) => CatalogChange::Place(seen, node_id, fenced_by.unwrap_or(Generation(0))),
         None => CatalogChange::Release(seen),
     })
 }

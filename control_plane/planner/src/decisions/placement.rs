@@ -164,18 +164,28 @@ impl<'a> Placer<'a> {
         self.has_lasted(Condition::Behind(id, report.catalog_version), FOLLOW_TIMEOUT)
     }
 
-    /// The node itself may not know: without the object store, it does not learn of a new node that
-    /// has got the pageserver.
+    /// Whether the link between the node `id` and the pageserver's has been cut for some seconds.
+    /// That node may not say so itself: without the object store, it does not learn of a new node
+    /// that has got the pageserver.
     fn stays_cut_from_pageserver(&self, id: NodeId) -> bool {
         self.has_lasted(Condition::CutFromPageserver(id), CUT_MIN)
     }
 
     /// The best node for `subject`, and the gravest objection to it. That may be its present node.
-    ///
-    /// Among equals, a primary goes to its standby, and any other endpoint away from the branch's
-    /// other one. Then comes the least load. Then comes the last node, since the first is in
-    /// control: a lost host then takes less with it.
+    /// Among equals, the fewest [`Placer::drawbacks`] count first. Then a primary goes to its
+    /// standby, and any other endpoint away from the branch's other one. Then comes the least load.
+    /// Then comes the last node, since the first is in control: a lost host then takes less with
+    /// it.
     pub fn choose(&self, subject: Subject<'_>) -> Option<(NodeId, Option<Objection>)> {
+        self.choose_except(subject, None)
+    }
+
+    /// As [`Placer::choose`], without the node `excluded`.
+    pub fn choose_except(
+        &self,
+        subject: Subject<'_>,
+        excluded: Option<NodeId>,
+    ) -> Option<(NodeId, Option<Objection>)> {
         let present = self.node_of(subject);
         let (mut standby, mut sibling) = (None, None);
         if let Subject::Endpoint(branch, kind) = subject {
@@ -190,25 +200,45 @@ impl<'a> Placer<'a> {
             let objection = self.objections(subject, id).into_iter().max();
             let failed_at = self.history.failed_at(subject.work(), id, self.now);
             let load = self.load(id) - usize::from(present == Some(id));
-            (objection, failed_at, Some(id) != standby, Some(id) == sibling, load, Reverse(id))
+            let company = (Some(id) != standby, Some(id) == sibling);
+            (objection, failed_at, self.drawbacks(subject, id), company, load, Reverse(id))
         };
-        let (objection, .., Reverse(id)) = self.candidates(subject).map(rank).min()?;
+        let candidates =
+            self.candidates(subject).into_iter().filter(|node| Some(node.node_id) != excluded);
+        let (objection, .., Reverse(id)) = candidates.map(rank).min()?;
         Some((id, objection))
     }
 
+    /// How many moves would probably follow if `subject` went to the node `id`.
+    fn drawbacks(&self, subject: Subject<'_>, id: NodeId) -> usize {
+        let view = self.view;
+        let Subject::Endpoint(branch, _) = subject else {
+            let hosts =
+                view.wanted_endpoints().filter_map(|(branch, kind)| branch.placement(kind).node_id);
+            return hosts.filter(|host| view.is_cut(*host, id) && !view.is_lost(*host)).count();
+        };
+
+        // What a branch uses is known only once its endpoint has run.
+        let relatives = [Some(branch.branch_id), branch.parent_id].into_iter().flatten();
+        let mut primaries =
+            relatives.map(|relative| Work::Endpoint(relative, EndpointKind::Primary));
+        usize::from(primaries.any(|work| self.lacks_extension(work, &view.reports[&id])))
+    }
+
     /// The nodes that could take `subject` at all.
-    ///
+    fn candidates(&self, subject: Subject<'_>) -> Vec<&'a NodeEntry> {
+        match subject {
+            Subject::Pageserver => self.view.able(NodeRole::Pageserver).collect(),
+            Subject::Endpoint(..) => self.hosts_for_endpoints().collect(),
+        }
+    }
+
     /// A compute without FUSE would forget replication slots at its first crash. So where any node
     /// has FUSE, only those run endpoints (hazard H-N15).
-    fn candidates(&self, subject: Subject<'_>) -> impl Iterator<Item = &'a NodeEntry> {
+    fn hosts_for_endpoints(&self) -> impl Iterator<Item = &'a NodeEntry> {
         let has_fuse = |node: &NodeEntry| node.is(NodeRole::Compute) && node.has_fuse;
-        let (role, needs_fuse) = match subject {
-            Subject::Pageserver => (NodeRole::Pageserver, false),
-            Subject::Endpoint(..) => {
-                (NodeRole::Compute, self.view.roster.nodes.iter().any(has_fuse))
-            }
-        };
-        self.view.able(role).filter(move |node| node.has_fuse || !needs_fuse)
+        let needs_fuse = self.view.roster.nodes.iter().any(has_fuse);
+        self.view.able(NodeRole::Compute).filter(move |node| node.has_fuse || !needs_fuse)
     }
 
     /// The gravest objection to the present node of `subject` that has lasted long enough for a
@@ -221,7 +251,8 @@ impl<'a> Placer<'a> {
             Objection::NoStore if matches!(subject, Subject::Pageserver) => {
                 self.has_lasted(Condition::WithoutStore(id), TROUBLE_GRACE)
             }
-            // After an outage of the store, some node is the first to read it again.
+            // After an outage of the store, the first node to read it again must not take the
+            // endpoints of all others.
             Objection::NoStore => self.has_lasted(Condition::HasController, FOLLOW_TIMEOUT),
             Objection::Hangs
             | Objection::DiskFull
@@ -305,14 +336,20 @@ impl<'a> Placer<'a> {
             view.can_commit(node.node_id) && !health.lacks_postgres && !health.disk_is_full
         };
         let suits_all = |node: &&NodeEntry| {
+            let report = &view.reports[&node.node_id];
+            // Where another endpoint serves, a failure is the fault of its branch, not of the host.
+            let works = report
+                .endpoints
+                .values()
+                .any(|endpoint| endpoint.boot_id.is_some() && !endpoint.is_failing);
             view.wanted_endpoints().all(|(branch, kind)| {
                 let work = Subject::Endpoint(branch, kind).work();
-                !self.lacks_extension(work, &view.reports[&node.node_id])
-                    && self.history.failed_at(work, node.node_id, self.now).is_none()
+                !self.lacks_extension(work, report)
+                    && (works || self.history.failed_at(work, node.node_id, self.now).is_none())
             })
         };
 
-        let able = view.able(NodeRole::Compute).filter(can_serve);
+        let able = self.hosts_for_endpoints().filter(can_serve);
         let (for_all, for_some): (Vec<_>, Vec<_>) = able.partition(suits_all);
         if for_all.is_empty() { for_some } else { for_all }
     }
@@ -325,11 +362,14 @@ impl<'a> Placer<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::sync::Arc;
 
+    use catalog::branch::Placement;
     use catalog::testing::catalog;
+    use consensus::Member;
     use jiff::Timestamp;
-    use types::Generation;
+    use types::{Generation, Incarnation, TimelineId};
 
     use super::*;
     use crate::observed::report::EndpointReport;
@@ -342,15 +382,87 @@ mod tests {
         let subject = Subject::Endpoint(&main, EndpointKind::Primary);
         let mut seen = views(3, &[]).remove(0);
         seen.set_reaches_store(false);
-        let (history, now) =
-            (History::default(), Now { clock: Timestamp::MIN, uptime: Duration::ZERO });
+        let history = History::default();
 
         for fenced_by in [None, Some(Generation(7))] {
             let report = EndpointReport { fenced_by, ..EndpointReport::default() };
             seen.own_mut().endpoints.insert("endpoint-main".into(), report);
-            let objections = Placer::new(&seen, &history, now).objections(subject, NodeId(1));
+            let objections = Placer::new(&seen, &history, NOW).objections(subject, NodeId(1));
             assert_eq!(objections.contains(&Objection::NoStore), fenced_by.is_some());
         }
+    }
+
+    const NOW: Now = Now { clock: Timestamp::MIN, uptime: Duration::ZERO };
+
+    /// What n2 sees while n1 and n3 cannot talk. The pageserver is on n3, `main` on `main_host`,
+    /// and `dev` on n2.
+    fn with_cut_link(main_host: u32) -> View {
+        let mut seen = views(3, &[(1, 3)]).remove(1);
+        Arc::make_mut(&mut seen.roster).pageserver = Some(NodeId(3));
+
+        let mut catalog = catalog();
+        let member = |id| Member { node_id: NodeId(id), incarnation: Incarnation([0; 16]) };
+        catalog.quorum.members = [1, 2, 3].map(member).into();
+        for (id, host) in [(1, main_host), (2, 2)] {
+            let node_id = Some(NodeId(host));
+            let placement = Placement { should_run: true, node_id, ..Placement::default() };
+            catalog.branches.change(TimelineId([id; 16]), |branch| branch.placement = placement);
+        }
+        seen.catalog = Some(Arc::new(catalog));
+        seen
+    }
+
+    fn report_of(view: &mut View, id: u32) -> &mut Report {
+        Arc::make_mut(view.reports.get_mut(&NodeId(id)).unwrap())
+    }
+
+    #[test]
+    fn a_branch_that_fails_everywhere_does_not_take_the_pageserver_from_the_others() {
+        let (mut seen, mut history) = (with_cut_link(2), History::default());
+        report_of(&mut seen, 3).history_seconds = Some(60);
+        for id in [2, 3] {
+            let failing = EndpointReport { is_failing: true, ..EndpointReport::default() };
+            report_of(&mut seen, id).endpoints.insert("endpoint-dev".into(), failing);
+            let move_there = |dev: &mut Branch| dev.placement.node_id = Some(NodeId(id));
+            Arc::make_mut(seen.catalog.as_mut().unwrap())
+                .branches
+                .change(TimelineId([2; 16]), move_there);
+            history.observe(&seen, NOW);
+        }
+
+        let later = Now { uptime: CUT_MIN, ..NOW };
+        for (boot_id, expected) in [(None, Some(Objection::CutOff)), (Some(1), None)] {
+            let main = EndpointReport { boot_id, ..EndpointReport::default() };
+            report_of(&mut seen, 2).endpoints.insert("endpoint-main".into(), main);
+            let placer = Placer::new(&seen, &history, later);
+            assert_eq!(placer.reason_to_leave(Subject::Pageserver, NodeId(3)), expected);
+        }
+    }
+
+    #[test]
+    fn the_pageserver_goes_where_the_endpoints_reach_it() {
+        let mut seen = with_cut_link(1);
+        Arc::make_mut(&mut seen.roster).pageserver = Some(NodeId(2));
+        let history = History::default();
+        let chosen =
+            Placer::new(&seen, &history, NOW).choose_except(Subject::Pageserver, Some(NodeId(2)));
+        assert_eq!(chosen, Some((NodeId(1), None)));
+    }
+
+    #[test]
+    fn a_new_branch_avoids_a_node_without_the_extensions_of_its_parent() {
+        let (mut seen, mut history) = (with_cut_link(2), History::default());
+        let extensions = BTreeSet::from(["hstore".to_owned()]);
+        let dev = EndpointReport { extensions: extensions.clone(), ..EndpointReport::default() };
+        report_of(&mut seen, 2).endpoints.insert("endpoint-dev".into(), dev);
+        report_of(&mut seen, 2).extensions = Some(extensions.into());
+        report_of(&mut seen, 3).extensions = Some(Arc::default());
+        history.observe(&seen, NOW);
+
+        let test = catalog().branch("test").unwrap().clone();
+        let chosen = Placer::new(&seen, &history, NOW)
+            .choose(Subject::Endpoint(&test, EndpointKind::Primary));
+        assert_eq!(chosen, Some((NodeId(2), None)));
     }
 
     /// Hazard H-N15.
@@ -358,13 +470,12 @@ mod tests {
     fn an_endpoint_goes_to_no_node_without_fuse_while_one_with_it_may_come_back() {
         let main = catalog().branch("main").unwrap().clone();
         let mut seen = views(3, &[(1, 2), (1, 3)]).remove(1);
-        let (history, now) =
-            (History::default(), Now { clock: Timestamp::MIN, uptime: Duration::ZERO });
+        let history = History::default();
 
         for (without_fuse, expected) in [(1, Some(3)), (2, None), (0, Some(3))] {
             Arc::make_mut(&mut seen.roster).nodes[without_fuse].has_fuse = false;
             let subject = Subject::Endpoint(&main, EndpointKind::Primary);
-            let chosen = Placer::new(&seen, &history, now).choose(subject);
+            let chosen = Placer::new(&seen, &history, NOW).choose(subject);
             assert_eq!(chosen.map(|(id, _)| id), expected.map(NodeId));
         }
     }
