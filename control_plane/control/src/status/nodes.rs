@@ -85,14 +85,15 @@ pub fn check_nodes(view: &View, history: &History, findings: &mut Findings) -> V
 
         for target in report.unreachable.iter().filter(|id| view.reports.contains_key(id)) {
             let other = view.roster.name_of(*target);
-            findings.add(
-                name,
-                ProblemCode::NodeCutOff,
-                &other,
+            let advice = if view.does_not_know(*target, node.node_id) {
                 format!(
-                    "it does not reach {other}, which is running: check the network between them"
-                ),
-            );
+                    "{other} cannot read of this node in the object store. Give it that access back"
+                )
+            } else {
+                "check the network between them. Meanwhile, run commands on a node that reaches both".to_owned()
+            };
+            let message = format!("it does not reach {other}, which is running: {advice}");
+            findings.add(name, ProblemCode::NodeCutOff, &other, message);
         }
         if node.state == NodeState::Leaving {
             findings.add(

@@ -62,12 +62,18 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     let silent: Vec<Member> = wanted.iter().filter(|member| !works(member)).copied().collect();
     let silent = names(&view.roster, &silent);
 
+    let drops_working_member =
+        quorum.members.iter().any(|member| works(&member) && !wanted.contains(member));
+    let unknown = unknown_member(view, &wanted).filter(|_| drops_working_member);
+
     if !has_majority(&quorum.members) {
         let why_not =
             "most of its present members do not answer, or have lost their disks".to_owned();
         plan.wait(ObstacleKind::Delay, "", what, why_not);
     } else if quorum.successors.is_empty() && wanted.len() < SAFEKEEPERS_MIN {
         let why_not = format!("it needs {SAFEKEEPERS_MIN} members: add a node, or resume one");
+        plan.wait(ObstacleKind::Quorum, "", what, why_not);
+    } else if let Some(why_not) = unknown.filter(|_| quorum.successors.is_empty()) {
         plan.wait(ObstacleKind::Quorum, "", what, why_not);
     } else if has_majority(&wanted) && quorum.successors.is_empty() {
         let action = Action::Catalog(CatalogChange::BeginQuorumChange(quorum.clone(), wanted));
@@ -90,6 +96,19 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
         );
         plan.wait(ObstacleKind::Quorum, "", what, why_not);
     }
+}
+
+/// Names two of `members` that cannot talk, because one has not read of the other. A quorum with
+/// both would not bear the loss of another node.
+fn unknown_member(view: &View, members: &[Member]) -> Option<String> {
+    let nodes = || members.iter().map(|member| view.roster.node_of_safekeeper(member.node_id));
+    let mut pairs = nodes().flat_map(|id| nodes().map(move |caller| (id, caller)));
+    let (id, caller) = pairs.find(|(id, caller)| view.does_not_know(*id, *caller))?;
+
+    let [name, caller] = [id, caller].map(|id| view.roster.name_of(id));
+    Some(format!(
+        "{name} does not know {caller} yet: give {name} its access to the object store back"
+    ))
 }
 
 /// The members that the quorum should have, in ascending order.
@@ -170,11 +189,13 @@ fn names(roster: &Roster, members: &[Member]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use catalog::testing::{catalog, roster_of};
     use types::Incarnation;
 
-    use catalog::testing::roster_of;
-
     use super::*;
+    use crate::observed::view::tests::views;
 
     fn member(node_id: u32, disk: u8) -> Member {
         Member { node_id: NodeId(node_id), incarnation: Incarnation([disk; 16]) }
@@ -191,6 +212,33 @@ mod tests {
             wanted_members(&roster, &members, &disks),
             [member(1, 1), member(2, 2), member(4, 1), member(5, 1)]
         );
+    }
+
+    #[test]
+    fn a_working_member_stays_while_another_does_not_know_its_successor() {
+        let mut views = views(4, &[]);
+        views[0].set_reaches_store(false);
+        views[3].lose(NodeId(1));
+        let mut seen = views.remove(1);
+        for (id, other) in [(1, &views[0]), (4, &views[2])] {
+            seen.receive(NodeId(id), other.reports_for(NodeId(2)));
+        }
+
+        let roster = Arc::make_mut(&mut seen.roster);
+        roster.set_state("n3", NodeState::Leaving).unwrap();
+        roster.version += 1;
+        let mut catalog = catalog();
+        catalog.quorum.members = [1, 2, 3].map(|id| member(id, 1)).into();
+        seen.catalog = Some(Arc::new(catalog));
+
+        for (answering, expected) in [(&[1, 2, 3, 4][..], (0, 1)), (&[1, 2, 4], (1, 0))] {
+            let disks = Some(answering.iter().map(|id| member(*id, 1)).collect());
+            let storage = StorageReport { disks, needs_repair: false, ..StorageReport::default() };
+            let now = Now { clock: jiff::Timestamp::MIN, uptime: Duration::ZERO };
+            let mut planned = Plan::default();
+            plan(&seen, &History::default(), &storage, now, &mut planned);
+            assert_eq!((planned.actions.len(), planned.obstacles.len()), expected, "{planned:?}");
+        }
     }
 
     #[test]
