@@ -27,30 +27,33 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Deposes every compute of a branch that was started so far. Returns the branch with the
 /// generation that this took.
 pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Branch, ApiError> {
-    let error = match fence_after(state, branch, Generation(0)).await {
-        Err(error) if error.code == ErrorCode::NoQuorum => error,
-        outcome => return outcome,
-    };
+    let branch = take_generation(state, branch, Generation(0)).await?;
+    let Err(error) = fence(state, &branch).await else { return Ok(branch) };
 
     // If the object store was restored from a copy, the safekeepers know generations that the
-    // catalog has lost.
-    let newest = state.storage.newest_generation(branch.timeline_id).await;
-    match newest {
-        Some(newest) if newest > branch.generation => fence_after(state, branch, newest).await,
-        _ => Err(error),
+    // catalog has lost. One that it has is that of a later start, which must not be deposed.
+    let newest = state.storage.newest_generation(branch.timeline_id).await.unwrap_or(Generation(0));
+    state.catalog.refresh().await?;
+    if newest <= state.catalog.get().await?.same_branch(&branch)?.generation {
+        return Err(error);
     }
+
+    let branch = take_generation(state, &branch, newest).await?;
+    fence(state, &branch).await.map(|()| branch)
 }
 
-/// Takes a generation after the catalog's and after `seen`, and has a majority promise it.
-async fn fence_after(
+/// Takes a generation after the catalog's and after `seen`.
+async fn take_generation(
     state: &SharedState,
     branch: &Branch,
     seen: Generation,
 ) -> Result<Branch, ApiError> {
     let next_start = |branch: &mut Branch| _ = branch.take_generation(seen);
-    let branch =
-        state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await?;
+    state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await
+}
 
+/// Has a majority promise the branch's generation.
+async fn fence(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
     let quorum = state.catalog.get().await?.quorum.clone();
     let token = state.cluster.admin_token().map_err(internal)?;
     let term = Term(Term::before(branch.generation).0 + 1);
@@ -78,7 +81,7 @@ async fn fence_after(
             Err(_) => {}
         }
         if quorum.has_majority(|member| voters.contains(&member)) {
-            return Ok(branch);
+            return Ok(());
         }
     }
 
