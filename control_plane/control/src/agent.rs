@@ -226,7 +226,8 @@ async fn kill_roles(state: &SharedState) -> anyhow::Result<()> {
         let mut roles = processes.list();
         roles.retain(|process| process.record.id != CONTROL_PLANE);
         roles.iter().try_for_each(|process| processes.stop(&process.record.id, Duration::ZERO))?;
-        computes::clean_up_after_all(&cluster)
+        computes::clean_up_after_all(&cluster);
+        Ok(())
     };
     Ok(blocking::run(kill).await?)
 }

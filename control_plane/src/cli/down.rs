@@ -52,8 +52,8 @@ impl Down {
             return stop_some(&processes, &self.processes, options.json);
         }
         stop_all(&processes)?;
-        let cleaned = computes::clean_up_after_all(&cluster);
-        if let Err(error) = cleaned.and(local_dirs::delete_outside(&cluster)) {
+        computes::clean_up_after_all(&cluster);
+        if let Err(error) = local_dirs::delete_outside(&cluster) {
             warn(format_args!("{error:#}"));
         }
 

@@ -247,7 +247,7 @@ impl Up {
         }
 
         if let Some(seconds) = retention_without_address(&cluster) {
-            cluster.set_history(seconds)?;
+            cluster.edit_history(seconds)?;
             cluster = Cluster::open_as_edited(dir)?;
         }
         confirm::ask(options, || self.loss_of_history(&cluster))?;

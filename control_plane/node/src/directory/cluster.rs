@@ -243,6 +243,14 @@ impl Cluster {
     /// Puts the cluster's retention period into `cluster.toml`. That makes the file the good copy,
     /// so the caller must have checked it.
     pub fn set_history(&self, seconds: u64) -> anyhow::Result<()> {
+        // Neither a power failure nor a later typo may bring a shorter retention period back.
+        let text = self.edit_history(seconds)?;
+        config_file::update(&good_copy(&self.dir.join(SETTINGS_FILE)), &text)
+    }
+
+    /// As [`Cluster::set_history`], but only as an edit that has yet to be checked. Returns the
+    /// file's new text.
+    pub fn edit_history(&self, seconds: u64) -> anyhow::Result<String> {
         let file = self.dir.join(SETTINGS_FILE);
         let text = with_history(&Toml::read(&file)?.text, seconds);
         toml::from_str::<Settings>(&text).ok().with_context(|| {
@@ -252,9 +260,8 @@ impl Cluster {
             )
         })?;
 
-        // Neither a power failure nor a later typo may bring a shorter retention period back.
         config_file::update(&file, &text)?;
-        config_file::update(&good_copy(&file), &text)
+        Ok(text)
     }
 
     /// Deletes the files that are made from the settings, as the first step of deleting the

@@ -23,9 +23,9 @@ use crate::directory::cluster::Cluster;
 use crate::directory::private_files::make_private_dir;
 use crate::directory::settings::postgres_for;
 use crate::directory::{local_dirs, postgres};
-use crate::processes::Processes;
 use crate::processes::api_client::ApiClient;
 use crate::processes::background::log_tail;
+use crate::processes::{Process, Processes};
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
 use crate::supervisor::process_start;
@@ -205,14 +205,17 @@ pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
 }
 
 /// Removes the mounts and processes that killed computes have left, where no supervision will do
-/// that.
-pub fn clean_up_after_all(cluster: &Cluster) -> anyhow::Result<()> {
-    let mut dead = Processes::new(&cluster.dir).list();
-    dead.retain(|process| process.record.role == Role::Compute && !process.running);
-    dead.iter()
-        .map(|process| &process.record.local_dir)
-        .filter(|dir| local_dirs::is_own(cluster, dir))
-        .try_for_each(|dir| compute_ctl::clean_up_after(dir))
+/// that. What cannot be removed is left to the next start.
+pub fn clean_up_after_all(cluster: &Cluster) {
+    for Process { record, running, .. } in Processes::new(&cluster.dir).list() {
+        if record.role == Role::Compute
+            && !running
+            && local_dirs::is_own(cluster, &record.local_dir)
+            && let Err(error) = compute_ctl::clean_up_after(&record.local_dir)
+        {
+            tracing::warn!("{error:#}");
+        }
+    }
 }
 
 /// The port that an endpoint had before, so that connection strings stay right, or a temporary one
