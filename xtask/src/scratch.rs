@@ -14,13 +14,13 @@ const FREE_BYTES_MIN: u64 = 4096 * MIB;
 /// fail. Fails at once if the disk is too full, because many tests would otherwise fail slowly,
 /// each with a different message.
 pub fn with_folder(tests: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    // Postgres runs as another user, and must reach its files.
     let mut folder = tempfile::Builder::new()
         .prefix("varve")
-        .permissions(fs::Permissions::from_mode(0o1777))
         .tempdir()
         .context("cannot make a temporary folder")?;
-    let name = folder.path().display();
+    let name = folder.path().display().to_string();
+    // Postgres runs as another user, and must reach its files whatever the umask is.
+    fs::set_permissions(&folder, fs::Permissions::from_mode(0o1777))?;
 
     let disk = rustix::fs::statvfs(folder.path())?;
     let free = disk.f_bavail * disk.f_frsize;
@@ -34,5 +34,5 @@ pub fn with_folder(tests: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::R
 
     let outcome = tests(folder.path());
     folder.disable_cleanup(outcome.is_err());
-    outcome
+    outcome.with_context(|| format!("the files of the tests are kept in {name}"))
 }
