@@ -131,7 +131,7 @@ impl Safekeepers {
     /// What an operator can do when there is no quorum.
     pub fn next_step(&self) -> &'static str {
         if self.refusing.is_empty() {
-            "Start the missing safekeepers"
+            "Start the missing safekeepers; if all of them run, 'varve status' says what they lack"
         } else {
             "Commits resume once the causes are fixed: if a disk is full, free some space"
         }

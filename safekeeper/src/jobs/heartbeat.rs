@@ -146,8 +146,8 @@ fn report(context: &Context, verdict: &Verdict) {
     let consequence = if context.is_listed.load(Ordering::Acquire) {
         "commits continue; a safekeeper that is restarted now votes only together with all others"
     } else {
-        "until a compute has started, its vote counts only together with those of all other \
-         safekeepers"
+        "for each branch, its vote counts only together with those of all other safekeepers until \
+         that branch's endpoint has started once"
     };
     let message = format!(
         "the object store cannot tell whether this disk is the newest ({reason}): {consequence}"

@@ -14,7 +14,7 @@ use node::processes::api_client::{ApiClient, CallError};
 use node::shared::state::SharedState;
 use planner::host::restarts;
 use serde::{Deserialize, Serialize};
-use types::NodeId;
+use types::{EXIT_FENCED, NodeId};
 use wire::compute;
 use wire::problems::ProblemCode;
 
@@ -154,6 +154,14 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
             }
             continue;
         }
+        // Without the object store, this node does not learn that the endpoint has moved.
+        if process.record.exit_code == Some(EXIT_FENCED)
+            && !process.running
+            && !state.node.view().own().reaches_store
+        {
+            continue;
+        }
+
         match restarts::problem(process.running, &state.processes.failures(id), Timestamp::now()) {
             Some(message) => findings.add(id, ProblemCode::ProcessEnded, "", message),
             None if !process.running && !is_compute => {

@@ -10,9 +10,9 @@ use std::fmt::Write as _;
 
 use std::time::Instant;
 
-use catalog::Catalog;
 use catalog::branch::{Branch, Stage};
 use catalog::roles::{CONTROL_PLANE, PAGESERVER, safekeeper_id};
+use catalog::{Catalog, MAIN};
 use consensus::Member;
 use node::directory::advice::Deployment;
 use node::processes::Process;
@@ -404,9 +404,15 @@ fn check_missing_wal(
         let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
         if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
             let name = &branch.name;
+            let removal = if name == MAIN {
+                String::new()
+            } else {
+                format!(", and 'varve branch delete {name}' removes it")
+            };
             let message = format!(
-                "most safekeepers lack the branch '{name}': {}, and 'varve branch delete {name}' \
-                 removes it",
+                "most safekeepers lack the branch '{name}': {}{removal}. If the object store was \
+                 restored from a copy, they may have deleted the branch since: 'varve up --restore' \
+                 in a new directory brings back all that the copy has",
                 deployment.retry_repair()
             );
             findings.add(CONTROL_PLANE, ProblemCode::BranchIncomplete, name, message);

@@ -78,10 +78,12 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
 
     let main = catalog.branch(MAIN).map_err(|error| error.to_string())?;
     let should_serve = main.placement(EndpointKind::Primary).should_run;
-    require(
-        !should_serve || view.is_serving(main, EndpointKind::Primary),
-        "the endpoint of 'main' accepts no connections",
-    )?;
+    let lack = if view.own().reaches_store {
+        "the endpoint of 'main' accepts no connections"
+    } else {
+        "it cannot lead clients to 'main' until it can use the object store again"
+    };
+    require(!should_serve || view.is_serving(main, EndpointKind::Primary), lack)?;
     // The port of another branch keeps no client from `main`, and no role from its work.
     let is_of_branch = |address: &str| {
         let port = address.rsplit(':').next().and_then(|port| port.parse().ok());

@@ -103,7 +103,7 @@ fn relay(error: CallError) -> ApiError {
         }
         unreachable => ApiError::unavailable(
             ErrorCode::StorageUnreachable,
-            format!("{unreachable}. 'varve status' shows what is down, and how to start it"),
+            format!("{unreachable}. 'varve status' shows what is down or cut off, and what to do"),
         ),
     }
 }
@@ -229,8 +229,8 @@ impl Storage {
             self.timeline_states(id).await.iter().map(TimelineState::peer_state).collect();
         if !quorum.has_majority(|member| states.iter().any(|state| state.member == member)) {
             let message = format!(
-                "only {} of {} safekeepers answer: 'varve status' shows which are down, and how \
-                 to start them",
+                "only {} of {} safekeepers answer for this branch: 'varve status' shows which are \
+                 down or lack it, and what to do",
                 states.len(),
                 quorum.voters().len()
             );
