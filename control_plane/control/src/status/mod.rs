@@ -411,8 +411,8 @@ fn check_missing_wal(
             };
             let message = format!(
                 "most safekeepers lack the branch '{name}': {}{removal}. If the object store was \
-                 restored from a copy, they may have deleted the branch since: 'varve up --restore' \
-                 in a new directory brings back all that the copy has",
+                 restored from a copy, they may have deleted the branch since: 'varve up \
+                 --restore' in a new directory brings back all that the copy has",
                 deployment.retry_repair()
             );
             findings.add(CONTROL_PLANE, ProblemCode::BranchIncomplete, name, message);

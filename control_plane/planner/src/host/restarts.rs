@@ -105,8 +105,8 @@ pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option
         Decision::Start => "it is being started again".to_owned(),
         Decision::Wait(delay) => format!("it is started again in {} s", delay.as_secs() + 1),
         Decision::Leave => "another compute has taken over its branch. If no other compute should \
-                            serve it, start it with 'varve endpoint start BRANCH'; if the takeover is \
-                            intended, run 'varve endpoint stop BRANCH'"
+                            serve it, start it with 'varve endpoint start BRANCH'; if the \
+                            takeover is intended, run 'varve endpoint stop BRANCH'"
             .to_owned(),
     };
 
