@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail};
 use bytes::BytesMut;
 use catalog::branch::Branch;
 use catalog::roles::CONTROL_PLANE;
+use catalog::store::catalog_store::CatalogStore;
 use consensus::{Member, Reply, Request};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -24,35 +25,61 @@ use wire::proposer::{FromSafekeeper, STANDING_PARAMETER, ToSafekeeper};
 /// Longest that a safekeeper may take to vote.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// What a fence needs of the safekeepers.
+trait Safekeepers {
+    /// Has a majority promise the branch's generation.
+    async fn promise(&self, branch: &Branch) -> Result<(), ApiError>;
+    /// The newest generation that they know of a timeline, or zero.
+    async fn newest_generation(&self, id: TimelineId) -> Generation;
+}
+
+impl Safekeepers for SharedState {
+    async fn promise(&self, branch: &Branch) -> Result<(), ApiError> {
+        fence(self, branch).await
+    }
+
+    async fn newest_generation(&self, id: TimelineId) -> Generation {
+        self.storage.newest_generation(id).await.unwrap_or(Generation(0))
+    }
+}
+
 /// Deposes every compute of a branch that was started so far. Returns the branch with the
 /// generation that this took.
 pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Branch, ApiError> {
-    let branch = take_generation(state, branch, Generation(0)).await?;
-    let Err(error) = fence(state, &branch).await else { return Ok(branch) };
+    depose(&state.catalog, state, branch).await
+}
+
+async fn depose(
+    catalog: &CatalogStore,
+    safekeepers: &impl Safekeepers,
+    branch: &Branch,
+) -> Result<Branch, ApiError> {
+    let branch = take_generation(catalog, branch, Generation(0)).await?;
+    let Err(error) = safekeepers.promise(&branch).await else { return Ok(branch) };
 
     // If the object store was restored from a copy, the safekeepers know generations that the
     // catalog has lost. One that it has is that of a later start, which must not be deposed.
-    let newest = state.storage.newest_generation(branch.timeline_id).await.unwrap_or(Generation(0));
-    state.catalog.refresh().await?;
-    if newest <= state.catalog.get().await?.same_branch(&branch)?.generation {
+    let newest = safekeepers.newest_generation(branch.timeline_id).await;
+    catalog.refresh().await?;
+    if newest <= catalog.get().await?.same_branch(&branch)?.generation {
         return Err(error);
     }
 
-    let branch = take_generation(state, &branch, newest).await?;
-    fence(state, &branch).await.map(|()| branch)
+    let branch = take_generation(catalog, &branch, newest).await?;
+    safekeepers.promise(&branch).await.map(|()| branch)
 }
 
 /// Takes a generation after the catalog's and after `seen`.
 async fn take_generation(
-    state: &SharedState,
+    catalog: &CatalogStore,
     branch: &Branch,
     seen: Generation,
 ) -> Result<Branch, ApiError> {
     let next_start = |branch: &mut Branch| _ = branch.take_generation(seen);
-    state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await
+    catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await
 }
 
-/// Has a majority promise the branch's generation.
+/// Asks all safekeepers for their votes, until a majority has given them.
 async fn fence(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
     let quorum = state.catalog.get().await?.quorum.clone();
     let token = state.cluster.admin_token().map_err(internal)?;
@@ -125,5 +152,69 @@ async fn ask_for_vote(
             FromSafekeeper::Reply(Reply::Refused(refusal)) => bail!(refusal),
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Arc;
+
+    use bucket::Folder;
+    use catalog::MAIN;
+
+    use super::*;
+
+    /// Safekeepers, and another node that may start the endpoint just before they are asked.
+    struct Model {
+        promised: Cell<Generation>,
+        rival: Cell<Option<CatalogStore>>,
+    }
+
+    impl Safekeepers for Model {
+        async fn promise(&self, branch: &Branch) -> Result<(), ApiError> {
+            if let Some(catalog) = self.rival.take() {
+                catalog.refresh().await?;
+                self.promised
+                    .set(take_generation(&catalog, branch, Generation(0)).await?.generation);
+            }
+            if branch.generation <= self.promised.get() {
+                return Err(ApiError::unavailable(ErrorCode::NoQuorum, "refused"));
+            }
+
+            self.promised.set(branch.generation);
+            Ok(())
+        }
+
+        async fn newest_generation(&self, _: TimelineId) -> Generation {
+            self.promised.get()
+        }
+    }
+
+    /// Fences `main`. Returns whether that has succeeded, and by how many generations the promise
+    /// of the safekeepers is then ahead of the catalog as it was before.
+    async fn fence_main(lost_generations: u32, has_rival: bool) -> (bool, u32) {
+        let dir = tempfile::tempdir().unwrap();
+        let (bucket, first) =
+            (Arc::new(Folder::open(dir.path()).await.unwrap()), catalog::testing::catalog());
+        let open = || CatalogStore::unread(bucket.clone(), first.tenant_id, None);
+        let (catalog, main) = (open(), first.branch(MAIN).unwrap());
+        catalog.create(first.clone()).await.unwrap();
+
+        let promised = Cell::new(Generation(main.generation.0 + lost_generations));
+        let model = Model { promised, rival: Cell::new(has_rival.then(open)) };
+        let is_done = depose(&catalog, &model, main).await.is_ok();
+        (is_done, model.promised.get().0 - main.generation.0)
+    }
+
+    #[tokio::test]
+    async fn a_fence_passes_the_generations_that_a_restored_store_has_lost() {
+        assert_eq!(fence_main(0, false).await, (true, 1));
+        assert_eq!(fence_main(10, false).await, (true, 11));
+    }
+
+    #[tokio::test]
+    async fn a_fence_does_not_depose_a_later_start() {
+        assert_eq!(fence_main(0, true).await, (false, 2));
     }
 }
