@@ -304,3 +304,29 @@ fn id_of(subject: Subject<'_>) -> String {
         Subject::Endpoint(branch, kind) => kind.process_id(&branch.name),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use catalog::testing::catalog;
+
+    use super::*;
+    use crate::observed::report::EndpointReport;
+    use crate::observed::view::tests::views;
+
+    /// Otherwise the safekeepers would refuse its start on the next node too.
+    #[test]
+    fn a_fenced_endpoint_takes_the_generation_that_it_has_learned_to_its_next_node() {
+        let mut main = catalog().branch("main").unwrap().clone();
+        main.placement.node_id = Some(NodeId(1));
+        let mut view = views(3, &[]).remove(0);
+        let report = EndpointReport { fenced_by: Some(Generation(7)), ..EndpointReport::default() };
+        view.own_mut().endpoints.insert("endpoint-main".into(), report);
+
+        let subject = Subject::Endpoint(&main, EndpointKind::Primary);
+        let seen = SeenEndpoint::of(&main, EndpointKind::Primary);
+        assert_eq!(
+            assign(&view, subject, Some(NodeId(1)), Some(NodeId(2))),
+            Action::Catalog(CatalogChange::Place(seen, NodeId(2), Generation(7)))
+        );
+    }
+}
