@@ -49,7 +49,10 @@ impl Down {
 
         let processes = Processes::new(&cluster.dir);
         if !self.processes.is_empty() {
-            return stop_some(&processes, &self.processes, options.json);
+            stop_some(&processes, &self.processes, options.json)?;
+            let stopped = self.processes.iter().filter_map(|id| processes.find(id));
+            stopped.for_each(|process| computes::clean_up_after(&cluster, &process));
+            return Ok(());
         }
         stop_all(&processes)?;
         computes::clean_up_after_all(&cluster);

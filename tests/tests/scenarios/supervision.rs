@@ -142,11 +142,14 @@ fn a_start_that_waits_says_what_for() {
 #[test]
 fn a_stop_removes_the_mount_of_a_compute_that_was_killed_with_everything_else() {
     let cluster = Cluster::start(&[]);
-    cluster.signal_all("", libc::SIGSTOP);
-    cluster.signal_all("", libc::SIGKILL);
-    let data = cluster.dir.join("endpoint-main/local/data");
-    eventually("the mount is dead", || data.read_dir().is_err());
+    for stop in [&["down"][..], &["down", "endpoint-main"]] {
+        cluster.varve(&["up"]);
+        cluster.signal_all("", libc::SIGSTOP);
+        cluster.signal_all("", libc::SIGKILL);
+        let data = cluster.dir.join("endpoint-main/local/data");
+        eventually("the mount is dead", || data.read_dir().is_err());
 
-    cluster.varve(&["down"]);
-    data.read_dir().expect("a plain directory");
+        cluster.varve(stop);
+        data.read_dir().expect("a plain directory");
+    }
 }

@@ -207,14 +207,17 @@ pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
 /// Removes the mounts and processes that killed computes have left, where no supervision will do
 /// that. What cannot be removed is left to the next start.
 pub fn clean_up_after_all(cluster: &Cluster) {
-    for Process { record, running, .. } in Processes::new(&cluster.dir).list() {
-        if record.role == Role::Compute
-            && !running
-            && local_dirs::is_own(cluster, &record.local_dir)
-            && let Err(error) = compute_ctl::clean_up_after(&record.local_dir)
-        {
-            tracing::warn!("{error:#}");
-        }
+    Processes::new(&cluster.dir).list().iter().for_each(|process| clean_up_after(cluster, process));
+}
+
+/// The same for one process, if it is such a compute.
+pub fn clean_up_after(cluster: &Cluster, Process { record, running, .. }: &Process) {
+    if record.role == Role::Compute
+        && !running
+        && local_dirs::is_own(cluster, &record.local_dir)
+        && let Err(error) = compute_ctl::clean_up_after(&record.local_dir)
+    {
+        tracing::warn!("{error:#}");
     }
 }
 
