@@ -20,6 +20,7 @@ use node::processes::{Process, Processes, control_plane_process};
 use node::supervisor::process_start;
 use serde::Serialize;
 use types::{Major, TenantId};
+use wire::problems::{Problem, ProblemCode};
 
 use crate::cli::restore::{self, RestoredBranch};
 use crate::cli::{Options, Session, confirm, duration, print, print_json, waiting, warn};
@@ -364,5 +365,13 @@ async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
         });
 
     let (main, ()) = tokio::join!(start(MAIN, false), starting_others);
-    Ok(main?)
+    let main = main?;
+
+    // The connection string would otherwise have another port for no visible reason.
+    let path = format!("/v1/endpoints/{MAIN}/problems");
+    let problems: Vec<Problem> = session.api.get(&path, &[]).await.unwrap_or_default();
+    for problem in problems.iter().filter(|problem| problem.code == ProblemCode::PortTaken) {
+        warn(format_args!("the endpoint of '{MAIN}': {}", problem.message));
+    }
+    Ok(main)
 }

@@ -171,6 +171,8 @@ fn first_steps() {
     let thief = std::net::TcpListener::bind(("127.0.0.1", port)).expect("its port");
     assert_ne!(cluster.url("main"), url);
     assert!(cluster.problems().contains(&format!("its port {port}")));
+    let warnings = cluster.output(&["up"]).stderr;
+    assert!(String::from_utf8_lossy(&warnings).contains(&format!("its port {port}")));
 
     drop(thief);
     cluster.varve(&["endpoint", "restart"]);
