@@ -11,6 +11,10 @@ use wire::problems::Problems;
 
 use crate::Config;
 
+/// Why an election waits although a majority has voted (`consensus::Standing`).
+pub const UNDECIDED: &str = "some safekeepers may have lost commits: all of them must vote, unless \
+                             the pageserver and the object store can show what was committed";
+
 /// The compute's current status. The supervisor writes it, and the management API reads it.
 pub struct Board {
     status: watch::Sender<Status>,
@@ -34,6 +38,7 @@ impl Board {
             state: State::Starting,
             reason: None,
             term: Term(0),
+            needs_all_votes: false,
             base_lsn: Lsn::INVALID,
             commit_lsn: Lsn::INVALID,
             hydrate: None,
@@ -62,6 +67,7 @@ impl Board {
         if let (None, Some(waiting)) = (&status.reason, &*self.waiting.borrow()) {
             status.reason = Some(format!("waiting for a quorum of safekeepers: {waiting}"));
         }
+        status.needs_all_votes = self.waiting.borrow().as_deref() == Some(UNDECIDED);
         status.problems = self.problems.list();
         status
     }

@@ -25,6 +25,7 @@ use super::safekeepers::{SILENCE_MAX, Safekeepers};
 use super::standby::{FromPostgres, Standby};
 use super::{Config, ProposerError};
 use crate::endpoint::standstill::StandstillDetector;
+use crate::endpoint::status::UNDECIDED;
 
 /// Longest that safekeepers go without hearing of a commit, when no WAL follows to carry the news.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(5);
@@ -55,9 +56,6 @@ const CAMPAIGN_DELAY_MAX: Duration = Duration::from_secs(15);
 /// After this many campaigns without any winner, the election must be lacking votes that cannot be
 /// obtained.
 const CAMPAIGNS_MAX: u32 = 2;
-/// The reason that is reported then (`consensus::Standing`).
-const UNDECIDED: &str = "some safekeepers may have lost commits: all of them must vote, unless \
-                         the pageserver and the object store can show what was committed";
 
 /// What the rest of compute_ctl asks for.
 #[derive(Debug)]

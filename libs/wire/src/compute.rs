@@ -47,6 +47,9 @@ pub struct Status {
     /// The term in which it writes WAL; zero before it was elected.
     #[schema(value_type = u64)]
     pub term: Term,
+    /// Its election needs the votes of all safekeepers, because some may have lost commits.
+    #[serde(default)]
+    pub needs_all_votes: bool,
     /// The LSN at which it started: all WAL before that was written by other computes.
     #[schema(value_type = String)]
     pub base_lsn: Lsn,

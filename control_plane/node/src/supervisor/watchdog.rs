@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
+use planner::host::duties;
 use planner::host::health::{ELECTION_TIMEOUT, HUNG, LATE, PROBE_INTERVAL, Silence};
 use planner::observed::report::EndpointReport;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -78,9 +79,11 @@ async fn keep_probing(
             None
         };
 
-        let is_unelected =
-            |status: &Status| kind == EndpointKind::Primary && status.term == Term(0);
-        if status.as_ref().is_some_and(is_unelected) && started_at.elapsed() > ELECTION_TIMEOUT {
+        let is_stuck = |status: &Status| {
+            let is_unelected = kind == EndpointKind::Primary && status.term == Term(0);
+            is_unelected && duties::may_win_elsewhere(&state.node.view(), status.needs_all_votes)
+        };
+        if status.as_ref().is_some_and(is_stuck) && started_at.elapsed() > ELECTION_TIMEOUT {
             report(&|report| report.is_failing = true);
         }
 

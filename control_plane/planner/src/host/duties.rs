@@ -46,6 +46,13 @@ pub fn must_kill(view: &View, endpoint: &SeenEndpoint) -> bool {
         || !view.has_majority()
 }
 
+/// Whether another host may do better with a primary that has not won its election here in time.
+/// One that needs the votes of all safekeepers would wait for the same ones anywhere, unless others
+/// reach a node that this one does not.
+pub fn may_win_elsewhere(view: &View, needs_all_votes: bool) -> bool {
+    !needs_all_votes || view.reports.keys().any(|id| view.is_cut(view.own_id, *id))
+}
+
 /// Whether this node may start the pageserver.
 ///
 /// A start on a remembered roster could fence a successor, so the node must reach the object store,
@@ -75,4 +82,18 @@ pub fn accepts_clients(
         branch.placement(kind).node_id.is_some_and(|id| lasts(Condition::OnlyOthersHear(id)));
     let is_behind = lasts(Condition::Behind(view.own_id, view.own().catalog_version));
     view.has_majority() && !is_cut && (!is_behind || view.is_serving(branch, kind))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observed::view::tests::views;
+
+    #[test]
+    fn a_primary_that_needs_all_votes_moves_only_where_that_can_help() {
+        let without_third = views(3, &[(1, 3), (2, 3)]).remove(0);
+        assert!(!may_win_elsewhere(&without_third, true));
+        assert!(may_win_elsewhere(&without_third, false));
+        assert!(may_win_elsewhere(&views(3, &[(1, 3)])[0], true));
+    }
 }
