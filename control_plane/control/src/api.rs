@@ -101,6 +101,13 @@ struct StatusQuery {
     check_store: bool,
 }
 
+/// Which machine is meant. Unknown parameters are ignored, for compatibility.
+#[derive(Deserialize, IntoParams)]
+struct MachineQuery {
+    /// That of this node, and not the one that answers.
+    node_id: Option<u32>,
+}
+
 /// One of a branch's computes.
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -248,10 +255,24 @@ async fn status(
     status::collect(&state).await.map(Json)
 }
 
-/// What runs on the machine that answers, and what is wrong there.
-#[utoipa::path(get, path = "/v1/machine", responses((status = 200, body = MachineStatus)))]
-async fn machine(_: Admin, State(state): Shared) -> Json<MachineStatus> {
-    Json(machine_status::collect(&state).await)
+/// What runs on one machine, and what is wrong there.
+#[utoipa::path(
+    get,
+    path = "/v1/machine",
+    params(MachineQuery),
+    responses((status = 200, body = MachineStatus), (status = 404, body = ErrorBody))
+)]
+async fn machine(
+    _: Admin,
+    State(state): Shared,
+    Query(query): Query<MachineQuery>,
+) -> Answer<MachineStatus> {
+    let id = query.node_id.map_or(state.node.id(), NodeId);
+    if id != state.node.id() && !state.node.view().can_call(id) {
+        let message = format!("this node cannot reach a node {id}: 'varve node list' shows all");
+        return Err(ApiError::not_found(ErrorCode::NodeNotFound, message));
+    }
+    Ok(Json(machine_status::collect_of(&state, id).await))
 }
 
 /// Starts what is not running and finishes what was interrupted.

@@ -111,6 +111,8 @@ error_codes! {
     NotAMember = "not_a_member",
     /// The WAL is not in the archive.
     NotArchived = "not_archived",
+    /// The node that answers reaches no such node.
+    NodeNotFound = "node_not_found",
     /// The pageserver has no such timeline, relation or block.
     NotFound = "not_found",
     /// The cluster has not been bootstrapped yet.

@@ -1,6 +1,7 @@
 //! Clusters of several hosts: they are lost, cut off, restored from copies, drained, added and
 //! removed while clients write.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
@@ -146,6 +147,16 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
                 .as_str()
                 .is_some_and(|node| node != format!("n{serving}"))
         });
+
+        // Commands work on every host, and each knows the processes of all.
+        for host in 1..=3 {
+            json(&hosts, host, &["branch", "create", &format!("from-{host}")]);
+            let status = hosts.status(host);
+            let processes = status["processes"].as_array().expect("a list").iter();
+            let nodes: BTreeSet<&str> =
+                processes.filter_map(|found| found["node"].as_str()).collect();
+            assert_eq!(nodes.len(), 3, "{status}");
+        }
         hosts.heal();
 
         for id in ["pageserver", "endpoint-main"] {

@@ -87,28 +87,41 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     MachineStatus { processes, problems: findings.0 }
 }
 
-/// The combined status of this machine and of all nodes that it can reach.
+/// The status of the machine of the node `id`, which is this one or one that it can call.
+pub async fn collect_of(state: &SharedState, id: NodeId) -> MachineStatus {
+    if id == state.node.id() { collect(state).await } else { ask(state, id, id).await }
+}
+
+/// Asks the node `asked` for the status of the machine of the node `id`.
+async fn ask(state: &SharedState, asked: NodeId, id: NodeId) -> MachineStatus {
+    let Some(address) = state.node.routes_to_apis.lock().get(&asked).cloned() else {
+        return MachineStatus::default();
+    };
+
+    let query = Vec::from_iter((asked != id).then(|| ("node_id", id.to_string())));
+    let answer =
+        ApiClient::new(&address, &state.cluster, NODE_TIMEOUT).get("/v1/machine", &query).await;
+    answer.unwrap_or_else(|error| {
+        let mut findings = Findings::default();
+        findings.add_no_answer(&state.node.view().roster.name_of(id), &error);
+        MachineStatus { processes: vec![], problems: findings.0 }
+    })
+}
+
+/// The combined status of this machine and of all nodes that it or a neighbour can reach.
 pub async fn collect_all(state: &SharedState) -> MachineStatus {
-    let node = &state.node;
-    let view = node.view();
-    let routes = node.routes_to_apis.lock().clone();
+    let view = state.node.view();
 
     // A node that hangs would only delay the answer, and its report says what is wrong.
-    let answers = |id: &&NodeId| {
-        **id == node.id() || (view.can_call(**id) && !view.reports[id].health.hangs())
-    };
+    let answers = |id: &&NodeId| **id == view.own_id || !view.reports[id].health.hangs();
     let asked = view.reports.keys().filter(answers).map(async |id| {
-        let Some(address) = routes.get(id) else {
-            return if *id == node.id() { collect(state).await } else { MachineStatus::default() };
-        };
-        ApiClient::new(address, &state.cluster, NODE_TIMEOUT)
-            .get("/v1/machine", &[])
-            .await
-            .unwrap_or_else(|error| {
-                let mut findings = Findings::default();
-                findings.add_no_answer(&view.roster.name_of(*id), &error);
-                MachineStatus { processes: vec![], problems: findings.0 }
-            })
+        if *id == view.own_id || view.can_call(*id) {
+            return collect_of(state, *id).await;
+        }
+        match view.intermediary(*id) {
+            Some(intermediary) => ask(state, intermediary, *id).await,
+            None => MachineStatus::default(),
+        }
     });
 
     let mut all = MachineStatus::default();

@@ -90,9 +90,7 @@ pub fn check_nodes(view: &View, history: &History, findings: &mut Findings) -> V
                     "{other} cannot read of this node in the object store. Give it that access back"
                 )
             } else {
-                "check the network between them. Meanwhile, run commands on a node that reaches \
-                 both"
-                    .to_owned()
+                "check the network between them".to_owned()
             };
             let message = format!("it does not reach {other}, which is running: {advice}");
             findings.add(name, ProblemCode::NodeCutOff, &other, message);

@@ -98,9 +98,7 @@ fn routes(state: &SharedState, view: &View) -> Routes {
         );
     }
 
-    // If it cannot reach a node in control, this node answers itself.
-    let controller = view.controller().filter(|id| view.can_call(*id));
-    routes.aliases.insert(API.into(), api_service(controller.unwrap_or(view.own_id)));
+    routes.aliases.insert(API.into(), api_service(view.node_for_commands()));
     routes.trusted = view.roster.nodes.iter().filter_map(|node| node.key.clone()).collect();
     routes.lost =
         view.own().unreachable.iter().filter_map(|id| view.roster.node(*id)?.key.clone()).collect();

@@ -32,7 +32,8 @@ pub struct View {
     pub reports: Reports,
     /// What each node that it can reach has told it last.
     told: BTreeMap<NodeId, Reports>,
-    /// The newest quorum that any node has reported, also one that is no longer heard.
+    /// The newest quorum that any node has reported, also one that is no longer heard. It need
+    /// never go back: a store is restored from a copy only while all nodes are stopped.
     newest_voters: Option<Arc<Voters>>,
 }
 
@@ -276,9 +277,18 @@ impl View {
 
     /// The node that is in control: the first that is able, and that lacks the least.
     pub fn controller(&self) -> Option<NodeId> {
-        // A node of an earlier version takes the first that is able, whatever that one lacks.
-        let is_mixed =
-            self.able(NodeRole::Control).any(|node| !self.reports[&node.node_id].has_planner);
+        // A node of an earlier version knows nothing of probes. It takes control if it is the first
+        // with a majority and the store, and in no other case.
+        let is_first_choice = |node: &&NodeEntry| {
+            let report = self.reports.get(&node.node_id).filter(|_| node.is(NodeRole::Control));
+            report.is_some_and(|own| own.has_majority && own.reaches_store && !own.is_stopping)
+        };
+        let has_planner = |node: &&NodeEntry| self.reports[&node.node_id].has_planner;
+        let choices = self.roster.nodes.iter().filter(is_first_choice);
+        let first = choices.min_by_key(|node| (node.state, node.node_id));
+        if let Some(earlier) = first.filter(|node| !has_planner(node)) {
+            return Some(earlier.node_id);
+        }
 
         // Nodes must agree on this, so the rank goes only by what each node says about itself.
         let rank = |node: &&NodeEntry| {
@@ -287,10 +297,34 @@ impl View {
             // Only bootstrap needs Postgres.
             let cannot_bootstrap = health.lacks_postgres && self.catalog.is_none();
             let troubles = (health.clock_error.is_some(), cannot_bootstrap, health.disk_is_full);
-            let lacks = (!is_mixed).then_some((lacks_quorum, is_cut_from_pageserver, troubles));
-            (lacks, node.state, node.node_id)
+            (lacks_quorum, is_cut_from_pageserver, troubles, node.state, node.node_id)
         };
-        self.able(NodeRole::Control).min_by_key(rank).map(|node| node.node_id)
+        self.able(NodeRole::Control).filter(has_planner).min_by_key(rank).map(|node| node.node_id)
+    }
+
+    /// The node that answers the commands which are given on this one. That is the node in control.
+    /// If this node cannot call that, it is the one that reaches the most others, perhaps itself.
+    pub fn node_for_commands(&self) -> NodeId {
+        if let Some(id) = self.controller().filter(|id| self.can_call(*id)) {
+            return id;
+        }
+
+        let others = self.able(NodeRole::Control).map(|node| node.node_id);
+        let choices = [self.own_id].into_iter().chain(others.filter(|id| self.can_call(*id)));
+        let cuts = |id: &NodeId| self.reports.keys().filter(|to| self.is_cut(*id, **to)).count();
+        choices.min_by_key(cuts).unwrap_or(self.own_id)
+    }
+
+    /// A node that this one can call, and that can call `id`.
+    pub fn intermediary(&self, id: NodeId) -> Option<NodeId> {
+        let is_between = |(other, report): &(&NodeId, &Arc<Report>)| {
+            report.has_planner
+                && !report.health.hangs()
+                && self.can_call(**other)
+                && !self.is_cut(**other, id)
+        };
+        let others = self.reports.iter().filter(|(other, _)| ![self.own_id, id].contains(other));
+        others.filter(is_between).map(|(other, _)| *other).next()
     }
 
     /// Whether that is this node.
@@ -406,10 +440,21 @@ pub(crate) mod tests {
         assert_eq!([1, 2, 3].map(|id| views[0].can_call(NodeId(id))), [true, false, true]);
     }
 
+    #[test]
+    fn a_node_that_is_cut_from_the_controller_goes_through_one_that_reaches_both() {
+        let views = views(3, &[(1, 3)]);
+        let answering = views.iter().map(|view| view.node_for_commands().0);
+        assert_eq!(answering.collect::<Vec<_>>(), [1, 1, 2]);
+        assert_eq!(views[0].intermediary(NodeId(3)), Some(NodeId(2)));
+
+        let alone = &self::views(3, &[(1, 3), (2, 3)])[2];
+        assert_eq!((alone.node_for_commands(), alone.intermediary(NodeId(1))), (NodeId(3), None));
+    }
+
     /// Hazard H-N18.
     #[test]
     fn a_node_does_not_leave_control_to_one_of_an_earlier_version_which_would_not_take_it() {
-        for (has_planner, expected) in [(true, 2), (false, 1)] {
+        for (has_planner, expected) in [(true, 2), (false, 3)] {
             let mut views = views(3, &[]);
             views[0].own_mut().lacks_quorum = true;
             views[1].own_mut().has_planner = has_planner;
