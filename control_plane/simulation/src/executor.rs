@@ -56,7 +56,7 @@ impl World {
         let Some(node) = self.node_mut(id) else { return };
         let mut actions = std::mem::take(&mut node.slow_actions);
 
-        if actions.is_empty() && node.view.is_in_control() {
+        if actions.is_empty() && self.is_in_control(id) {
             let plan = self.plan_of(id);
             self.is_busy |= plan.obstacles.iter().any(|obstacle| {
                 obstacle.kind == ObstacleKind::Delay && !obstacle.subject.is_empty()

@@ -140,7 +140,8 @@ impl World {
     }
 
     fn restore_store(&mut self) -> Option<()> {
-        let newest = self.catalog.clone()?;
+        // The earlier version could not start its endpoints after that.
+        let newest = self.catalog.clone().filter(|_| !self.is_mixed())?;
         let (mut objects, roster, _) = self.backup.take().filter(|(_, roster, catalog)| {
             catalog.quorum == newest.quorum && roster.nodes == self.roster.nodes
         })?;

@@ -15,12 +15,15 @@ use types::NodeId;
 
 use crate::rules::{Flaw, Invariant};
 use crate::store::Access;
-use crate::world::{Disk, Host, Phase, World};
+use crate::world::{ControlLapses, Disk, Host, Phase, World};
 
 /// After this long at rest, reports have travelled and probes have spoken.
 const SETTLING_TIME: Duration = Duration::from_secs(12);
 /// A report reaches all nodes within this time.
 const REPORT_TIME: Duration = Duration::from_secs(3);
+/// An idle node in control may take this much longer than [`SETTLING_TIME`] to find that its store
+/// is away.
+const STORE_NOTICE_TIME: Duration = Duration::from_secs(10);
 /// See [`Invariant::EndpointsServe`].
 const RECOVERY_TIME: Duration = Duration::from_secs(25);
 pub const SEARCH_TIME: Duration = Duration::from_secs(60);
@@ -37,6 +40,13 @@ fn can_compute(host: &Host) -> bool {
     host.has_postgres && host.has_extension && !host.is_broken
 }
 
+fn is_perfect(host: &Host) -> bool {
+    is_sound(host)
+        && can_compute(host)
+        && host.clock_error == 0
+        && *host.store.access.lock() == Access::Works
+}
+
 fn wanted_endpoints(catalog: &Catalog) -> impl Iterator<Item = (&Branch, EndpointKind)> {
     let all =
         catalog.live_branches().flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind)));
@@ -46,12 +56,6 @@ fn wanted_endpoints(catalog: &Catalog) -> impl Iterator<Item = (&Branch, Endpoin
 impl World {
     /// Whether nothing is wrong with any host of the roster.
     pub fn is_without_faults(&self) -> bool {
-        let is_perfect = |host: &Host| {
-            is_sound(host)
-                && can_compute(host)
-                && host.clock_error == 0
-                && *host.store.access.lock() == Access::Works
-        };
         self.cuts.is_empty()
             && self.roster.nodes.iter().all(|node| is_perfect(&self.hosts[&node.node_id]))
     }
@@ -101,6 +105,7 @@ impl World {
     pub fn note_troubles(&mut self) {
         let some_reach_store =
             self.hosts.values().any(|host| host.node.is_some() && host.store.works());
+        let is_overtaxed = self.is_too_much_for_earlier_version();
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         for id in ids {
             let host = &self.hosts[&id];
@@ -113,13 +118,13 @@ impl World {
                 .is_some_and(|node| node.view.roster.node_id_last < self.roster.node_id_last);
 
             let is_troubled = !is_sound(host)
+                || is_overtaxed
                 || is_unknown
                 || is_outdated
                 || !can_compute(host)
                 || (some_reach_store && !host.store.works())
                 || host.clock_error != 0
                 || self.hosts.values().filter(|other| other.clock_error != 0).count() > 1
-                || self.cuts.iter().any(|(from, to)| *from == id || *to == id)
                 || self.roster.node(id).is_none_or(|node| node.state != NodeState::Active)
                 || !self.has_quorum(id)
                 || host
@@ -131,10 +136,42 @@ impl World {
                 self.host(id).troubled_at = Some(self.now);
             }
         }
+
+        if !self.cuts.is_empty() {
+            self.note_cuts();
+        }
+    }
+
+    fn note_cuts(&mut self) {
+        let (roster, now) = (self.roster.clone(), Some(self.now));
+        for id in roster.nodes.iter().map(|node| node.node_id) {
+            // After a failure that no probe shows, the planner avoids a host for minutes.
+            let has_reader = |role| {
+                let mut readers = roster.nodes.iter().filter(|node| node.is(role));
+                readers
+                    .any(|node| self.is_healthy(node.node_id) && self.is_linked(id, node.node_id))
+            };
+            let has_readers = has_reader(NodeRole::Compute)
+                && has_reader(NodeRole::Control)
+                && self.ledger.broken_at.is_none();
+            let is_cut =
+                |other| self.cuts.contains(&(id, other)) || self.cuts.contains(&(other, id));
+            let lacks_readers = !has_readers && self.hosts.keys().copied().any(is_cut);
+            let lacks_pageserver = roster.pageserver.is_some_and(is_cut);
+
+            let host = self.host(id);
+            host.without_readers_at = now.filter(|_| lacks_readers).or(host.without_readers_at);
+            host.without_pageserver_at =
+                now.filter(|_| lacks_pageserver).or(host.without_pageserver_at);
+        }
+    }
+
+    fn is_past(&self, trouble: Option<Duration>) -> bool {
+        trouble.is_none_or(|at| self.now - at > TROUBLE_MEMORY)
     }
 
     fn is_healthy(&self, id: NodeId) -> bool {
-        self.hosts[&id].troubled_at.is_none_or(|at| self.now - at > TROUBLE_MEMORY)
+        self.is_past(self.hosts[&id].troubled_at)
     }
 
     /// Checks the moves that the node `id` has planned, if it can carry them out.
@@ -171,7 +208,13 @@ impl World {
                 _ => None,
             };
 
-            if origin.is_some_and(|origin| self.is_healthy(origin)) {
+            let last_cut = |host: &Host| match planned.action {
+                Action::Roster(_) => host.without_readers_at,
+                _ => host.without_pageserver_at,
+            };
+            if origin
+                .is_some_and(|id| self.is_healthy(id) && self.is_past(last_cut(&self.hosts[&id])))
+            {
                 self.violate(
                     Invariant::HealthyWorkStays,
                     format!("{}: {}", planned.what, planned.why),
@@ -257,9 +300,12 @@ impl World {
         else {
             return false;
         };
-        self.check_control();
-        let Some(group) = self.able_majority(&catalog) else {
-            return rest > STALE_READS_MAX + SETTLING_TIME / 2;
+        let group = self.able_majority(&catalog);
+        let is_controlled = self.check_control(group.as_deref());
+        self.check_clock_of_controller();
+        let is_over = is_controlled && rest > STALE_READS_MAX + SETTLING_TIME / 2;
+        let Some(group) = group.filter(|_| !self.is_too_much_for_earlier_version()) else {
+            return is_over;
         };
 
         // Rebalancing takes one endpoint after the other away for a moment, and a branch may expire
@@ -272,7 +318,7 @@ impl World {
         let Some((branch, kind)) = wanted_endpoints(&catalog).find(is_down) else {
             self.ledger.served_at = self.now;
             self.check_clients(&catalog);
-            return rest > STALE_READS_MAX + SETTLING_TIME / 2;
+            return is_over;
         };
 
         let outage = self.now - self.disturbed_at.max(self.ledger.served_at);
@@ -307,24 +353,60 @@ impl World {
         self.is_running(branch, kind) && group.iter().filter(could_serve).all(is_avoided)
     }
 
-    fn check_control(&mut self) {
+    /// Whether versions are mixed, and there is a fault other than nodes that are down. The earlier
+    /// version did not get over most of those.
+    fn is_too_much_for_earlier_version(&self) -> bool {
+        let has_fault = |host: &Host| host.node.is_some() && !is_perfect(host);
+        self.is_mixed() && (!self.cuts.is_empty() || self.hosts.values().any(has_fault))
+    }
+
+    /// The nodes that believe that they are in control, and can act on that.
+    fn controllers(&self) -> Vec<NodeId> {
+        let is_acting = |id: &NodeId| {
+            self.is_in_control(*id)
+                && self.roster.node(*id).is_some()
+                && self.hosts[id].store.works()
+        };
+        self.running().into_iter().filter(is_acting).collect()
+    }
+
+    /// Returns whether as many nodes are in control as should be. `group` is an
+    /// [able majority](World::able_majority), if there is one.
+    fn check_control(&mut self, group: Option<&[NodeId]>) -> bool {
+        let controllers = self.controllers();
+
+        // The earlier version passes no reports on, and cannot see that a node hangs.
+        let is_blind = self.is_mixed() && !self.cuts.is_empty();
+        let could_act = |id: &NodeId| {
+            let has_role = self.roster.node(*id).is_some_and(|node| node.is(NodeRole::Control));
+            let is_misled = self.hosts.keys().any(|other| self.hangs(*other));
+            has_role && !(self.hosts[id].has_earlier_version && is_misled)
+        };
+        let is_possible = group.is_some_and(|group| group.iter().any(could_act));
+
         // Control changes hands when a node finds that the store is away, which may be late.
-        if self.is_busy {
-            return;
+        let (now, rest_since) = (self.now, self.disturbed_at + SETTLING_TIME);
+        let lapses = &mut self.ledger.control;
+        if lapses.checked_at < rest_since {
+            *lapses = ControlLapses { checked_at: now, ..ControlLapses::default() };
+        }
+        let step = now - std::mem::replace(&mut lapses.checked_at, now);
+        match controllers.len() {
+            0 if is_possible && !is_blind => lapses.with_none += step,
+            2.. if !is_blind => lapses.with_several += step,
+            _ => return true,
         }
 
-        let is_in_control = |id: &NodeId| {
-            self.node(*id).is_some_and(|node| node.view.is_in_control())
-                && self.roster.node(*id).is_some()
-        };
-        let controllers: Vec<NodeId> = self.running().into_iter().filter(is_in_control).collect();
-        let are_several = controllers.iter().filter(|id| self.hosts[id].store.works()).count() > 1;
-        let since = self.ledger.rivals_since.take().unwrap_or(self.now).max(self.disturbed_at);
-        if are_several {
-            self.ledger.rivals_since = Some(since);
-            if self.now - since > REPORT_TIME {
-                self.violate(Invariant::OneController, format!("{controllers:?} are"));
-            }
+        if lapses.with_several > REPORT_TIME {
+            self.violate(Invariant::OneController, format!("{controllers:?} are"));
+        } else if lapses.with_none > STORE_NOTICE_TIME {
+            self.violate(Invariant::SomeController, format!("none of {group:?} is"));
+        }
+        false
+    }
+
+    fn check_clock_of_controller(&mut self) {
+        if self.is_busy || self.is_mixed() {
             return;
         }
 
@@ -338,7 +420,8 @@ impl World {
         if is_the_only_fault
             && self.roster.nodes.len() > 2
             && others > 1
-            && let Some(id) = controllers.iter().find(|id| self.hosts[id].clock_error != 0)
+            && let [id] = self.controllers()[..]
+            && self.hosts[&id].clock_error != 0
         {
             self.violate(Invariant::ControllerHasRightClock, format!("n{id} has not"));
         }

@@ -12,6 +12,7 @@
 mod rules;
 mod store;
 
+mod versions;
 mod world;
 
 mod executor;

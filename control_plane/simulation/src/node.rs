@@ -69,6 +69,8 @@ impl World {
                 told.iter_mut().for_each(|told| told.retain(|about, _| *about == other));
             }
 
+            told.iter_mut().for_each(|told| self.apply_versions(other, id, told));
+
             let Some(node) = self.node_mut(id) else { return };
             let heard_at = node.heard_at.entry(other).or_insert(now);
             let is_waiting = told.is_none() && !node.view.own().unreachable.contains(&other);
@@ -399,7 +401,9 @@ impl World {
             return;
         }
 
-        compute.report.awaits_confirmation = is_primary && branch.may_inherit_subscriptions;
+        // The earlier version leaves the confirmation to the endpoint's node.
+        compute.report.awaits_confirmation =
+            is_primary && branch.may_inherit_subscriptions && !self.is_mixed();
         if compute.report.boot_id.is_none() && !compute.report.awaits_confirmation {
             let (placed_at, boot_id) = (compute.seen.placed_at, Some(self.random.random()));
             (compute.report, compute.failures) =

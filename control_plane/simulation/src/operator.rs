@@ -92,16 +92,23 @@ impl World {
             has_postgres: true,
             has_extension: true,
             is_broken: false,
+            has_earlier_version: false,
             roster: None,
             node: None,
             troubled_at: Some(self.now),
+            without_pageserver_at: None,
+            without_readers_at: None,
         };
         self.hosts.insert(id, host);
         self.boot(id);
     }
 
-    /// Gives one command.
+    /// Gives one command. While versions are mixed, the operator is busy with the upgrade.
     pub fn give_command(&mut self) -> Option<()> {
+        if self.is_mixed() {
+            return self.upgrade_one();
+        }
+
         let command = *COMMANDS.choose(&mut self.random)?;
         let asked = *self.running().choose(&mut self.random)?;
         let view = self.node(asked)?.view.clone();

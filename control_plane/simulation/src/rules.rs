@@ -14,7 +14,9 @@ pub enum Invariant {
     NothingExpiresEarly,
     /// A primary that has a successor answers no query for longer than 15 seconds.
     DeposedPrimariesEnd,
-    /// Work moves only from a node that has some trouble, or on request.
+    /// Work moves only from a node that has some trouble, or on request. A cut link is trouble only
+    /// where it takes the quorum or the pageserver from an endpoint, or the readers from the
+    /// pageserver.
     HealthyWorkStays,
     /// Work that moves together is spread evenly.
     MovesSpreadEvenly,
@@ -25,8 +27,11 @@ pub enum Invariant {
     CatalogStaysSmall,
     /// A restore succeeds in a cluster without faults.
     RestoresSucceed,
-    /// At rest, at most one node is in control.
+    /// At rest, at most one node is in control, but for three seconds in all.
     OneController,
+    /// At rest, some node is in control if an able majority has one that could be, also while
+    /// versions are mixed.
+    SomeController,
     /// At rest, the node in control has the right time if one that could be has.
     ControllerHasRightClock,
     /// At rest, all endpoints serve within 25 seconds, if a majority, able hosts and the store can
@@ -82,11 +87,14 @@ pub enum Flaw {
     CutOffHostTakesClients,
     /// A node that has left stays on the roster.
     LeaversStay,
+    /// A node expects of one with an earlier version that it chooses the controller in the same
+    /// way.
+    VersionsAreIgnored,
 }
 
 impl Flaw {
     /// Each flaw, with the invariant that it breaks.
-    pub const ALL: [(Flaw, Invariant); 20] = [
+    pub const ALL: [(Flaw, Invariant); 21] = [
         (Flaw::MoveKeepsGeneration, Invariant::GenerationHasOneHost),
         (Flaw::LowestFreePort, Invariant::PortsAreNotReused),
         (Flaw::ParentGoesAtOnce, Invariant::NeededDataStays),
@@ -107,6 +115,7 @@ impl Flaw {
         (Flaw::MoveWaitsForOldHost, Invariant::EndpointsServe),
         (Flaw::CutOffHostTakesClients, Invariant::ClientsAreNotTrapped),
         (Flaw::LeaversStay, Invariant::PlanRunsOut),
+        (Flaw::VersionsAreIgnored, Invariant::SomeController),
     ];
 }
 

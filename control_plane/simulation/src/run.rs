@@ -43,6 +43,7 @@ pub fn simulate(seed: u64, flaw: Option<Flaw>) -> Run {
 
     let mut world = World::new(seed, flaw);
     world.fill();
+    world.choose_versions();
     for _ in 0..EVENTS {
         if world.is_over() {
             break;
@@ -190,6 +191,7 @@ impl World {
     /// Ends all faults, and expects the cluster to come to rest.
     fn heal(&mut self) {
         self.repair_all();
+        while self.upgrade_one().is_some() {}
         self.note("all faults end");
         self.disturbed_at = self.now;
         self.restore.iter_mut().for_each(|restore| restore.is_calm = false);

@@ -52,12 +52,18 @@ pub struct Host {
     pub has_extension: bool,
     /// Computes crash here, for a reason that no probe shows.
     pub is_broken: bool,
+    /// It has a version of Varve from before the planner.
+    pub has_earlier_version: bool,
     /// The copy on its disk.
     pub roster: Option<Roster>,
     /// Absent while it is down.
     pub node: Option<Node>,
-    /// When it last had some trouble that is a reason to leave it.
+    /// When it last had some trouble that is a reason for all work to leave it.
     pub troubled_at: Option<Duration>,
+    /// When it last could not reach the pageserver.
+    pub without_pageserver_at: Option<Duration>,
+    /// When a pageserver on it last would have had no healthy readers.
+    pub without_readers_at: Option<Duration>,
 }
 
 /// A running node.
@@ -114,6 +120,15 @@ pub struct Restore {
     pub is_calm: bool,
 }
 
+/// For how long in all there was not exactly one node in control.
+#[derive(Default)]
+pub struct ControlLapses {
+    /// The time of the last check.
+    pub checked_at: Duration,
+    pub with_several: Duration,
+    pub with_none: Duration,
+}
+
 /// What the invariants remember.
 #[derive(Default)]
 pub struct Ledger {
@@ -129,8 +144,8 @@ pub struct Ledger {
     pub broken_at: Option<Duration>,
     /// When all endpoints last served.
     pub served_at: Duration,
-    /// Since when several nodes are in control.
-    pub rivals_since: Option<Duration>,
+    /// What went wrong with control during the present rest.
+    pub control: ControlLapses,
     /// Since when each node holds clients that it cannot lead anywhere.
     pub trapped_since: BTreeMap<NodeId, Duration>,
 }

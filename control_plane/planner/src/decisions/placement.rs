@@ -254,6 +254,10 @@ impl<'a> Placer<'a> {
             // After an outage of the store, the first node to read it again must not take the
             // endpoints of all others.
             Objection::NoStore => self.has_lasted(Condition::HasController, FOLLOW_TIMEOUT),
+            // The nodes that reach the pageserver may be unable only for a moment.
+            Objection::CutOff if matches!(subject, Subject::Pageserver) => {
+                !self.history.has_new_trouble(TROUBLE_GRACE, self.now)
+            }
             Objection::Hangs
             | Objection::DiskFull
             | Objection::NoPostgres

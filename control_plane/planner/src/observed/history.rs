@@ -198,6 +198,15 @@ impl History {
         self.since.get(&condition).is_some_and(|since| now.uptime.saturating_sub(*since) >= time)
     }
 
+    /// Whether some node has had a trouble of its own for less than `time`. It may only be busy.
+    pub fn has_new_trouble(&self, time: Duration, now: Now) -> bool {
+        let is_trouble = |condition: &Condition| {
+            matches!(condition, Condition::Unhealthy(_) | Condition::WithoutStore(_))
+        };
+        let mut troubles = self.since.keys().filter(|condition| is_trouble(condition));
+        troubles.any(|condition| !self.has_lasted(*condition, time, now))
+    }
+
     /// For how much longer `work` has to stay where it is, because it has just moved.
     pub fn move_backoff(&self, work: Work, now: Now) -> Duration {
         let last = self.work.get(&work).and_then(|past| past.last_move);
