@@ -121,6 +121,10 @@ fn a_cluster_whose_address_is_deleted_keeps_its_retention_period() {
 
         cluster.varve(&["up"]);
         assert_eq!(cluster.varve(&["history"]), "30d");
+
+        // The next cluster in this directory must be able to get an address too.
+        cluster.varve(&["down", "--delete"]);
+        assert!(!cluster.dir.join("objects").exists());
     });
 }
 

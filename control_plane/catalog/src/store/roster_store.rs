@@ -33,7 +33,8 @@ use crate::store::announcing::announce;
 pub const COPY_FILE: &str = "roster";
 /// The version of a roster that a standalone node has made, and not stored yet.
 pub const UNSTORED: u64 = 0;
-const TENANT_KEY: &str = "cluster";
+/// The object that names the cluster which `varve node` finds in a store.
+pub const TENANT_KEY: &str = "cluster";
 /// Raised when older programs would misunderstand a roster. In format 2, a node may list its
 /// safekeepers.
 const FORMAT: u64 = 2;

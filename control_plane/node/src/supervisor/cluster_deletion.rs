@@ -63,7 +63,13 @@ pub fn may_have_objects(cluster: &Cluster) -> bool {
 /// Deletes this cluster's objects. Other clusters may keep their objects in the same folder: theirs
 /// stay.
 fn delete_objects(cluster: &Cluster, folder: &Path) -> anyhow::Result<()> {
-    remove(&folder.join(cluster.settings.tenant_id.to_string()))?;
+    let (tenant, claim) =
+        (cluster.settings.tenant_id.to_string(), folder.join(roster_store::TENANT_KEY));
+    remove(&folder.join(&tenant))?;
+    if std::fs::read_to_string(&claim).is_ok_and(|claimant| claimant == tenant) {
+        remove(&claim)?;
+    }
+
     // Besides clusters there are only the object store's own attempts to write.
     let is_shared = std::fs::read_dir(folder)?
         .flatten()
