@@ -24,6 +24,8 @@ use crate::timelines::{Timelines, if_found};
 
 /// Delay between two steps.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
+/// After this long without WAL, the other safekeepers are asked whether they have more.
+const QUIET_MAX: Duration = Duration::from_secs(10);
 /// With more timelines awake than this, unused ones sleep at once: a client is creating or
 /// inspecting thousands of branches.
 const AWAKE_SOFT_LIMIT: usize = 256;
@@ -48,6 +50,7 @@ pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
             entry: &entry,
             timeline: &timeline,
             uploaded_at: Instant::now(),
+            quiet_since: (Lsn::INVALID, Instant::now()),
             wal_checked_at: None,
             trimmed_to,
             child: None,
@@ -81,6 +84,8 @@ struct Upkeep<'a> {
     timeline: &'a Timeline,
     /// When the object store last had all that was ingested.
     uploaded_at: Instant,
+    /// Where ingest stands, and since when it has neither moved nor been checked.
+    quiet_since: (Lsn, Instant),
     /// When we last asked who needs old WAL; `None` if there is a reason to ask now.
     wal_checked_at: Option<Instant>,
     /// The archive has been trimmed to here.
@@ -110,6 +115,7 @@ impl Upkeep<'_> {
             context.agenda.begin_work(timeline.id).await?;
         }
 
+        self.check_for_more_wal().await;
         let usage = self.entry.state().usage;
         let is_resting = self.is_unused(usage) && self.stop_following(usage).await;
         self.upload(if is_resting { Duration::ZERO } else { work_interval(seconds) })
@@ -127,6 +133,22 @@ impl Upkeep<'_> {
 
         self.trim_archive(held_wal_interval(seconds)).await.context("trimming the WAL archive")?;
         if is_resting { self.fall_asleep(usage).await } else { Ok(()) }
+    }
+
+    /// Makes the receiver choose another safekeeper if its own has fallen behind. One that is cut
+    /// off from the compute still sends keepalives, and only a reader would notice.
+    async fn check_for_more_wal(&mut self) {
+        let (timeline, (lsn, since)) = (self.timeline, self.quiet_since);
+        if timeline.ingest_lsn() == lsn && *timeline.following.borrow() {
+            if since.elapsed() < QUIET_MAX {
+                return;
+            }
+            let safekeepers = &self.timelines.context.safekeepers;
+            if safekeepers.commit_lsn_of_most(timeline.id).await > Some(timeline.ingest_lsn()) {
+                timeline.wal_wanted.notify_one();
+            }
+        }
+        self.quiet_since = (timeline.ingest_lsn(), Instant::now());
     }
 
     /// Deletes a hidden timeline without branches. With one branch left, puts that branch on the

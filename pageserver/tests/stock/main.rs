@@ -406,6 +406,24 @@ async fn every_page_is_the_one_that_postgres_has() {
     only_an_unfinished_import_is_deleted(&config, &issuer).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn ingest_leaves_a_safekeeper_that_gets_no_more_wal() {
+    let dir = tempfile::tempdir().unwrap();
+    let issuer = Issuer::generate();
+    let (stock, safekeeper, config) = setting(dir.path(), &issuer).await;
+    let pageserver = Pageserver::start(config, &issuer).await;
+    pageserver.import(&stock).await;
+    let _compute = pageserver.page_stream().await;
+
+    for cuts in [0, 1] {
+        stock.run(&format!("CREATE TABLE t{cuts} ()"));
+        let end = stock.end_lsn();
+        safekeeper.state.send_modify(|state| (state.commit_lsn, state.cuts) = (end, cuts));
+        pageserver.wait_for(end).await;
+    }
+    pageserver.stop().await;
+}
+
 /// Stores one more manifest of the timeline behind the pageserver's back: an edit that changes
 /// nothing but what `change` does.
 fn land_manifest(config: &Config, change: impl FnOnce(&mut Value)) {

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::BufMut as _;
 use pgformat::segment;
@@ -11,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use types::{Lsn, PgTimelineId};
 use wire::auth::Verifier;
+use wire::replication::FromSender;
 use wire::server::{ClientMessage, ColumnType, Server};
 
 const SEGMENT_SIZE: u32 = 16 << 20;
@@ -24,6 +26,9 @@ pub struct State {
     pub commit_lsn: Lsn,
     /// `term_history` as JSON. A change ends all streams, as in a real safekeeper.
     pub history: String,
+    /// A change leaves the streams that have begun with keepalives only, as if their safekeeper had
+    /// been cut off from the compute.
+    pub cuts: u32,
 }
 
 pub struct FakeSafekeeper {
@@ -41,6 +46,7 @@ impl FakeSafekeeper {
 
         let state = State {
             commit_lsn: start_lsn,
+            cuts: 0,
             history: format!(r#"[{{"term":1,"lsn":"{start_lsn}"}}]"#),
         };
         let state = watch::Sender::new(state);
@@ -104,8 +110,20 @@ impl FakeSafekeeper {
         let mut at = from;
         let mut state = self.state.subscribe();
         let history = state.borrow_and_update().history.clone();
+        let cuts = state.borrow().cuts;
 
         while at.bytes_since(from) < STREAM_BYTES && state.borrow().history == history {
+            if state.borrow().cuts != cuts {
+                writer.put(b'd', |out| {
+                    FromSender::Keepalive { end_lsn: at, reply: false }.encode(out)
+                });
+                if writer.flush().await.is_err() {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                continue;
+            }
+
             let end = state.borrow_and_update().commit_lsn;
             if at >= end {
                 tokio::select! {
