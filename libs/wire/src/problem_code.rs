@@ -99,7 +99,8 @@ problem_codes! {
             "bring the right store back, or `varve safekeeper remove`";
         NotRegistered = "not-registered":
             "the object store cannot confirm that this disk is not an old copy",
-            "check the object store; restart no safekeeper meanwhile";
+            "check the object store, and restart no safekeeper meanwhile. If the store was \
+             restored from a copy, start each endpoint once, then restart the safekeepers in turn";
     }
 
     "Disk and object store" {

@@ -149,8 +149,14 @@ fn report(context: &Context, verdict: &Verdict) {
         "for each branch, its vote counts only together with those of all other safekeepers until \
          that branch's endpoint has started once"
     };
+    let advice = if matches!(verdict, Verdict::StoreOutdated(_)) {
+        ". Start each endpoint once, and then restart the safekeepers one after the other"
+    } else {
+        ""
+    };
     let message = format!(
-        "the object store cannot tell whether this disk is the newest ({reason}): {consequence}"
+        "the object store cannot tell whether this disk is the newest ({reason}): \
+         {consequence}{advice}"
     );
 
     if context.problems.set(ProblemCode::NotRegistered, "", message.as_str()) {
