@@ -234,6 +234,14 @@ async fn relay_to(dir: &Path, node: &str, id: &str, socket: &Path) -> anyhow::Re
         .peer()
         .context("the endpoint's node is not known here yet: try again")?;
 
+    // psql would only say that the server has closed the connection.
+    let probe = tokio::time::timeout(RELAY_TIMEOUT, tokio::net::TcpStream::connect(&peer.address));
+    ensure!(
+        probe.await.is_ok_and(|connected| connected.is_ok()),
+        "the endpoint runs on {node}, which this host does not reach: run the command on \
+         another host"
+    );
+
     let relay =
         Relay::new(Identity::from_secret(&wire::text_file::read(&dir.join(NODE_KEY_FILE))?)?);
     let service = socket_service(id);

@@ -12,6 +12,7 @@ use clap::Args;
 use control::branches::retention_settings::Period;
 use control::endpoints::Endpoint;
 use control::status::ClusterStatus;
+use control::status::machine_status::MachineStatus;
 use futures::StreamExt as _;
 use indicatif::ProgressBar;
 use node::directory::cluster::{Cluster, HISTORY_KEY, MOVING_FILE, NewCluster, history_in};
@@ -20,7 +21,7 @@ use node::processes::{Process, Processes, control_plane_process};
 use node::supervisor::process_start;
 use serde::Serialize;
 use types::{Major, TenantId};
-use wire::problems::{Problem, ProblemCode};
+use wire::problems::ProblemCode;
 
 use crate::cli::restore::{self, RestoredBranch};
 use crate::cli::{Options, Session, confirm, duration, print, print_json, waiting, warn};
@@ -367,11 +368,12 @@ async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
     let (main, ()) = tokio::join!(start(MAIN, false), starting_others);
     let main = main?;
 
-    // The connection string would otherwise have another port for no visible reason.
-    let path = format!("/v1/endpoints/{MAIN}/problems");
-    let problems: Vec<Problem> = session.api.get(&path, &[]).await.unwrap_or_default();
-    for problem in problems.iter().filter(|problem| problem.code == ProblemCode::PortTaken) {
-        warn(format_args!("the endpoint of '{MAIN}': {}", problem.message));
+    // The connection string would otherwise have another port, or fail, for no visible reason.
+    let machine: MachineStatus = session.api.get("/v1/machine", &[]).await.unwrap_or_default();
+    for found in
+        machine.problems.iter().filter(|found| found.problem.code == ProblemCode::PortTaken)
+    {
+        warn(format_args!("{}: {}", found.process, found.problem.message));
     }
     Ok(main)
 }

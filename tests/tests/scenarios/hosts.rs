@@ -156,6 +156,10 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
             let nodes: BTreeSet<&str> =
                 processes.filter_map(|found| found["node"].as_str()).collect();
             assert_eq!(nodes.len(), 3, "{status}");
+            assert!(
+                !status["problems"].to_string().contains("runs and does not answer"),
+                "{status}"
+            );
         }
         hosts.heal();
 

@@ -1,7 +1,7 @@
 //! One picture of the whole cluster, and everything that is wrong in it.
 
 pub(crate) mod findings;
-pub(crate) mod machine_status;
+pub mod machine_status;
 pub mod nodes;
 pub mod plan;
 
@@ -178,7 +178,7 @@ async fn collect_with(
 
         match pageserver {
             Ok(report) => findings.add_all(PAGESERVER, report.problems),
-            Err(error) if is_running(&processes, PAGESERVER) => {
+            Err(error) if should_answer(state, &processes, PAGESERVER) => {
                 findings.add_no_answer(PAGESERVER, &error)
             }
             Err(_) => {}
@@ -208,8 +208,14 @@ async fn collect_with(
     })
 }
 
-fn is_running(processes: &[Process], id: &str) -> bool {
-    processes.iter().any(|process| process.running && process.record.id == id)
+/// Whether the process `id` runs on a node that this one can call. A cut link is a problem of its
+/// own.
+fn should_answer(state: &SharedState, processes: &[Process], id: &str) -> bool {
+    let view = state.node.view();
+    let is_cut_off =
+        |name: &String| view.roster.named(name).is_ok_and(|node| !view.can_call(node.node_id));
+    let mut found = processes.iter().filter(|process| process.record.id == id);
+    found.any(|process| process.running && !process.node.as_ref().is_some_and(is_cut_off))
 }
 
 /// Metrics for monitoring: the problems that no other process can report, and the state of the
@@ -373,7 +379,9 @@ fn check_safekeepers(
                 }
                 findings.add_all(&id, status.problems);
             }
-            Err(error) if is_running(processes, &id) => findings.add_no_answer(&id, &error),
+            Err(error) if should_answer(state, processes, &id) => {
+                findings.add_no_answer(&id, &error)
+            }
             Err(_) => {}
         }
     }
