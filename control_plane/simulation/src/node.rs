@@ -109,7 +109,7 @@ impl World {
         let has_news = node.must_read || node.last_read.0 != changes;
         let has_read = host.store.works()
             && (!has_news
-                || (finish(node.roster.refresh()).is_ok()
+                || (finish(node.roster.refresh_if_changed()).is_ok()
                     && finish(node.catalog.refresh()).is_ok()));
         (node.last_read, node.must_read) = ((changes, now), !has_read);
         if has_read && has_news {

@@ -302,17 +302,22 @@ impl View {
         self.able(NodeRole::Control).filter(has_planner).min_by_key(rank).map(|node| node.node_id)
     }
 
-    /// The node that answers the commands which are given on this one. That is the node in control.
-    /// If this node cannot call that, it is the one that reaches the most others, perhaps itself.
+    /// The node that answers the commands which are given on this one. That is the node in control,
+    /// unless this node cannot call it, or it has lost a pageserver that another node reaches. Then
+    /// it is the one that reaches the most, perhaps this one.
     pub fn node_for_commands(&self) -> NodeId {
-        if let Some(id) = self.controller().filter(|id| self.can_call(*id)) {
-            return id;
-        }
-
-        let others = self.able(NodeRole::Control).map(|node| node.node_id);
-        let choices = [self.own_id].into_iter().chain(others.filter(|id| self.can_call(*id)));
+        let lacks_pageserver =
+            |id: &NodeId| self.roster.pageserver.is_some_and(|owner| self.is_cut(*id, owner));
         let cuts = |id: &NodeId| self.reports.keys().filter(|to| self.is_cut(*id, **to)).count();
-        choices.min_by_key(cuts).unwrap_or(self.own_id)
+
+        // A node of an earlier version would not tell the controller of renewals and operations.
+        let is_fit = |id: &NodeId| self.can_call(*id) && self.reports[id].has_planner;
+        let others = self.able(NodeRole::Control).map(|node| node.node_id);
+        let choices = [self.own_id].into_iter().chain(others.filter(is_fit));
+        let best = choices.min_by_key(|id| (lacks_pageserver(id), cuts(id))).unwrap_or(self.own_id);
+
+        let is_as_good = |id: &NodeId| !lacks_pageserver(id) || lacks_pageserver(&best);
+        self.controller().filter(|id| self.can_call(*id) && is_as_good(id)).unwrap_or(best)
     }
 
     /// A node that this one can call, and that can call `id`.
@@ -446,6 +451,16 @@ pub(crate) mod tests {
         let answering = views.iter().map(|view| view.node_for_commands().0);
         assert_eq!(answering.collect::<Vec<_>>(), [1, 1, 2]);
         assert_eq!(views[0].intermediary(NodeId(3)), Some(NodeId(2)));
+
+        // Control changes hands only when a cut has lasted. Commands cannot wait for that.
+        let mut without_pageserver = views[0].clone();
+        Arc::make_mut(&mut without_pageserver.roster).pageserver = Some(NodeId(3));
+        assert!(without_pageserver.is_in_control());
+        assert_eq!(without_pageserver.node_for_commands(), NodeId(2));
+
+        let mut mixed = views[2].clone();
+        Arc::make_mut(mixed.reports.get_mut(&NodeId(2)).unwrap()).has_planner = false;
+        assert_eq!(mixed.node_for_commands(), NodeId(3));
 
         let alone = &self::views(3, &[(1, 3), (2, 3)])[2];
         assert_eq!((alone.node_for_commands(), alone.intermediary(NodeId(1))), (NodeId(3), None));
