@@ -105,7 +105,10 @@ impl World {
     pub fn note_troubles(&mut self) {
         let some_reach_store =
             self.hosts.values().any(|host| host.node.is_some() && host.store.works());
-        let is_overtaxed = self.is_too_much_for_earlier_version();
+        // Behind a cut, load on one host after the other looks like a lasting lack of a quorum.
+        let slow = self.hosts.values().filter(|host| matches!(host.disk, Disk::Slow(_)));
+        let is_overtaxed =
+            self.is_too_much_for_earlier_version() || (!self.cuts.is_empty() && slow.count() > 1);
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         for id in ids {
             let host = &self.hosts[&id];
@@ -132,6 +135,9 @@ impl World {
                     .iter()
                     .flat_map(|node| node.computes.values())
                     .any(|compute| compute.report.boot_id.is_none());
+            let mut computes = host.node.iter().flat_map(|node| node.computes.values());
+            let is_failing = computes.any(|compute| compute.report.is_failing);
+            self.host(id).has_failed |= is_failing;
             if is_troubled {
                 self.host(id).troubled_at = Some(self.now);
             }
@@ -145,15 +151,14 @@ impl World {
     fn note_cuts(&mut self) {
         let (roster, now) = (self.roster.clone(), Some(self.now));
         for id in roster.nodes.iter().map(|node| node.node_id) {
-            // After a failure that no probe shows, the planner avoids a host for minutes.
             let has_reader = |role| {
-                let mut readers = roster.nodes.iter().filter(|node| node.is(role));
-                readers
-                    .any(|node| self.is_healthy(node.node_id) && self.is_linked(id, node.node_id))
+                let is_avoided = |other| role == NodeRole::Compute && self.hosts[&other].has_failed;
+                let readers = roster.nodes.iter().filter(|node| node.is(role));
+                readers.map(|node| node.node_id).any(|other| {
+                    self.is_healthy(other) && !is_avoided(other) && self.is_linked(id, other)
+                })
             };
-            let has_readers = has_reader(NodeRole::Compute)
-                && has_reader(NodeRole::Control)
-                && self.ledger.broken_at.is_none();
+            let has_readers = has_reader(NodeRole::Compute) && has_reader(NodeRole::Control);
             let is_cut =
                 |other| self.cuts.contains(&(id, other)) || self.cuts.contains(&(other, id));
             let lacks_readers = !has_readers && self.hosts.keys().copied().any(is_cut);
@@ -375,14 +380,17 @@ impl World {
     fn check_control(&mut self, group: Option<&[NodeId]>) -> bool {
         let controllers = self.controllers();
 
-        // The earlier version passes no reports on, and cannot see that a node hangs.
+        // The earlier version passes no reports on, and cannot see that a node hangs. A node of it
+        // that hangs itself goes on claiming control.
         let is_blind = self.is_mixed() && !self.cuts.is_empty();
         let could_act = |id: &NodeId| {
             let has_role = self.roster.node(*id).is_some_and(|node| node.is(NodeRole::Control));
             let is_misled = self.hosts.keys().any(|other| self.hangs(*other));
             has_role && !(self.hosts[id].has_earlier_version && is_misled)
         };
-        let is_possible = group.is_some_and(|group| group.iter().any(could_act));
+        let hangs_unseen = |id: &NodeId| self.hosts[id].has_earlier_version && self.hangs(*id);
+        let is_possible = group.is_some_and(|group| group.iter().any(could_act))
+            && !self.hosts.keys().any(hangs_unseen);
 
         // Control changes hands when a node finds that the store is away, which may be late.
         let (now, rest_since) = (self.now, self.disturbed_at + SETTLING_TIME);

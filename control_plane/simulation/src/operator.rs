@@ -92,6 +92,7 @@ impl World {
             has_postgres: true,
             has_extension: true,
             is_broken: false,
+            has_failed: false,
             has_earlier_version: false,
             roster: None,
             node: None,
@@ -112,7 +113,8 @@ impl World {
         let command = *COMMANDS.choose(&mut self.random)?;
         let asked = *self.running().choose(&mut self.random)?;
         let view = self.node(asked)?.view.clone();
-        let id = view.controller().filter(|id| self.is_linked(asked, *id)).unwrap_or(asked);
+        let id =
+            Some(view.node_for_commands()).filter(|id| self.is_linked(asked, *id)).unwrap_or(asked);
         let catalog = self.node(id).filter(|_| !self.hangs(id))?.view.catalog.clone()?;
         let branch = catalog.live_branches().choose(&mut self.random)?;
 

@@ -37,7 +37,9 @@ pub fn plan(view: &View, history: &History, now: Now, plan: &mut Plan) {
     }
 
     let mut placer = Placer::new(view, history, now);
+    let planned = plan.actions.len();
     plan_move(&mut placer, Subject::Pageserver, plan);
+    placer.is_pageserver_moving = plan.actions.len() > planned;
     for (branch, kind) in view.wanted_endpoints() {
         plan_endpoint(&mut placer, branch, kind, plan);
     }

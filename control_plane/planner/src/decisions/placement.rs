@@ -114,12 +114,15 @@ pub struct Placer<'a> {
     pub now: Now,
     /// How many endpoints and pageservers each node has.
     loads: BTreeMap<NodeId, usize>,
+    /// The plan moves the pageserver, so it does not matter any more who reaches its present node.
+    pub is_pageserver_moving: bool,
 }
 
 impl<'a> Placer<'a> {
     /// Begins with the loads that the catalog and the roster give.
     pub fn new(view: &'a View, history: &'a History, now: Now) -> Placer<'a> {
-        let mut placer = Placer { view, history, now, loads: BTreeMap::new() };
+        let mut placer =
+            Placer { view, history, now, loads: BTreeMap::new(), is_pageserver_moving: false };
         placer.note_move(None, view.roster.pageserver);
         for (branch, kind) in view.wanted_endpoints() {
             placer.note_move(None, branch.placement(kind).node_id);
@@ -222,7 +225,12 @@ impl<'a> Placer<'a> {
         let relatives = [Some(branch.branch_id), branch.parent_id].into_iter().flatten();
         let mut primaries =
             relatives.map(|relative| Work::Endpoint(relative, EndpointKind::Primary));
-        usize::from(primaries.any(|work| self.lacks_extension(work, &view.reports[&id])))
+        let lacks_extension = primaries.any(|work| self.lacks_extension(work, &view.reports[&id]));
+
+        // This node makes new timelines only on the safekeepers that it reaches. An endpoint may
+        // find too few of those from a node that this one does not reach.
+        let may_lack_timeline = branch.lacks_checkpoint() && view.is_cut(view.own_id, id);
+        usize::from(lacks_extension) + usize::from(may_lack_timeline)
     }
 
     /// The nodes that could take `subject` at all.
@@ -257,6 +265,10 @@ impl<'a> Placer<'a> {
             // The nodes that reach the pageserver may be unable only for a moment.
             Objection::CutOff if matches!(subject, Subject::Pageserver) => {
                 !self.history.has_new_trouble(TROUBLE_GRACE, self.now)
+            }
+            // Right after an outage, nodes still report the pageserver's as unreachable.
+            Objection::CutOff => {
+                !self.is_pageserver_moving && self.has_lasted(Condition::HasController, REUNION)
             }
             Objection::Hangs
             | Objection::DiskFull
@@ -326,9 +338,10 @@ impl<'a> Placer<'a> {
         let all_are_cut =
             |nodes: Vec<&NodeEntry>| !nodes.is_empty() && nodes.into_iter().all(is_cut);
 
+        // A new timeline needs both the pageserver and a majority of the safekeepers.
+        let controllers = view.able(NodeRole::Control).filter(|node| view.can_commit(node.node_id));
         view.has_cuts()
-            && (all_are_cut(self.best_for_endpoints())
-                || all_are_cut(view.able(NodeRole::Control).collect()))
+            && (all_are_cut(self.best_for_endpoints()) || all_are_cut(controllers.collect()))
     }
 
     /// The nodes that could run all endpoints if they reached the pageserver. If there are none,
@@ -376,6 +389,8 @@ mod tests {
     use types::{Generation, Incarnation, TimelineId};
 
     use super::*;
+    use crate::actions::Plan;
+    use crate::decisions::moves;
     use crate::observed::report::EndpointReport;
     use crate::observed::view::tests::views;
 
@@ -454,6 +469,20 @@ mod tests {
     }
 
     #[test]
+    fn endpoints_wait_for_a_pageserver_that_is_on_its_way() {
+        let (mut seen, mut history) = (with_cut_link(1), History::default());
+        for node in &mut Arc::make_mut(&mut seen.roster).nodes[1..] {
+            node.roles.remove(&NodeRole::Control);
+        }
+        history.observe(&seen, NOW);
+
+        let mut plan = Plan::default();
+        moves::plan(&seen, &history, Now { uptime: TROUBLE_GRACE, ..NOW }, &mut plan);
+        let planned: Vec<&str> = plan.actions.iter().map(|planned| &*planned.what).collect();
+        assert_eq!(planned, ["move pageserver from n3 to n2"]);
+    }
+
+    #[test]
     fn a_new_branch_avoids_a_node_without_the_extensions_of_its_parent() {
         let (mut seen, mut history) = (with_cut_link(2), History::default());
         let extensions = BTreeSet::from(["hstore".to_owned()]);
@@ -467,6 +496,16 @@ mod tests {
         let chosen = Placer::new(&seen, &history, NOW)
             .choose(Subject::Endpoint(&test, EndpointKind::Primary));
         assert_eq!(chosen, Some((NodeId(2), None)));
+    }
+
+    #[test]
+    fn a_new_branch_avoids_a_node_whose_safekeeper_did_not_get_it() {
+        let mut seen = views(3, &[(1, 3)]).remove(0);
+        Arc::make_mut(&mut seen.roster).pageserver = Some(NodeId(2));
+        let (test, history) = (catalog().branch("test").unwrap().clone(), History::default());
+        let chosen = Placer::new(&seen, &history, NOW)
+            .choose(Subject::Endpoint(&test, EndpointKind::Primary));
+        assert_eq!(chosen, Some((NodeId(1), None)));
     }
 
     /// Hazard H-N15.

@@ -47,6 +47,8 @@ pub enum Condition {
     HasController,
     /// This node cannot reach that one, although others can.
     OnlyOthersHear(NodeId),
+    /// No report of that node arrives, not even through others.
+    Unheard(NodeId),
     /// That node and the pageserver's cannot reach each other, although the latter is not lost.
     CutFromPageserver(NodeId),
     /// The probes of that node have found something.
@@ -198,10 +200,12 @@ impl History {
         self.since.get(&condition).is_some_and(|since| now.uptime.saturating_sub(*since) >= time)
     }
 
-    /// Whether some node has had a trouble of its own for less than `time`. It may only be busy.
+    /// Whether some node has had a trouble of its own for less than `time`. It may only be busy,
+    /// or its reports may be about to come by another way.
     pub fn has_new_trouble(&self, time: Duration, now: Now) -> bool {
         let is_trouble = |condition: &Condition| {
-            matches!(condition, Condition::Unhealthy(_) | Condition::WithoutStore(_))
+            use Condition::{Unhealthy, Unheard, WithoutStore};
+            matches!(condition, Unhealthy(_) | Unheard(_) | WithoutStore(_))
         };
         let mut troubles = self.since.keys().filter(|condition| is_trouble(condition));
         troubles.any(|condition| !self.has_lasted(*condition, time, now))
@@ -290,6 +294,9 @@ fn conditions(view: &View) -> Vec<Condition> {
     let newest = view.reports.values().map(|report| report.catalog_version).max().unwrap_or(0);
     let newest = newest.max(view.catalog.as_ref().map_or(0, |catalog| catalog.version));
 
+    let unheard = view.own().unreachable.iter().filter(|id| !view.reports.contains_key(id));
+    all.extend(unheard.copied().map(Condition::Unheard));
+
     let owner = view.roster.pageserver.filter(|owner| !view.is_lost(*owner));
     for (id, report) in &view.reports {
         let mut note = |holds: bool, condition| all.extend(holds.then_some(condition));
@@ -301,8 +308,13 @@ fn conditions(view: &View) -> Vec<Condition> {
             !report.reaches_store && view.able(NodeRole::Pageserver).next().is_some(),
             Condition::WithoutStore(*id),
         );
+
+        // That node may hear safekeepers whose reports do not get as far as to this one.
+        let knows_better =
+            report.has_planner && report.catalog_version == newest && !report.lacks_quorum;
         note(
-            !view.can_commit(*id)
+            !knows_better
+                && !view.can_commit(*id)
                 && view.able(NodeRole::Compute).any(|node| view.can_commit(node.node_id)),
             Condition::WithoutQuorum(*id),
         );
