@@ -254,7 +254,7 @@ fn check_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings
         if let Some(port) = port.filter(|port| assigned != 0 && *port != assigned) {
             let message = format!(
                 "another program has its port {assigned}, so it listens on {port} for now: free \
-                 {assigned} and run 'varve endpoint restart'"
+                 {assigned} and restart this endpoint"
             );
             findings.add(&record.id, ProblemCode::PortTaken, "", message);
         }
