@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use catalog::addresses::socket_service;
@@ -21,7 +21,7 @@ use control::branches::retention_settings::Period;
 use node::directory::cluster::Cluster;
 use node::peers::joining::NODE_KEY_FILE;
 use node::processes::Processes;
-use relay::{Identity, Relay, Routes, Target};
+use relay::{Identity, Peer, Relay, Routes, Target};
 
 use crate::cli::moment::At;
 use crate::cli::{Options, Session, endpoint};
@@ -34,6 +34,11 @@ const LEASE: Period = Period { seconds: 60 };
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest that psql waits for an endpoint on another host.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest that psql waits for an endpoint to leave a node that does not answer. If that node is
+/// lost, the failover takes a few seconds.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long one attempt to connect to that node may take, and how often one is made.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Options of `varve psql`.
 #[derive(Args)]
@@ -177,19 +182,17 @@ fn prepare_connection(
     kind: EndpointKind,
     command: &mut Command,
 ) -> anyhow::Result<Route> {
-    let (_, node) = endpoint::start(session, branch, kind)?;
+    let peer = start_within_reach(session, branch, kind)?;
     let id = kind.process_id(branch);
 
     let mut route = Route::default();
-    let socket = if let Some(node) =
-        node.filter(|node| Some(node) != session.cluster.settings.node.as_ref())
-    {
+    let socket = if let Some(peer) = peer {
         let (runtime, dir) = route.relay.insert((
             tokio::runtime::Runtime::new()?,
             tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?,
         ));
         let socket = dir.path().join(".s.PGSQL.5432");
-        runtime.block_on(relay_to(&session.cluster.dir, &node, &id, &socket))?;
+        runtime.block_on(relay_to(&session.cluster.dir, peer, &id, &socket))?;
         socket
     } else {
         let process = Processes::new(&session.cluster.dir).find(&id);
@@ -225,23 +228,47 @@ fn prepare_connection(
     Ok(route)
 }
 
-/// Makes `socket` lead to that of the endpoint `id` on another node, with the key of the node in
-/// `dir`.
-async fn relay_to(dir: &Path, node: &str, id: &str, socket: &Path) -> anyhow::Result<()> {
-    let roster = roster_store::read_copy(dir)?.context("this node has not started yet")?;
-    let peer = roster
-        .named(node)?
-        .peer()
-        .context("the endpoint's node is not known here yet: try again")?;
+/// Starts an endpoint if needed, and returns its node if that is another host.
+///
+/// If that node does not answer, psql would only say that the server has closed the connection.
+/// Either the node is lost, and the endpoint is about to move, or only this host's link is cut.
+fn start_within_reach(
+    session: &Session,
+    branch: &str,
+    kind: EndpointKind,
+) -> anyhow::Result<Option<Peer>> {
+    let mut deadline = None;
+    loop {
+        let (_, node) = endpoint::start(session, branch, kind)?;
+        let Some(node) = node.filter(|node| Some(node) != session.cluster.settings.node.as_ref())
+        else {
+            return Ok(None);
+        };
+        let roster = roster_store::read_copy(&session.cluster.dir)?
+            .context("this node has not started yet")?;
+        let peer = roster.named(&node)?.peer();
+        let peer = peer.context("the endpoint's node is not known here yet: try again")?;
 
-    // psql would only say that the server has closed the connection.
-    let probe = tokio::time::timeout(RELAY_TIMEOUT, tokio::net::TcpStream::connect(&peer.address));
-    ensure!(
-        probe.await.is_ok_and(|connected| connected.is_ok()),
-        "the endpoint runs on {node}, which this host does not reach: run the command on \
-         another host"
-    );
+        let began = Instant::now();
+        let probe = session.block_on(async {
+            let connecting = tokio::net::TcpStream::connect(&peer.address);
+            tokio::time::timeout(PROBE_INTERVAL, connecting).await
+        });
+        if probe.is_ok_and(|connected| connected.is_ok()) {
+            return Ok(Some(peer));
+        }
 
+        ensure!(
+            Instant::now() < *deadline.get_or_insert(began + FAILOVER_TIMEOUT),
+            "the endpoint is on {node}, which this host does not reach. If 'varve status' names a \
+             cut link, run the command on another host"
+        );
+        std::thread::sleep(PROBE_INTERVAL.saturating_sub(began.elapsed()));
+    }
+}
+
+/// Makes `socket` lead to that of the endpoint `id` on `peer`, with the key of the node in `dir`.
+async fn relay_to(dir: &Path, peer: Peer, id: &str, socket: &Path) -> anyhow::Result<()> {
     let relay =
         Relay::new(Identity::from_secret(&wire::text_file::read(&dir.join(NODE_KEY_FILE))?)?);
     let service = socket_service(id);

@@ -49,6 +49,27 @@ fn await_no_problems(hosts: &Hosts) {
 }
 
 #[test]
+fn psql_waits_for_a_failover_and_names_a_cut_link() {
+    in_own_network(async {
+        let mut hosts = Hosts::start(3).await;
+        sql(&hosts, 1, &[], "CREATE TABLE t AS SELECT 7");
+
+        let lost = hosts.host_of("endpoint-main");
+        hosts.kill(lost);
+        assert_eq!(sql(&hosts, hosts.running()[0], &[], "TABLE t"), "7");
+        hosts.boot(lost);
+        hosts.await_ready();
+
+        // A link that neither the endpoint nor the pageserver needs: nothing moves.
+        let busy = ["endpoint-main", "pageserver"].map(|id| hosts.host_of(id));
+        let idle = (1..=3).find(|host| !busy.contains(host)).expect("a third host");
+        hosts.cut(busy[0], &[idle]);
+        let message = hosts.refused(idle, &["psql", "--", "-c", "TABLE t"]);
+        assert!(message.contains(&format!("n{}, which this host", busy[0])), "{message}");
+    });
+}
+
+#[test]
 fn each_host_is_lost_in_turn_and_then_two_at_once() {
     in_own_network(async {
         let mut hosts = Hosts::start(3).await;
