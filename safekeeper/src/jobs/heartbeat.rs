@@ -181,6 +181,21 @@ mod tests {
 
     use super::*;
 
+    /// An outage ends by itself. A store that went back in time confirms only later starts.
+    #[test]
+    fn only_an_outdated_store_asks_for_restarts() {
+        let member =
+            consensus::Member { node_id: NodeId(1), incarnation: types::Incarnation([1; 16]) };
+        let context = Context::new(member, 0, None).unwrap();
+        let advises_restart = |verdict| {
+            report(&context, &verdict);
+            context.problems.list()[0].message.contains("restart the safekeepers")
+        };
+
+        assert!(advises_restart(Verdict::StoreOutdated("it lacks number 7".into())));
+        assert!(!advises_restart(Verdict::Unknown("no answer".into())));
+    }
+
     /// Hazard H-N72.
     #[tokio::test]
     async fn each_change_of_the_disk_gets_a_number_and_an_idle_hour_gets_one() {

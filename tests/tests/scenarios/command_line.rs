@@ -178,6 +178,15 @@ fn first_steps() {
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.url("main"), url);
 
+    // `varve up` also says so of the other endpoints that it starts.
+    cluster.varve(&["branch", "create", "other"]);
+    let url = cluster.url("other");
+    let port = url.rsplit([':', '/']).nth(1).expect("a port");
+    cluster.varve(&["down"]);
+    let _thief = std::net::TcpListener::bind(format!("127.0.0.1:{port}")).expect("its port");
+    let warnings = String::from_utf8(cluster.output(&["up"]).stderr).expect("text");
+    assert!(warnings.contains("endpoint-other") && warnings.contains(port), "{warnings}");
+
     let (code, message) = cluster.refused(&["up", "--postgres-dir", "/nowhere"]);
     assert!(code == 1 && message.contains("/nowhere"), "{message}");
 
