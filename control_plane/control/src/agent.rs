@@ -33,6 +33,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::safekeepers::membership;
 use crate::{executor, server};
 
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
@@ -156,6 +157,7 @@ async fn start_tasks(
     tasks.spawn(hosting::run(state.clone()));
     tasks.spawn(hosting::keep_sweeping(state.clone()));
     tasks.spawn(executor::run(state.clone()));
+    tasks.spawn(membership::keep_filling_gaps_across_cuts(state.clone()));
     Ok(tasks)
 }
 

@@ -65,7 +65,29 @@ fn psql_waits_for_a_failover_and_names_a_cut_link() {
         let idle = (1..=3).find(|host| !busy.contains(host)).expect("a third host");
         hosts.cut(busy[0], &[idle]);
         let message = hosts.refused(idle, &["psql", "--", "-c", "TABLE t"]);
-        assert!(message.contains(&format!("n{}, which this host", busy[0])), "{message}");
+        assert!(message.contains(&format!("n{}, where it does not answer", busy[0])), "{message}");
+    });
+}
+
+#[test]
+fn a_branch_that_is_made_during_a_cut_gets_to_the_safekeeper_behind_it() {
+    in_own_network(async {
+        let hosts = Hosts::start(3).await;
+        let pages = hosts.host_of("pageserver");
+        let behind = if pages == 3 { 2 } else { 3 };
+        assert_ne!(pages, 1, "the first node is in control, and has nothing else");
+        hosts.cut(1, &[behind]);
+        eventually("the cut is known", || {
+            hosts.status(pages)["problems"].to_string().contains("reach")
+        });
+
+        hosts.varve(1, &["branch", "create", "late"]);
+        eventually("all safekeepers have it", || {
+            let status = hosts.status(pages);
+            let mut timelines = status["timelines"].as_array().into_iter().flatten();
+            let late = timelines.find(|timeline| timeline["branch"] == "late");
+            late.and_then(|late| late["safekeepers"].as_array()).is_some_and(|all| all.len() == 3)
+        });
     });
 }
 

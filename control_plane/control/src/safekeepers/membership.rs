@@ -535,6 +535,24 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Fills gaps whenever this node reaches both ends of a cut link. A branch that is made at one end
+/// does not get to the safekeeper at the other, and the node in control may be that end. Several
+/// nodes may do this at once.
+pub async fn keep_filling_gaps_across_cuts(state: std::sync::Arc<SharedState>) {
+    loop {
+        state
+            .node
+            .until(|view| (view.is_able(view.own_id) && view.bridges_cut()).then_some(()))
+            .await;
+        let began = tokio::time::Instant::now();
+        if let Err(error) = fill_gaps(&state).await {
+            tracing::warn!("a safekeeper behind a cut link lacks a branch: {error}");
+        }
+        // The safekeepers' answers grow with the number of branches.
+        tokio::time::sleep(Duration::from_secs(1).max(4 * began.elapsed())).await;
+    }
+}
+
 /// Ends disposable safekeepers that are in no quorum, not even with another disk, and deletes what
 /// they have. Others that are in no quorum are named as problems.
 async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Result<(), ApiError> {

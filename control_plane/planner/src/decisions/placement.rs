@@ -176,9 +176,9 @@ impl<'a> Placer<'a> {
 
     /// The best node for `subject`, and the gravest objection to it. That may be its present node.
     /// Among equals, the fewest [`Placer::drawbacks`] count first. Then a primary goes to its
-    /// standby, and any other endpoint away from the branch's other one. Then comes the least load.
-    /// Then comes the last node, since the first is in control: a lost host then takes less with
-    /// it.
+    /// standby, and any other endpoint away from the branch's other one. Then comes a node that all
+    /// others reach, then the least load, and then the last node, since the first is in control: a
+    /// lost host then takes less with it.
     pub fn choose(&self, subject: Subject<'_>) -> Option<(NodeId, Option<Objection>)> {
         self.choose_except(subject, None)
     }
@@ -203,7 +203,9 @@ impl<'a> Placer<'a> {
             let objection = self.objections(subject, id).into_iter().max();
             let failed_at = self.history.failed_at(subject.work(), id, self.now);
             let load = self.load(id) - usize::from(present == Some(id));
-            let company = (Some(id) != standby, Some(id) == sibling);
+            let is_out_of_reach =
+                matches!(subject, Subject::Endpoint(..)) && self.is_out_of_reach(id);
+            let company = (Some(id) != standby, Some(id) == sibling, is_out_of_reach);
             (objection, failed_at, self.drawbacks(subject, id), company, load, Reverse(id))
         };
         let candidates =
@@ -225,12 +227,13 @@ impl<'a> Placer<'a> {
         let relatives = [Some(branch.branch_id), branch.parent_id].into_iter().flatten();
         let mut primaries =
             relatives.map(|relative| Work::Endpoint(relative, EndpointKind::Primary));
-        let lacks_extension = primaries.any(|work| self.lacks_extension(work, &view.reports[&id]));
+        usize::from(primaries.any(|work| self.lacks_extension(work, &view.reports[&id])))
+    }
 
-        // This node makes new timelines only on the safekeepers that it reaches. An endpoint may
-        // find too few of those from a node that this one does not reach.
-        let may_lack_timeline = branch.lacks_checkpoint() && view.is_cut(view.own_id, id);
-        usize::from(lacks_extension) + usize::from(may_lack_timeline)
+    /// Whether a node that runs would refuse its clients of an endpoint on the node `id`.
+    fn is_out_of_reach(&self, id: NodeId) -> bool {
+        let view = self.view;
+        view.reports.keys().any(|other| view.is_cut(*other, id) && !view.is_lost(*other))
     }
 
     /// The nodes that could take `subject` at all.
@@ -499,13 +502,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_branch_avoids_a_node_whose_safekeeper_did_not_get_it() {
+    fn an_endpoint_goes_to_a_node_that_all_others_reach() {
         let mut seen = views(3, &[(1, 3)]).remove(0);
         Arc::make_mut(&mut seen.roster).pageserver = Some(NodeId(2));
         let (test, history) = (catalog().branch("test").unwrap().clone(), History::default());
         let chosen = Placer::new(&seen, &history, NOW)
             .choose(Subject::Endpoint(&test, EndpointKind::Primary));
-        assert_eq!(chosen, Some((NodeId(1), None)));
+        assert_eq!(chosen, Some((NodeId(2), None)));
     }
 
     /// Hazard H-N15.

@@ -307,16 +307,18 @@ impl View {
     /// it is the one that reaches the most, perhaps this one.
     pub fn node_for_commands(&self) -> NodeId {
         let lacks_pageserver =
-            |id: &NodeId| self.roster.pageserver.is_some_and(|owner| self.is_cut(*id, owner));
+            |id: &NodeId| self.pageserver().is_some_and(|owner| self.is_cut(*id, owner));
         let cuts = |id: &NodeId| self.reports.keys().filter(|to| self.is_cut(*id, **to)).count();
 
         // A node of an earlier version would not tell the controller of renewals and operations.
         let is_fit = |id: &NodeId| self.can_call(*id) && self.reports[id].has_planner;
         let others = self.able(NodeRole::Control).map(|node| node.node_id);
         let choices = [self.own_id].into_iter().chain(others.filter(is_fit));
-        let best = choices.min_by_key(|id| (lacks_pageserver(id), cuts(id))).unwrap_or(self.own_id);
+        // A node without the object store would answer from an old catalog.
+        let lacks = |id: &NodeId| (!self.is_able(*id), lacks_pageserver(id));
+        let best = choices.min_by_key(|id| (lacks(id), cuts(id))).unwrap_or(self.own_id);
 
-        let is_as_good = |id: &NodeId| !lacks_pageserver(id) || lacks_pageserver(&best);
+        let is_as_good = |id: &NodeId| lacks(id) <= lacks(&best);
         self.controller().filter(|id| self.can_call(*id) && is_as_good(id)).unwrap_or(best)
     }
 
@@ -332,7 +334,14 @@ impl View {
         others.filter(is_between).map(|(other, _)| *other).next()
     }
 
-    /// Whether that is this node.
+    /// Whether this node can call both ends of a cut link.
+    pub fn bridges_cut(&self) -> bool {
+        let callable =
+            || self.reports.keys().filter(|id| **id != self.own_id && self.can_call(**id));
+        callable().any(|one| callable().any(|other| self.is_cut(*one, *other)))
+    }
+
+    /// Whether this node is in control.
     pub fn is_in_control(&self) -> bool {
         self.controller() == Some(self.own_id)
     }
@@ -457,6 +466,14 @@ pub(crate) mod tests {
         Arc::make_mut(&mut without_pageserver.roster).pageserver = Some(NodeId(3));
         assert!(without_pageserver.is_in_control());
         assert_eq!(without_pageserver.node_for_commands(), NodeId(2));
+
+        // The roster of a node without the store names a pageserver that has moved since.
+        let mut outdated = self::views(3, &[(1, 2)]).remove(2);
+        Arc::make_mut(&mut outdated.roster).pageserver = Some(NodeId(2));
+        outdated.own_mut().reaches_store = false;
+        assert_ne!(outdated.node_for_commands(), NodeId(3));
+
+        assert_eq!(Vec::from_iter(views.iter().map(View::bridges_cut)), [false, true, false]);
 
         let mut mixed = views[2].clone();
         Arc::make_mut(mixed.reports.get_mut(&NodeId(2)).unwrap()).has_planner = false;
