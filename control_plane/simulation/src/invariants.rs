@@ -105,10 +105,8 @@ impl World {
     pub fn note_troubles(&mut self) {
         let some_reach_store =
             self.hosts.values().any(|host| host.node.is_some() && host.store.works());
-        // Behind a cut, load on one host after the other looks like a lasting lack of a quorum.
-        let slow = self.hosts.values().filter(|host| matches!(host.disk, Disk::Slow(_)));
-        let is_overtaxed =
-            self.is_too_much_for_earlier_version() || (!self.cuts.is_empty() && slow.count() > 1);
+        let is_overtaxed = self.is_too_much_for_earlier_version();
+        let slow = self.hosts.values().filter(|host| matches!(host.disk, Disk::Slow(_))).count();
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         for id in ids {
             let host = &self.hosts[&id];
@@ -120,7 +118,10 @@ impl World {
                 .as_ref()
                 .is_some_and(|node| node.view.roster.node_id_last < self.roster.node_id_last);
 
+            // Behind a cut, load on one host after the other looks like a lasting lack of a quorum.
+            let is_cut = self.cuts.iter().any(|(one, other)| *one == id || *other == id);
             let is_troubled = !is_sound(host)
+                || (is_cut && slow > 1)
                 || is_overtaxed
                 || is_unknown
                 || is_outdated
@@ -135,9 +136,6 @@ impl World {
                     .iter()
                     .flat_map(|node| node.computes.values())
                     .any(|compute| compute.report.boot_id.is_none());
-            let mut computes = host.node.iter().flat_map(|node| node.computes.values());
-            let is_failing = computes.any(|compute| compute.report.is_failing);
-            self.host(id).has_failed |= is_failing;
             if is_troubled {
                 self.host(id).troubled_at = Some(self.now);
             }
@@ -152,7 +150,7 @@ impl World {
         let (roster, now) = (self.roster.clone(), Some(self.now));
         for id in roster.nodes.iter().map(|node| node.node_id) {
             let has_reader = |role| {
-                let is_avoided = |other| role == NodeRole::Compute && self.hosts[&other].has_failed;
+                let is_avoided = |other| role == NodeRole::Compute && self.is_avoided(other);
                 let readers = roster.nodes.iter().filter(|node| node.is(role));
                 readers.map(|node| node.node_id).any(|other| {
                     self.is_healthy(other) && !is_avoided(other) && self.is_linked(id, other)
@@ -249,6 +247,19 @@ impl World {
                 format!("n{target} gets too much: {gains:?}"),
             );
         }
+    }
+
+    /// Whether some node remembers that an endpoint has kept failing on the host `failed`.
+    fn is_avoided(&self, failed: NodeId) -> bool {
+        self.running().into_iter().any(|id| {
+            let (Some(node), clocks) = (self.node(id), self.clocks(id)) else { return false };
+            let mut endpoints = node.view.wanted_endpoints();
+            endpoints.any(|(branch, kind)| {
+                node.history
+                    .failed_at(Subject::Endpoint(branch, kind).work(), failed, clocks)
+                    .is_some()
+            })
+        })
     }
 
     /// Whether only load decides where an endpoint goes.
@@ -388,9 +399,16 @@ impl World {
             let is_misled = self.hosts.keys().any(|other| self.hangs(*other));
             has_role && !(self.hosts[id].has_earlier_version && is_misled)
         };
-        let hangs_unseen = |id: &NodeId| self.hosts[id].has_earlier_version && self.hangs(*id);
-        let is_possible = group.is_some_and(|group| group.iter().any(could_act))
-            && !self.hosts.keys().any(hangs_unseen);
+        let rank = |id: &NodeId| {
+            let node = self.roster.node(*id).filter(|node| node.is(NodeRole::Control))?;
+            Some((node.state, node.node_id))
+        };
+        let hangs_unseen = |id: &&NodeId| self.hosts[id].has_earlier_version && self.hangs(**id);
+        let claimant = self.hosts.keys().filter(hangs_unseen).filter_map(rank).min();
+        let is_possible = group.is_some_and(|group| {
+            let first = group.iter().filter_map(rank).min();
+            group.iter().any(could_act) && claimant.is_none_or(|claimant| first < Some(claimant))
+        });
 
         // Control changes hands when a node finds that the store is away, which may be late.
         let (now, rest_since) = (self.now, self.disturbed_at + SETTLING_TIME);

@@ -92,7 +92,6 @@ impl World {
             has_postgres: true,
             has_extension: true,
             is_broken: false,
-            has_failed: false,
             has_earlier_version: false,
             roster: None,
             node: None,

@@ -16,7 +16,7 @@ pub enum Invariant {
     DeposedPrimariesEnd,
     /// Work moves only from a node that has some trouble, or on request. A cut link is trouble only
     /// where it takes the quorum or the pageserver from an endpoint, or the readers from the
-    /// pageserver.
+    /// pageserver. At its ends, two hosts that are slow in turn may look like such a loss.
     HealthyWorkStays,
     /// Work that moves together is spread evenly.
     MovesSpreadEvenly,

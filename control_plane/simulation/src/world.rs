@@ -52,8 +52,6 @@ pub struct Host {
     pub has_extension: bool,
     /// Computes crash here, for a reason that no probe shows.
     pub is_broken: bool,
-    /// An endpoint has kept failing here, for whatever reason. The planner remembers that.
-    pub has_failed: bool,
     /// It has a version of Varve from before the planner.
     pub has_earlier_version: bool,
     /// The copy on its disk.
