@@ -22,12 +22,15 @@ use node::directory::cluster::Cluster;
 use node::peers::joining::NODE_KEY_FILE;
 use node::processes::Processes;
 use relay::{Identity, Peer, Relay, Routes, Target};
+use wire::client::{ask_for_tls, connect_unix};
 
 use crate::cli::moment::At;
 use crate::cli::{Options, Session, endpoint};
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
+/// The name of the socket that leads to another host.
+const SOCKET_NAME: &str = ".s.PGSQL.5432";
 /// The ephemeral branch of `--at` is deleted this long after its last renewal (hazard H-S21).
 const LEASE: Period = Period { seconds: 60 };
 /// The interval between renewals. Several may fail before the lease ends.
@@ -63,10 +66,12 @@ pub struct Psql {
 struct Route {
     /// The directory of Postgres's socket, if psql reaches it over this process's descriptor.
     _socket_dir: Option<OwnedFd>,
-    /// If the endpoint is on another host: what carries the connection there, and the directory of
-    /// its socket.
-    relay: Option<(tokio::runtime::Runtime, tempfile::TempDir)>,
+    /// Present if the endpoint is on another host.
+    relay: Option<OwnRelay>,
 }
+
+/// What carries a connection to another host, and the directory of its socket.
+type OwnRelay = (tokio::runtime::Runtime, tempfile::TempDir);
 
 impl Psql {
     /// Runs psql and returns its exit code.
@@ -182,18 +187,10 @@ fn prepare_connection(
     kind: EndpointKind,
     command: &mut Command,
 ) -> anyhow::Result<Route> {
-    let peer = start_within_reach(session, branch, kind)?;
     let id = kind.process_id(branch);
-
-    let mut route = Route::default();
-    let socket = if let Some(peer) = peer {
-        let (runtime, dir) = route.relay.insert((
-            tokio::runtime::Runtime::new()?,
-            tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?,
-        ));
-        let socket = dir.path().join(".s.PGSQL.5432");
-        runtime.block_on(relay_to(&session.cluster.dir, peer, &id, &socket))?;
-        socket
+    let mut route = Route { relay: start_within_reach(session, branch, kind)?, ..Route::default() };
+    let socket = if let Some((_, dir)) = &route.relay {
+        dir.path().join(SOCKET_NAME)
     } else {
         let process = Processes::new(&session.cluster.dir).find(&id);
         process
@@ -228,7 +225,7 @@ fn prepare_connection(
     Ok(route)
 }
 
-/// Starts an endpoint if needed, and returns its node if that is another host.
+/// Starts an endpoint if needed, and returns a relay to it if it is on another host.
 ///
 /// If that node does not answer, psql would only say that the server has closed the connection.
 /// Either the node is lost, and the endpoint is about to move, or only this host's link is cut.
@@ -236,7 +233,7 @@ fn start_within_reach(
     session: &Session,
     branch: &str,
     kind: EndpointKind,
-) -> anyhow::Result<Option<Peer>> {
+) -> anyhow::Result<Option<OwnRelay>> {
     let mut deadline = None;
     loop {
         let (_, node) = endpoint::start(session, branch, kind)?;
@@ -250,17 +247,22 @@ fn start_within_reach(
         let peer = peer.context("the endpoint's node is not known here yet: try again")?;
 
         let began = Instant::now();
-        let probe = session.block_on(async {
-            let connecting = tokio::net::TcpStream::connect(&peer.address);
-            tokio::time::timeout(PROBE_INTERVAL, connecting).await
+        let runtime = tokio::runtime::Runtime::new()?;
+        let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
+        let socket = dir.path().join(SOCKET_NAME);
+        let answers = runtime.block_on(async {
+            relay_to(&session.cluster.dir, peer, &kind.process_id(branch), &socket).await?;
+            let asking = async { ask_for_tls(&mut connect_unix(&socket).await?).await };
+            let answer = tokio::time::timeout(PROBE_INTERVAL, asking).await;
+            anyhow::Ok(answer.is_ok_and(|answer| answer.is_ok()))
         });
-        if probe.is_ok_and(|connected| connected.is_ok()) {
-            return Ok(Some(peer));
+        if answers? {
+            return Ok(Some((runtime, dir)));
         }
 
         ensure!(
             Instant::now() < *deadline.get_or_insert(began + FAILOVER_TIMEOUT),
-            "the endpoint is on {node}, which this host does not reach. If 'varve status' names a \
+            "the endpoint is on {node}, where it does not answer this host. If 'varve status' names a \
              cut link, run the command on another host"
         );
         std::thread::sleep(PROBE_INTERVAL.saturating_sub(began.elapsed()));

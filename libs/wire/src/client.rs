@@ -233,6 +233,16 @@ pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }
 
+/// Shows whether a Postgres begins new sessions, by asking it for TLS. It answers with one byte from
+/// a new process, before it looks at any limit or password, and does not log that the client leaves
+/// afterwards.
+pub async fn ask_for_tls(socket: &mut UnixStream) -> io::Result<u8> {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    socket.write_all(&[0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f]).await?;
+    socket.read_u8().await
+}
+
 /// The next message, which must come. An error message from the server is an error.
 async fn expect<R: AsyncRead + Unpin>(reader: &mut MessageReader<R>) -> Result<Message, WireError> {
     match reader.next().await? {

@@ -128,6 +128,13 @@ pub async fn start(
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
     start_on(state, name, kind, None).await?;
+    let endpoint = describe_named(state, name, kind).await?;
+    if endpoint.state == EndpointState::Running || state.node.is_standalone() {
+        return Ok(endpoint);
+    }
+
+    // Its node was lost in this moment: wait for the next one.
+    start_on(state, name, kind, None).await?;
     describe_named(state, name, kind).await
 }
 

@@ -13,10 +13,9 @@ use catalog::roles::EndpointKind;
 use planner::host::duties;
 use planner::host::health::{ELECTION_TIMEOUT, HUNG, LATE, PROBE_INTERVAL, Silence};
 use planner::observed::report::EndpointReport;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use types::Term;
-use wire::client::connect_unix;
+use wire::client::{ask_for_tls, connect_unix};
 use wire::compute::{State, Status};
 use wire::problems::ProblemCode;
 
@@ -25,9 +24,6 @@ use crate::processes::{ProcessRecord, wants_to_run};
 use crate::shared::state::SharedState;
 use crate::supervisor::computes;
 
-/// Asks for TLS. Postgres answers with one byte from a new process, before it looks at any limit or
-/// password, and does not log that the client leaves afterwards.
-const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 /// How often a compute is asked for its extensions, while nodes differ in theirs. That connects to
 /// each database.
 const EXTENSIONS_INTERVAL: Duration = Duration::from_secs(60);
@@ -118,8 +114,7 @@ async fn takes_connection(record: &ProcessRecord, postmaster: &mut Option<u32>) 
     let asking = async {
         let mut socket = connect_unix(&record.socket()).await?;
         *postmaster = socket.peer_cred()?.pid().and_then(|pid| pid.try_into().ok());
-        socket.write_all(&SSL_REQUEST).await?;
-        socket.read_u8().await
+        ask_for_tls(&mut socket).await
     };
 
     match timeout(PROBE_INTERVAL, asking).await {
