@@ -43,7 +43,7 @@ impl Down {
         cluster.check_local()?;
         mistakes::find(&cluster).iter().for_each(|mistake| warn(&mistake.message));
         if self.delete {
-            refuse_shared_store(&cluster)?;
+            refuse_with_other_hosts(&cluster)?;
             confirm::ask(options, || Ok(Some(loss_by_deletion(&cluster))))?;
         }
 
@@ -97,17 +97,24 @@ fn print_stopped(dir: &Path, options: &Options) -> anyhow::Result<()> {
     print(format_args!("Varve is down; its data stays in {}.", options.dir.display()))
 }
 
-/// Fails if the object store would be deleted with the directory, and other hosts have joined.
-fn refuse_shared_store(cluster: &Cluster) -> anyhow::Result<()> {
-    let is_inside = cluster.settings.object_folder() == Some(&cluster.dir.join(OBJECTS_DIR));
+/// Fails if other hosts have joined: they would lose their store, or a member of their quorum.
+fn refuse_with_other_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     let roster = roster_store::read_copy(&cluster.dir).ok().flatten();
-    ensure!(
-        !is_inside || roster.is_none_or(|roster| roster.nodes.len() == 1),
-        "other hosts keep their data in {}, which this would delete. If the whole cluster is to \
-         go, stop all nodes, run 'varve down' here, and delete their folders and this one",
-        cluster.settings.object_store
-    );
-    Ok(())
+    if roster.is_none_or(|roster| roster.nodes.len() == 1) {
+        return Ok(());
+    }
+
+    let loss = if cluster.settings.object_folder() == Some(&cluster.dir.join(OBJECTS_DIR)) {
+        format!("keep their data in {}, which this would delete", cluster.settings.object_store)
+    } else {
+        "belong to this cluster, and would go on without this node's safekeeper. To give up only \
+         this host, use 'varve node remove'"
+            .into()
+    };
+    bail!(
+        "other hosts {loss}. If the whole cluster is to go, stop all nodes, run 'varve down' here, \
+         and delete their folders and this one"
+    )
 }
 
 fn loss_by_deletion(cluster: &Cluster) -> String {
@@ -144,6 +151,11 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 
     print(format_args!("Varve is down, and the cluster in {} is deleted.", cluster.dir.display()))?;
     match object_store_left {
+        Some(url) if settings.address.is_some() => print(format_args!(
+            "What it kept in {url} is still there: the object '{}', and all below {}.",
+            roster_store::TENANT_KEY,
+            settings.tenant_id
+        )),
         Some(url) => print(format_args!(
             "What it kept in {url} is still there, below {}.",
             settings.tenant_id

@@ -329,6 +329,12 @@ fn restart_with_address(cluster: &Cluster, address: &str) -> anyhow::Result<Sess
     TcpListener::bind((address, 0))
         .with_context(|| format!("{address} is not an address of this machine"))?;
 
+    // A node that cannot claim its store runs nothing, so that must be known first.
+    crate::cli::block_on(async {
+        let store = bucket::open(&cluster.settings.object_store).await?;
+        roster_store::claim(&*store, cluster.settings.tenant_id).await
+    })?;
+
     // Its roles would start it again before the new file counts.
     let processes = Processes::new(&cluster.dir);
     processes.keep_stopped(CONTROL_PLANE)?;

@@ -122,6 +122,15 @@ fn a_cluster_whose_address_is_deleted_keeps_its_retention_period() {
         cluster.varve(&["up"]);
         assert_eq!(cluster.varve(&["history"]), "30d");
 
+        // An address that cannot be used changes nothing.
+        let claim = cluster.dir.join("objects/cluster");
+        let own = std::fs::read(&claim).expect("a claim");
+        std::fs::write(&claim, "0".repeat(32)).expect("a claim");
+        let (_, message) = cluster.refused(&["up", "--address", "127.0.0.2"]);
+        assert!(message.contains("varve store move"), "{message}");
+        cluster.varve(&["up"]);
+        std::fs::write(&claim, own).expect("a claim");
+
         // The next cluster in this directory must be able to get an address too.
         cluster.varve(&["down", "--delete"]);
         assert!(!cluster.dir.join("objects").exists());

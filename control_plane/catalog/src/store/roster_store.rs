@@ -114,7 +114,8 @@ pub async fn claim(bucket: &dyn Bucket, tenant_id: TenantId) -> anyhow::Result<(
     ensure!(
         bucket::put_once(bucket, TENANT_KEY, tenant_id.to_string().into()).await?,
         "the object store {} has another cluster of several hosts: move this one to a prefix of \
-         its own first",
+         its own with 'varve store move'. If the other one is gone, delete the object \
+         '{TENANT_KEY}' there",
         bucket.address()
     );
     Ok(())
