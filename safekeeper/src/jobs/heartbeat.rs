@@ -150,7 +150,8 @@ fn report(context: &Context, verdict: &Verdict) {
          that branch's endpoint has started once"
     };
     let advice = if matches!(verdict, Verdict::StoreOutdated(_)) {
-        ". Start each endpoint once, and then restart the safekeepers one after the other"
+        ". Start each endpoint once, and then restart the safekeepers: with 'varve down' and \
+         'varve up' on one machine, or by restarting one node after the other"
     } else {
         ""
     };

@@ -71,8 +71,9 @@ pub fn check_nodes(view: &View, history: &History, findings: &mut Findings) -> V
                 }
                 Some(peer) => {
                     format!(
-                        "it does not answer at {}: start it, or if it is gone for good, 'varve \
-                         node remove {name}'",
+                        "it does not answer at {}: start it. If it is gone for good, replace it \
+                         with 'varve node add {name} --replace', or add another node and run \
+                         'varve node remove {name}'",
                         peer.address
                     )
                 }

@@ -108,6 +108,17 @@ fn relay(error: CallError) -> ApiError {
     }
 }
 
+/// As [`relay`]. The pageserver's address means nothing to users: among nodes it is a relay's.
+fn of_pageserver(error: CallError) -> ApiError {
+    let CallError::Unreachable { address, .. } = &error else { return relay(error) };
+    let message = format!(
+        "{}. If it is moving to another host, try again. 'varve status' shows what is down or cut \
+         off, and what to do",
+        error.to_string().replacen(address, "the pageserver", 1)
+    );
+    ApiError::unavailable(ErrorCode::StorageUnreachable, message)
+}
+
 impl Storage {
     /// Clients for the roles in the cluster's settings.
     pub fn new(cluster: &Cluster) -> Storage {
@@ -264,13 +275,16 @@ impl Storage {
             .pageserver
             .get(&format!("/v1/timelines/{id}/lsn"), &[("at", at.to_string())])
             .await
-            .map_err(relay)?;
+            .map_err(of_pageserver)?;
         Ok(found.lsn)
     }
 
     /// A timeline's retention period, and the oldest moment that can be read.
     pub async fn history(&self, id: TimelineId) -> Result<History, ApiError> {
-        self.pageserver.get(&format!("/v1/timelines/{id}/history"), &[]).await.map_err(relay)
+        self.pageserver
+            .get(&format!("/v1/timelines/{id}/history"), &[])
+            .await
+            .map_err(of_pageserver)
     }
 
     /// Durably sets a timeline's retention period, or makes it follow the cluster's. Refused with
@@ -298,14 +312,14 @@ impl Storage {
 
     /// What a timeline holds in the object store.
     pub async fn space(&self, id: TimelineId) -> Result<Space, ApiError> {
-        self.pageserver.get(&format!("/v1/timelines/{id}/space"), &[]).await.map_err(relay)
+        self.pageserver.get(&format!("/v1/timelines/{id}/space"), &[]).await.map_err(of_pageserver)
     }
 
     /// Lets the pageserver permanently drop every part of a timeline that its known children do not
     /// need. Repeating the call changes nothing.
     pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
         let path = format!("/v1/timelines/{id}/hidden");
-        self.pageserver.put::<IgnoredAny>(&path, &()).await.map_err(relay)?;
+        self.pageserver.put::<IgnoredAny>(&path, &()).await.map_err(of_pageserver)?;
 
         // Safekeepers disconnect stock readers. One that misses this call finds the pageserver's
         // mark in the WAL archive.
@@ -323,8 +337,11 @@ impl Storage {
         let mut deleted = Vec::new();
         for some in ids.chunks(LOOKUP_STEP) {
             let asked = TimelineIds { timeline_ids: some.to_vec() };
-            let answer: TimelineIds =
-                self.pageserver.post("/v1/deleted_timelines", &asked).await.map_err(relay)?;
+            let answer: TimelineIds = self
+                .pageserver
+                .post("/v1/deleted_timelines", &asked)
+                .await
+                .map_err(of_pageserver)?;
             deleted.extend(answer.timeline_ids);
         }
         Ok(deleted)
@@ -340,12 +357,18 @@ impl Storage {
     ) -> Result<Vec<u8>, ApiError> {
         let mut query = vec![("file", file.to_owned()), ("block", block.to_string())];
         query.extend(lsn.map(|lsn| ("lsn", lsn.to_string())));
-        self.pageserver.get_bytes(&format!("/v1/timelines/{id}/page"), &query).await.map_err(relay)
+        self.pageserver
+            .get_bytes(&format!("/v1/timelines/{id}/page"), &query)
+            .await
+            .map_err(of_pageserver)
     }
 
     /// Gives the pageserver a cleanly stopped data directory as a tar stream.
     pub async fn import(&self, id: TimelineId, tar: reqwest::Body) -> Result<Imported, ApiError> {
-        self.pageserver.put_bytes(&format!("/v1/timelines/{id}/import"), tar).await.map_err(relay)
+        self.pageserver
+            .put_bytes(&format!("/v1/timelines/{id}/import"), tar)
+            .await
+            .map_err(of_pageserver)
     }
 
     /// Makes the timeline of a branch that has just come into the catalog.
@@ -381,7 +404,11 @@ impl Storage {
         };
 
         let path = format!("/v1/timelines/{}", branch.timeline_id);
-        self.pageserver.put::<serde_json::Value>(&path, &body).await.map(|_| ()).map_err(relay)
+        self.pageserver
+            .put::<serde_json::Value>(&path, &body)
+            .await
+            .map(|_| ())
+            .map_err(of_pageserver)
     }
 
     /// Makes a branch's timeline on these safekeepers. A majority of them is enough; `varve up`
@@ -435,7 +462,10 @@ impl Storage {
 
     /// The end of the WAL that the pageserver has applied.
     pub async fn applied_wal(&self, id: TimelineId) -> Result<Applied, ApiError> {
-        self.pageserver.get(&format!("/v1/timelines/{id}/position"), &[]).await.map_err(relay)
+        self.pageserver
+            .get(&format!("/v1/timelines/{id}/position"), &[])
+            .await
+            .map_err(of_pageserver)
     }
 
     /// Lets a safekeeper make a branch's timeline again from what is left of its WAL. It must reach
