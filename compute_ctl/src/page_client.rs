@@ -16,8 +16,8 @@ mod connection;
 
 use std::future::pending;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -25,7 +25,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use types::{Backoff, BlockNumber, FileTag, Lsn, Term};
-use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Snapshot};
+use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Snapshot, Versions};
 use wire::problems::Problems;
 
 use self::connection::{Answer, Connection, Destination, Question};
@@ -94,12 +94,32 @@ pub trait PageSource: Send + Sync {
     /// Stores the files of all replication slots for the next compute; see
     /// `crate::replication::slots`.
     async fn keep_slots(&self, files: Bytes) -> Result<(), PageClientError>;
+
+    /// As [`PageSource::get_pages`], with the LSN of each page's last change. A block that does not
+    /// exist is no error. A source that knows no versions has none for any block.
+    async fn get_versions(
+        &self,
+        _file: FileTag,
+        blocks: &[BlockNumber],
+        not_modified_since: Lsn,
+    ) -> Result<Versions, PageClientError> {
+        let pages = vec![0; blocks.len() * types::BLOCK_SIZE].into();
+        Ok(Versions { lsn: not_modified_since, changed_at: vec![None; blocks.len()], pages })
+    }
+
+    /// The newest LSN as of which pages may be read. It is zero if the source follows no WAL.
+    fn read_lsn(&self) -> Lsn {
+        Lsn::INVALID
+    }
 }
 
 /// A pageserver client that retries, over a small pool of connections. Dropping it closes them.
 pub struct PageClient {
     pageserver: Arc<Destination>,
     connections: Vec<Connection>,
+    /// For comparisons and working sets. No query waits behind those, and a pageserver of an
+    /// earlier version ends a connection on which it gets them. Opened when it is first needed.
+    background: OnceLock<Connection>,
     /// Counts questions, which take the connections in turn.
     next: AtomicUsize,
 }
@@ -126,7 +146,12 @@ impl PageClient {
 
     fn start(pageserver: Arc<Destination>) -> Arc<PageClient> {
         let connections = (0..CONNECTIONS).map(|_| Connection::start(pageserver.clone())).collect();
-        Arc::new(PageClient { pageserver, connections, next: AtomicUsize::new(0) })
+        Arc::new(PageClient {
+            pageserver,
+            connections,
+            background: OnceLock::new(),
+            next: AtomicUsize::new(0),
+        })
     }
 
     /// Everything that a compute needs to start but the pages, as of exactly `at`.
@@ -136,8 +161,31 @@ impl PageClient {
             Answer::Snapshot(snapshot) => {
                 Err(invalid(&Question::Snapshot { at }, format!("it is as of {}", snapshot.lsn)))
             }
-            Answer::Pages(_) | Answer::Kept | Answer::Refused { .. } => {
-                unreachable!("the answer was checked against the question when it came")
+            _ => Err(mismatch(&Question::Snapshot { at })),
+        }
+    }
+
+    /// The working set of the last primary of this branch or of its parent; empty if there is none.
+    pub async fn get_working_set(&self) -> Result<Bytes, PageClientError> {
+        match self.ask(Question::WorkingSet).await? {
+            Answer::WorkingSet(list) => Ok(list),
+            _ => Err(mismatch(&Question::WorkingSet)),
+        }
+    }
+
+    /// Stores the working set for later computes.
+    pub async fn keep_working_set(&self, list: Bytes) -> Result<(), PageClientError> {
+        self.ask(Question::KeepWorkingSet(list)).await.map(drop)
+    }
+
+    fn connection_for(&self, question: &Question) -> &Connection {
+        match question {
+            Question::Versions { .. } | Question::KeepWorkingSet(_) | Question::WorkingSet => {
+                self.background.get_or_init(|| Connection::start(self.pageserver.clone()))
+            }
+            Question::Pages { .. } | Question::Snapshot { .. } | Question::KeepSlots(_) => {
+                &self.connections
+                    [self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()]
             }
         }
     }
@@ -169,8 +217,7 @@ impl PageClient {
         let mut was_expired = false;
 
         loop {
-            let connection = &self.connections
-                [self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()];
+            let connection = self.connection_for(&question);
             let term = self.pageserver.term();
             let answer = tokio::select! {
                 biased;
@@ -224,6 +271,10 @@ fn invalid(question: &Question, message: String) -> PageClientError {
     PageClientError::Refused { question: question.to_string(), reason: Reason::Invalid, message }
 }
 
+fn mismatch(question: &Question) -> PageClientError {
+    invalid(question, "its answer is to another kind of question".into())
+}
+
 #[async_trait]
 impl PageSource for PageClient {
     async fn get_pages(
@@ -246,14 +297,29 @@ impl PageSource for PageClient {
 
         match self.ask(question).await? {
             Answer::Pages(pages) => Ok(pages),
-            Answer::Snapshot(_) | Answer::Kept | Answer::Refused { .. } => {
-                unreachable!("the answer was checked against the question when it came")
-            }
+            _ => unreachable!("the answer was checked against the question when it came"),
         }
     }
 
     async fn keep_slots(&self, files: Bytes) -> Result<(), PageClientError> {
         self.ask(Question::KeepSlots(files)).await.map(drop)
+    }
+
+    async fn get_versions(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        not_modified_since: Lsn,
+    ) -> Result<Versions, PageClientError> {
+        let question = Question::Versions { file, blocks: blocks.to_vec(), not_modified_since };
+        match self.ask(question.clone()).await? {
+            Answer::Versions(versions) if versions.changed_at.len() == blocks.len() => Ok(versions),
+            _ => Err(mismatch(&question)),
+        }
+    }
+
+    fn read_lsn(&self) -> Lsn {
+        self.pageserver.read_lsn()
     }
 }
 

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use types::{NodeId, TenantId};
 use wire::sockets::Sockets;
 
+/// The directory in [`Config::data_dir`] that has the local files of layers.
+pub const LAYERS_DIR: &str = "layers";
+
 /// Configuration of a pageserver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -86,7 +89,7 @@ pub struct Limits {
     pub open_layers_mib: u32,
     /// For WAL of one timeline that is in no layer file yet. At this size it is written to one.
     pub layer_mib: u32,
-    /// Local disk for copies of layers that the object store has.
+    /// Local disk for copies of layers that the object store has, whatever share its node gives it.
     pub copies_mib: u32,
     /// Local disk for layers that wait for the object store. When it is used up, ingest waits.
     pub unsent_mib: u32,
@@ -101,7 +104,7 @@ impl Default for Limits {
             blocks_mib: 128,
             open_layers_mib: 256,
             layer_mib: 96,
-            copies_mib: 10 << 10,
+            copies_mib: 1 << 20,
             unsent_mib: 2 << 10,
             idle_seconds: 30,
         }

@@ -49,7 +49,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use wire::listener::Listener;
 
-pub use config::{Config, Limits};
+pub use config::{Config, LAYERS_DIR, Limits};
+pub use layers::mirror;
 pub use listeners::http::openapi;
 
 use jobs::watcher;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  remote --- fetched, written or cut off --> local
+//!  remote <-- evicted (`eviction`) ---------- local
 //! ```
 //! Local bytes are what the local file holds, where a hole counts as zeros. So a page that was cut
 //! off and came back is local as well: it is a hole.
@@ -9,26 +10,27 @@
 //! A write may split a page, since the kernel writes back 4 KiB at a time (hazard H-P13). Bytes are
 //! counted, not pages: the written half is no longer remote, and a page that arrives later fills
 //! only the other half.
+//!
+//! Nothing is evicted from a chunk while it is being read or fetched. So a read that has found its
+//! bytes local may take its time (hazard H-S2), and no answer of the pageserver is overtaken by a
+//! write and an eviction (hazard H-S24).
 
+pub mod eviction;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use types::{BLOCK_SIZE, BlockNumber};
+use types::{BlockNumber, Lsn};
 
+use crate::chunk::{
+    self, BLOCK, Chunk, ChunkNumber, HALF, Halves, Millis, bytes_of_block, bytes_of_chunk,
+    chunks_in, covered_halves, touched_blocks, touched_halves, whole_blocks,
+};
 use crate::ranges::RangeSet;
-
-const BLOCK: u64 = BLOCK_SIZE as u64;
-
-/// Bytes that must be read in order before reading ahead begins: a few pages in a row may be a
-/// coincidence.
-const RUN_MIN: u64 = 64 << 10;
-/// Reading ahead goes as far ahead as has been read in order, within these bounds. 16 MiB hide 2 ms
-/// of latency at 1 GB/s with room to spare.
-const AHEAD_MIN: u64 = 1 << 20;
-const AHEAD_MAX: u64 = 16 << 20;
-/// A smaller file is fetched whole when it is first read: one round trip instead of two or three.
-const SMALL_MAX: u64 = 16 * BLOCK;
-/// The kernel has several reads of this size under way at once, and they may come in any order.
-const DISORDER_MAX: u64 = 4 << 20;
+use crate::read_ahead::Run;
+use crate::seal::SealedChunk;
 
 /// What has to happen before a range can be read from the local file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,9 +40,28 @@ pub enum Plan {
     /// Another request is fetching what is missing: plan again when something has arrived or
     /// failed.
     Wait,
-    /// These blocks must be fetched. From now on they count as being fetched: [`Contents::arrived`]
-    /// or [`Contents::give_up`] must follow.
+    /// These blocks must be fetched. They count as being fetched until [`Contents::end_fetch`].
     Fetch(Vec<BlockNumber>),
+}
+
+/// The sealed halves among the bytes of a read that were never read since the start: the offset and
+/// the checksum of each.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Checks(Vec<(u64, u32)>);
+
+impl Checks {
+    /// Whether there is nothing to check.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether they all fit `bytes`, which the local file has from `offset` on.
+    pub fn pass(&self, offset: u64, bytes: &[u8]) -> bool {
+        self.0.iter().all(|(at, sum)| {
+            let half = bytes.get((at - offset) as usize..(at - offset + HALF) as usize);
+            half.is_some_and(|half| crc32c::crc32c(half) == *sum)
+        })
+    }
 }
 
 /// The size of a file, and where its bytes are.
@@ -51,17 +72,18 @@ pub struct Contents {
     remote: RangeSet,
     /// Blocks that are being fetched, as whole blocks.
     fetching: RangeSet,
+    /// The ranges that are being read.
+    reading: Vec<Range<u64>>,
+    /// The chunks that take space on disk.
+    chunks: BTreeMap<ChunkNumber, Chunk>,
+    /// The space that they take.
+    disk_bytes: u64,
+    /// The last [`Chunk::stamp`].
+    stamp: u64,
+    /// The pageserver has the evicted blocks from this LSN on.
+    evicted_lsn: Lsn,
     has_changed: bool,
     run: Run,
-}
-
-/// The bytes that were read in order lately.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Run {
-    start: u64,
-    end: u64,
-    /// Up to here, reading ahead was proposed.
-    ahead: u64,
 }
 
 impl Contents {
@@ -74,17 +96,63 @@ impl Contents {
     }
 
     /// A file of `size` bytes that another mount has handed over. All of it is local, but for the
-    /// ranges in `remote`.
+    /// ranges in `remote`, and counts as written.
     pub fn handed_over(size: u64, remote: &[Range<u64>]) -> Contents {
+        let mut local = RangeSet::default();
+        local.insert(0..size);
         let mut contents = Contents { size, ..Contents::default() };
-        remote.iter().for_each(|range| contents.remote.insert(range.clone()));
+        for range in remote {
+            contents.remote.insert(range.clone());
+            local.remove(range.clone());
+        }
+
+        local.overlap(0..size).for_each(|range| contents.note_written(&range, 0));
         contents
     }
 
-    /// Hands the local file over to another mount: no page that still arrives goes into it. Returns
-    /// the ranges that it lacks.
+    /// Hands the local file over to another mount: no page that still arrives goes into it, and
+    /// none is evicted. Returns the ranges that it lacks.
     pub fn hand_over(&mut self) -> Vec<Range<u64>> {
+        (self.chunks, self.disk_bytes) = Default::default();
         std::mem::take(&mut self.remote).overlap(0..u64::MAX).collect()
+    }
+
+    /// A file of `blocks` pages, of which the local file has those that were sealed.
+    pub fn sealed(blocks: BlockNumber, sealed: &[SealedChunk]) -> Contents {
+        let mut contents = Contents::remote(blocks);
+        for SealedChunk { number, halves, written, sums } in sealed {
+            // Postgres extends files by pages that it never logs.
+            let kept = whole_blocks(halves & covered_halves(*number, &(0..contents.size)));
+            contents.change(*number, |chunk| {
+                for (index, sum) in chunk::indexes(*halves).zip(sums) {
+                    chunk.set_sum(index, *sum);
+                }
+                (chunk.resident, chunk.unverified, chunk.written) = (kept, kept, *written);
+                chunk.release(!kept);
+            });
+            chunk::ranges(*number, kept)
+                .into_iter()
+                .for_each(|range| contents.remote.remove(range));
+        }
+        contents
+    }
+
+    /// As [`Contents::hand_over`], for the next start. Returns the blocks that have checksums.
+    pub fn seal(&mut self) -> Vec<SealedChunk> {
+        let seal = |(number, chunk): (&ChunkNumber, &Chunk)| {
+            let halves = whole_blocks(chunk.summed);
+            SealedChunk {
+                number: *number,
+                halves,
+                // The next compute has no differences.
+                written: (chunk.written | chunk.with_difference) & halves,
+                sums: chunk::indexes(halves).map(|index| chunk.sum(index)).collect(),
+            }
+        };
+
+        let sealed = self.chunks.iter().map(seal).filter(|chunk| chunk.halves != 0).collect();
+        self.hand_over();
+        sealed
     }
 
     /// Size in bytes, as far as the kernel has told.
@@ -95,6 +163,75 @@ impl Contents {
     /// Whether anything was written, cut off or added since the start.
     pub fn has_changed(&self) -> bool {
         self.has_changed
+    }
+
+    /// The space that the file and its differences take on the local disk.
+    pub fn disk_bytes(&self) -> u64 {
+        self.disk_bytes
+    }
+
+    /// The pageserver must answer as of this LSN or a later one (hazard H-S24).
+    pub fn evicted_lsn(&self) -> Lsn {
+        self.evicted_lsn
+    }
+
+    /// The chunks with local blocks: the halves of those, and when the chunk was last used.
+    pub fn in_use(&self) -> impl Iterator<Item = (ChunkNumber, Halves, Millis)> + '_ {
+        let chunks = self.chunks.iter().filter(|(_, chunk)| chunk.resident != 0);
+        chunks.map(|(number, chunk)| (*number, touched_blocks(chunk.resident), chunk.used_at))
+    }
+
+    /// Begins a read of `range`. Returns the whole blocks that it lies in: none of them is evicted
+    /// until [`Contents::end_read`].
+    pub fn begin_read(&mut self, range: Range<u64>, now: Millis) -> Range<u64> {
+        let blocks = range.start / BLOCK * BLOCK..range.end.div_ceil(BLOCK).saturating_mul(BLOCK);
+        self.stamp += 1;
+        for (_, chunk) in self.chunks.range_mut(chunks_in(&blocks)) {
+            (chunk.used_at, chunk.stamp) = (now, self.stamp);
+        }
+
+        self.reading.push(blocks.clone());
+        blocks
+    }
+
+    /// The kernel has got its answer to the read of these `blocks`.
+    pub fn end_read(&mut self, blocks: &Range<u64>) {
+        if let Some(index) = self.reading.iter().position(|reading| reading == blocks) {
+            self.reading.swap_remove(index);
+        }
+    }
+
+    /// What a read of these `blocks` must check before it may use the local file.
+    pub fn checks(&self, blocks: &Range<u64>) -> Checks {
+        let of_chunk = |(number, chunk): (&ChunkNumber, &Chunk)| {
+            let start = bytes_of_chunk(*number).start;
+            chunk::indexes(chunk.unverified & covered_halves(*number, blocks))
+                .map(|index| (start + u64::from(index) * HALF, chunk.sum(index)))
+                .collect::<Vec<_>>()
+        };
+        Checks(self.chunks.range(chunks_in(blocks)).flat_map(of_chunk).collect())
+    }
+
+    /// The [`Contents::checks`] of these `blocks` were made. If they have not passed, the sealed
+    /// bytes are given up, and the read has to begin again.
+    pub fn checked(&mut self, blocks: &Range<u64>, have_passed: bool) {
+        for number in chunks_in(blocks) {
+            let halves = covered_halves(number, blocks);
+            if have_passed {
+                self.change(number, |chunk| chunk.unverified &= !halves);
+            } else {
+                self.give_up_unverified(number, halves);
+            }
+        }
+    }
+
+    fn give_up_unverified(&mut self, number: ChunkNumber, halves: Halves) {
+        let lost = self.change(number, |chunk| {
+            let lost = chunk.unverified & halves;
+            chunk.release(lost);
+            lost
+        });
+        chunk::ranges(number, lost).into_iter().for_each(|range| self.remote.insert(range));
     }
 
     /// Whether all of `range` can be read from the local file.
@@ -118,19 +255,24 @@ impl Contents {
     pub fn plan(&mut self, range: Range<u64>) -> Plan {
         let missing = self.missing(range);
         let is_missing = !missing.is_empty();
-        let blocks: Vec<BlockNumber> = missing
-            .into_iter()
-            .filter(|block| !self.fetching.intersects(bytes_of((*block).into())))
-            .collect();
-        for block in &blocks {
-            self.fetching.insert(bytes_of((*block).into()));
-        }
-
+        let blocks = self.plan_blocks(missing.into_iter());
         match (blocks.is_empty(), is_missing) {
             (false, _) => Plan::Fetch(blocks),
             (true, true) => Plan::Wait,
             (true, false) => Plan::Local,
         }
+    }
+
+    /// Those of `blocks` that are missing and not on their way. They count as being fetched, as
+    /// those of a [`Plan::Fetch`] do.
+    pub fn plan_blocks(&mut self, blocks: impl Iterator<Item = BlockNumber>) -> Vec<BlockNumber> {
+        let is_needed = |block: &BlockNumber| {
+            let bytes = bytes_of_block(*block);
+            self.remote.intersects(bytes.clone()) && !self.fetching.intersects(bytes)
+        };
+        let blocks: Vec<BlockNumber> = blocks.filter(is_needed).collect();
+        blocks.iter().for_each(|block| self.fetching.insert(bytes_of_block(*block)));
+        blocks
     }
 
     /// Which parts of freshly fetched pages go into the local file, as
@@ -140,7 +282,7 @@ impl Contents {
     pub fn wanted(&self, blocks: &[BlockNumber]) -> Vec<(u64, Range<u64>)> {
         let mut wanted: Vec<(u64, Range<u64>)> = Vec::new();
         for (index, block) in blocks.iter().enumerate() {
-            let page = bytes_of((*block).into());
+            let page = bytes_of_block(*block);
             for part in self.remote.overlap(page.clone()) {
                 let from = index as u64 * BLOCK + (part.start - page.start);
                 match wanted.last_mut() {
@@ -156,283 +298,129 @@ impl Contents {
         wanted
     }
 
-    /// The wanted parts of `blocks` are in the local file.
-    pub fn arrived(&mut self, blocks: &[BlockNumber]) {
-        for block in blocks {
-            self.remote.remove(bytes_of((*block).into()));
-        }
-        self.give_up(blocks);
-    }
-
-    /// `blocks` are no longer being fetched.
-    pub fn give_up(&mut self, blocks: &[BlockNumber]) {
-        for block in blocks {
-            self.fetching.remove(bytes_of((*block).into()));
+    /// The wanted parts of these `pages`, which are those of `blocks`, are in the local file.
+    pub fn arrived(&mut self, blocks: &[BlockNumber], pages: &[u8], now: Millis) {
+        for (from, part) in self.wanted(blocks) {
+            self.note_stored(
+                part.start,
+                &pages[from as usize..][..(part.end - part.start) as usize],
+                now,
+            );
+            self.remote.remove(part);
         }
     }
 
-    /// `range` was written into the local file.
-    pub fn written(&mut self, range: Range<u64>) {
+    /// `blocks` are no longer being fetched, whether they have arrived or not.
+    pub fn end_fetch(&mut self, blocks: &[BlockNumber]) {
+        for block in blocks {
+            self.fetching.remove(bytes_of_block(*block));
+        }
+    }
+
+    /// `data` was written into the local file at `offset`.
+    pub fn written(&mut self, offset: u64, data: &[u8], now: Millis) {
+        let range = offset..offset + data.len() as u64;
+        self.note_written(&range, now);
+        self.note_stored(offset, data, now);
+
         self.size = self.size.max(range.end);
         self.remote.remove(range);
         self.has_changed = true;
     }
 
+    /// Disk space was reserved for `range`. Unless `keep_size` is set, the file grows to cover it.
+    pub fn allocated(&mut self, range: Range<u64>, keep_size: bool, now: Millis) {
+        self.note_written(&(range.start.max(self.size)..range.end), now);
+        if !keep_size && range.end > self.size {
+            self.resized(range.end, now);
+        }
+    }
+
     /// The file now has `size` bytes. What was past them is gone for good: should the file grow
     /// again, it has zeros there.
-    pub fn resized(&mut self, size: u64) {
+    pub fn resized(&mut self, size: u64, now: Millis) {
+        if size < self.size {
+            // The rest of a block that is cut in two is no longer the pageserver's.
+            self.note_written(&(size..size.next_multiple_of(BLOCK)), now);
+
+            let cut = size.next_multiple_of(BLOCK)..u64::MAX;
+            let numbers: Vec<_> = self.chunks.range(chunks_in(&cut)).map(|(at, _)| *at).collect();
+            for number in numbers {
+                self.touch(number, now, |chunk| {
+                    chunk.release(covered_halves(number, &cut));
+                    chunk.with_difference &= !covered_halves(number, &cut);
+                    if bytes_of_chunk(number).start >= size {
+                        chunk.differences_len = 0;
+                    }
+                });
+            }
+        }
+
         self.remote.remove(size..u64::MAX);
         self.size = size;
         self.has_changed = true;
     }
 
-    /// Notes that `range` is being read, and returns what is worth fetching ahead of its reader.
-    pub fn read_ahead(&mut self, range: Range<u64>) -> Option<Range<u64>> {
+    /// Notes that `range` is being read, and returns what is worth fetching ahead of its reader, as
+    /// far as it fits into `room` bytes.
+    pub fn read_ahead(&mut self, range: Range<u64>, room: u64) -> Option<Range<u64>> {
         if self.remote.is_empty() {
             return None;
         }
-
-        let run = &mut self.run;
-        if self.size <= SMALL_MAX {
-            let is_first = run.ahead == 0;
-            run.ahead = self.size;
-            return is_first.then_some(0..self.size);
-        }
-
-        let near = run.end.saturating_sub(DISORDER_MAX)..=run.end.saturating_add(DISORDER_MAX);
-        let is_large = range.end - range.start >= RUN_MIN;
-        if range.start == run.end || is_large && run.end > 0 && near.contains(&range.start) {
-            run.end = run.end.max(range.end);
-        } else {
-            *run = Run { start: range.start, end: range.end, ahead: range.end };
-        }
-        let length = run.end - run.start;
-        if length < RUN_MIN {
-            return None;
-        }
-
-        let window = length.clamp(AHEAD_MIN, AHEAD_MAX);
-        let ahead = run.ahead.max(run.end)..(run.end + window).min(self.size);
-        // Propose in large pieces, not a page at a time.
-        let is_worthwhile = ahead.start < ahead.end
-            && (ahead.end - ahead.start >= window / 2 || ahead.end == self.size);
-        if !is_worthwhile {
-            return None;
-        }
-
-        run.ahead = ahead.end;
+        let ahead = self.run.read(range, self.size, room)?;
         self.remote.intersects(ahead.clone()).then_some(ahead)
     }
-}
 
-fn bytes_of(block: u64) -> Range<u64> {
-    block * BLOCK..(block + 1) * BLOCK
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const BLOCKS: u32 = 6;
-    const SIZE_MAX: u64 = 8 * BLOCK;
-
-    /// The pageserver's page: every byte tells where it is from.
-    fn remote_byte(at: u64) -> u8 {
-        (at % 251) as u8 | 0x80
-    }
-
-    #[derive(Clone, Debug)]
-    enum Step {
-        Write(u64, u64, u8),
-        Resize(u64),
-        /// Asks for what a read needs.
-        Ask(u64, u64),
-        /// Lets the oldest or newest request arrive, or fail.
-        Arrive(bool),
-        Fail(bool),
-        Read(u64, u64),
-    }
-
-    /// Positions of any alignment, with a bias towards edges of pages and halves.
-    fn position() -> impl Strategy<Value = u64> {
-        prop_oneof![0..SIZE_MAX, (0..SIZE_MAX / 4096).prop_map(|half| half * 4096)]
-    }
-
-    fn step() -> impl Strategy<Value = Step> {
-        prop_oneof![
-            (position(), 1..2 * BLOCK, 1..0x80u8)
-                .prop_map(|(at, len, byte)| Step::Write(at, len, byte)),
-            position().prop_map(Step::Resize),
-            (position(), 1..SIZE_MAX).prop_map(|(at, len)| Step::Ask(at, len)),
-            any::<bool>().prop_map(Step::Arrive),
-            any::<bool>().prop_map(Step::Fail),
-            (position(), 1..SIZE_MAX).prop_map(|(at, len)| Step::Read(at, len)),
-        ]
-    }
-
-    /// The local file and the requests on their way, as a driver has them.
-    struct Driver {
-        contents: Contents,
-        file: Vec<u8>,
-        requests: Vec<Vec<BlockNumber>>,
-    }
-
-    impl Driver {
-        fn ask(&mut self, range: Range<u64>) -> Plan {
-            let plan = self.contents.plan(range);
-            if let Plan::Fetch(blocks) = &plan {
-                assert!(
-                    blocks.iter().all(|block| !self
-                        .requests
-                        .iter()
-                        .flatten()
-                        .any(|other| other == block)),
-                    "fetched twice at once"
-                );
-                self.requests.push(blocks.clone());
-            }
-            plan
-        }
-
-        fn take(&mut self, newest: bool) -> Option<Vec<BlockNumber>> {
-            if newest {
-                self.requests.pop()
-            } else {
-                (!self.requests.is_empty()).then(|| self.requests.remove(0))
-            }
-        }
-
-        fn arrive(&mut self, newest: bool) {
-            let Some(blocks) = self.take(newest) else { return };
-            let pages: Vec<u8> = blocks
-                .iter()
-                .flat_map(|block| bytes_of((*block).into()).map(remote_byte))
-                .collect();
-
-            for (from, part) in self.contents.wanted(&blocks) {
-                let len = (part.end - part.start) as usize;
-                self.file[part.start as usize..part.end as usize]
-                    .copy_from_slice(&pages[from as usize..from as usize + len]);
-            }
-            self.contents.arrived(&blocks);
-        }
-
-        fn read(&mut self, range: Range<u64>) -> &[u8] {
-            while self.ask(range.clone()) != Plan::Local {
-                self.arrive(true);
-            }
-            &self.file[range.start as usize..range.end as usize]
+    /// The local bytes in `range` have changed in a way that the pageserver does not know of.
+    fn note_written(&mut self, range: &Range<u64>, now: Millis) {
+        for number in chunks_in(range) {
+            let halves = touched_halves(number, range);
+            // The rest of a half could never be checked again.
+            self.give_up_unverified(number, halves & !covered_halves(number, range));
+            self.touch(number, now, |chunk| {
+                chunk.release(halves);
+                chunk.resident |= halves;
+                chunk.written |= halves;
+                (chunk.failures, chunk.retry_at) = (0, 0);
+            });
         }
     }
 
-    proptest! {
-        /// Hazards H-P13 and H-P2: whatever order writes, truncations and late pages come in, a
-        /// reader sees a plain file.
-        #[test]
-        fn behaves_as_a_plain_file(steps in prop::collection::vec(step(), 1..60)) {
-            let size = u64::from(BLOCKS) * BLOCK;
-            let capacity = (SIZE_MAX + 2 * BLOCK) as usize;
-            let mut driver = Driver {
-                contents: Contents::remote(BLOCKS),
-                file: vec![0; capacity],
-                requests: Vec::new(),
-            };
-            let mut model: Vec<u8> = (0..size).map(remote_byte).collect();
-
-            for step in steps.into_iter().chain([Step::Read(0, SIZE_MAX)]) {
-                match step {
-                    Step::Write(at, len, byte) => {
-                        let (from, to) = (at as usize, (at + len) as usize);
-                        model.resize(model.len().max(to), 0);
-                        model[from..to].fill(byte);
-                        driver.file[from..to].fill(byte);
-                        driver.contents.written(at..at + len);
-                    }
-                    Step::Resize(size) => {
-                        model.resize(size as usize, 0);
-                        driver.file[size as usize..].fill(0);
-                        driver.contents.resized(size);
-                    }
-                    Step::Ask(at, len) => drop(driver.ask(at..at + len)),
-                    Step::Arrive(newest) => driver.arrive(newest),
-                    Step::Fail(newest) => {
-                        if let Some(blocks) = driver.take(newest) {
-                            driver.contents.give_up(&blocks);
-                        }
-                    }
-                    Step::Read(at, len) => {
-                        let end = (at + len).min(model.len() as u64);
-                        if at < end {
-                            let expected = &model[at as usize..end as usize];
-                            prop_assert_eq!(driver.read(at..end), expected);
-                        }
-                    }
+    /// The local file has `data` at `offset`.
+    fn note_stored(&mut self, offset: u64, data: &[u8], now: Millis) {
+        let range = offset..offset + data.len() as u64;
+        for number in chunks_in(&range) {
+            self.touch(number, now, |chunk| {
+                chunk.resident |= touched_halves(number, &range);
+                for index in chunk::indexes(covered_halves(number, &range)) {
+                    let at = bytes_of_chunk(number).start + u64::from(index) * HALF - offset;
+                    chunk.set_sum(index, crc32c::crc32c(&data[at as usize..][..HALF as usize]));
                 }
-                prop_assert_eq!(driver.contents.size(), model.len() as u64);
-            }
+            });
         }
     }
 
-    #[test]
-    fn a_late_page_fills_only_the_half_that_was_not_written() {
-        let mut contents = Contents::remote(2);
-        assert_eq!(contents.plan(0..2 * BLOCK), Plan::Fetch(vec![0, 1]));
-        assert_eq!(contents.plan(0..BLOCK), Plan::Wait);
-
-        contents.written(4096..BLOCK);
-        assert_eq!(contents.wanted(&[0, 1]), [(0, 0..4096), (BLOCK, BLOCK..2 * BLOCK)]);
-        contents.arrived(&[0, 1]);
-        assert_eq!(contents.plan(0..2 * BLOCK), Plan::Local);
+    /// As [`Contents::change`], for a use of the chunk.
+    fn touch(&mut self, number: ChunkNumber, now: Millis, change: impl FnOnce(&mut Chunk)) {
+        self.stamp += 1;
+        let stamp = self.stamp;
+        self.change(number, |chunk| {
+            (chunk.used_at, chunk.stamp) = (now, stamp);
+            change(chunk)
+        });
     }
 
-    #[test]
-    fn reading_in_order_is_met_ahead() {
-        let mut contents = Contents::remote(10_000);
-        let ahead: Vec<_> =
-            (0..1000).filter_map(|block| contents.read_ahead(bytes_of(block))).collect();
+    /// Changes one chunk, and keeps count of the space. A chunk that takes none is forgotten.
+    fn change<T>(&mut self, number: ChunkNumber, change: impl FnOnce(&mut Chunk) -> T) -> T {
+        let chunk = self.chunks.entry(number).or_default();
+        let before = chunk.disk_bytes();
+        let result = change(chunk);
 
-        assert!(
-            ahead.windows(2).all(|pair| pair[0].end == pair[1].start),
-            "no gap, nothing twice: {ahead:?}"
-        );
-        let (first, last) = (ahead.first().unwrap(), ahead.last().unwrap());
-        assert!(first.start <= RUN_MIN && last.end >= 1000 * BLOCK + 4 * AHEAD_MIN, "{ahead:?}");
-        assert!(ahead.len() < 40, "{} proposals", ahead.len());
-    }
-
-    #[test]
-    fn large_reads_in_disorder_are_in_order() {
-        let mut contents = Contents::remote(10_000);
-        let starts = [0u64, 2, 1, 3, 5, 4, 7, 6];
-        let ahead: Vec<_> =
-            starts.iter().filter_map(|at| contents.read_ahead(at << 20..(at + 1) << 20)).collect();
-        assert!(ahead.last().unwrap().end >= 12 << 20, "{ahead:?}");
-        assert!(ahead.windows(2).all(|pair| pair[0].end <= pair[1].start), "{ahead:?}");
-    }
-
-    #[test]
-    fn a_small_file_is_fetched_whole_at_once() {
-        let mut contents = Contents::remote(7);
-        assert_eq!(contents.read_ahead(bytes_of(5)), Some(0..7 * BLOCK));
-        assert_eq!(contents.read_ahead(bytes_of(2)), None);
-    }
-
-    #[test]
-    fn scattered_reads_are_not_met_ahead() {
-        let mut contents = Contents::remote(10_000);
-        assert!(
-            (0..1000).all(|step| contents.read_ahead(bytes_of(step * 7919 % 10_000)).is_none())
-        );
-    }
-
-    #[test]
-    fn a_page_that_arrives_after_a_handover_does_not_touch_the_new_owners_file() {
-        let mut old = Contents::remote(3);
-        old.written(0..BLOCK);
-        assert_eq!(old.plan(BLOCK..2 * BLOCK), Plan::Fetch(vec![1]));
-        let new = Contents::handed_over(old.size(), &old.hand_over());
-        assert_eq!((old.wanted(&[1]), new.missing(0..3 * BLOCK)), (vec![], vec![1, 2]));
+        let after = chunk.disk_bytes();
+        self.disk_bytes = self.disk_bytes + after - before;
+        if after == 0 {
+            self.chunks.remove(&number);
+        }
+        result
     }
 }

@@ -57,6 +57,8 @@ pub struct Node<F> {
     pub mode: u16,
     /// When it was last modified, nanoseconds since 1970, as the kernel tells.
     pub modified: u64,
+    /// The directory that has its name, or had it last.
+    parent: Inode,
     /// Whether any name leads here.
     is_named: bool,
     /// How often the kernel was told of this inode and has not forgotten it.
@@ -106,7 +108,15 @@ impl<F> Tree<F> {
     fn insert(&mut self, object: Object<F>, mode: u16, modified: u64) -> Inode {
         let inode = self.next;
         self.next += 1;
-        let node = Node { object, mode, modified, is_named: true, lookups: 0, listing: None };
+        let node = Node {
+            object,
+            mode,
+            modified,
+            parent: ROOT,
+            is_named: true,
+            lookups: 0,
+            listing: None,
+        };
         self.nodes.insert(inode, node);
         inode
     }
@@ -196,6 +206,9 @@ impl<F> Tree<F> {
     fn link(&mut self, parent: Inode, name: &str, inode: Inode) {
         let place = self.next_place;
         self.next_place += 1;
+        if let Some(node) = self.nodes.get_mut(&inode) {
+            node.parent = parent;
+        }
         if let Some(directory) = self.nodes.get_mut(&parent) {
             let listing = directory.listing.get_or_insert_default();
             let name = Arc::<str>::from(name);
@@ -318,6 +331,26 @@ impl<F> Tree<F> {
         let node = self.nodes.get_mut(&inode)?;
         node.lookups = node.lookups.saturating_sub(lookups);
         self.remove_if_dead(inode)
+    }
+
+    /// The path from the root of `name` in `directory`, unless that was removed.
+    pub fn path_in(&self, mut directory: Inode, name: &str) -> Option<String> {
+        let mut path = name.to_owned();
+        while directory != ROOT {
+            let parent = self.nodes.get(&directory)?.parent;
+            let entry = self.entries(parent, 0).ok()?.find(|entry| entry.inode == directory)?;
+            path = format!("{}/{path}", entry.name);
+            directory = parent;
+        }
+        Some(path)
+    }
+
+    /// Every file, including those that are only kept open.
+    pub fn inodes(&self) -> impl Iterator<Item = (Inode, &F)> {
+        self.nodes.iter().filter_map(|(inode, node)| match &node.object {
+            Object::File(file) => Some((*inode, file)),
+            Object::Directory | Object::Link(_) => None,
+        })
     }
 
     /// Every file with its path from the root.
@@ -451,6 +484,9 @@ mod tests {
     #[test]
     fn files_have_their_paths() {
         let tree = tree();
+        let directory = tree.resolve("base/5").unwrap();
+        assert_eq!(tree.path_in(directory, "3").as_deref(), Some("base/5/3"));
+
         let mut files = tree.files();
         files.sort();
         assert_eq!(

@@ -1,5 +1,6 @@
 //! What a compute says about itself: to the management API and to monitoring.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -10,6 +11,7 @@ use wire::compute::{State, Status, Step};
 use wire::problems::Problems;
 
 use crate::Config;
+use crate::endpoint::cache::Cache;
 
 /// Why an election waits although a majority has voted (`consensus::Standing`).
 pub const UNDECIDED: &str = "some safekeepers may have lost commits: all of them must vote, unless \
@@ -26,6 +28,8 @@ pub struct Board {
     last_step: Mutex<Instant>,
     /// What needs an operator's attention.
     pub problems: Problems,
+    /// Its pages on the local disk, if it has a mount.
+    pub cache: Arc<Cache>,
 }
 
 impl Board {
@@ -43,6 +47,8 @@ impl Board {
             commit_lsn: Lsn::INVALID,
             hydrate: None,
             pages_fetched: None,
+            cache: None,
+            unlogged_emptied: None,
             start: Vec::new(),
             lost_slots: Vec::new(),
             problems: Vec::new(),
@@ -54,6 +60,7 @@ impl Board {
             waiting: watch::Sender::new(None),
             last_step: Mutex::new(Instant::now()),
             problems: Problems::default(),
+            cache: Arc::default(),
         }
     }
 
@@ -68,6 +75,7 @@ impl Board {
             status.reason = Some(format!("waiting for a quorum of safekeepers: {waiting}"));
         }
         status.needs_all_votes = self.waiting.borrow().as_deref() == Some(UNDECIDED);
+        status.cache = (status.hydrate.as_deref() == Some("lazy")).then(|| self.cache.status());
         status.problems = self.problems.list();
         status
     }
@@ -152,6 +160,7 @@ impl Board {
 
         let mut text = Vec::new();
         TextEncoder::new().encode(&registry.gather(), &mut text)?;
-        Ok(String::from_utf8_lossy(&text).into_owned() + &self.problems.metrics())
+        let cache = status.cache.unwrap_or_default().metrics("varve_compute");
+        Ok(String::from_utf8_lossy(&text).into_owned() + &cache + &self.problems.metrics())
     }
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use pagefs::TABLESPACES_DIRECTORY;
+use pagefs::{Contents, TABLESPACES_DIRECTORY};
 use pgformat::control::{ControlFile, DbState};
 use pgformat::layout::tablespace_directory;
 use types::{BlockNumber, FileTag, Fork, Lsn, Major, Oid};
@@ -65,8 +65,10 @@ pub struct DataDirectory {
     pub small_files: Vec<(String, Bytes)>,
     /// Relation forks and SLRU segments.
     pub paged_files: Vec<PagedFile>,
-    /// What a replica had of them as of `base_lsn`, by path.
+    /// What a replica or the last primary had of them as of `base_lsn`, by path.
     pub warm_files: BTreeMap<String, WarmFile>,
+    /// All files of all unlogged relations but their init forks, if the last primary has left them.
+    pub unlogged_files: Option<BTreeMap<String, WarmFile>>,
 }
 
 /// A file of which some bytes are on local disk already.
@@ -74,10 +76,8 @@ pub struct DataDirectory {
 pub struct WarmFile {
     /// The file that holds those bytes. The code that uses them moves this file.
     pub content: PathBuf,
-    /// In bytes.
-    pub size: u64,
-    /// The bytes that are not there.
-    pub remote: Vec<std::ops::Range<u64>>,
+    /// Its size, and which bytes are there.
+    pub contents: Contents,
 }
 
 /// A file of pages whose content the pageserver has.
@@ -163,6 +163,7 @@ impl DataDirectory {
             small_files: small_files.into_iter().collect(),
             paged_files,
             warm_files: BTreeMap::new(),
+            unlogged_files: None,
         })
     }
 }

@@ -85,11 +85,10 @@ pub async fn ask(
     ensure!(answer.status().is_success(), "{}", answer.text().await?);
 
     for (number, file) in answer.json::<Handover>().await?.files.into_iter().enumerate() {
-        let remote = file.remote.into_iter().map(|[start, end]| start..end).collect();
-        taken.files.insert(
-            file.path,
-            WarmFile { content: taken.directory.join(number.to_string()), size: file.size, remote },
-        );
+        let remote = Vec::from_iter(file.remote.into_iter().map(|[start, end]| start..end));
+        let contents = pagefs::Contents::handed_over(file.size, &remote);
+        let content = taken.directory.join(number.to_string());
+        taken.files.insert(file.path, WarmFile { content, contents });
     }
 
     Ok(taken)

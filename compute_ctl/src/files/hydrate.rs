@@ -70,6 +70,7 @@ async fn mount(
     let options = fuse::Options {
         mountpoint: local.data(),
         cache_dir: local.join("cache"),
+        cache: board.cache.clone(),
         uid: local.owner().uid,
         gid: local.owner().gid,
         kept_slots,

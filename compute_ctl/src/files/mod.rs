@@ -10,3 +10,4 @@ pub mod eager;
 pub mod fuse;
 pub mod handover;
 pub mod hydrate;
+pub mod seal;

@@ -22,6 +22,7 @@ use wire::client::{Address, Client, CopyReader, CopyWriter};
 use wire::frame::WireError;
 use wire::pages::{
     BLOCKS_PER_REQUEST_MAX, Reason, Request, RequestBody, Response, ResponseBody, Snapshot,
+    Versions,
 };
 use wire::problems::{ProblemCode, Problems};
 
@@ -71,16 +72,33 @@ pub enum Question {
     },
     /// Store these files of replication slots.
     KeepSlots(Bytes),
+    /// As [`Question::Pages`], with the LSN of each page's last change.
+    Versions {
+        /// The file.
+        file: FileTag,
+        /// Numbers of the pages.
+        blocks: Vec<BlockNumber>,
+        /// They must include all changes up to this LSN.
+        not_modified_since: Lsn,
+    },
+    /// Store this working set.
+    KeepWorkingSet(Bytes),
+    /// The working set that was stored last.
+    WorkingSet,
 }
 
-/// What comes back. It always fits the question.
+/// What comes back. Pages always fit their question.
 pub enum Answer {
     /// The pages that were asked for, laid end to end.
     Pages(Bytes),
     /// The snapshot.
     Snapshot(Box<Snapshot>),
-    /// The slots are kept.
+    /// The files are kept.
     Kept,
+    /// Pages with their versions.
+    Versions(Versions),
+    /// The working set.
+    WorkingSet(Bytes),
     /// The pageserver refused the request.
     Refused {
         /// What follows from that.
@@ -139,13 +157,17 @@ impl fmt::Display for Question {
         match self {
             Question::Snapshot { at } => write!(f, "the snapshot at {at}"),
             Question::KeepSlots(_) => write!(f, "keeping replication slots"),
-            Question::Pages { file, blocks, .. } => match blocks[..] {
-                [block] => write!(f, "block {block} of {file}"),
-                [first, .., last] => {
-                    write!(f, "{} blocks from {first} to {last} of {file}", blocks.len())
+            Question::KeepWorkingSet(_) => write!(f, "keeping the working set"),
+            Question::WorkingSet => write!(f, "the working set"),
+            Question::Pages { file, blocks, .. } | Question::Versions { file, blocks, .. } => {
+                match blocks[..] {
+                    [block] => write!(f, "block {block} of {file}"),
+                    [first, .., last] => {
+                        write!(f, "{} blocks from {first} to {last} of {file}", blocks.len())
+                    }
+                    [] => write!(f, "no blocks of {file}"),
                 }
-                [] => write!(f, "no blocks of {file}"),
-            },
+            }
         }
     }
 }
@@ -179,6 +201,11 @@ impl Destination {
     /// The term in which this compute writes.
     pub fn term(&self) -> Term {
         *self.term.borrow()
+    }
+
+    /// The newest LSN as of which this compute may read.
+    pub fn read_lsn(&self) -> Lsn {
+        *self.commit_lsn.borrow()
     }
 
     /// The last error, for messages about questions that were never answered.
@@ -274,7 +301,7 @@ async fn send_calls(
                 merge(new_calls.drain(..).filter(|call| !call.answer.is_closed()))
             }
             _ = lease_ticks.tick() => {
-                let read_lsn = *pageserver.commit_lsn.borrow();
+                let read_lsn = pageserver.read_lsn();
                 let slots_lsn = *pageserver.slots_lsn.borrow();
                 if lease.replace((read_lsn, slots_lsn)) == Some((read_lsn, slots_lsn)) {
                     continue;
@@ -287,7 +314,7 @@ async fn send_calls(
             id += 1;
             // Read before the request is encoded: while the commit LSN is borrowed, the proposer
             // waits.
-            let (term, commit_lsn) = (pageserver.term(), *pageserver.commit_lsn.borrow());
+            let (term, commit_lsn) = (pageserver.term(), pageserver.read_lsn());
             body.clear();
             request(id, question, term, commit_lsn).encode(&mut body);
             writer.copy_data(&body);
@@ -317,6 +344,15 @@ fn request(id: u64, question: Question, term: Term, commit_lsn: Lsn) -> Request 
             commit_lsn.max(not_modified_since),
             RequestBody::GetPages { file, blocks },
         ),
+        Question::Versions { file, blocks, not_modified_since } => (
+            not_modified_since,
+            commit_lsn.max(not_modified_since),
+            RequestBody::GetVersions { file, blocks },
+        ),
+        Question::KeepWorkingSet(list) => {
+            (Lsn::INVALID, commit_lsn, RequestBody::KeepWorkingSet(list))
+        }
+        Question::WorkingSet => (Lsn::INVALID, commit_lsn, RequestBody::GetWorkingSet),
     };
     Request { id, term, not_modified_since, read_lsn, body }
 }
@@ -387,7 +423,7 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
 }
 
 /// Hands an answer to the callers that wait for it. Some may have given up since.
-fn deliver(mut waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
+fn deliver(waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
     let count: usize = waiting.iter().map(|(count, _)| count).sum();
     match body {
         // The lease was moved.
@@ -398,15 +434,13 @@ fn deliver(mut waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
             }
         }
         ResponseBody::Snapshot(snapshot) if count == 0 => {
-            if let Some((_, answer)) = waiting.pop() {
-                let _ = answer.send(Answer::Snapshot(snapshot));
-            }
+            to_one(waiting, Answer::Snapshot(snapshot))
         }
-        ResponseBody::Kept if count == 0 => {
-            if let Some((_, answer)) = waiting.pop() {
-                let _ = answer.send(Answer::Kept);
-            }
+        ResponseBody::Kept if count == 0 => to_one(waiting, Answer::Kept),
+        ResponseBody::Versions(versions) if count == 0 => {
+            to_one(waiting, Answer::Versions(versions))
         }
+        ResponseBody::WorkingSet(list) if count == 0 => to_one(waiting, Answer::WorkingSet(list)),
         ResponseBody::Error { reason, message } => {
             let was_merged = waiting.len() > 1;
             for (_, answer) in waiting {
@@ -414,9 +448,14 @@ fn deliver(mut waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
                     answer.send(Answer::Refused { reason, message: message.clone(), was_merged });
             }
         }
-        ResponseBody::Pages { .. } | ResponseBody::Snapshot(_) | ResponseBody::Kept => {
-            return Err(WireError::Protocol("a response that does not match its request".into()));
-        }
+        _ => return Err(WireError::Protocol("a response that does not match its request".into())),
     }
     Ok(())
+}
+
+/// Hands over the answer to a question that is never merged with others.
+fn to_one(mut waiting: Waiting, answer: Answer) {
+    if let Some((_, caller)) = waiting.pop() {
+        let _ = caller.send(answer);
+    }
 }

@@ -193,6 +193,16 @@ pub fn clean_up_after(root: &Path) -> anyhow::Result<()> {
     unmount_below(&root)
 }
 
+/// Deletes the large files that a stopped compute has left in its directory `root`. What stays is
+/// deleted by the next start.
+pub fn free_space(root: &Path) {
+    if root.join(MARKER).exists() {
+        for name in ["wal", "tmp", "data"] {
+            let _ = fs::remove_dir_all(root.join(name));
+        }
+    }
+}
+
 /// Moves everything out of the way, which is quick, and deletes it in the background, which may be
 /// slow.
 fn clear(root: &Path) -> anyhow::Result<()> {

@@ -9,5 +9,6 @@ pub mod pg_catalog;
 pub mod postgres_log;
 pub mod postmaster;
 pub mod program;
+pub mod sessions;
 pub mod single_user;
 pub mod version;

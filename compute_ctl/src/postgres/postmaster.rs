@@ -86,6 +86,11 @@ impl Postmaster {
         Ok(Postmaster { pid, pid_file, process, exited, ready_since: OnceLock::new() })
     }
 
+    /// The id of its process.
+    pub fn pid(&self) -> i32 {
+        self.pid
+    }
+
     /// Asks for a fast shutdown: sessions are ended, and a shutdown checkpoint is written.
     pub fn stop(&self) {
         send_signal(&self.process, Signal::INT);

@@ -16,6 +16,7 @@ use crate::configuration::access::Socket;
 use crate::endpoint::status::Board;
 use crate::files::fuse::Mounted;
 use crate::postgres::postmaster::Postmaster;
+use crate::supervisor::differences;
 use crate::supervisor::extensions::Extensions;
 
 /// How often the number of fetched pages is published.
@@ -96,6 +97,15 @@ impl Compute {
     pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
         match &self.mount {
             Some(mount) => mount.guard_slots(socket, superuser).await,
+            None => pending().await,
+        }
+    }
+
+    /// Forgets the differences of evicted pages when they are many, if compute_ctl has a `role` to
+    /// connect as. Runs until the caller drops it.
+    pub async fn forget_differences(&self, socket: &Socket, role: Option<&str>) {
+        match self.mount.as_ref().zip(role) {
+            Some((mount, role)) => differences::keep_forgetting(mount, socket, role).await,
             None => pending().await,
         }
     }

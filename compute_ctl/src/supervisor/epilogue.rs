@@ -26,12 +26,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use pagefs::BLOCKS_PER_SEGMENT;
+use pagefs::{BLOCKS_PER_SEGMENT, is_sequence};
+use pgformat::Page;
 use pgformat::boot::shutdown_checkpoint;
 use pgformat::control::{ControlFile, DbState};
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use pgformat::wal::BlockImage;
-use pgformat::{Page, page};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Major};
@@ -59,21 +59,19 @@ const PAGES_MAX: usize = 8192;
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pages in one record: as many as Postgres itself puts into one (`XLR_MAX_BLOCK_ID` + 1).
 const IMAGES_PER_RECORD: usize = 32;
-/// What the special space of a sequence's page contains (`SEQ_MAGIC`, commands/sequence.c).
-const SEQUENCE_MAGIC: u32 = 0x1717;
 
 /// A page as a stopped Postgres left it.
 type LocalPage = (FileTag, BlockNumber, Box<Page>);
 
 /// Appends the epilogue of the Postgres in `data_dir`, which has stopped cleanly. `written` are the
-/// files of pages that it changed.
+/// files of pages that it changed. Returns its control file once the epilogue is committed.
 pub async fn write(
     leader: &Leader,
     pages: &Arc<dyn PageSource>,
     data_dir: PathBuf,
     owner: Owner,
     written: Vec<FileTag>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<ControlFile> {
     let end_lsn = leader.end_lsn();
     let (control, files, candidates) =
         spawn_blocking(move || owner.impersonate(|| read_data_directory(&data_dir, &written)))
@@ -95,7 +93,7 @@ pub async fn write(
     let size = wal.len();
     let end = leader.append(end_lsn, wal.into()).await?;
     tracing::info!(%end, size, pages = page_count, kept = file_count, "epilogue written");
-    Ok(())
+    Ok(control)
 }
 
 /// Has the pageserver keep the slots and settings in `data_dir`. That is a plain directory, so
@@ -246,12 +244,6 @@ fn read_pages(
         }
     }
     Ok(())
-}
-
-fn is_sequence(content: &Page) -> bool {
-    // The special space of a sequence has nothing but its magic number.
-    page::special(content) == BLOCK_SIZE - 8
-        && page::u32_at(content, BLOCK_SIZE - 8) == SEQUENCE_MAGIC
 }
 
 /// Those of `candidates` that differ from the pageserver's version. Pages that the pageserver does

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
-use axum::routing::{get, post};
+use axum::routing::{get, post, put};
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
+use wire::cache::{CacheShare, CacheStatus};
 use wire::compute::{self, Handover, HandoverRequest, Status};
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Query, common_routes,
@@ -51,7 +52,7 @@ struct StatusQuery {
 #[derive(OpenApi)]
 #[openapi(
     info(title = "Varve compute", description = "One Postgres on Varve's storage."),
-    paths(get_status, list_extensions, stop, hand_over),
+    paths(get_status, list_extensions, put_cache, stop, hand_over),
     modifiers(&Conventions)
 )]
 struct ApiDoc;
@@ -75,6 +76,7 @@ pub async fn serve(
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(get_status))
         .route("/v1/extensions", get(list_extensions))
+        .route("/v1/cache", put(put_cache))
         .route("/v1/stop", post(self::stop));
     let routes = routes.route("/v1/handover", post(hand_over));
 
@@ -124,6 +126,19 @@ async fn list_extensions(
         ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}"))
     })?;
     Ok(Json(names.into_iter().collect()))
+}
+
+/// Sets the share of the local disk that this compute's pages may take. Its node does so each
+/// second.
+#[utoipa::path(put, path = "/v1/cache", request_body = CacheShare,
+    responses((status = 200, body = CacheStatus), (status = 401, body = ErrorBody)))]
+async fn put_cache(
+    _: Admin,
+    State(state): State<AppState>,
+    Json(share): Json<CacheShare>,
+) -> Json<CacheStatus> {
+    state.board.cache.set_share(share.bytes);
+    Json(state.board.cache.status_with_ages())
 }
 
 /// Stops Postgres cleanly, and then this process. Answers at once. The API disappears when the stop

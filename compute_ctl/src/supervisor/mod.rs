@@ -6,9 +6,12 @@
 //! must be started with a new generation.
 //!
 //! # After a crash
-//! The `notes` are the only local state that is read again, so a crash is harmless at any point.
+//! The `notes` and the `seal` of a clean stop are the only local state that is read again, so a crash
+//! is harmless at any point.
 
 mod compute;
+mod differences;
+mod disk_guard;
 pub mod epilogue;
 mod extensions;
 pub mod http;
@@ -19,6 +22,7 @@ mod primary;
 mod replica;
 mod report;
 mod start;
+mod working_set;
 
 use std::sync::Arc;
 
@@ -34,8 +38,8 @@ use crate::Config;
 use crate::endpoint::status::Board;
 use crate::files::handover;
 use crate::postgres::owner::Owner;
-use crate::postgres::program;
 use crate::postgres::version::check_postgres;
+use crate::postgres::{local_dir, program};
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 
@@ -67,6 +71,10 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         primary::note_early_crash(&compute, &outcome).await;
     }
     compute.end().await;
+    if outcome.is_ok() {
+        let local_dir = compute.config.local_dir.clone();
+        let _ = spawn_blocking(move || local_dir::free_space(&local_dir)).await;
+    }
 
     match &outcome {
         Ok(()) => tracing::info!("stopped"),

@@ -2,12 +2,13 @@
 //! supervises the proposer and Postgres until one of them ends.
 
 use std::future::pending;
-use std::path::Path;
 use std::pin::{Pin, pin};
 use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use pagefs::WorkingSet;
+use pgformat::control::ControlFile;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -19,11 +20,12 @@ use wire::nodes::Nodes;
 use super::compute::Compute;
 use super::outcome::Fenced;
 use super::start::{Started, start};
-use super::{lease, report};
+use super::{disk_guard, lease, report, working_set};
 use crate::Config;
 use crate::configuration::locale;
 use crate::endpoint::notes::Notes;
 use crate::endpoint::status::Board;
+use crate::files::seal;
 use crate::launch::EARLY_CRASH;
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::owner::Owner;
@@ -38,11 +40,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 const EPILOGUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for a crashing Postgres to exit after its connection was lost.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the disk that holds `pg_wal` is checked.
-const DISK_POLL: Duration = Duration::from_secs(1);
-/// Postgres is stopped when `pg_wal`'s disk has less room than this, because a full disk would make
-/// it panic (hazard H-P19). It is enough for eight segments and the last checkpoint.
-const WAL_SPACE_MIN: u64 = 160 << 20;
+/// Time allowed for storing the working set at a stop.
+const WORKING_SET_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a primary. Returns `Ok` when the compute was asked to stop, and did.
 pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
@@ -105,7 +104,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         stopping.clone()
     ));
 
-    let wal_dir = started.local.join("wal");
+    let mut working_set = WorkingSet::default();
     let reason = tokio::select! {
         () = stop.cancelled() => None,
         outcome = &mut streaming => {
@@ -127,17 +126,9 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
             }
             return finish(compute, leader, &started, status).await;
         }
-        () = announce_ready(compute, leader, &started) => {
-            unreachable!("it announces once and stays")
+        () = accompany(compute, leader, &started, &mut working_set) => {
+            unreachable!("none of its parts ends")
         }
-        () = compute.count_pages() => unreachable!("counting never ends"),
-        () = forget_early_crashes(&compute.config) => unreachable!("it forgets once and stays"),
-        () = check_locale(compute, &started) => unreachable!("it checks once and stays"),
-        () = compute.guard_slots(&started.socket, &started.role) => {
-            unreachable!("slots may always come")
-        }
-        () = lease::follow_slots(&started.page_client, &started.local),
-            if compute.mount.is_none() => unreachable!("slots may always come"),
         error = started.local.watch(postmaster, started.socket.port, &compute.board.problems) => {
             return Err(error);
         }
@@ -145,7 +136,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         () = compute.mount_full() => Some(
             "the local disk is full: postgres was stopped; make room, or delete what is not needed"
         ),
-        () = disk_full(&wal_dir) => {
+        () = disk_guard::watch(&compute.board, &started.local, postmaster.pid(), started.segment_size) => {
             Some("the disk that holds pg_wal is full: postgres was stopped")
         }
     };
@@ -158,7 +149,16 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     stopping.cancel();
     postmaster.stop();
 
-    match timeout(STOP_TIMEOUT, stopped(postmaster, streaming)).await {
+    let storing = async {
+        if let Some(mount) = compute.mount.as_ref().filter(|_| !compute.config.ephemeral) {
+            working_set::store(mount, &started.page_client, &mut working_set).await;
+        }
+    };
+    let (status, _) = tokio::join!(
+        timeout(STOP_TIMEOUT, stopped(postmaster, streaming)),
+        timeout(WORKING_SET_TIMEOUT, storing)
+    );
+    match status {
         Ok(status) => finish(compute, leader, &started, status?).await?,
         Err(_) => {
             tracing::warn!(
@@ -169,6 +169,25 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     }
 
     reason.map_or(Ok(()), |reason| Err(anyhow!(reason)))
+}
+
+/// Does all that goes on beside a running Postgres, and cannot end it. Never returns.
+async fn accompany(
+    compute: &Compute,
+    leader: &Leader,
+    started: &Started,
+    working_set: &mut WorkingSet,
+) {
+    tokio::select! {
+        () = announce_ready(compute, leader, started) => {}
+        () = compute.count_pages() => {}
+        () = forget_early_crashes(&compute.config) => {}
+        () = check_locale(compute, started) => {}
+        () = compute.guard_slots(&started.socket, &started.role) => {}
+        () = compute.forget_differences(&started.socket, Some(&started.role)) => {}
+        () = follow_working_set(compute, started, working_set) => {}
+        () = lease::follow_slots(&started.page_client, &started.local), if compute.mount.is_none() => {}
+    }
 }
 
 /// Reports that the compute is running, and then waits for ever.
@@ -264,7 +283,7 @@ async fn finish(
     )
     .await
     {
-        Ok(Ok(())) => {}
+        Ok(Ok(control)) => seal_pages(compute, leader, &control).await,
         Ok(Err(error)) => {
             tracing::warn!("no epilogue, so the next start is like one after a crash: {error:#}")
         }
@@ -275,17 +294,24 @@ async fn finish(
     Ok(())
 }
 
-/// Returns when the disk that holds `directory` has little room left.
-async fn disk_full(directory: &Path) {
-    loop {
-        sleep(DISK_POLL).await;
-        // If the disk cannot be asked, its trouble will show soon enough.
-        if rustix::fs::statvfs(directory)
-            .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < WAL_SPACE_MIN)
-        {
-            return;
-        }
+/// Leaves the local pages to the next start. The epilogue must be committed.
+async fn seal_pages(compute: &Compute, leader: &Leader, control: &ControlFile) {
+    let Some(mount) = compute.mount.as_ref().filter(|_| !compute.config.ephemeral) else { return };
+    let (checkpoint_lsn, end_lsn) = (leader.last_record_lsn(), leader.end_lsn());
+    if let Err(error) = seal::write(&compute.config, mount, control, checkpoint_lsn, end_lsn).await
+    {
+        tracing::warn!("no seal, so the next start is cold and empties unlogged tables: {error:#}");
     }
+}
+
+/// Fetches the stored working set, and then stores this primary's, until the future is dropped.
+async fn follow_working_set(compute: &Compute, started: &Started, stored: &mut WorkingSet) {
+    let Some(mount) = &compute.mount else { return pending().await };
+    *stored = working_set::fetch(mount, &started.page_client).await;
+    if compute.config.ephemeral {
+        return pending().await;
+    }
+    working_set::keep_storing(mount, &started.page_client, stored).await;
 }
 
 /// Notes for the endpoint's next compute if Postgres crashed right after it was ready. A worker of

@@ -28,7 +28,7 @@ use wire::nodes::Nodes;
 
 use super::compute::Compute;
 use super::start::auto_conf;
-use super::{lease, report};
+use super::{disk_guard, lease, report, working_set};
 use crate::Config;
 use crate::configuration::access::{self, Socket};
 use crate::configuration::parameters::{Requirements, Settings};
@@ -112,6 +112,13 @@ async fn follow(
             bail!("the replica's postgres exited unexpectedly ({status}): see its log")
         }
         () = compute.count_pages() => unreachable!("counting never ends"),
+        () = warm_up(compute, &started) => unreachable!("it fetches once and stays"),
+        () = compute.forget_differences(&started.socket, started.role.as_deref()) => {
+            unreachable!("differences may always come")
+        }
+        () = disk_guard::watch(&compute.board, local, postmaster.pid(), started.segment_size) => {
+            bail!("the disk that holds pg_wal is full")
+        }
         reason = relaying => return Ok(Some(format!("{reason:#}"))),
         setting = outgrown(&data, owner, &started.primary) => {
             return Ok(Some(format!("the primary has {setting} now")));
@@ -139,6 +146,14 @@ async fn follow(
     postmaster.stop();
     let _ = timeout(STOP_TIMEOUT, postmaster.exited()).await;
     Ok(None)
+}
+
+/// Fetches the primary's working set, and then stays pending.
+async fn warm_up(compute: &Compute, started: &Started) {
+    if let Some(mount) = &compute.mount {
+        working_set::fetch(mount, &started.pages).await;
+    }
+    std::future::pending().await
 }
 
 /// Returns the next request for the replica's pages, once the log is replayed as far as the request
@@ -214,7 +229,9 @@ struct Started {
     role: Option<String>,
     /// Its connections are the lease. A replica that has all its pages still needs one, for the WAL
     /// that it has not replayed.
-    _pages: Arc<dyn PageSource>,
+    pages: Arc<PageClient>,
+    /// The size of a WAL segment.
+    segment_size: u32,
 }
 
 /// The start of a replica: a snapshot, a data directory that looks like a stopped standby's, and
@@ -274,7 +291,8 @@ async fn start(
         read_lsn,
         socket,
         role: launched.role,
-        _pages: pages,
+        pages: page_client,
+        segment_size: control.segment_size(),
     }))
 }
 

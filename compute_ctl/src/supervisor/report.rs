@@ -81,6 +81,12 @@ pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
     board.update(|status| status.lost_slots = lost.to_vec());
 }
 
+/// The unlogged tables are empty, as after a crash of stock Postgres.
+pub fn unlogged_emptied(board: &Board, reason: &str) {
+    tracing::warn!("this start has emptied all unlogged tables: {reason}");
+    board.update(|status| status.unlogged_emptied = Some(reason.to_owned()));
+}
+
 /// Subscriptions that came with the branch still have its parent's slots, because a prepared
 /// transaction has locked or created one.
 pub fn held_subscriptions(board: &Board) {

@@ -9,7 +9,8 @@
 //!    start as after a clean shutdown (`boot`). `pg_wal` gets the segment in which the record lies,
 //!    and older WAL if slots need it (`old_wal`).
 //! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through
-//!    the quorum. If there is a standby, it hands over its pages in between (`handover`).
+//!    the quorum. It gets the pages of the last clean stop on this host (`seal`). Without those, a
+//!    standby hands over its pages in between (`handover`).
 //! 5. *Work before any client connects.* In single-user mode, subscriptions and scheduled jobs are
 //!    made safe (`inherited`), and what was half done is repaired.
 //! 6. *Postgres.* It starts, without those of the user's settings that would prevent it (`launch`).
@@ -22,7 +23,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use pgformat::control::ControlFile;
-use types::Lsn;
+use types::{Fork, Lsn};
 use wire::pages::Snapshot;
 
 use super::compute::Compute;
@@ -36,6 +37,7 @@ use crate::files::boot::{self, Boot, Subscriptions};
 use crate::files::data_directory::DataDirectory;
 use crate::files::fuse::Mounted;
 use crate::files::hydrate::hydrate;
+use crate::files::seal::{self, Sealed};
 use crate::files::{eager, handover};
 use crate::launch::Launch;
 use crate::launch::repair::{self, Repairs};
@@ -71,6 +73,8 @@ pub struct Started {
     pub has_kept_slots: bool,
     /// This start has detached inherited subscriptions, with WAL that ends here.
     pub detached_at: Option<Lsn>,
+    /// The size of a WAL segment.
+    pub segment_size: u32,
 }
 
 /// Runs all steps of the start. `leader` has won the election, and `local` is empty.
@@ -112,21 +116,25 @@ pub async fn start(
 
     // 3. Boot record
     let notes = Notes::of(config);
+    let mut sealed = take_seal(config, &snapshot).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
-    let boot =
+    let mut boot =
         Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
+    boot.control.unlogged_lsn = boot.control.unlogged_lsn.max(sealed.unlogged_lsn);
     eager::write_wal(&local.join("wal"), &boot.wal_files(&config.ancestors), local.owner())?;
     give_old_wal(config, board, &local, &boot, &mut slots, &mut snapshot).await?;
 
     // 4. Data directory
     let links = local.links(&launch.settings());
-    let directory = DataDirectory::from_snapshot(
+    let mut directory = DataDirectory::from_snapshot(
         &snapshot,
         &boot.control,
         &local.data(),
         links,
         launch.configuration(),
     )?;
+    directory.warm_files = std::mem::take(&mut sealed.logged);
+    directory.unlogged_files = sealed.unlogged.as_mut().ok().map(std::mem::take);
     compute.mount =
         append_and_hydrate(compute, leader, &boot, &local, directory, &pages, slots.to_keep(true)?)
             .await?;
@@ -135,22 +143,14 @@ pub async fn start(
         // longer change them.
         pages.keep_slots(slots.to_keep(compute.mount.is_some())?).await?;
     }
+    end_seal(compute, sealed, &snapshot);
     board.step("data directory");
 
     // 5. Work before any client connects
     let since = SystemTime::now();
     launch.requirements = boot::requirements(&snapshot, slots.count);
     launch.suspect_libraries = notes.early_crashes() >= EARLY_CRASHES_MAX;
-    if boot.subscriptions == Subscriptions::None {
-        notes.forget_inherited_subscriptions();
-    } else {
-        launch.hold_subscriptions =
-            !secure_subscriptions(board, &mut launch, boot.subscriptions, &notes).await?;
-        board.step("subscriptions");
-    }
-    let has_detached = boot.subscriptions == Subscriptions::Inherited && !launch.hold_subscriptions;
-    let detached_at = if has_detached { Some(launch.last_checkpoint_lsn().await?) } else { None };
-
+    let detached_at = prepare_subscriptions(board, &mut launch, boot.subscriptions, &notes).await?;
     if !all_repairs.is_empty() {
         repair(board, &mut launch, &all_repairs).await;
         board.step("mending");
@@ -180,7 +180,50 @@ pub async fn start(
         since,
         has_kept_slots: !snapshot.slots.is_empty(),
         detached_at,
+        segment_size: boot.segment_size(),
     })
+}
+
+async fn take_seal(config: &Config, snapshot: &Snapshot) -> anyhow::Result<Sealed> {
+    let (local_dir, timeline_id, snapshot) =
+        (config.local_dir.clone(), config.timeline_id, snapshot.clone());
+    let taking =
+        tokio::task::spawn_blocking(move || seal::take(&local_dir, timeline_id, &snapshot));
+    taking.await?.context("cannot remove the seal of the last stop")
+}
+
+/// Says so if unlogged tables were emptied, and deletes the sealed files that were not used.
+fn end_seal(compute: &Compute, sealed: Sealed, snapshot: &Snapshot) {
+    let reason = match &sealed.unlogged {
+        _ if compute.mount.is_none() => Some("only a compute with FUSE keeps them"),
+        Ok(_) => None,
+        Err(reason) => Some(reason.as_str()),
+    };
+    if let Some(reason) =
+        reason.filter(|_| snapshot.files.iter().any(|(file, _)| file.fork == Fork::Init))
+    {
+        report::unlogged_emptied(&compute.board, reason);
+    }
+    tokio::task::spawn_blocking(move || drop(sealed));
+}
+
+/// Makes subscriptions safe, if there are any. If that has detached inherited ones, returns where
+/// the WAL of that work ends.
+async fn prepare_subscriptions(
+    board: &Board,
+    launch: &mut Launch<'_>,
+    subscriptions: Subscriptions,
+    notes: &Notes,
+) -> anyhow::Result<Option<Lsn>> {
+    if subscriptions == Subscriptions::None {
+        notes.forget_inherited_subscriptions();
+        return Ok(None);
+    }
+
+    launch.hold_subscriptions = !secure_subscriptions(board, launch, subscriptions, notes).await?;
+    board.step("subscriptions");
+    let has_detached = subscriptions == Subscriptions::Inherited && !launch.hold_subscriptions;
+    Ok(if has_detached { Some(launch.last_checkpoint_lsn().await?) } else { None })
 }
 
 /// Commits the boot record and creates the data directory. Both run concurrently, unless a replica
@@ -205,8 +248,8 @@ async fn append_and_hydrate(
     };
 
     // Only a mount can take over the pages of a standby.
-    let standby = if config.hydrate == Hydrate::Eager { None } else { config.standby.as_ref() };
-    let Some(standby) = standby else {
+    let is_wanted = config.hydrate != Hydrate::Eager && directory.warm_files.is_empty();
+    let Some(standby) = config.standby.as_ref().filter(|_| is_wanted) else {
         return Ok(tokio::try_join!(
             appending,
             hydrate(config, board, local, directory, pages, Some(kept_slots))

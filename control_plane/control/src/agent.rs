@@ -26,7 +26,7 @@ use node::processes::{CLUSTER, Processes};
 use node::shared::blocking;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
-use node::supervisor::{computes, hosting, pages, probes, supervision, tokens};
+use node::supervisor::{caches, computes, hosting, pages, probes, supervision, tokens};
 use planner::observed::view::View;
 use safekeeper::{Registration, Verdict};
 use tokio::task::JoinSet;
@@ -155,6 +155,7 @@ async fn start_tasks(
     tasks.spawn(supervision::supervise(state.clone()));
     tasks.spawn(pages::run(state.clone()));
     tasks.spawn(hosting::run(state.clone()));
+    tasks.spawn(caches::run(state.clone()));
     tasks.spawn(hosting::keep_sweeping(state.clone()));
     tasks.spawn(executor::run(state.clone()));
     tasks.spawn(membership::keep_filling_gaps_across_cuts(state.clone()));

@@ -679,7 +679,8 @@ async fn endpoint_problems(
     let id = query.kind().process_id(&branch);
 
     // Among nodes, a process is called "ID on NODE".
-    let all = machine_status::collect_all(&state).await.problems.into_iter();
+    let status = machine_status::collect_all(&state).await;
+    let all = status.problems.into_iter().chain(status.notices);
     let own = all.filter(|found| found.process.split(' ').next() == Some(id.as_str()));
     Ok(Json(own.map(|found| found.problem).collect()))
 }

@@ -8,11 +8,12 @@ use anyhow::bail;
 use bucket::guard::{self, Guard};
 use control::status::ClusterStatus;
 use node::directory::advice::Deployment;
-use node::directory::cluster::{Cluster, FREE_BYTES_MIN, POSTGRES_USER};
+use node::directory::cluster::{Cluster, POSTGRES_USER};
 use node::directory::{local_dirs, mistakes, postgres, settings};
 use node::processes::{CLUSTER, Processes};
 use planner::host::restarts;
 use serde::Serialize;
+use types::DiskSpace;
 use wire::problems::ProblemCode;
 
 use crate::cli::{DEFAULT_DIR, Options, Session, archive, block_on, print, print_json};
@@ -314,7 +315,10 @@ fn check_disk(dir: &Path) -> Outcome {
         // Some file systems have no fixed number of inodes, and say 0.
         Ok(disk) => assess_disk(
             dir,
-            disk.f_bavail.saturating_mul(disk.f_frsize),
+            DiskSpace {
+                size: disk.f_blocks.saturating_mul(disk.f_frsize),
+                free: disk.f_bavail.saturating_mul(disk.f_frsize),
+            },
             (disk.f_files > 0).then_some(disk.f_favail),
         ),
         Err(error) => Outcome::Trouble(format!(
@@ -324,19 +328,19 @@ fn check_disk(dir: &Path) -> Outcome {
     }
 }
 
-fn assess_disk(dir: &Path, free_bytes: u64, free_files: Option<u64>) -> Outcome {
+fn assess_disk(dir: &Path, disk: DiskSpace, free_files: Option<u64>) -> Outcome {
     let dir = dir.display();
-    if free_bytes < FREE_BYTES_MIN {
+    if disk.is_short() {
         return Outcome::Trouble(format!(
             "only {} MiB are free in {dir}, and writes stop when it is nearly full: make room",
-            free_bytes >> 20
+            disk.free >> 20
         ));
     }
     match free_files {
         Some(files) if files < FREE_FILES_MIN => {
             Outcome::Trouble(format!("only {files} inodes are free in {dir}: delete files there"))
         }
-        _ => Outcome::Ok(format!("{} GiB free", free_bytes >> 30)),
+        _ => Outcome::Ok(format!("{} GiB free", disk.free >> 30)),
     }
 }
 
@@ -361,8 +365,9 @@ mod tests {
     #[test]
     fn a_full_disk_is_trouble() {
         let dir = Path::new("/d");
-        assert!(matches!(assess_disk(dir, 100 << 20, None), Outcome::Trouble(_)));
-        assert!(matches!(assess_disk(dir, 100 << 30, Some(3)), Outcome::Trouble(_)));
-        assert!(matches!(assess_disk(dir, 100 << 30, None), Outcome::Ok(_)));
+        let with_free = |free| DiskSpace { size: 1 << 40, free };
+        assert!(matches!(assess_disk(dir, with_free(100 << 20), None), Outcome::Trouble(_)));
+        assert!(matches!(assess_disk(dir, with_free(100 << 30), Some(3)), Outcome::Trouble(_)));
+        assert!(matches!(assess_disk(dir, with_free(100 << 30), None), Outcome::Ok(_)));
     }
 }

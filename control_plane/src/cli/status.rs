@@ -4,13 +4,14 @@ use catalog::roster::NodeState;
 use control::status::nodes::NodeStatus;
 use control::status::{BranchStatus, ClusterStatus};
 use types::Lsn;
+use wire::cache::ProcessCache;
 
 use crate::cli::{Options, Session, print, print_json, print_table};
 
 /// Most lines that each part of the plan takes.
 const PLAN_LINES_MAX: usize = 20;
 
-/// Prints processes, timelines, the plan and problems.
+/// Prints processes, timelines, caches, the plan and problems.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     let session = Session::connect(options)?;
     let status: ClusterStatus = session.wait(session.api.get("/v1/status", &[]))?;
@@ -53,6 +54,14 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         ],
         &status.timelines.iter().map(timeline_row).collect::<Vec<_>>(),
     )?;
+    if !status.caches.is_empty() {
+        print("")?;
+        print_table(
+            &["CACHE", "SIZE", "LIMIT", "NOT EVICTABLE", "EVICTED", "HITS"],
+            &status.caches.iter().map(cache_row).collect::<Vec<_>>(),
+        )?;
+    }
+
     for (heading, entries) in
         [("Doing", &status.plan.actions), ("Waiting to", &status.plan.waiting)]
     {
@@ -87,6 +96,20 @@ fn node_row(status: &NodeStatus) -> Vec<String> {
         status.node.name.clone(),
         status.node.address.clone(),
         state.into_iter().flatten().collect::<Vec<_>>().join(", "),
+    ]
+}
+
+fn cache_row(ProcessCache { process, node, running, status }: &ProcessCache) -> Vec<String> {
+    let size = |bytes| indicatif::HumanBytes(bytes).to_string();
+    let if_running = |text: String| if *running { text } else { "-".into() };
+    let hit_rate = (100 * status.hits).checked_div(status.hits + status.misses);
+    vec![
+        node.as_ref().map_or_else(|| process.clone(), |node| format!("{process} on {node}")),
+        size(status.bytes),
+        if *running { size(status.limit_bytes) } else { "sealed".into() },
+        size(status.unevictable_bytes),
+        if_running(size(status.evicted_bytes)),
+        hit_rate.map_or_else(|| "-".into(), |percent| format!("{percent}%")),
     ]
 }
 

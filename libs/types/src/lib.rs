@@ -5,6 +5,7 @@
 //! LSN); binary forms belong to the crates that write them.
 
 mod backoff;
+mod disk;
 mod ids;
 mod key;
 mod lsn;
@@ -13,6 +14,7 @@ mod relation;
 mod value;
 
 pub use backoff::Backoff;
+pub use disk::{Budget, DiskSpace};
 pub use ids::{Generation, IdError, Incarnation, NodeId, PgTimelineId, TenantId, Term, TimelineId};
 pub use key::{Key, KeyKind};
 pub use lsn::{Lsn, LsnError};

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, Term, TimelineId};
 use utoipa::ToSchema;
 
+use crate::cache::CacheStatus;
 use crate::problems::Problem;
 
 /// The stage of a compute's lifecycle.
@@ -61,6 +62,12 @@ pub struct Status {
     /// Pages that Postgres read and that were not on local disk yet; absent if all of them were
     /// fetched first.
     pub pages_fetched: Option<u64>,
+    /// Its pages on the local disk; absent if all of them were fetched first.
+    #[serde(default)]
+    pub cache: Option<CacheStatus>,
+    /// Why this start has emptied the unlogged tables, if there are any and it has.
+    #[serde(default)]
+    pub unlogged_emptied: Option<String>,
     /// The parts of the start so far, in order.
     pub start: Vec<Step>,
     /// Replication slots that the last compute had and this one has not.

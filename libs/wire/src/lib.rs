@@ -7,6 +7,7 @@
 //! Every length that arrives is checked against a limit before anything is allocated for it.
 
 pub mod auth;
+pub mod cache;
 pub mod client;
 pub mod compute;
 pub mod durable_file;

@@ -26,6 +26,9 @@
 //!   kind 1  GetPages      file | count u32 | count x block u32
 //!   kind 2  GetSnapshot
 //!   kind 3  KeepSlots     the files of replication slots
+//!   kind 4  GetVersions   as kind 1
+//!   kind 5  KeepWorkingSet  the working set
+//!   kind 6  GetWorkingSet
 //! response  id u64 | kind u8 | ...
 //!   kind 1  Pages         lsn u64 | count x 8192 bytes, in the order asked
 //!   kind 2  Snapshot      lsn u64 | prev_record_lsn u64 | control_file (u32 len, bytes)
@@ -33,7 +36,11 @@
 //!                         | count u32 | count x (file, blocks u32) | slots (u32 len, bytes)
 //!   kind 3  Error         reason u8 | message
 //!   kind 4  Kept
+//!   kind 5  Versions      lsn u64 | count u32 | count x version u64 | count x 8192 bytes
+//!   kind 6  WorkingSet    the working set
 //! ```
+//! A server of an earlier version ends the connection at a request of kind 4 to 6. So clients send
+//! those on a connection of their own.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Term};
@@ -59,7 +66,12 @@ pub struct Request {
 impl RequestBody {
     /// How many pages it asks for.
     pub fn pages(&self) -> usize {
-        if let RequestBody::GetPages { blocks, .. } = self { blocks.len() } else { 0 }
+        match self {
+            RequestBody::GetPages { blocks, .. } | RequestBody::GetVersions { blocks, .. } => {
+                blocks.len()
+            }
+            _ => 0,
+        }
     }
 }
 
@@ -80,6 +92,31 @@ pub enum RequestBody {
     /// kept before. Only a compute may ask this. They are a tar archive, and the server keeps the
     /// WAL that the slots in it need.
     KeepSlots(Bytes),
+    /// As [`RequestBody::GetPages`], and says when each page was last changed. A block that does
+    /// not exist is no error.
+    GetVersions {
+        /// The file.
+        file: FileTag,
+        /// Numbers of the blocks, in any order.
+        blocks: Vec<BlockNumber>,
+    },
+    /// Keeps the list of the blocks that the compute has used last, in place of the one before.
+    /// Only a compute may ask this. The server does not read the list.
+    KeepWorkingSet(Bytes),
+    /// The list that was kept last for the timeline, or else for its nearest ancestor that has one.
+    GetWorkingSet,
+}
+
+/// Pages, each with the LSN of its last change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Versions {
+    /// The LSN at which they were read.
+    pub lsn: Lsn,
+    /// One for each page. It is `None` if the block does not exist, was never written, or cannot be
+    /// rebuilt. The page is then all zeros.
+    pub changed_at: Vec<Option<Lsn>>,
+    /// The pages, laid end to end.
+    pub pages: Bytes,
 }
 
 /// An answer to the request with the same id.
@@ -103,8 +140,12 @@ pub enum ResponseBody {
     },
     /// The answer to [`RequestBody::GetSnapshot`].
     Snapshot(Box<Snapshot>),
-    /// The answer to [`RequestBody::KeepSlots`]: the files are durable.
+    /// The answer to a request to keep something: it is durable.
     Kept,
+    /// The answer to [`RequestBody::GetVersions`].
+    Versions(Versions),
+    /// The answer to [`RequestBody::GetWorkingSet`]; empty if there is none.
+    WorkingSet(Bytes),
     /// The request failed.
     Error {
         /// Says what the client should do.
@@ -201,13 +242,13 @@ impl Request {
         out.put_u64(self.read_lsn.0);
 
         match &self.body {
-            RequestBody::GetPages { file, blocks } => {
+            RequestBody::GetPages { file, blocks } | RequestBody::GetVersions { file, blocks } => {
                 assert!(
                     blocks.len() <= BLOCKS_PER_REQUEST_MAX,
                     "{} blocks in one request",
                     blocks.len()
                 );
-                out.put_u8(1);
+                out.put_u8(if matches!(self.body, RequestBody::GetPages { .. }) { 1 } else { 4 });
                 put_file(out, file);
                 out.put_u32(blocks.len() as u32);
                 blocks.iter().for_each(|block| out.put_u32(*block));
@@ -217,6 +258,11 @@ impl Request {
                 out.put_u8(3);
                 out.put_slice(files);
             }
+            RequestBody::KeepWorkingSet(list) => {
+                out.put_u8(5);
+                out.put_slice(list);
+            }
+            RequestBody::GetWorkingSet => out.put_u8(6),
         }
     }
 
@@ -229,20 +275,24 @@ impl Request {
         let read_lsn = Lsn(input.get_u64());
 
         let body = match input.get_u8() {
-            1 => {
+            kind @ (1 | 4) => {
                 let file = get_file(&mut input)?;
                 let count = get_u32(&mut input)? as usize;
                 if count > BLOCKS_PER_REQUEST_MAX {
                     return Err(MalformedPageMessage("too many blocks in one request"));
                 }
                 need(&input, count * 4)?;
-                RequestBody::GetPages {
-                    file,
-                    blocks: (0..count).map(|_| input.get_u32()).collect(),
+                let blocks = (0..count).map(|_| input.get_u32()).collect();
+                if kind == 1 {
+                    RequestBody::GetPages { file, blocks }
+                } else {
+                    RequestBody::GetVersions { file, blocks }
                 }
             }
             2 => RequestBody::GetSnapshot,
             3 => RequestBody::KeepSlots(input.split_to(input.len())),
+            5 => RequestBody::KeepWorkingSet(input.split_to(input.len())),
+            6 => RequestBody::GetWorkingSet,
             _ => return Err(MalformedPageMessage("an unknown kind of request")),
         };
 
@@ -277,6 +327,17 @@ impl Response {
                 out.put_slice(message.as_bytes());
             }
             ResponseBody::Kept => out.put_u8(4),
+            ResponseBody::Versions(Versions { lsn, changed_at, pages }) => {
+                out.put_u8(5);
+                out.put_u64(lsn.0);
+                out.put_u32(changed_at.len() as u32);
+                changed_at.iter().for_each(|lsn| out.put_u64(lsn.unwrap_or(Lsn::INVALID).0));
+                out.put_slice(pages);
+            }
+            ResponseBody::WorkingSet(list) => {
+                out.put_u8(6);
+                out.put_slice(list);
+            }
         }
     }
 
@@ -312,10 +373,26 @@ impl Response {
                 }
             }
             4 => end(&input, ResponseBody::Kept)?,
+            5 => ResponseBody::Versions(Versions::decode(input)?),
+            6 => ResponseBody::WorkingSet(input),
             _ => return Err(MalformedPageMessage("an unknown kind of response")),
         };
 
         Ok(Response { id, body })
+    }
+}
+
+impl Versions {
+    fn decode(mut input: Bytes) -> Result<Versions, MalformedPageMessage> {
+        need(&input, 12)?;
+        let (lsn, count) = (Lsn(input.get_u64()), input.get_u32() as usize);
+        if count.checked_mul(8 + BLOCK_SIZE) != Some(input.len()) {
+            return Err(MalformedPageMessage("versions and pages do not match"));
+        }
+
+        let changed_at =
+            (0..count).map(|_| Some(Lsn(input.get_u64())).filter(|lsn| lsn.is_valid()));
+        Ok(Versions { lsn, changed_at: changed_at.collect(), pages: input })
     }
 }
 
@@ -385,6 +462,9 @@ mod tests {
     fn messages_round_trip() {
         for body in [
             RequestBody::GetSnapshot,
+            RequestBody::GetWorkingSet,
+            RequestBody::KeepWorkingSet(Bytes::from_static(b"y")),
+            RequestBody::GetVersions { file: FILE, blocks: vec![3, 1] },
             RequestBody::KeepSlots(Bytes::from_static(b"x")),
             RequestBody::GetPages { file: FILE, blocks: vec![3, 1, u32::MAX] },
         ] {
@@ -414,6 +494,12 @@ mod tests {
             ResponseBody::Snapshot(Box::new(snapshot)),
             ResponseBody::Error { reason: Reason::Expired, message: "too old".into() },
             ResponseBody::Kept,
+            ResponseBody::WorkingSet(Bytes::from_static(b"y")),
+            ResponseBody::Versions(Versions {
+                lsn: Lsn(64),
+                changed_at: vec![Some(Lsn(8)), None],
+                pages: vec![5; 2 * BLOCK_SIZE].into(),
+            }),
         ] {
             let response = Response { id: 9, body };
             let mut out = BytesMut::new();
@@ -424,7 +510,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_message_or_an_error(bytes: Vec<u8>, kind in 1u8..5, at in 0usize..40) {
+        fn any_bytes_are_a_message_or_an_error(bytes: Vec<u8>, kind in 1u8..7, at in 0usize..40) {
             let mut bytes = bytes;
             if let Some(byte) = bytes.get_mut(at) {
                 *byte = kind;

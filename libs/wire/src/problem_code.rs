@@ -105,7 +105,13 @@ problem_codes! {
 
     "Disk and object store" {
         DiskNearlyFull = "disk-nearly-full":
-            "less than 2 GiB are free",
+            "the caches have yielded, and still less than 1.5 GiB, or a fifth of a small disk, is free",
+            "[free space](operate.md#the-disk-is-full)";
+        CacheFull = "cache-full":
+            "an endpoint has more pages that cannot be evicted than its cache may hold",
+            "[see what they are](local-disk.md#what-cannot-be-evicted), or raise `cache_mib`";
+        StatementsLimited = "statements-limited":
+            "the disk is nearly full, so the sessions that have filled it cannot write large files",
             "[free space](operate.md#the-disk-is-full)";
         DiskUnknown = "disk-unknown":
             "the free space cannot be determined",
@@ -236,6 +242,11 @@ problem_codes! {
             "the repair at startup failed: after a crash, sequences may return the same values \
              again",
             "restart the endpoint";
+        UnloggedEmptied = "unlogged-emptied":
+            "the start has emptied the unlogged tables. Only `varve endpoint start` and `restart` \
+             report this",
+            "fill them again; they [outlast a clean stop](local-disk.md#warm-starts) on the same \
+             host";
         IndexUnusable = "index-unusable":
             "an index on an unlogged table could not be rebuilt",
             "`REINDEX INDEX`";

@@ -18,7 +18,7 @@ pub struct StorageConfig {
     /// Memory for blocks and indexes of layer files.
     pub cache_bytes: usize,
     /// Local disk for copies of layers that the object store has. Layers that are not uploaded yet
-    /// come on top.
+    /// come on top. See also [`crate::Storage::limit_copies`].
     pub disk_bytes: u64,
     /// Local disk for layers that the object store does not have yet, over all timelines. Beyond it
     /// ingest waits.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::time::Instant;
 
 use bucket::Bucket;
 use parking_lot::Mutex;
@@ -19,6 +20,20 @@ use crate::{Materialize, StorageConfig};
 /// Merges at a time, over all timelines. Each has one file on the local disk, and in memory while
 /// it is uploaded.
 const MERGES_MAX: usize = 2;
+
+/// The time at which storage was opened. Earlier ones are those of copies that it has found.
+const OPENED_AT: u64 = 1 << 40;
+
+/// Counts how local copies are used.
+#[derive(Default)]
+pub struct CopyCounters {
+    /// See [`crate::CopyStats::hits`].
+    pub hits: AtomicU64,
+    /// See [`crate::CopyStats::misses`].
+    pub misses: AtomicU64,
+    /// See [`crate::CopyStats::evicted_bytes`].
+    pub evicted_bytes: AtomicU64,
+}
 
 /// Shared by all timelines of one storage.
 pub struct Context {
@@ -47,6 +62,11 @@ pub struct Context {
     /// How often a timeline has left its ancestor or lowered its pin. A read that failed meanwhile
     /// may have reached the ancestor too late.
     pub ancestors_left: AtomicU64,
+    /// The most that local copies may take now.
+    pub copies_limit: AtomicU64,
+    /// How they are used.
+    pub copy_counters: CopyCounters,
+    opened_at: Instant,
     /// Nonces of the manifests with which this process attached timelines, or tried to.
     attempts: Mutex<BTreeSet<u64>>,
 }
@@ -69,11 +89,19 @@ impl Context {
             unsent_merges: Semaphore::new(1),
             merge_clock: BusyClock::default(),
             ancestors_left: AtomicU64::new(0),
+            copies_limit: AtomicU64::new(config.disk_bytes),
+            copy_counters: CopyCounters::default(),
+            opened_at: Instant::now(),
             attempts: Mutex::default(),
             config,
             bucket,
             materialize,
         }
+    }
+
+    /// The time by which the use of copies is tracked, in milliseconds.
+    pub fn now(&self) -> u64 {
+        OPENED_AT + self.opened_at.elapsed().as_millis() as u64
     }
 
     /// Remembers an attaching manifest before it is put: it may land long after its attempt was

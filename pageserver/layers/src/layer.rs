@@ -124,6 +124,12 @@ pub struct Layer {
     /// Counts up with each layer that this process writes or opens. It is the layer's key in
     /// caches.
     pub number: u64,
+    /// When it was last read or written, by [`Context::now`].
+    pub used_at: AtomicU64,
+    /// How often it was read from the object store since it last had a copy.
+    pub misses: AtomicU64,
+    /// Whether it has had a copy that was removed to make room.
+    pub was_evicted: AtomicBool,
     /// The parts that the object store did not return intact, by their offset.
     damage: Mutex<BTreeMap<u64, Damage>>,
     context: Arc<Context>,
@@ -159,6 +165,9 @@ impl Layer {
             uploaded: AtomicBool::new(uploaded),
             local,
             number: NUMBERS.fetch_add(1, Relaxed),
+            used_at: AtomicU64::new(context.now()),
+            misses: AtomicU64::new(0),
+            was_evicted: AtomicBool::new(false),
             damage: Mutex::default(),
             context,
         }
@@ -215,7 +224,9 @@ impl Layer {
         span: Span,
         decode: impl Fn(&[u8]) -> Result<T, String>,
     ) -> Result<T, StorageError> {
+        let counters = &self.context.copy_counters;
         if self.local.present.load(Relaxed) {
+            counters.hits.fetch_add(1, Relaxed);
             let path = self.local.path().display();
             let read = self.local.read(range.clone()).await;
             let read = read.map_err(|error| StorageError::Unavailable(format!("{path}: {error}")));
@@ -236,6 +247,10 @@ impl Layer {
             }
         }
 
+        if !self.context.bucket.is_local() {
+            counters.misses.fetch_add(1, Relaxed);
+            self.misses.fetch_add(1, Relaxed);
+        }
         let read = self
             .context
             .bucket
@@ -253,6 +268,7 @@ impl Layer {
 
     /// Reads one index through the cache.
     async fn index(&self, number: usize) -> Result<Arc<Index>, StorageError> {
+        self.used_at.store(self.context.now(), Relaxed);
         let (span, range) = self.meta.index(number);
         let offset = range.start;
         let first = span.start;

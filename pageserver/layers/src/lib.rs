@@ -17,6 +17,7 @@ mod materialize;
 
 mod backoff;
 mod backpressure;
+mod copies;
 mod key_lsn;
 mod retention;
 mod search;
@@ -33,8 +34,10 @@ mod files;
 mod layer;
 mod memory;
 
+mod download;
 mod timeline;
 
+pub mod mirror;
 mod upload;
 mod write;
 
@@ -45,6 +48,7 @@ mod workers;
 mod storage;
 
 pub use config::StorageConfig;
+pub use copies::{CopyStats, CopyUse};
 pub use error::StorageError;
 pub use manifest::Origin;
 pub use materialize::{Materialize, Meaning};

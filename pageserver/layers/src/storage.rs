@@ -2,6 +2,7 @@
 
 mod budget;
 mod delete;
+mod local_copies;
 mod restore;
 mod sleep;
 
@@ -17,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, RwLock};
 use types::{Lsn, TimelineId};
 
+use self::local_copies::Dormant;
 use crate::context::Context;
 use crate::manifest::sequence::{self, ManifestSequence};
 use crate::manifest::stored::Manifest;
@@ -47,6 +49,8 @@ pub struct Storage {
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
     /// The stamp of the last manifest of each timeline that this process has put to sleep.
     sleepers: Mutex<BTreeMap<TimelineId, Stamp>>,
+    /// The local copies of timelines that are not open.
+    dormant: Mutex<BTreeMap<TimelineId, Vec<Dormant>>>,
     /// Read-locked while a timeline is opened, created or deleted, so that none is put to sleep
     /// meanwhile. The write lock is only ever tried, never awaited.
     opening: RwLock<()>,
@@ -74,12 +78,16 @@ impl Storage {
 
         let context = Arc::new(Context::new(config, bucket, materialize));
         let storage = Arc::new(Storage {
+            dormant: Mutex::new(Dormant::find(&context.config.dir, context.now())),
             context,
             timelines: Mutex::default(),
             sleepers: Mutex::default(),
             opening: RwLock::default(),
         });
         tokio::spawn(tick(Arc::downgrade(&storage)));
+        if !storage.context.bucket.is_local() {
+            tokio::spawn(local_copies::copy_ahead(Arc::downgrade(&storage)));
+        }
         Ok(storage)
     }
 
@@ -251,6 +259,7 @@ impl Storage {
                     newest,
                     is_ours,
                 );
+                self.dormant.lock().remove(&id);
                 let timeline = restore::restore(&self.context, id, ancestor, manifests).await?;
                 timeline.change(|state| state.former_ancestor = former_ancestor);
 
@@ -451,6 +460,7 @@ async fn tick(storage: Weak<Storage>) {
             let timelines = storage.open_timelines();
             timelines.iter().for_each(|timeline| timeline.tick());
             budget::share_out(&storage.context, &timelines);
+            storage.evict_copies(0);
         };
         if std::panic::catch_unwind(AssertUnwindSafe(step)).is_err() {
             tracing::error!(

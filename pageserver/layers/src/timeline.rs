@@ -62,6 +62,8 @@ pub struct Timeline {
     pub(crate) epoch: u32,
     /// What the clock of merges showed at the last `put`.
     merge_nanos: AtomicU64,
+    /// Until when its layers are copied to the local disk, by [`Context::now`].
+    pub(crate) wants_copies_until: AtomicU64,
     /// The manifests in the object store.
     pub(crate) manifests: tokio::sync::Mutex<ManifestSequence>,
     state: RwLock<State>,
@@ -88,6 +90,7 @@ impl Timeline {
             origin: manifests.content().head.origin,
             epoch: manifests.epoch(),
             merge_nanos: AtomicU64::new(0),
+            wants_copies_until: AtomicU64::new(0),
             manifests: tokio::sync::Mutex::new(manifests),
             state: RwLock::new(state),
             changes: watch::Sender::new(()),

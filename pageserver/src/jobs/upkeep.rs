@@ -112,6 +112,7 @@ impl Upkeep<'_> {
         }
 
         if timeline.leases.holds().iter().any(|hold| hold.compute.is_some()) {
+            context.storage.want_copies(&timeline.store);
             context.agenda.begin_work(timeline.id).await?;
         }
 

@@ -30,6 +30,7 @@ pub fn start(timelines: &Arc<Timelines>) {
     let context = &timelines.context;
     context.spawn(watch(timelines.clone()));
     context.spawn(save_age(context.clone()));
+    context.spawn(watch_disk(context.clone()));
     if !context.agenda.was_complete {
         context.spawn(complete_agenda(context.clone()));
     }
@@ -111,6 +112,15 @@ async fn reopen_if_ours(timelines: Arc<Timelines>, id: TimelineId) {
         );
         timelines.close(id);
         timelines.wake(id);
+    }
+}
+
+async fn watch_disk(context: Arc<Context>) {
+    loop {
+        let context = context.clone();
+        // After a panic the limit stays as it is.
+        let _ = tokio::task::spawn_blocking(move || context.cache.update_limit()).await;
+        sleep(WATCH_INTERVAL).await;
     }
 }
 

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
+use wire::cache::{CacheShare, CacheStatus};
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Path, Query,
     common_routes, with_errors,
@@ -98,6 +99,7 @@ pub struct FileEntry {
     ),
     paths(
         status,
+        put_cache,
         get_timeline,
         put_timeline,
         delete_timeline,
@@ -128,6 +130,7 @@ pub fn openapi() -> String {
 pub fn router(timelines: Arc<Timelines>) -> Router {
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(status))
+        .route("/v1/cache", put(put_cache))
         .route("/v1/deleted_timelines", post(deleted_timelines))
         .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/import", put(import).layer(DefaultBodyLimit::disable()))
@@ -149,6 +152,7 @@ async fn metrics(AppState(timelines): AppState) -> Result<String, ApiError> {
         .context
         .metrics
         .render(&timelines.status(), &stores)
+        .map(|text| text + &timelines.context.cache.status().metrics("varve_pageserver"))
         .map_err(|error| ApiError::internal(error.to_string()))
 }
 
@@ -161,6 +165,19 @@ async fn metrics(AppState(timelines): AppState) -> Result<String, ApiError> {
 )]
 async fn status(_: Admin, State(AppState(timelines)): State<AppState>) -> Json<Status> {
     Json(timelines.status())
+}
+
+/// Sets the share of the local disk that copies of layers may take. The pageserver's node does so
+/// each second.
+#[utoipa::path(put, path = "/v1/cache", request_body = CacheShare,
+    responses((status = 200, body = CacheStatus), (status = 401, body = ErrorBody)))]
+async fn put_cache(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Json(share): Json<CacheShare>,
+) -> Json<CacheStatus> {
+    timelines.context.cache.set_share(share.bytes);
+    Json(timelines.context.cache.status())
 }
 
 /// One timeline. Wakes it if it sleeps.

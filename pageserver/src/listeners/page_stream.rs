@@ -1,5 +1,4 @@
-//! Answers the requests of one compute: pages, snapshots, and replication slots that are to be
-//! kept.
+//! Answers the requests of one compute: pages, snapshots, and what it leaves for the next compute.
 //!
 //! The path of a request for pages, which [`crate::listeners::page_service`] has let in:
 //! 1. [`serve`] takes all requests that have arrived. While they are answered, the next ones gather
@@ -18,16 +17,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use types::{BlockNumber, FileTag, Lsn, Term};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Term};
 use wire::auth::Claims;
 use wire::frame::{MessageWriter, WireError};
-use wire::pages::{Request, RequestBody, Response, ResponseBody};
+use wire::pages::{Request, RequestBody, Response, ResponseBody, Versions};
 use wire::server::{ClientMessage, CopyReader};
 
 use crate::error::ReadError;
@@ -282,9 +281,10 @@ impl Session {
     /// Refuses a request that may have to wait if too many of this connection do already, or if it
     /// may not keep files.
     fn check_waiting(&self, term: Term, body: &RequestBody) -> Result<(), ReadError> {
-        let is_with_files = matches!(body, RequestBody::KeepSlots(_));
+        let is_with_files =
+            matches!(body, RequestBody::KeepSlots(_) | RequestBody::KeepWorkingSet(_));
         if is_with_files && (!self.can_write || term == Term(0)) {
-            return Err(ReadError::invalid("only the timeline's compute has replication slots"));
+            return Err(ReadError::invalid("only the timeline's compute may have files kept"));
         }
         if self.waiting >= if is_with_files { WAITING_WITH_FILES_MAX } else { WAITING_MAX } {
             return Err(ReadError::busy("too many requests of this connection wait"));
@@ -346,10 +346,22 @@ async fn answer_late(
     body: RequestBody,
     page_memory: Arc<Semaphore>,
 ) -> Result<(Answer, PageMemory), ReadError> {
-    if let RequestBody::KeepSlots(files) = body {
-        timeline.check_term(term, &context.safekeepers).await?;
-        context.replication_slots.keep(timeline.id, term, files).await?;
-        return Ok((Answer::Other(Response { id, body: ResponseBody::Kept }), None));
+    let without_pages = |body| Ok((Answer::Other(Response { id, body }), None));
+    match body {
+        RequestBody::KeepSlots(files) => {
+            timeline.check_term(term, &context.safekeepers).await?;
+            context.replication_slots.keep(timeline.id, term, files).await?;
+            return without_pages(ResponseBody::Kept);
+        }
+        RequestBody::KeepWorkingSet(list) => {
+            timeline.check_term(term, &context.safekeepers).await?;
+            context.working_sets.keep(timeline.id, term, list).await?;
+            return without_pages(ResponseBody::Kept);
+        }
+        RequestBody::GetWorkingSet => {
+            return without_pages(ResponseBody::WorkingSet(working_set(context, timeline).await?));
+        }
+        _ => {}
     }
 
     timeline.check_readable()?;
@@ -364,7 +376,13 @@ async fn answer_late(
 
     let lsn = interval.newest(timeline.ingest_lsn());
     let response = match body {
-        RequestBody::KeepSlots(_) => unreachable!("answered above"),
+        RequestBody::KeepSlots(_) | RequestBody::KeepWorkingSet(_) | RequestBody::GetWorkingSet => {
+            unreachable!("answered above")
+        }
+        RequestBody::GetVersions { file, blocks } => {
+            let body = ResponseBody::Versions(versions(timeline, file, &blocks, lsn).await?);
+            Answer::Other(Response { id, body })
+        }
         RequestBody::GetSnapshot => {
             let mut snapshot = timeline.snapshot(lsn, &context.safekeepers).await?;
             // Only a compute needs the replication slots.
@@ -379,6 +397,40 @@ async fn answer_late(
         }
     };
     Ok((response, memory))
+}
+
+/// The working set of a timeline, or of its nearest ancestor that has one.
+async fn working_set(context: &Context, timeline: &Timeline) -> Result<Bytes, ReadError> {
+    let mut store = timeline.store.clone();
+    loop {
+        let list = context.working_sets.newest(store.id()).await?;
+        match store.ancestor() {
+            Some((ancestor, _)) if list.is_empty() => store = ancestor,
+            _ => return Ok(list),
+        }
+    }
+}
+
+/// Pages with the LSNs of their last changes. They bypass the cache, since the compute is about to
+/// evict them.
+async fn versions(
+    timeline: &Timeline,
+    file: FileTag,
+    blocks: &[BlockNumber],
+    lsn: Lsn,
+) -> Result<Versions, ReadError> {
+    let wanted: Vec<(FileTag, BlockNumber)> = blocks.iter().map(|block| (file, *block)).collect();
+    let mut changed_at = Vec::with_capacity(wanted.len());
+    let mut pages = BytesMut::with_capacity(wanted.len() * BLOCK_SIZE);
+
+    for found in timeline.pages_with_lsns(&wanted, lsn, None).await? {
+        changed_at.push(found.as_ref().ok().map(|(lsn, _)| *lsn).filter(|lsn| lsn.is_valid()));
+        match found {
+            Ok((_, page)) => pages.put_slice(&page),
+            Err(_) => pages.put_bytes(0, BLOCK_SIZE),
+        }
+    }
+    Ok(Versions { lsn, changed_at, pages: pages.freeze() })
 }
 
 /// Answers requests that need no more WAL than is ingested.

@@ -19,14 +19,15 @@ use wire::auth::Verifier;
 use wire::nodes::Nodes;
 use wire::problems::Problems;
 
-use crate::config::Config;
+use crate::config::{Config, LAYERS_DIR};
 use crate::rules::retention::{Mark, work_interval};
 use crate::shared::agenda::Agenda;
+use crate::shared::cache::Cache;
 use crate::shared::cluster_age::ClusterAge;
+use crate::shared::kept_files::KeptFiles;
 use crate::shared::metrics::Metrics;
 use crate::shared::page_builder::PageMaterializer;
 use crate::shared::page_cache::PageCache;
-use crate::shared::replication_slots::ReplicationSlots;
 use crate::shared::safekeepers::Safekeepers;
 
 /// Delays between attempts to reach an object store that does not answer.
@@ -41,6 +42,8 @@ pub struct Context {
     pub verifier: Verifier,
     /// All versions of all keys of all timelines.
     pub storage: Arc<Storage>,
+    /// Its copies on the local disk.
+    pub cache: Cache,
     /// The archived WAL of all timelines.
     pub archive: Archive,
     /// For how long the cluster has run.
@@ -52,7 +55,9 @@ pub struct Context {
     /// How long an unused timeline stays awake.
     pub idle_time: Duration,
     /// The computes' files of replication slots.
-    pub replication_slots: ReplicationSlots,
+    pub replication_slots: KeptFiles,
+    /// The blocks that the computes have used last.
+    pub working_sets: KeptFiles,
     /// Where WAL comes from.
     pub safekeepers: Safekeepers,
     /// Pages that took redo to build.
@@ -90,13 +95,15 @@ impl Context {
             verifier: Verifier::from_hex(&config.auth_public_key, config.tenant_id)
                 .context("auth_public_key")?
                 .with_keys_file(config.auth_keys_file),
+            cache: Cache::new(storage.clone(), config.data_dir),
             storage,
             archive: Archive::new(bucket.clone(), config.tenant_id),
             age,
             agenda,
             history_seconds: config.history_seconds,
             idle_time: Duration::from_secs(config.limits.idle_seconds.into()),
-            replication_slots: ReplicationSlots::new(bucket, config.tenant_id),
+            replication_slots: KeptFiles::slots(bucket.clone(), config.tenant_id),
+            working_sets: KeptFiles::working_sets(bucket, config.tenant_id),
             safekeepers: Safekeepers::new(
                 Nodes::open(&config.safekeepers_file)?,
                 config.token_file,
@@ -128,12 +135,14 @@ fn storage_config(config: &Config) -> StorageConfig {
         memory_bytes: bytes(config.limits.open_layers_mib),
         cache_bytes: bytes(config.limits.blocks_mib),
         layer_bytes: bytes(config.limits.layer_mib),
+        // A merge keeps one file at a time on the local disk.
+        file_bytes: (u64::from(config.limits.layer_mib) << 20) / 3 * 4,
         disk_bytes: u64::from(config.limits.copies_mib) << 20,
         unsent_bytes: u64::from(config.limits.unsent_mib) << 20,
         // Upkeep uploads as often as each timeline's retention period requires. This interval only
         // matters while upkeep waits for the object store.
         flush_interval: 2 * work_interval(u64::MAX),
-        ..StorageConfig::new(config.data_dir.join("layers"), config.tenant_id)
+        ..StorageConfig::new(config.data_dir.join(LAYERS_DIR), config.tenant_id)
     }
 }
 

@@ -32,6 +32,18 @@ impl Timeline {
         at: Lsn,
         cache: Option<&PageCache>,
     ) -> Result<Vec<Result<Bytes, ReadError>>, ReadError> {
+        let pages = self.pages_with_lsns(wanted, at, cache).await?;
+        Ok(pages.into_iter().map(|page| page.map(|(_, page)| page)).collect())
+    }
+
+    /// As [`Timeline::pages`], each with the LSN of its last change. That is zero if the page was
+    /// never written.
+    pub async fn pages_with_lsns(
+        &self,
+        wanted: &[(FileTag, BlockNumber)],
+        at: Lsn,
+        cache: Option<&PageCache>,
+    ) -> Result<Vec<Result<(Lsn, Bytes), ReadError>>, ReadError> {
         let mut files: Vec<FileTag> = wanted.iter().map(|(file, _)| *file).collect();
         files.sort_unstable();
         files.dedup();
@@ -39,7 +51,7 @@ impl Timeline {
         // After the sizes: what storage had forgotten when they were read is at or before this.
         let cutoff = self.store.gc_cutoff().max(self.store.origin().lsn());
 
-        let mut answers: Vec<Result<Bytes, ReadError>> = Vec::with_capacity(wanted.len());
+        let mut answers = Vec::with_capacity(wanted.len());
         // For each page that exists: its index among the answers with what the cache has, and from
         // which LSN on storage is to be searched.
         let mut existing: Vec<(usize, Option<CachedPage>)> = Vec::with_capacity(wanted.len());
@@ -54,7 +66,7 @@ impl Timeline {
                 searches
                     .push((key, cached.as_ref().map_or(floor, |cached| cached.read_at.min(at))));
                 existing.push((index, cached));
-                Bytes::new()
+                (Lsn::INVALID, Bytes::new())
             }));
         }
 
@@ -65,7 +77,7 @@ impl Timeline {
             let (file, block) = wanted[index];
             match cached {
                 Some(cached) if versions.is_empty() => {
-                    answers[index] = Ok(cached.page.clone());
+                    answers[index] = Ok((cached.lsn, cached.page.clone()));
                     if cached.read_at < at
                         && let Some(cache) = cache
                     {
@@ -111,7 +123,7 @@ impl Timeline {
                     CachedPage { lsn: *lsn, read_at: at, page: page.clone() },
                 );
             }
-            answers[index] = page.map(|(_, page)| page);
+            answers[index] = page;
         }
         Ok(answers)
     }

@@ -1,19 +1,22 @@
 //! All files of a mount by name, made from the description of a data directory.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use pagefs::{BLOCKS_PER_SEGMENT, Contents, Object, TABLESPACES_DIRECTORY, Tree};
+use pagefs::{
+    BLOCKS_PER_SEGMENT, Contents, Inode, Object, TABLESPACES_DIRECTORY, Tree, WorkingSet,
+};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use types::{FileTag, Fork, Major};
 use wire::compute::HandedFile;
 
 use super::mounted_file::{MountedFile, Origin};
 use super::store::Store;
-use crate::files::data_directory::DataDirectory;
+use crate::files::data_directory::{DataDirectory, PagedFile, WarmFile};
 
 /// Permissions of directories.
 pub const DIRECTORY_MODE: u16 = 0o700;
@@ -70,34 +73,90 @@ impl Files {
             files.add_small_file(&path, &content, store)?;
         }
 
+        // Kept files of unlogged relations take the place of the copies of their init forks.
+        for (path, warm) in directory.unlogged_files.iter().flatten() {
+            files.add_unlogged(path, warm, store)?;
+        }
         for paged in directory.paged_files {
-            for segment in 0..paged.blocks.div_ceil(BLOCKS_PER_SEGMENT).max(1) {
-                let Some(path) = pagefs::path(files.major, paged.file, segment) else {
-                    return Err(InvalidFile {
-                        path: paged.file.to_string(),
-                        reason: "Postgres has no such file".into(),
-                    });
-                };
-                let blocks = (paged.blocks - segment * BLOCKS_PER_SEGMENT).min(BLOCKS_PER_SEGMENT);
-                let origin = Origin { file: paged.source, segment };
-
-                // Only logged files may be taken from a replica. WAL does not determine the other
-                // forks, nor unlogged relations, and a standby maintains SLRUs differently.
-                let is_logged = paged.file == paged.source
-                    && paged.file.fork == Fork::Main
-                    && paged.file.as_slru().is_none();
-                let contents = Contents::remote(blocks);
-                let warm = directory
-                    .warm_files
-                    .get(&path)
-                    .filter(|warm| is_logged && warm.size == contents.size());
-                let warm = warm.and_then(|warm| MountedFile::from_warm(store, origin, warm).ok());
-                let file = warm.unwrap_or_else(|| MountedFile::new(store, Some(origin), contents));
-                files.add(&path, Object::File(file), FILE_MODE)?;
+            if paged.file == paged.source || directory.unlogged_files.is_none() {
+                files.add_paged(paged, &directory.warm_files, store)?;
             }
         }
 
         Ok(files)
+    }
+
+    /// Adds all segments of a fork.
+    fn add_paged(
+        &self,
+        paged: PagedFile,
+        warm_files: &BTreeMap<String, WarmFile>,
+        store: &Arc<Store>,
+    ) -> Result<(), InvalidFile> {
+        for segment in 0..paged.blocks.div_ceil(BLOCKS_PER_SEGMENT).max(1) {
+            let Some(path) = pagefs::path(self.major, paged.file, segment) else {
+                return Err(InvalidFile {
+                    path: paged.file.to_string(),
+                    reason: "Postgres has no such file".into(),
+                });
+            };
+            let blocks = (paged.blocks - segment * BLOCKS_PER_SEGMENT).min(BLOCKS_PER_SEGMENT);
+            let origin = Origin { file: paged.source, segment };
+
+            let mut file = MountedFile::new(store, Some(origin), Contents::remote(blocks));
+            if paged.file != paged.source {
+                file.set_unlogged();
+            }
+            let size = file.contents().size();
+            if let Some(warm) = warm_files.get(&path)
+                && file.is_logged()
+                && warm.contents.size() == size
+            {
+                file = MountedFile::from_warm(store, origin, warm).unwrap_or(file);
+            }
+            self.add(&path, Object::File(file), FILE_MODE)?;
+        }
+        Ok(())
+    }
+
+    fn add_unlogged(
+        &self,
+        path: &str,
+        warm: &WarmFile,
+        store: &Arc<Store>,
+    ) -> Result<(), InvalidFile> {
+        let invalid = |reason: String| InvalidFile { path: path.into(), reason };
+        let (tag, segment) =
+            pagefs::parse(path).ok_or_else(|| invalid("it has no pages".into()))?;
+
+        // Only a main fork has remote bytes: those that it has from the init fork.
+        let origin = Origin { file: tag.with_fork(Fork::Init), segment };
+        let file = MountedFile::from_warm(store, origin, warm)
+            .map_err(|error| invalid(error.to_string()))?;
+        file.set_unlogged();
+        self.add(path, Object::File(file), FILE_MODE)
+    }
+
+    /// An empty file that is to be `name` in `parent`. If its name is that of a file of pages, the
+    /// pageserver gets its pages from the WAL, unless the relation has an init fork.
+    pub fn create(&self, parent: Inode, name: &str, store: &Arc<Store>) -> Arc<MountedFile> {
+        let path = self.read().path_in(parent, name);
+        let origin =
+            path.as_deref().and_then(pagefs::parse).map(|(file, segment)| Origin { file, segment });
+        let file = MountedFile::new(store, origin, Contents::default());
+
+        if let Some(Origin { file: tag, .. }) = origin.filter(|_| !file.is_slru()) {
+            let find =
+                |fork, segment| self.find(&pagefs::path(self.major, tag.with_fork(fork), segment)?);
+            if tag.fork == Fork::Init {
+                (0..)
+                    .map_while(|segment| find(Fork::Main, segment))
+                    .for_each(|main| main.set_unlogged());
+            } else if find(Fork::Init, 0).is_some() {
+                file.set_unlogged();
+            }
+        }
+        file
     }
 
     fn add(
@@ -156,8 +215,9 @@ impl Files {
         for (path, file) in
             self.read().files().into_iter().filter(|(path, _)| pagefs::parse(path).is_some())
         {
+            let link = directory.join(handed.len().to_string());
             if let Some((size, remote)) =
-                file.hand_over(&directory.join(handed.len().to_string()))?
+                file.hand_over(&link, |contents| (contents.size(), contents.hand_over()))?
             {
                 handed.push(HandedFile {
                     path,
@@ -167,6 +227,28 @@ impl Files {
             }
         }
         Ok(handed)
+    }
+
+    /// The files that take space on the local disk.
+    pub fn on_disk(&self) -> Vec<(Inode, Arc<MountedFile>)> {
+        // A file's lock may be held for a write to the disk, and the tree's must not wait for that.
+        let mut all: Vec<_> =
+            self.read().inodes().map(|(inode, file)| (inode, file.clone())).collect();
+        all.retain(|(_, file)| file.contents().disk_bytes() > 0);
+        all
+    }
+
+    /// The blocks that were used last, of those that the pageserver has.
+    pub fn working_set(&self) -> WorkingSet {
+        let mut chunks = Vec::new();
+        for (_, file) in self.on_disk() {
+            if let Some(Origin { file: tag, segment }) =
+                file.origin().filter(|_| !file.is_unlogged())
+            {
+                chunks.extend(file.contents().in_use().map(|chunk| ((tag, segment), chunk)));
+            }
+        }
+        WorkingSet::new(chunks)
     }
 
     /// Files of pages in which anything was written since the mount.

@@ -16,9 +16,10 @@ use fuser::{
     ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen,
     ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
 };
-use pagefs::{Contents, Inode, Object, ROOT, TABLESPACES_DIRECTORY, Tree, TreeError};
+use pagefs::{Inode, Object, ROOT, TABLESPACES_DIRECTORY, Tree, TreeError};
 use tokio::runtime::Handle;
 
+use super::evictor::Evictor;
 use super::files::{DIRECTORY_MODE, Files, nanoseconds, now};
 use super::health::{Health, RequiredReply};
 use super::kept_files::KeptFiles;
@@ -33,6 +34,8 @@ const TTL: Duration = Duration::from_secs(86_400);
 /// Reads that the kernel makes ahead of need, and pages that it writes back. With the default of 12
 /// a bitmap scan waits for its own prefetching.
 const BACKGROUND_MAX: u16 = 256;
+/// Writes at lower offsets are never slowed down.
+const DELAYED_FROM: u64 = 256 << 10;
 
 /// The file system of one mount.
 pub struct PageFs {
@@ -44,6 +47,8 @@ pub struct PageFs {
     pub health: Arc<Health>,
     /// Answers reads.
     pub reader: Reader,
+    /// Says when writes have to be slowed down.
+    pub evictor: Arc<Evictor>,
     /// Files of which the next compute must know; `None` for a replica, whose slots end with it.
     pub kept: Option<Arc<KeptFiles>>,
     /// Runs the answers that have to wait.
@@ -409,7 +414,7 @@ impl Filesystem for PageFs {
         _: Owner,
         reply: ReplyCreate,
     ) {
-        let file = MountedFile::new(&self.store, None, Contents::default());
+        let file = self.files.create(parent.0, &name.to_string_lossy(), &self.store);
         let attr = match self.add(parent, name, Object::File(file), mode) {
             Ok(attr) => attr,
             Err(errno) => return reply.error(errno),
@@ -470,9 +475,23 @@ impl Filesystem for PageFs {
             &self.health,
             format!("writing {} bytes at {offset} of inode {inode} failed", data.len()),
         );
-        match self.file_to_change(inode).and_then(|file| file.write(offset, data)) {
-            Ok(()) => required.into_reply().written(data.len() as u32),
-            Err(error) => required.fail(&error),
+        let written = self.file_to_change(inode).and_then(|file| file.write(offset, data));
+        let (reply, has_grown) = match written {
+            Ok(has_grown) => (required.into_reply(), has_grown),
+            Err(error) => return required.fail(&error),
+        };
+
+        // Closing a file waits for its writes, so small files such as pg_control are not delayed.
+        let len = data.len() as u32;
+        match self.evictor.write_delay().filter(|_| has_grown && offset >= DELAYED_FROM) {
+            None => reply.written(len),
+            Some(delay) => {
+                let evictor = self.evictor.clone();
+                self.runtime.spawn(async move {
+                    evictor.await_room(delay).await;
+                    reply.written(len);
+                });
+            }
         }
     }
 
@@ -540,7 +559,7 @@ impl Filesystem for PageFs {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        match self.store.space.status() {
+        match self.store.reserve.status() {
             Ok(disk) => reply.statfs(
                 disk.f_blocks,
                 disk.f_bfree,

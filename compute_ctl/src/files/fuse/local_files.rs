@@ -104,6 +104,11 @@ impl LocalFile {
         std::fs::rename(path, self.path())
     }
 
+    /// Whether it has been on disk.
+    pub fn is_made(&self) -> bool {
+        self.is_made.load(Ordering::Relaxed)
+    }
+
     /// Where it is, once it was opened.
     pub fn path(&self) -> PathBuf {
         self.directory.join(self.number.to_string())
@@ -112,8 +117,9 @@ impl LocalFile {
 
 impl Drop for LocalFile {
     fn drop(&mut self) {
-        // Most were never made.
-        let _ = std::fs::remove_file(self.path());
+        if self.is_made() {
+            let _ = std::fs::remove_file(self.path());
+        }
     }
 }
 

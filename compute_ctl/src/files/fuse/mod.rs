@@ -9,11 +9,13 @@
 //! ```text
 //! kernel        connections, limits, the read-ahead window
 //! health        whether the mount can still be trusted
-//! disk_space    what happens when the disk runs full
+//! reserve       what happens when the disk runs full
 //! local_files   files on local disk that hold the bytes of mounted ones
 //! store         what all files share: local disk and pageserver
 //! mounted_file  one file: its local bytes, and how missing ones get there
 //! files         all files by name
+//! evictor       keeps the local files within their limit
+//! sealing       leaves them to the next start
 //! backend       inspects a process of Postgres that waits for a page
 //! cancel        ends a waiting read whose query is cancelled
 //! reader        answers reads
@@ -26,12 +28,11 @@
 //! - The kernel caches writes and decides sizes; this process learns of both later. So the files
 //!   must be changed only through the mount.
 //! - A write never fails: on trouble the whole connection ends, and [`Mounted::failed`] says why
-//!   (hazard H-P4, see `disk_space`).
+//!   (hazard H-P4, see `reserve`).
 //! - A local file that has vanished ends the connection too, and only Postgres may delete through
 //!   the mount (hazard H-D45).
-//! - Pages that were fetched or written stay on local disk for as long as the compute lives. A
-//!   database that is larger than the disk can be read (pages are fetched again), but what one
-//!   compute writes must fit.
+//! - The local files are a cache. A page leaves it only if the pageserver can give it back as
+//!   Postgres has written it (`docs/rfcs/0009-local-disk.md`).
 //!
 //! # After a crash
 //! Everything local is worthless: the next start mounts afresh, in an empty directory, and takes a
@@ -39,7 +40,7 @@
 
 mod backend;
 mod cancel;
-mod disk_space;
+mod evictor;
 mod files;
 mod filesystem;
 mod health;
@@ -49,9 +50,12 @@ mod local_files;
 mod mount;
 mod mounted_file;
 mod reader;
+mod reserve;
+mod sealing;
 mod store;
 #[cfg(test)]
 mod tests;
 
 pub use kernel::{available, try_mount};
 pub use mount::{MountError, Mounted, Options, mount};
+pub use sealing::checksum;

@@ -1,28 +1,33 @@
 //! Makes a mount of the description of a data directory, and ends it.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fuser::{BackgroundSession, Config, MountOption, Session, SessionACL};
-use futures::FutureExt as _;
+use fuser::{BackgroundSession, Config, INodeNo, MountOption, Session, SessionACL};
+use futures::{FutureExt as _, StreamExt as _};
+use pagefs::{CHUNK_BYTES, LoggedFile, Millis, UnloggedFile, WorkingSet};
 use rustix::process::geteuid;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
-use types::FileTag;
+use tokio_util::task::AbortOnDropHandle;
+use types::{FileTag, Lsn};
 use wire::compute::HandedFile;
 use wire::problems::Problems;
 
+use super::evictor::Evictor;
 use super::files::{Files, InvalidFile};
 use super::filesystem::PageFs;
 use super::health::Health;
 use super::kept_files::KeptFiles;
 use super::kernel;
 use super::reader::Reader;
+use super::sealing;
 use super::store::Store;
 use crate::configuration::access::Socket;
 use crate::configuration::settings::AUTO_CONF;
+use crate::endpoint::cache::Cache;
 use crate::files::data_directory::DataDirectory;
 use crate::page_client::PageSource;
 use crate::replication::slot_guard;
@@ -30,6 +35,8 @@ use crate::replication::slot_guard;
 /// Threads that take requests from the kernel. One would let a slow local read hold up all others;
 /// more gain nothing (measured).
 const READER_THREADS: usize = 2;
+/// Requests for the working set that are under way at once. More would delay those of queries.
+const PREFETCHES_MAX: usize = 4;
 
 /// Where and for whom to mount.
 #[derive(Clone, Debug)]
@@ -38,6 +45,8 @@ pub struct Options {
     pub mountpoint: PathBuf,
     /// A directory for local bytes; it must be empty or missing.
     pub cache_dir: PathBuf,
+    /// How much they take, and may take.
+    pub cache: Arc<Cache>,
     /// Owner of all files: Postgres's user.
     pub uid: u32,
     /// Group of all files.
@@ -45,7 +54,7 @@ pub struct Options {
     /// What the pageserver keeps at the moment of the replication slots in the data directory.
     /// `None` if it is not to keep their changes.
     pub kept_slots: Option<Bytes>,
-    /// Receives a problem when slots wait for the pageserver, or lack protection.
+    /// Receives the problems of the cache and of replication slots.
     pub problems: Problems,
 }
 
@@ -72,6 +81,8 @@ pub struct Mounted {
     store: Arc<Store>,
     health: Arc<Health>,
     kept: Option<Arc<KeptFiles>>,
+    evictor: Arc<Evictor>,
+    _evicting: AbortOnDropHandle<()>,
 }
 
 /// Shows `directory` at `options.mountpoint`.
@@ -100,10 +111,9 @@ fn mount_blocking(
 
     // Half for these files, half for everything else that this process opens.
     let open_max = usize::try_from(kernel::raise_open_files() / 2).unwrap_or(usize::MAX);
-    let store = Arc::new(
-        Store::new(options.cache_dir.clone(), pages.clone(), directory.base_lsn, open_max)
-            .map_err(system)?,
-    );
+    let (cache_dir, cache) = (options.cache_dir.clone(), options.cache.clone());
+    let store = Store::new(cache_dir, cache, pages.clone(), directory.base_lsn, open_max);
+    let store = Arc::new(store.map_err(system)?);
 
     let sizes: Vec<_> =
         directory.paged_files.iter().map(|paged| (paged.file, paged.blocks)).collect();
@@ -134,9 +144,32 @@ fn mount_blocking(
         added.map_err(|error| system(io::Error::other(error)))?;
     }
 
-    let reader = Reader::new(health.clone(), runtime.clone());
+    let reader = Reader::new(health.clone(), options.cache.clone(), runtime.clone());
     reader.warm_up(&files, &sizes);
+    let problems = options.problems.clone();
+    let evictor = Arc::new(Evictor::new(files.clone(), store.clone(), health.clone(), problems));
+    let _evicting = AbortOnDropHandle::new(runtime.spawn(evictor.clone().run()));
 
+    let fs = PageFs {
+        files: files.clone(),
+        store: store.clone(),
+        health: health.clone(),
+        reader,
+        evictor: evictor.clone(),
+        kept: kept.clone(),
+        runtime,
+        uid: options.uid,
+        gid: options.gid,
+    };
+
+    let session = Session::new(fs, &mountpoint, &session_config())
+        .and_then(Session::spawn)
+        .map_err(system)?;
+    kernel::raise_read_ahead(&mountpoint);
+    Ok(Mounted { session, files, store, health, kept, evictor, _evicting })
+}
+
+fn session_config() -> Config {
     let mut config = Config::default();
     config.mount_options = vec![
         MountOption::FSName("varve".into()),
@@ -146,22 +179,7 @@ fn mount_blocking(
     // Started by root, Postgres runs as another user; else it runs as the same.
     config.acl = if geteuid().is_root() { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(READER_THREADS);
-
-    let fs = PageFs {
-        files: files.clone(),
-        store: store.clone(),
-        health: health.clone(),
-        reader,
-        kept: kept.clone(),
-        runtime,
-        uid: options.uid,
-        gid: options.gid,
-    };
-
-    let session =
-        Session::new(fs, &mountpoint, &config).and_then(Session::spawn).map_err(system)?;
-    kernel::raise_read_ahead(&mountpoint);
-    Ok(Mounted { session, files, store, health, kept })
+    config
 }
 
 impl Mounted {
@@ -194,7 +212,7 @@ impl Mounted {
     /// Returns when the disk is full and Postgres has to be stopped, cleanly: there is a small
     /// reserve for that.
     pub async fn space_low(&self) {
-        self.store.space.low().await;
+        self.store.reserve.low().await;
     }
 
     /// Files of pages in which anything was written since the mount. All of them are known once
@@ -206,23 +224,102 @@ impl Mounted {
     /// Gives all pages to another mount, through `directory`, which is emptied or created first.
     /// Postgres must have ended, and this mount ends next.
     pub async fn hand_over(&self, directory: PathBuf) -> io::Result<Vec<HandedFile>> {
-        let files = self.files.clone();
-        let mountpoint = self.health.mountpoint().to_owned();
-        let handing = spawn_blocking(move || {
-            // Nothing that Postgres wrote may still be with the kernel.
-            rustix::fs::syncfs(std::fs::File::open(mountpoint)?)?;
+        self.give_away(move |files| {
             let _ = std::fs::remove_dir_all(&directory);
             std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700)
                 .create(&directory)?;
             files.hand_over(&directory)
+        })
+        .await
+    }
+
+    /// Links the files of logged and of unlogged relations into two empty directories, for the next
+    /// start. Postgres must have ended, and this mount ends next.
+    pub async fn seal(
+        &self,
+        logged: &Path,
+        unlogged: &Path,
+    ) -> io::Result<(Vec<LoggedFile>, Vec<UnloggedFile>)> {
+        let (logged, unlogged) = (logged.to_owned(), unlogged.to_owned());
+        self.give_away(move |files| {
+            Ok((sealing::link_logged(files, &logged)?, sealing::link_unlogged(files, &unlogged)?))
+        })
+        .await
+    }
+
+    /// Runs `give` on files that have all that Postgres wrote (hazard H-S4).
+    async fn give_away<T: Send + 'static>(
+        &self,
+        give: impl FnOnce(&Files) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let files = self.files.clone();
+        let mountpoint = self.health.mountpoint().to_owned();
+        let giving = spawn_blocking(move || {
+            rustix::fs::syncfs(std::fs::File::open(mountpoint)?)?;
+            give(&files)
         });
-        let handed = handing.await??;
+        let given = giving.await??;
 
         // A write that failed has ended the mount, and Postgres may not have noticed (hazard H-P4).
         self.health
             .failed()
             .now_or_never()
-            .map_or(Ok(handed), |reason| Err(io::Error::other(reason)))
+            .map_or(Ok(given), |reason| Err(io::Error::other(reason)))
+    }
+
+    /// The blocks that were used last.
+    pub async fn working_set(&self) -> WorkingSet {
+        let files = self.files.clone();
+        spawn_blocking(move || files.working_set()).await.unwrap_or_default()
+    }
+
+    /// Fetches as much of `working_set` as fills half of the cache. A block that cannot be fetched
+    /// is passed over.
+    pub async fn prefetch(&self, working_set: &WorkingSet) {
+        let requests = working_set.requests(self.store.cache.limit() / 2);
+        let fetch = async |((tag, segment), blocks): (_, Vec<_>)| {
+            let path = pagefs::path(self.files.major, tag, segment);
+            if let Some(file) = path.and_then(|path| self.files.find(&path))
+                && let Err(error) = file.prefetch(blocks.into_iter()).await
+            {
+                tracing::debug!(%error, "a part of the working set was not fetched");
+            }
+        };
+        futures::stream::iter(requests).for_each_concurrent(PREFETCHES_MAX, fetch).await;
+    }
+
+    /// Returns when the differences of evicted pages take so much space that they should be
+    /// forgotten, with the present time.
+    pub async fn many_differences(&self) -> Millis {
+        self.evictor.has_many_differences.notified().await;
+        self.store.cache.now()
+    }
+
+    /// The newest LSN as of which pages may be read.
+    pub fn read_lsn(&self) -> Lsn {
+        self.store.read_lsn()
+    }
+
+    /// Forgets the differences from before `time`. All transactions that ran then must have ended
+    /// before `lsn`, which must be committed (hazard H-S26).
+    pub async fn forget_differences(&self, time: Millis, lsn: Lsn) {
+        let (files, kernel) = (self.files.clone(), self.session.notifier());
+        let forgetting = spawn_blocking(move || {
+            for (inode, file) in files.on_disk() {
+                let chunks = file.contents().forgettable(time);
+                for chunk in chunks {
+                    let start = i64::from(chunk.number) * CHUNK_BYTES as i64;
+                    let dropped = kernel.inval_inode(INodeNo(inode), start, CHUNK_BYTES as i64);
+                    // The kernel does not know a file of which it has nothing.
+                    if dropped.err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound) {
+                        file.forget_differences(chunk, lsn);
+                    }
+                }
+            }
+        });
+        if let Err(error) = forgetting.await {
+            self.health.fail(format!("forgetting differences failed: {error}"));
+        }
     }
 
     /// Protects new replication slots for as long as Postgres runs, and has settings kept from now

@@ -14,7 +14,8 @@ use types::{BLOCK_SIZE, BlockNumber, FileTag};
 use super::cancel::Cancellations;
 use super::files::Files;
 use super::health::Health;
-use super::mounted_file::{MountedFile, ReadError};
+use super::mounted_file::{MountedFile, ReadError, Reading};
+use crate::endpoint::cache::Cache;
 use crate::page_client::PageClientError;
 
 /// Size of the largest read or write, in bytes. Larger requests are slower because they overlap
@@ -26,6 +27,7 @@ const AHEAD_REQUESTS_MAX: usize = 32;
 /// Serves the reads of a mount, and reads ahead of them.
 pub struct Reader {
     health: Arc<Health>,
+    cache: Arc<Cache>,
     runtime: Handle,
     /// Permits to read ahead.
     ahead: Arc<Semaphore>,
@@ -38,9 +40,10 @@ thread_local! {
 
 impl Reader {
     /// Creates a reader that runs its fetches as tasks of `runtime`.
-    pub fn new(health: Arc<Health>, runtime: Handle) -> Reader {
+    pub fn new(health: Arc<Health>, cache: Arc<Cache>, runtime: Handle) -> Reader {
         Reader {
             health,
+            cache,
             runtime,
             ahead: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)),
             cancellations: Arc::default(),
@@ -49,23 +52,21 @@ impl Reader {
 
     /// Answers a read of `range` by the process `pid`.
     pub fn read(&self, pid: u32, file: &Arc<MountedFile>, range: Range<u64>, reply: ReplyData) {
-        let (ahead, is_local) = {
-            let mut contents = file.contents();
-            (contents.read_ahead(range.clone()), contents.is_local(range.clone()))
-        };
+        let ahead = file.contents().read_ahead(range.clone(), self.cache.limit() / 4);
+        let reading = Reading::begin(file.clone(), range);
 
-        if is_local {
-            answer(&self.health, file, &range, reply);
-        } else {
-            self.runtime.spawn(read_remote(
-                self.health.clone(),
-                self.cancellations.clone(),
-                pid,
-                file.clone(),
-                range,
-                reply,
-            ));
-        }
+        BUFFER.with_borrow_mut(|buffer| {
+            let answer = reading.local(buffer);
+            self.cache.count_read(!matches!(answer, Ok(None)));
+            match answer {
+                Ok(Some(bytes)) => reply.data(bytes),
+                Ok(None) => {
+                    let (health, cancellations) = (self.health.clone(), self.cancellations.clone());
+                    self.runtime.spawn(read_remote(health, cancellations, pid, reading, reply));
+                }
+                Err(error) => fail_locally(&self.health, &error, reply),
+            }
+        });
 
         if let Some(ahead) = ahead {
             self.read_ahead(file, ahead);
@@ -75,12 +76,13 @@ impl Reader {
     /// Prefetches `range` of `file`. An error is only logged: a real read will run into it again.
     fn read_ahead(&self, file: &Arc<MountedFile>, range: Range<u64>) {
         for start in range.clone().step_by(REQUEST_LEN_MAX as usize) {
-            let piece = start..range.end.min(start + u64::from(REQUEST_LEN_MAX));
+            let end = range.end.min(start + u64::from(REQUEST_LEN_MAX));
+            let blocks = (start / BLOCK_SIZE as u64) as u32..end.div_ceil(BLOCK_SIZE as u64) as u32;
             let file = file.clone();
             let permits = self.ahead.clone();
             self.runtime.spawn(async move {
                 let _permit = permits.acquire().await;
-                if let Err(error) = file.fetch(piece).await {
+                if let Err(error) = file.prefetch(blocks).await {
                     tracing::debug!(%error, "reading ahead failed");
                 }
             });
@@ -103,21 +105,6 @@ impl Reader {
     }
 }
 
-/// Answers a read with local bytes.
-fn answer(health: &Health, file: &MountedFile, range: &Range<u64>, reply: ReplyData) {
-    BUFFER.with_borrow_mut(|buffer| {
-        let len = (range.end - range.start) as usize;
-        if buffer.len() < len {
-            buffer.resize(len, 0);
-        }
-
-        match file.read(range.start, &mut buffer[..len]) {
-            Ok(len) => reply.data(&buffer[..len]),
-            Err(error) => fail_locally(health, &error, reply),
-        }
-    });
-}
-
 /// Answers a read that failed on the local disk. A deleted file fails the whole mount, because only
 /// a new compute can get its bytes back.
 fn fail_locally(health: &Health, error: &io::Error, reply: ReplyData) {
@@ -134,37 +121,26 @@ async fn read_remote(
     health: Arc<Health>,
     cancellations: Arc<Cancellations>,
     pid: u32,
-    file: Arc<MountedFile>,
-    range: Range<u64>,
+    reading: Reading,
     reply: ReplyData,
 ) {
-    let reading = async {
-        if file.fetch(range.clone()).await? {
-            return Ok(None);
-        }
-
-        let mut buffer = vec![0; (range.end - range.start) as usize];
-        let len = file.read_through(range.clone(), &mut buffer).await?;
-        buffer.truncate(len);
-        Ok(Some(buffer))
-    };
-
+    let mut buffer = Vec::new();
     let outcome = tokio::select! {
         biased;
         // Pages that arrive after the mount has stopped may belong to a compute that took over.
         () = health.stopped() => return reply.error(Errno::EIO),
-        outcome = reading => outcome,
-        () = cancellations.cancelled(pid), if !file.is_slru() => {
+        outcome = reading.remote(&mut buffer) => outcome,
+        () = cancellations.cancelled(pid), if !reading.file.is_slru() => {
             return reply.error(Errno::ECANCELED);
         }
     };
 
     match outcome {
-        Ok(None) => answer(&health, &file, &range, reply),
-        Ok(Some(buffer)) => reply.data(&buffer),
-        Err(ReadError::Remote(
-            error @ (PageClientError::Fenced(_) | PageClientError::Expired(_)),
-        )) => {
+        Ok(bytes) => reply.data(bytes),
+        Err(
+            error @ (ReadError::NotRestored(_)
+            | ReadError::Remote(PageClientError::Fenced(_) | PageClientError::Expired(_))),
+        ) => {
             health.fail(error.to_string());
             reply.error(Errno::EIO);
         }

@@ -7,19 +7,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use types::{BlockNumber, FileTag, Lsn};
+use wire::pages::Versions;
 
-use super::disk_space::DiskSpace;
 use super::local_files::LocalFiles;
+use super::reserve::Reserve;
+use crate::endpoint::cache::Cache;
 use crate::page_client::{PageClientError, PageSource};
 
 /// The local and remote storage behind the files of one mount.
 pub struct Store {
     /// Where local bytes are.
     pub files: LocalFiles,
-    /// How much room there is for more.
-    pub space: DiskSpace,
+    /// How much they take, and may take.
+    pub cache: Arc<Cache>,
+    /// Lets writes succeed on a full disk.
+    pub reserve: Reserve,
     pages: Arc<dyn PageSource>,
-    /// Files have their remote bytes as of this LSN.
+    /// Files have their remote bytes as of this LSN, unless those were evicted later.
     base_lsn: Lsn,
     pages_fetched: AtomicU64,
 }
@@ -29,26 +33,44 @@ impl Store {
     /// there.
     pub fn new(
         directory: PathBuf,
+        cache: Arc<Cache>,
         pages: Arc<dyn PageSource>,
         base_lsn: Lsn,
         open_max: usize,
     ) -> io::Result<Store> {
         let files = LocalFiles::new(directory.clone(), open_max)?;
-        let space = DiskSpace::reserve(&directory)?;
-        Ok(Store { files, space, pages, base_lsn, pages_fetched: AtomicU64::new(0) })
+        let reserve = Reserve::new(&directory)?;
+        cache.update_limit(reserve.disk()?);
+        Ok(Store { files, cache, reserve, pages, base_lsn, pages_fetched: AtomicU64::new(0) })
     }
 
-    /// Asks the pageserver for pages.
+    /// Asks the pageserver for pages that have all changes up to `lsn`.
     pub async fn get_pages(
         &self,
         file: FileTag,
         blocks: &[BlockNumber],
+        lsn: Lsn,
     ) -> Result<Bytes, PageClientError> {
         self.pages_fetched.fetch_add(blocks.len() as u64, Ordering::Relaxed);
-        self.pages.get_pages(file, blocks, self.base_lsn).await
+        self.pages.get_pages(file, blocks, self.base_lsn.max(lsn)).await
     }
 
-    /// How many pages the pageserver was asked for.
+    /// The same, with their versions.
+    pub async fn get_versions(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        lsn: Lsn,
+    ) -> Result<Versions, PageClientError> {
+        self.pages.get_versions(file, blocks, self.base_lsn.max(lsn)).await
+    }
+
+    /// The newest LSN as of which pages may be read.
+    pub fn read_lsn(&self) -> Lsn {
+        self.pages.read_lsn()
+    }
+
+    /// How many pages were fetched for reads.
     pub fn pages_fetched(&self) -> u64 {
         self.pages_fetched.load(Ordering::Relaxed)
     }

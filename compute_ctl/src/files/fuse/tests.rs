@@ -94,6 +94,7 @@ impl Setup {
         let options = Options {
             mountpoint: dir.path().join("mount"),
             cache_dir: dir.path().join("cache"),
+            cache: Arc::default(),
             uid: std::os::unix::fs::MetadataExt::uid(&own),
             gid: std::os::unix::fs::MetadataExt::gid(&own),
             kept_slots: None,

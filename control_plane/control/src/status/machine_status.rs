@@ -7,7 +7,6 @@ use catalog::Catalog;
 use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
 use futures::future::join_all;
 use jiff::Timestamp;
-use node::directory::cluster::FREE_BYTES_MIN;
 use node::directory::mistakes;
 use node::processes::Process;
 use node::processes::api_client::{ApiClient, CallError};
@@ -15,6 +14,7 @@ use node::shared::state::SharedState;
 use planner::host::restarts;
 use serde::{Deserialize, Serialize};
 use types::{EXIT_FENCED, NodeId};
+use wire::cache::ProcessCache;
 use wire::compute;
 use wire::problems::ProblemCode;
 
@@ -28,8 +28,14 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct MachineStatus {
     /// Every process that should run there or did.
     pub processes: Vec<Process>,
+    /// The caches on its disk.
+    #[serde(default)]
+    pub caches: Vec<ProcessCache>,
     /// What is wrong there.
     pub problems: Vec<ClusterProblem>,
+    /// What the starts of its computes have to tell, and what needs no attention afterwards.
+    #[serde(default)]
+    pub notices: Vec<ClusterProblem>,
 }
 
 /// What problems call this node.
@@ -44,7 +50,8 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     check_processes(state, &processes, &mut findings);
     check_disk(state, &mut findings);
     findings.add_all(CONTROL_PLANE, mistakes::find(&state.cluster));
-    check_computes(ask_computes(state, &processes).await, &mut findings);
+    let mut notices = Findings::default();
+    check_computes(ask_computes(state, &processes).await, &mut findings, &mut notices);
 
     if let Some(reason) = state.catalog.trouble().await {
         let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
@@ -66,6 +73,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     }
 
     let name = own_name(state);
+    let mut caches = state.caches.lock().clone();
     if !state.node.is_standalone() {
         for found in &mut findings.0 {
             found.process = if found.process == CONTROL_PLANE {
@@ -75,6 +83,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
             };
         }
 
+        caches.iter_mut().for_each(|cache| cache.node = Some(name.into()));
         for process in &mut processes {
             process.node = Some(name.into());
             if process.record.id == CONTROL_PLANE {
@@ -84,7 +93,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
         }
     }
     findings.add_all(name, state.node.problems.list());
-    MachineStatus { processes, problems: findings.0 }
+    MachineStatus { processes, caches, problems: findings.0, notices: notices.0 }
 }
 
 /// The status of the machine of the node `id`, which is this one or one that it can call.
@@ -104,7 +113,7 @@ async fn ask(state: &SharedState, asked: NodeId, id: NodeId) -> MachineStatus {
     answer.unwrap_or_else(|error| {
         let mut findings = Findings::default();
         findings.add_no_answer(&state.node.view().roster.name_of(id), &error);
-        MachineStatus { processes: vec![], problems: findings.0 }
+        MachineStatus { problems: findings.0, ..MachineStatus::default() }
     })
 }
 
@@ -127,6 +136,8 @@ pub async fn collect_all(state: &SharedState) -> MachineStatus {
     let mut all = MachineStatus::default();
     for machine in join_all(asked).await {
         all.processes.extend(machine.processes);
+        all.caches.extend(machine.caches);
+        all.notices.extend(machine.notices);
         all.problems.extend(machine.problems);
     }
     all
@@ -192,12 +203,12 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
 
 fn check_disk(state: &SharedState, findings: &mut Findings) {
     let dir = state.cluster.dir.display();
-    match state.cluster.free_bytes() {
-        Ok(free) if free < FREE_BYTES_MIN => {
+    match state.cluster.disk() {
+        Ok(disk) if disk.is_short() => {
             let message = format!(
                 "only {} MiB are free on the disk of {dir}: writes stop when it is nearly full. \
                  Make room",
-                free >> 20
+                disk.free >> 20
             );
             findings.add(CONTROL_PLANE, ProblemCode::DiskNearlyFull, "", message);
         }
@@ -214,6 +225,7 @@ fn check_disk(state: &SharedState, findings: &mut Findings) {
 fn check_computes(
     reports: Vec<(String, Result<compute::Status, CallError>)>,
     findings: &mut Findings,
+    notices: &mut Findings,
 ) {
     for (id, status) in reports {
         let status = match status {
@@ -226,6 +238,10 @@ fn check_computes(
 
         if let Some(reason) = status.reason {
             findings.add(&id, ProblemCode::Waiting, "", reason);
+        }
+        if let Some(reason) = status.unlogged_emptied {
+            let message = format!("its start has emptied all unlogged tables: {reason}");
+            notices.add(&id, ProblemCode::UnloggedEmptied, "", message);
         }
         // Computes list lost slots among their problems. Earlier versions had them only in a
         // separate list.

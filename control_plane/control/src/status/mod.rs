@@ -47,6 +47,9 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// Every process that should run or did.
     pub processes: Vec<Process>,
+    /// The caches on the nodes' local disks.
+    #[serde(default)]
+    pub caches: Vec<wire::cache::ProcessCache>,
     /// Every branch's history.
     #[serde(deserialize_with = "read_timelines")]
     pub timelines: Vec<BranchStatus>,
@@ -156,7 +159,7 @@ async fn collect_with(
         catalog.as_ref()?;
         Some(tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report()))
     };
-    let (MachineStatus { processes, problems }, storage) =
+    let (MachineStatus { processes, caches, problems, .. }, storage) =
         tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
 
@@ -204,6 +207,7 @@ async fn collect_with(
         nodes,
         plan,
         processes,
+        caches,
         timelines,
     })
 }

@@ -28,7 +28,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use types::{Major, NodeId, TenantId, TimelineId};
+use types::{Budget, DiskSpace, Major, NodeId, TenantId, TimelineId};
 use wire::auth::{Issuer, Scope, Verifier};
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;
@@ -62,8 +62,6 @@ pub const OBJECTS_DIR: &str = "objects";
 pub const SOCKETS_DIR: &str = "sockets";
 /// The key of `[configuration.pageserver]` with the cluster's retention period.
 pub const HISTORY_KEY: &str = "history_seconds";
-/// With less free space, there will soon be no room for WAL.
-pub const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// How many safekeepers a new cluster has.
 const SAFEKEEPERS: u32 = 3;
@@ -200,6 +198,7 @@ impl Cluster {
             data_checksums: stored.map_or(new.data_checksums, |stored| stored.data_checksums),
             postgres_user,
             hydrate: new.hydrate.clone().unwrap_or_else(|| "auto".into()),
+            cache_mib: None,
             api,
             node: None,
             address: None,
@@ -334,10 +333,17 @@ impl Cluster {
         format!("http://{}", self.settings.api)
     }
 
-    /// Free space, in bytes, on the disk that holds the cluster's directory.
-    pub fn free_bytes(&self) -> std::io::Result<u64> {
-        let disk = rustix::fs::statvfs(&self.dir)?;
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    /// The disk that holds the cluster's directory.
+    pub fn disk(&self) -> std::io::Result<DiskSpace> {
+        wire::cache::disk_space(&self.dir)
+    }
+
+    /// The local disk that this node's caches share, as its settings say now.
+    pub fn budget(&self) -> anyhow::Result<Budget> {
+        Ok(match settings::read(&self.dir)?.cache_mib {
+            Some(mib) => Budget(u64::from(mib.get()) << 20),
+            None => Budget::default_for(self.disk()?),
+        })
     }
 
     /// Refuses the directory of a node, for commands that start and stop a whole cluster on one

@@ -1,5 +1,6 @@
 //! `node.toml`: all that a host is told. `varve node add` prints it.
 
+use std::num::NonZeroU32;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -40,6 +41,8 @@ pub struct NodeConfig {
     pub postgres_user: Option<String>,
     /// `lazy`, `eager` or `auto`: how computes get their pages.
     pub hydrate: Option<String>,
+    /// The local disk that all caches of this node share; a quarter of the disk if absent.
+    pub cache_mib: Option<NonZeroU32>,
     /// Decrypts the first superuser's password, so that commands can print it. `varve init` prints
     /// this key; nodes pass it on to each other.
     pub password_key: Option<String>,

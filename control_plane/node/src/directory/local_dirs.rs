@@ -1,5 +1,6 @@
 //! Where Postgres's working files are: data directories of computes, and that of `initdb`. All of
-//! them are disposable, except for the logs that Postgres collects beside them.
+//! them are disposable. Beside them lie the logs that Postgres collects, and the pages that a clean
+//! stop has sealed.
 //!
 //! They are in the cluster's directory if Postgres's own user can get there, and otherwise below
 //! `/var/tmp`: for example if the cluster is in root's home.
@@ -15,15 +16,23 @@ use anyhow::Context as _;
 use crate::directory::cluster::Cluster;
 use crate::directory::postgres;
 
+/// A compute's local directory, below that of its process.
+pub const LOCAL: &str = "local";
+
+/// The directory that has one for each process whose files Postgres must reach.
+pub fn of_endpoints(cluster: &Cluster) -> anyhow::Result<PathBuf> {
+    let is_reachable = postgres::is_reachable(&cluster.dir, cluster.postgres_ids()?);
+    Ok(if is_reachable { cluster.dir.clone() } else { outside_dir(cluster) })
+}
+
 /// A directory for the files of the process `id` that Postgres can reach.
 pub fn reachable_by_postgres(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
-    let is_reachable = postgres::is_reachable(&cluster.dir, cluster.postgres_ids()?);
-    Ok(if is_reachable { cluster.process_dir(id) } else { outside_dir(cluster).join(id) })
+    Ok(of_endpoints(cluster)?.join(id))
 }
 
 /// The directory for all local files of the compute `id`.
 pub fn of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
-    Ok(reachable_by_postgres(cluster, id)?.join("local"))
+    Ok(reachable_by_postgres(cluster, id)?.join(LOCAL))
 }
 
 /// The directory with the logs that the Postgres of the compute `id` collects.
@@ -31,9 +40,14 @@ pub fn logs_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
     Ok(reachable_by_postgres(cluster, id)?.join(compute_ctl::LOG_DIRECTORY))
 }
 
-/// Deletes the local files of the compute `id`, which does not run.
-pub fn delete_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<()> {
+/// Deletes the local files of the compute `id`, which does not run. Its seal stays if `keep_seal`
+/// is set.
+pub fn delete_of_compute(cluster: &Cluster, id: &str, keep_seal: bool) -> anyhow::Result<()> {
     let dir = of_compute(cluster, id)?;
+    if !keep_seal {
+        // The next start there would refuse it, and delete it too.
+        let _ = std::fs::remove_dir_all(compute_ctl::seal_directory(&dir));
+    }
     if !dir.exists() {
         return Ok(());
     }
@@ -61,19 +75,19 @@ pub fn is_own(cluster: &Cluster, dir: &Path) -> bool {
         || (dir.starts_with(&shared) && !is_in_use(&shared))
 }
 
-/// Deletes what lies outside of the cluster's directory, but for collected logs. No compute may be
-/// running.
+/// Deletes what lies outside of the cluster's directory, but for collected logs and seals. No
+/// compute may be running.
 pub fn delete_outside(cluster: &Cluster) -> anyhow::Result<()> {
     let shared = Some(shared_outside_dir(cluster)).filter(|dir| dir.exists() && !is_in_use(dir));
     for dir in [Some(outside_dir(cluster)), shared].into_iter().flatten().filter(|dir| dir.exists())
     {
         compute_ctl::unmount_below(&dir)?;
-        delete_all_but_logs(&dir).with_context(|| format!("cannot delete {}", dir.display()))?;
+        delete_working_files(&dir).with_context(|| format!("cannot delete {}", dir.display()))?;
     }
     Ok(())
 }
 
-/// Deletes the logs that [`delete_outside`] has left.
+/// Deletes what [`delete_outside`] has left.
 pub fn delete_outside_logs(cluster: &Cluster) -> anyhow::Result<()> {
     let dir = outside_dir(cluster);
     if !dir.exists() {
@@ -83,16 +97,18 @@ pub fn delete_outside_logs(cluster: &Cluster) -> anyhow::Result<()> {
     std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
 }
 
-/// `dir` has a directory for each process, and stays only if one of them has collected logs.
-fn delete_all_but_logs(dir: &Path) -> std::io::Result<()> {
-    let mut has_logs = false;
+/// `dir` has a directory for each process, and stays only if one of them has collected logs or
+/// a seal.
+fn delete_working_files(dir: &Path) -> std::io::Result<()> {
+    let mut is_needed = false;
     for process in std::fs::read_dir(dir)? {
         let process = process?.path();
-        if std::fs::read_dir(process.join(compute_ctl::LOG_DIRECTORY))
-            .is_ok_and(|mut logs| logs.next().is_some())
+        let local = process.join(LOCAL);
+        let logs = std::fs::read_dir(process.join(compute_ctl::LOG_DIRECTORY));
+        if logs.is_ok_and(|mut logs| logs.next().is_some())
+            || compute_ctl::seal_directory(&local).exists()
         {
-            has_logs = true;
-            let local = process.join("local");
+            is_needed = true;
             if local.exists() {
                 std::fs::remove_dir_all(local)?;
             }
@@ -100,7 +116,7 @@ fn delete_all_but_logs(dir: &Path) -> std::io::Result<()> {
             std::fs::remove_dir_all(process)?;
         }
     }
-    if has_logs { Ok(()) } else { std::fs::remove_dir_all(dir) }
+    if is_needed { Ok(()) } else { std::fs::remove_dir_all(dir) }
 }
 
 /// Whether a process works below `dir`, as each Postgres does in its data directory. If that cannot
@@ -133,7 +149,7 @@ mod tests {
         let log = dir.join("endpoint-a/postgres-log/monday.csv");
         std::fs::write(&log, "").unwrap();
 
-        delete_all_but_logs(&dir).unwrap();
+        delete_working_files(&dir).unwrap();
         assert!(
             log.exists()
                 && !dir.join("endpoint-a/local").exists()
@@ -141,7 +157,7 @@ mod tests {
         );
 
         std::fs::remove_file(log).unwrap();
-        delete_all_but_logs(&dir).unwrap();
+        delete_working_files(&dir).unwrap();
         assert!(!dir.exists());
     }
 

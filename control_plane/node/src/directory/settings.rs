@@ -5,6 +5,7 @@
 //! `varve up`, `varve endpoint restart` and `varve history`.
 
 use std::io::ErrorKind;
+use std::num::NonZeroU32;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -69,6 +70,9 @@ pub struct Settings {
     pub postgres_user: String,
     /// `lazy`, `eager` or `auto`: how computes get their pages.
     pub hydrate: String,
+    /// The local disk that all caches of this node share; a quarter of the disk if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache_mib: Option<NonZeroU32>,
     /// Where the control plane's management API listens, `host:port`.
     pub api: String,
     /// The name of the node whose directory this is; absent if `varve up` runs the whole cluster

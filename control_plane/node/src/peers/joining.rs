@@ -323,6 +323,7 @@ fn prepare_dir(
         data_checksums: false,
         postgres_user,
         hydrate,
+        cache_mib: config.cache_mib,
         api: node.loopback.route_to_api(),
         node: Some(config.name.clone()),
         address: None,

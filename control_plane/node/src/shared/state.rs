@@ -43,6 +43,8 @@ pub struct SharedState {
     pub problems: Problems,
     /// Positions in WAL that should move, as the last polls found them.
     pub lags: Mutex<Lags>,
+    /// The caches on this machine's disk, as of the last second.
+    pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
 
     process_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
@@ -67,6 +69,7 @@ impl SharedState {
             change_lock: tokio::sync::Mutex::default(),
             problems: Problems::default(),
             lags: Mutex::default(),
+            caches: Mutex::default(),
             process_locks: Mutex::default(),
         }
     }

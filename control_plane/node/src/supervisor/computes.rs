@@ -148,6 +148,10 @@ async fn spawn_compute(
         process_start::with_own_keys::<compute_ctl::Config>(cluster, Role::Compute, table)?
             .try_into()?;
     config.settings = catalog.settings_for(branch, config.settings);
+    if !config.settings.keys().any(|name| name.eq_ignore_ascii_case("max_wal_size")) {
+        let size = format!("{}MB", cluster.budget()?.max_wal_mib());
+        config.settings.insert("max_wal_size".into(), size);
+    }
     process_start::start_as_given(state, Role::Compute, &id, &config).await
 }
 

@@ -1,6 +1,7 @@
 //! Starts and stops the safekeepers, the pageserver and the computes of this host, and starts them
 //! again when they fail.
 
+pub mod caches;
 pub mod cluster_deletion;
 pub mod computes;
 pub mod endpoint_files;
@@ -10,6 +11,7 @@ pub mod pages;
 pub mod probes;
 pub mod process_start;
 pub mod storage_roles;
+pub mod successor;
 pub mod supervision;
 pub mod tokens;
 pub mod watchdog;

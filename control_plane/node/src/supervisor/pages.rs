@@ -108,8 +108,8 @@ async fn supervise(state: &SharedState, is_new: bool) -> Result<Option<u64>, Api
     Ok(None)
 }
 
-/// Ends a pageserver that no longer belongs here, and deletes its copies of layers. It stops
-/// cleanly only for as long as it has no successor, which it could fence.
+/// Ends a pageserver that no longer belongs here. `successor` takes over its copies of layers. It
+/// stops cleanly only for as long as it has no successor, which it could fence.
 async fn give_up(state: &SharedState) -> Result<(), ApiError> {
     let _stopping = state.process_lock(PAGESERVER).lock_owned().await;
     let processes = state.processes.clone();
@@ -127,10 +127,9 @@ async fn give_up(state: &SharedState) -> Result<(), ApiError> {
         state.node.report(|report| report.runs_pageserver = false);
     }
 
-    let data = state.cluster.process_dir(PAGESERVER).join("data");
     blocking::run(move || {
         processes.forget(PAGESERVER);
-        if data.exists() { Ok(std::fs::remove_dir_all(data)?) } else { Ok(()) }
+        Ok(())
     })
     .await
 }

@@ -20,7 +20,7 @@ use planner::host::health::{self, LATE, PROBE_INTERVAL, Silence};
 use planner::observed::report::Health;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
-use types::{Major, NodeId};
+use types::{DiskSpace, Major, NodeId};
 
 use crate::directory::{local_dirs, postgres, settings};
 use crate::shared::state::SharedState;
@@ -120,12 +120,14 @@ fn keep_probing(state: &SharedState, findings: &Weak<Mutex<Findings>>) {
         let has_no_room = written.as_ref().is_err_and(|error| {
             matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         });
-        let free_bytes = free_bytes(state).unwrap_or(u64::MAX);
+        let disks = disks(state);
         let installed = check_postgres(state, &mut checked);
 
         let mut found = findings.lock();
         found.has_written |= written.is_ok() || has_no_room;
-        found.disk_is_full = has_no_room || health::is_full(free_bytes, found.disk_is_full);
+        let was_full = found.disk_is_full;
+        found.disk_is_full =
+            has_no_room || disks.iter().any(|disk| health::is_full(*disk, was_full));
         if let Some(installed) = installed {
             found.lacks_postgres = installed.is_err();
             found.extensions = installed.ok().flatten().map(Arc::new);
@@ -145,13 +147,11 @@ fn write_probe(file: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-/// The free space on the node's disk, or on that of its endpoints if that has less.
-fn free_bytes(state: &SharedState) -> Option<u64> {
-    let endpoints = local_dirs::reachable_by_postgres(&state.cluster, "probe").ok();
-    let of_endpoints =
-        endpoints.and_then(|dir| dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok()));
-    let of_endpoints = of_endpoints.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-    state.cluster.free_bytes().ok().into_iter().chain(of_endpoints).min()
+/// The node's disk and that of its endpoints, as far as they can be asked.
+fn disks(state: &SharedState) -> Vec<DiskSpace> {
+    let endpoints = local_dirs::of_endpoints(&state.cluster).ok();
+    let dirs = endpoints.iter().chain([&state.cluster.dir]);
+    dirs.filter_map(|dir| wire::cache::disk_space(dir).ok()).collect()
 }
 
 /// An installation that has passed the check, and when its program was changed last.

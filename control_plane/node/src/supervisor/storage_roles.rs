@@ -155,8 +155,8 @@ fn safekeeper_config(
         safekeepers_file: cluster.safekeepers_file(),
         object_store: Some(cluster.settings.object_store.clone()),
         catalog_version_file: Some(cluster.catalog_version_file()),
-        wal_keep_bytes: safekeeper::Config::default_wal_keep_bytes(),
-        disk_reserve_bytes: safekeeper::Config::default_disk_reserve_bytes(),
+        wal_keep_bytes: u64::from(cluster.budget()?.wal_keep_mib()) << 20,
+        disk_reserve_bytes: cluster.disk()?.reserve(),
         idle_seconds: safekeeper::Config::default_idle_seconds(),
     })
 }
@@ -167,6 +167,7 @@ fn pageserver_config(
     token_file: PathBuf,
 ) -> anyhow::Result<pageserver::Config> {
     let cluster = &state.cluster;
+    let budget = cluster.budget()?;
     Ok(pageserver::Config {
         node_id: node.node_id,
         listen_pg: node.listen_pg,
@@ -182,7 +183,11 @@ fn pageserver_config(
         catalog_version_file: Some(cluster.catalog_version_file()),
         object_store_is_probed: state.profile().probes_store,
         history_seconds: state.history_seconds(),
-        limits: pageserver::Limits::default(),
+        limits: pageserver::Limits {
+            layer_mib: budget.layer_mib(),
+            unsent_mib: budget.unsent_mib(),
+            ..pageserver::Limits::default()
+        },
     })
 }
 

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use types::DiskSpace;
+
 /// How often each probe runs.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A probe that has not succeeded for this long is a problem.
@@ -16,16 +18,15 @@ pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(12);
 /// After this number of early exits or failed starts in a row, another node may try.
 pub const FAILURES_MAX: u32 = 3;
 
-/// With less free space, a disk is full: Postgres is stopped a little below this.
-const FREE_BYTES_MIN: u64 = 256 << 20;
 /// Clocks that differ by more than this disagree. Tokens, expiry and the times of commits bear that
 /// much, and a heartbeat is never so late.
 const CLOCK_TOLERANCE_SECONDS: i64 = 30;
 
-/// Whether a disk with this much free space is full. One that was full needs twice the room to
-/// count as usable again, so that deleting an endpoint's cache does not bring the endpoint back.
-pub fn is_full(free_bytes: u64, was_full: bool) -> bool {
-    free_bytes < if was_full { 2 * FREE_BYTES_MIN } else { FREE_BYTES_MIN }
+/// Whether a disk is full: Postgres is stopped with a little less. One that was full needs twice the
+/// room to count as usable again, so that deleting an endpoint's cache does not bring the endpoint
+/// back.
+pub fn is_full(disk: DiskSpace, was_full: bool) -> bool {
+    disk.free < if was_full { disk.reserve() } else { disk.reserve() / 2 }
 }
 
 /// By how many seconds this node's clock is ahead, if most nodes agree on another time.

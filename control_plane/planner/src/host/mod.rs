@@ -1,5 +1,6 @@
 //! What each node decides about its own host, no matter which node is in control.
 
+pub mod budget;
 pub mod duties;
 pub mod health;
 pub mod restarts;

@@ -51,6 +51,7 @@ impl Storage {
         }
 
         self.slots().remove(&id);
+        self.dormant.lock().remove(&id);
         match tokio::fs::remove_dir_all(self.context.dir(id)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(timeline = %id, %error, "local copies of a deleted timeline stay");

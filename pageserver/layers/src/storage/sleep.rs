@@ -1,5 +1,5 @@
-//! Closes timelines that have nothing to do. A sleeping timeline takes 32 bytes of memory and has
-//! no tasks.
+//! Closes timelines that have nothing to do. A sleeping timeline has no tasks, and takes 32 bytes
+//! of memory besides the list of its local copies.
 //!
 //! Falling asleep writes nothing, so a crash changes nothing. If a timeline's newest manifest is
 //! still ours when it is opened again, its epoch continues: attaching each time would leave two
@@ -8,6 +8,7 @@
 use types::TimelineId;
 
 use super::Storage;
+use super::local_copies::Dormant;
 use crate::StorageError;
 use crate::manifest::Stamp;
 use crate::timeline::Timeline;
@@ -37,12 +38,14 @@ impl Storage {
             let Some(stamp) = timeline.halt_if_idle() else { return false };
             self.sleepers().insert(id, stamp);
             self.slots().remove(&id);
+            let copies = Dormant::of(&timeline);
+            if !copies.is_empty() {
+                self.dormant.lock().insert(id, copies);
+            }
             timeline
         };
 
         timeline.stop().await;
-        // The local copies of a closed timeline would not be counted against the disk limit.
-        timeline.files().layers.values().for_each(|layer| layer.local.remove());
         true
     }
 

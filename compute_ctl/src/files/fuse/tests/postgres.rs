@@ -319,6 +319,7 @@ async fn stock_postgres_runs_on_a_mount() {
     let options = Options {
         mountpoint: mountpoint.clone(),
         cache_dir: dir.path().join("cache"),
+        cache: Arc::default(),
         uid: owner.uid,
         gid: owner.gid,
         kept_slots: None,

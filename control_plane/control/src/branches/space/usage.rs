@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
 
-/// Folders of small objects that belong to the cluster as a whole.
-const OTHER_FOLDERS: [&str; 5] = ["age", "agenda", "format", "nodes", "roster"];
+/// Folders of small objects that are not counted for any branch.
+const OTHER_FOLDERS: [&str; 6] = ["age", "agenda", "format", "nodes", "roster", "working-sets"];
 
 /// The objects of one timeline, as the object store lists them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -1,44 +1,34 @@
-//! Free space on the disk that holds a mount's local files.
+//! Space that is set aside so that a mount's writes do not fail.
 //!
-//! # A full disk
 //! With the kernel's writeback cache, Postgres never learns that a write failed: the page would
 //! silently go back to its old version, and WAL built on that would damage the timeline (hazard
-//! H-P4). So writes must not fail, and space runs out in steps:
-//! 1. Below [`HEADROOM`], fetched pages are no longer kept: reading costs time, not space.
-//! 2. When a write finds the disk full, it gets the reserve that was set aside at the start. From
-//!    then on Postgres cannot reserve space for larger extensions (it reports "No space left on
-//!    device"), and [`DiskSpace::low`] tells the supervisor to stop it cleanly.
-//! 3. When the reserve is used up as well, the mount fails, and the compute ends with it.
+//! H-P4). Evictions and limits on statements keep the disk from filling (`types::DiskSpace`), but
+//! another program may fill it all the same.
+//! 1. A write that finds the disk full gets the reserve. From then on Postgres cannot reserve space
+//!    for larger extensions, and [`Reserve::low`] tells the supervisor to stop it cleanly.
+//! 2. When the reserve is used up as well, the mount fails, and the compute ends with it.
 
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
 use tokio::sync::watch;
+use types::DiskSpace;
 
 /// Least space that is set aside for writes on a full disk; see [`reserve_len`].
 const RESERVE_MIN: u64 = 64 << 20;
-/// Free bytes that fetched pages leave to writes and to WAL, but at most a quarter of the disk.
-/// Safekeepers on the same disk refuse WAL below half of it.
-const HEADROOM: u64 = 1 << 30;
-/// Bytes of fetched pages between two checks of the free space.
-const KEPT_BETWEEN_CHECKS: u64 = 16 << 20;
 
-/// Tracks the free space of a mount's disk, and holds a reserve so that writes do not fail.
-pub struct DiskSpace {
+/// The reserve on a mount's disk.
+pub struct Reserve {
     /// A directory on that disk.
     directory: PathBuf,
-    /// A file that only takes up space, until a write needs that.
+    /// A file that only takes up space, until a write needs that. It has no name, so that it goes
+    /// with this process.
     reserve: Mutex<Option<File>>,
     /// The reserve has been given away.
     is_low: watch::Sender<bool>,
-    /// Bytes of fetched pages that may be kept before the next check of the free space.
-    allowance: AtomicU64,
-    /// Whether the last check found too little space to keep fetched pages.
-    is_crowded: AtomicBool,
 }
 
 /// More than the kernel keeps dirty for one FUSE mount, which is 1% of a fifth of its memory.
@@ -55,10 +45,10 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-impl DiskSpace {
+impl Reserve {
     /// Sets the reserve aside, in `directory`.
-    pub fn reserve(directory: &Path) -> io::Result<DiskSpace> {
-        let reserve = File::create(directory.join("reserve"))?;
+    pub fn new(directory: &Path) -> io::Result<Reserve> {
+        let reserve = tempfile::tempfile_in(directory)?;
         match fallocate(&reserve, FallocateFlags::empty(), 0, reserve_len()) {
             Ok(()) => {}
             Err(rustix::io::Errno::OPNOTSUPP) => {
@@ -67,12 +57,10 @@ impl DiskSpace {
             Err(error) => return Err(error.into()),
         }
 
-        Ok(DiskSpace {
+        Ok(Reserve {
             directory: directory.to_owned(),
             reserve: Mutex::new(Some(reserve)),
             is_low: watch::Sender::new(false),
-            allowance: AtomicU64::new(0),
-            is_crowded: AtomicBool::new(false),
         })
     }
 
@@ -81,27 +69,9 @@ impl DiskSpace {
         Ok(statvfs(&self.directory)?)
     }
 
-    /// Whether the disk has room for `bytes` of fetched pages without taking it from writes.
-    pub fn may_keep_pages(&self, bytes: u64) -> bool {
-        let take = |allowance: u64| allowance.checked_sub(bytes);
-        if self.allowance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
-            return !self.is_crowded.load(Ordering::Relaxed);
-        }
-
-        let is_crowded = self.status().is_ok_and(|disk| {
-            let headroom = HEADROOM.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
-            disk.f_bavail.saturating_mul(disk.f_frsize) < headroom
-        });
-        if is_crowded && !self.is_crowded.load(Ordering::Relaxed) {
-            tracing::warn!(
-                directory = %self.directory.display(),
-                "disk nearly full: pages from the pageserver are no longer kept"
-            );
-        }
-
-        self.is_crowded.store(is_crowded, Ordering::Relaxed);
-        self.allowance.store(KEPT_BETWEEN_CHECKS, Ordering::Relaxed);
-        !is_crowded
+    /// The disk's size and free space.
+    pub fn disk(&self) -> io::Result<DiskSpace> {
+        wire::cache::disk_space(&self.directory)
     }
 
     /// Does `write`, which must not fail for lack of space: on a full disk it gets the reserve, and

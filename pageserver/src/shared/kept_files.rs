@@ -1,12 +1,14 @@
-//! The files of replication slots, kept in the object store for the next compute of a timeline.
+//! What a compute leaves in the object store for the next compute of its timeline.
 //!
-//! Postgres has its slots in files, not in WAL. A compute sends all of these files as one piece
-//! whenever one of them changes, and Postgres continues only once they are stored (hazards H-P5,
-//! H-D12). The pageserver reads them only to learn which WAL they need.
-//! `docs/rfcs/0004-replication-slots.md` has the reasons.
+//! - *Replication slots.* Postgres has its slots in files, not in WAL. A compute sends all of these
+//!   files as one piece whenever one of them changes, and Postgres continues only once they are
+//!   stored (hazards H-P5, H-D12). The pageserver reads them only to learn which WAL they need.
+//!   `docs/rfcs/0004-replication-slots.md` has the reasons.
+//! - *The working set*: the blocks that it has used last. The pageserver does not read it.
 //!
 //! ```text
 //! TENANT/slots/TIMELINE/TERM-NUMBER
+//! TENANT/working-sets/TIMELINE/TERM-NUMBER
 //!     16 hexadecimal digits each; the object with the highest name counts
 //! ```
 //! Terms put the writers in order: a compute begins by storing, in its own term, the files that it
@@ -22,20 +24,26 @@ use bucket::{Bucket, BucketError, Put};
 use bytes::Bytes;
 use types::{Lsn, TenantId, Term, TimelineId};
 
-/// The kept files of all timelines' slots.
-pub struct ReplicationSlots {
+/// One kind of kept files, of all timelines.
+pub struct KeptFiles {
     bucket: Arc<dyn Bucket>,
-    tenant_id: TenantId,
+    /// The folder that has one for each timeline, without a slash at the end.
+    prefix: String,
 }
 
-impl ReplicationSlots {
-    /// Reads nothing yet.
-    pub fn new(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> ReplicationSlots {
-        ReplicationSlots { bucket, tenant_id }
+impl KeptFiles {
+    /// The files of replication slots. Reads nothing yet.
+    pub fn slots(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> KeptFiles {
+        KeptFiles { bucket, prefix: format!("{tenant_id}/slots") }
+    }
+
+    /// The working sets. Reads nothing yet.
+    pub fn working_sets(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> KeptFiles {
+        KeptFiles { bucket, prefix: format!("{tenant_id}/working-sets") }
     }
 
     fn folder(&self, timeline_id: TimelineId) -> String {
-        format!("{}/slots/{timeline_id}/", self.tenant_id)
+        format!("{}/{timeline_id}/", self.prefix)
     }
 
     /// A timeline's objects, the oldest first.
@@ -116,7 +124,7 @@ mod tests {
     async fn the_last_of_the_highest_term_counts() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
-        let slots = ReplicationSlots::new(bucket.clone(), TenantId([1; 16]));
+        let slots = KeptFiles::slots(bucket.clone(), TenantId([1; 16]));
         let id = TimelineId([2; 16]);
         assert_eq!(slots.newest(id).await.unwrap(), Bytes::new());
 

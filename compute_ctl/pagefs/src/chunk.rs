@@ -1,0 +1,180 @@
+//! What is known about the local bytes of 32 neighbouring blocks. A *chunk* is the unit in which
+//! use is tracked and pages are evicted.
+//!
+//! The kernel caches and writes *halves* of blocks, 4 KiB each. So a chunk has 64 halves, and a set
+//! of them is a `u64`.
+
+use std::ops::Range;
+
+use types::{BLOCK_SIZE, BlockNumber};
+
+/// Bytes in a block.
+pub const BLOCK: u64 = BLOCK_SIZE as u64;
+/// Bytes in half a block.
+pub const HALF: u64 = BLOCK / 2;
+/// Bytes in a chunk.
+pub const CHUNK_BYTES: u64 = 64 * HALF;
+/// The first half of each block.
+const FIRST_HALVES: u64 = 0x5555_5555_5555_5555;
+
+/// Counts the chunks of a file from zero.
+pub type ChunkNumber = u32;
+/// A time, in milliseconds since the mount.
+pub type Millis = u64;
+/// A set of the halves of one chunk.
+pub type Halves = u64;
+
+/// One chunk that takes space on the local disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Chunk {
+    /// Take space in the local file.
+    pub resident: Halves,
+    /// May differ from the pageserver's version, in a way that no kept difference describes.
+    pub written: Halves,
+    /// Have their checksum in `sums`.
+    pub summed: Halves,
+    /// Come from a seal, and were not compared with their checksums yet.
+    pub unverified: Halves,
+    /// Belong to blocks that have a kept difference.
+    pub with_difference: Halves,
+    /// The CRC-32C of each half. Absent while `summed` is empty.
+    pub sums: Option<Box<[u32; 64]>>,
+    /// Bytes of the kept differences, as they are stored.
+    pub differences_len: u32,
+    /// When a difference was last added.
+    pub evicted_at: Millis,
+    /// When the chunk was last read or written.
+    pub used_at: Millis,
+    /// Changes with each use, and never returns to an earlier value.
+    pub stamp: u64,
+    /// How many comparisons since the last write have left a written block here.
+    pub failures: u8,
+    /// No comparison is made before this time.
+    pub retry_at: Millis,
+}
+
+impl Chunk {
+    /// The space that it takes on disk.
+    pub fn disk_bytes(&self) -> u64 {
+        bytes_in(self.resident) + self.difference_bytes()
+    }
+
+    /// The space that its differences take on disk.
+    pub fn difference_bytes(&self) -> u64 {
+        u64::from(self.differences_len).next_multiple_of(HALF)
+    }
+
+    /// The blocks that can be evicted without a comparison. They include sealed blocks that
+    /// Postgres has not seen since the start: it cannot tell those from the pageserver's.
+    pub fn clean(&self) -> Halves {
+        whole_blocks(self.resident) & !touched_blocks(self.written & !self.unverified)
+    }
+
+    /// Notes the checksum of the half with this index.
+    pub fn set_sum(&mut self, index: u32, sum: u32) {
+        self.sums.get_or_insert_with(|| Box::new([0; 64]))[index as usize] = sum;
+        self.summed |= 1 << index;
+    }
+
+    /// The checksum of a half that is in `summed`.
+    pub fn sum(&self, index: u32) -> u32 {
+        self.sums.as_ref().map_or(0, |sums| sums[index as usize])
+    }
+
+    /// `halves` take no space any more.
+    pub fn release(&mut self, halves: Halves) {
+        self.resident &= !halves;
+        self.written &= !halves;
+        self.summed &= !halves;
+        self.unverified &= !halves;
+        if self.summed == 0 {
+            self.sums = None;
+        }
+    }
+}
+
+/// The blocks of which both halves are in the set.
+pub const fn whole_blocks(halves: Halves) -> Halves {
+    (halves & halves >> 1 & FIRST_HALVES) * 3
+}
+
+/// The blocks of which at least one half is in the set.
+pub const fn touched_blocks(halves: Halves) -> Halves {
+    ((halves | halves >> 1) & FIRST_HALVES) * 3
+}
+
+/// How many bytes these halves have.
+pub const fn bytes_in(halves: Halves) -> u64 {
+    halves.count_ones() as u64 * HALF
+}
+
+/// The indexes of the halves in a set, in order.
+pub fn indexes(halves: Halves) -> impl Iterator<Item = u32> {
+    let without_first = |rest: &Halves| Some(rest & rest.wrapping_sub(1));
+    std::iter::successors(Some(halves), without_first)
+        .take_while(|rest| *rest != 0)
+        .map(Halves::trailing_zeros)
+}
+
+/// The bytes of the file that a chunk covers.
+pub fn bytes_of_chunk(number: ChunkNumber) -> Range<u64> {
+    let start = u64::from(number) * CHUNK_BYTES;
+    start..start + CHUNK_BYTES
+}
+
+/// The bytes of the file that a block covers.
+pub fn bytes_of_block(block: BlockNumber) -> Range<u64> {
+    u64::from(block) * BLOCK..(u64::from(block) + 1) * BLOCK
+}
+
+/// The chunk that a block lies in, and the block's two halves.
+pub const fn locate(block: BlockNumber) -> (ChunkNumber, Halves) {
+    (block / 32, 3 << (block % 32 * 2))
+}
+
+/// The blocks of a chunk whose first halves are in the set.
+pub fn blocks(number: ChunkNumber, halves: Halves) -> impl Iterator<Item = BlockNumber> {
+    indexes(halves & FIRST_HALVES).map(move |index| number * 32 + index / 2)
+}
+
+/// The chunks that `range` has a byte of.
+pub fn chunks_in(range: &Range<u64>) -> Range<ChunkNumber> {
+    let number = |index: u64| ChunkNumber::try_from(index).unwrap_or(ChunkNumber::MAX);
+    let first = number(range.start / CHUNK_BYTES);
+    first..if range.is_empty() { first } else { number(range.end.div_ceil(CHUNK_BYTES)) }
+}
+
+/// The halves of a chunk that `range` has a byte of.
+pub fn touched_halves(number: ChunkNumber, range: &Range<u64>) -> Halves {
+    if range.is_empty() {
+        return 0;
+    }
+    halves_between(number, range.start / HALF, range.end.div_ceil(HALF))
+}
+
+/// The halves of a chunk that lie wholly in `range`.
+pub fn covered_halves(number: ChunkNumber, range: &Range<u64>) -> Halves {
+    halves_between(number, range.start.div_ceil(HALF), range.end / HALF)
+}
+
+/// `start` and `end` count the halves of the whole file.
+fn halves_between(number: ChunkNumber, start: u64, end: u64) -> Halves {
+    let below = |half: u64| match half.saturating_sub(u64::from(number) * 64) {
+        index @ ..64 => (1 << index) - 1,
+        _ => Halves::MAX,
+    };
+    below(end) & !below(start)
+}
+
+/// The bytes of the file that these halves cover, in as few ranges as possible.
+pub fn ranges(number: ChunkNumber, halves: Halves) -> Vec<Range<u64>> {
+    let mut ranges: Vec<Range<u64>> = Vec::new();
+    for index in indexes(halves) {
+        let start = bytes_of_chunk(number).start + u64::from(index) * HALF;
+        match ranges.last_mut() {
+            Some(last) if last.end == start => last.end += HALF,
+            _ => ranges.push(start..start + HALF),
+        }
+    }
+    ranges
+}

@@ -1,0 +1,215 @@
+//! How local blocks become remote again, and how their differences are forgotten.
+//!
+//! - A clean block can go at any time: [`Contents::evict_clean`].
+//! - A written block goes after a comparison with the pageserver's version, from
+//!   [`Contents::begin_comparison`] to [`Contents::evict_compared`]. Any use of its chunk in between
+//!   makes the comparison void.
+//! - Its difference goes once no transaction needs it: [`Contents::forget`].
+//!
+//! The differences of a chunk lie together in a second local file, at [`Contents::slot`].
+
+use std::ops::Range;
+
+use types::{BlockNumber, Lsn};
+
+use super::Contents;
+use crate::chunk::{
+    self, CHUNK_BYTES, Chunk, ChunkNumber, Halves, Millis, bytes_in, bytes_of_block,
+    bytes_of_chunk, touched_blocks,
+};
+use crate::difference::{Differences, Verdict};
+use crate::survey::ChunkUse;
+
+/// The delay after a comparison that has left a written block. It doubles with each further one.
+const RETRY_MILLIS: Millis = 100;
+/// Limits that delay to about a minute.
+const FAILURES_MAX: u8 = 9;
+/// After this many comparisons, a block counts as one that cannot be evicted. Fewer may only have
+/// come before its WAL was committed.
+const FAILURES_OF_UNEVICTABLE: u8 = 3;
+
+/// Names a chunk that is not in use, for as long as that stays so.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Unused {
+    /// Which chunk it is.
+    pub number: ChunkNumber,
+    stamp: u64,
+}
+
+/// Written blocks that are being compared with the pageserver's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Comparison {
+    /// Their chunk.
+    pub chunk: Unused,
+    /// They are wholly local.
+    pub blocks: Vec<BlockNumber>,
+}
+
+/// What has to be done to the local files before their lock is released.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Evicted {
+    /// These bytes of the local file are not needed any more.
+    pub holes: Vec<Range<u64>>,
+    /// The new content of the chunk's [slot](Contents::slot), if it has changed.
+    pub differences: Option<Vec<u8>>,
+}
+
+impl Contents {
+    /// The space that each chunk takes. Written blocks can be compared only if the file
+    /// `is_logged`: if it is the main fork of a logged relation (hazard H-S25).
+    pub fn uses(&self, is_logged: bool, now: Millis) -> impl Iterator<Item = ChunkUse> + '_ {
+        self.chunks.iter().map(move |(number, chunk)| {
+            let written = bytes_in(chunk.resident & !chunk.clean());
+            let is_stuck = !is_logged || chunk.failures >= FAILURES_OF_UNEVICTABLE;
+            ChunkUse {
+                number: *number,
+                used_at: chunk.used_at,
+                clean: bytes_in(chunk.clean()),
+                comparable: if is_logged && chunk.retry_at <= now { written } else { 0 },
+                unevictable: if is_stuck { written } else { 0 },
+                differences: chunk.difference_bytes(),
+            }
+        })
+    }
+
+    /// A chunk, unless it is being read or fetched.
+    fn idle(&self, number: ChunkNumber) -> Option<&Chunk> {
+        let bytes = bytes_of_chunk(number);
+        let is_read = |blocks: &Range<u64>| blocks.start < bytes.end && bytes.start < blocks.end;
+        let is_busy = self.reading.iter().any(is_read) || self.fetching.intersects(bytes.clone());
+        self.chunks.get(&number).filter(|_| !is_busy)
+    }
+
+    /// Whether the chunk has not been used since it was named.
+    pub fn is_unused(&self, Unused { number, stamp }: Unused) -> bool {
+        self.idle(number).is_some_and(|chunk| chunk.stamp == stamp)
+    }
+
+    /// Evicts the clean blocks of a chunk. Returns the bytes of the local file that are not needed
+    /// any more.
+    pub fn evict_clean(&mut self, number: ChunkNumber) -> Vec<Range<u64>> {
+        let clean = self.idle(number).map_or(0, Chunk::clean);
+        self.change(number, |chunk| chunk.release(clean));
+
+        let holes = chunk::ranges(number, clean);
+        holes.iter().for_each(|hole| self.remote.insert(hole.clone()));
+        holes
+    }
+
+    /// The written blocks of a chunk, unless that is in use. The caller reads them from the local
+    /// file afterwards.
+    pub fn begin_comparison(&self, number: ChunkNumber) -> Option<Comparison> {
+        let chunk = self.idle(number)?;
+        let written = touched_blocks(chunk.written) & !touched_blocks(chunk.unverified);
+        let is_whole = |block: &BlockNumber| {
+            bytes_of_block(*block).end <= self.size && self.is_local(bytes_of_block(*block))
+        };
+        let blocks = chunk::blocks(number, written).filter(is_whole).collect();
+        Some(Comparison { chunk: Unused { number, stamp: chunk.stamp }, blocks })
+    }
+
+    /// Evicts the blocks that have a verdict, if their chunk is still unused. The pageserver has
+    /// answered as of `lsn`. `kept` are the differences that the chunk has so far.
+    pub fn evict_compared(
+        &mut self,
+        chunk: Unused,
+        verdicts: Vec<(BlockNumber, Verdict)>,
+        lsn: Lsn,
+        mut kept: Differences,
+        now: Millis,
+    ) -> Evicted {
+        if !self.is_unused(chunk) {
+            return Evicted::default();
+        }
+
+        let (mut evicted, mut has_changed) = (0, false);
+        for (block, verdict) in verdicts {
+            evicted |= chunk::locate(block).1;
+            has_changed |= kept.0.remove(&block).is_some();
+            if verdict != Verdict::Zeros {
+                self.remote.insert(bytes_of_block(block));
+            }
+            if let Verdict::Differs(difference) = verdict {
+                kept.0.insert(block, difference);
+                has_changed = true;
+            }
+        }
+
+        self.evicted_lsn = self.evicted_lsn.max(lsn);
+        let differences = has_changed.then(|| kept.encode());
+        self.stamp += 1;
+        let stamp = self.stamp;
+        self.change(chunk.number, |chunk| {
+            chunk.release(evicted);
+            chunk.stamp = stamp;
+            if let Some(bytes) = &differences {
+                chunk.with_difference = halves_of(&kept);
+                (chunk.differences_len, chunk.evicted_at) = (bytes.len() as u32, now);
+            }
+            if chunk.written != 0 {
+                chunk.retry_at = now + (RETRY_MILLIS << chunk.failures);
+                chunk.failures = FAILURES_MAX.min(chunk.failures + 1);
+            }
+        });
+        Evicted { holes: chunk::ranges(chunk.number, evicted), differences }
+    }
+
+    /// The bytes of the second local file that are set aside for the differences of a chunk.
+    pub fn slot(number: ChunkNumber) -> Range<u64> {
+        // A difference may be a little longer than its page.
+        2 * u64::from(number) * CHUNK_BYTES..2 * (u64::from(number) + 1) * CHUNK_BYTES
+    }
+
+    /// The kept differences of the chunks that `blocks` lie in. `read` returns bytes of the second
+    /// local file.
+    pub fn differences<E: From<crate::Damaged>>(
+        &self,
+        blocks: &[BlockNumber],
+        mut read: impl FnMut(Range<u64>) -> Result<Vec<u8>, E>,
+    ) -> Result<Differences, E> {
+        let mut all = Differences::default();
+        for neighbours in blocks.chunk_by(|a, b| chunk::locate(*a).0 == chunk::locate(*b).0) {
+            let number = chunk::locate(neighbours[0]).0;
+            let Some(chunk) = self.chunks.get(&number).filter(|chunk| chunk.with_difference != 0)
+            else {
+                continue;
+            };
+
+            let start = Contents::slot(number).start;
+            let stored =
+                Differences::decode(&read(start..start + u64::from(chunk.differences_len))?)?;
+            // The others were cut off.
+            let counts = |block: &BlockNumber| chunk.with_difference & chunk::locate(*block).1 != 0;
+            all.0.extend(stored.0.into_iter().filter(|(block, _)| counts(block)));
+        }
+        Ok(all)
+    }
+
+    /// The chunks that consist of nothing but differences, all of which are older than `time`.
+    pub fn forgettable(&self, time: Millis) -> Vec<Unused> {
+        let is_old = |chunk: &Chunk| chunk.resident == 0 && chunk.evicted_at < time;
+        let old = self.chunks.keys().filter_map(|number| {
+            let chunk = self.idle(*number).filter(|chunk| is_old(chunk))?;
+            Some(Unused { number: *number, stamp: chunk.stamp })
+        });
+        old.collect()
+    }
+
+    /// Forgets the differences of a chunk, if that is still unused. Returns whether it did.
+    ///
+    /// Since [`Contents::forgettable`] has named the chunk, the kernel must have dropped it from
+    /// its cache, so that Postgres never gets halves of two versions. The transactions that ran when
+    /// its blocks were evicted must have ended before `lsn` (hazard H-S26).
+    pub fn forget(&mut self, chunk: Unused, lsn: Lsn) -> bool {
+        let is_unused = self.is_unused(chunk);
+        if is_unused {
+            self.evicted_lsn = self.evicted_lsn.max(lsn);
+            self.change(chunk.number, |chunk| *chunk = Chunk::default());
+        }
+        is_unused
+    }
+}
+
+fn halves_of(differences: &Differences) -> Halves {
+    differences.0.keys().fold(0, |halves, block| halves | chunk::locate(*block).1)
+}

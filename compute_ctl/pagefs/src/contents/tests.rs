@@ -1,0 +1,433 @@
+//! A model of a mounted file: Postgres, the local files and a pageserver, with every step that the
+//! driver takes under the file's lock as a step of its own.
+
+use std::collections::BTreeMap;
+
+use pgformat::{Page, page};
+use proptest::prelude::*;
+use types::BLOCK_SIZE;
+
+use super::eviction::{Comparison, Unused};
+use super::*;
+use crate::difference::{Candidate, Damaged, Verdict};
+
+/// The model's bytes lie on both sides of the border between two chunks.
+const FIRST_BLOCK: BlockNumber = 29;
+const START: u64 = FIRST_BLOCK as u64 * BLOCK;
+const END: u64 = START + 6 * BLOCK;
+const BLOCKS_AT_START: BlockNumber = FIRST_BLOCK + 5;
+const BASE_LSN: Lsn = Lsn(1 << 24);
+
+/// A version of a page. No two have a byte in common, by and large.
+fn page_at(block: BlockNumber, lsn: Lsn) -> Page {
+    let mut content = [0; BLOCK_SIZE];
+    for (at, word) in content.chunks_exact_mut(8).enumerate() {
+        let number = (lsn.0 << 20 | u64::from(block) << 10 | at as u64) + 1;
+        word.copy_from_slice(&number.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes());
+    }
+    page::set_lsn(&mut content, lsn);
+    content
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// Postgres logs a change of a block, and writes it in halves. A hint sets it apart.
+    WritePage {
+        block: BlockNumber,
+        hint: u8,
+        first_half_only: bool,
+    },
+    /// Bytes of any alignment, which no WAL describes.
+    Write(u64, u64, u8),
+    Allocate(u64, u64),
+    Resize(u64),
+    Ingest,
+    /// A restarted pageserver is behind again.
+    RestartPageserver,
+    /// Asks for what a read needs, and gets the answer later.
+    Ask(u64, u64),
+    /// Lets the oldest or newest request arrive, or fail.
+    Arrive(bool),
+    Fail(bool),
+    BeginRead(u64, u64),
+    EndRead,
+    EvictClean(ChunkNumber),
+    BeginComparison(ChunkNumber),
+    EndComparison,
+}
+
+/// Positions of any alignment, with a bias towards edges of pages and halves.
+fn position() -> impl Strategy<Value = u64> {
+    prop_oneof![1 => START..END, 3 => (START / HALF..END / HALF).prop_map(|half| half * HALF)]
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let block = FIRST_BLOCK..FIRST_BLOCK + 6;
+    prop_oneof![
+        6 => (block, 0..3u8, prop::bool::weighted(0.2)).prop_map(|(block, hint, first_half_only)| {
+            Step::WritePage { block, hint, first_half_only }
+        }),
+        1 => (position(), 1..2 * BLOCK, 0..4u8).prop_map(|(at, len, byte)| Step::Write(at, len, byte)),
+        1 => (position(), 1..2 * BLOCK).prop_map(|(at, len)| Step::Allocate(at, len)),
+        1 => position().prop_map(Step::Resize),
+        2 => Just(Step::Ingest),
+        1 => Just(Step::RestartPageserver),
+        3 => (position(), 1..3 * BLOCK).prop_map(|(at, len)| Step::Ask(at, len)),
+        3 => any::<bool>().prop_map(Step::Arrive),
+        1 => any::<bool>().prop_map(Step::Fail),
+        3 => (position(), 1..3 * BLOCK).prop_map(|(at, len)| Step::BeginRead(at, len)),
+        4 => Just(Step::EndRead),
+        4 => (0..2u32).prop_map(Step::EvictClean),
+        5 => (0..2u32).prop_map(Step::BeginComparison),
+        5 => Just(Step::EndComparison),
+    ]
+}
+
+/// Pages as the pageserver has sent them, each with its version.
+type Answer = Vec<(Page, Lsn)>;
+/// A comparison whose answer has arrived.
+type Compared = (Comparison, Vec<(BlockNumber, Verdict)>, Lsn);
+
+struct World {
+    contents: Contents,
+    /// What a plain file would hold.
+    plain: Vec<u8>,
+    file: Vec<u8>,
+    differences: BTreeMap<u64, Vec<u8>>,
+    /// The logged changes of blocks.
+    log: Vec<(Lsn, BlockNumber)>,
+    /// Second halves that the kernel has not written back yet. It never reads those.
+    unwritten: BTreeMap<BlockNumber, Page>,
+    ingest_lsn: Lsn,
+    requests: Vec<(Vec<BlockNumber>, Answer)>,
+    /// Reads that have found their bytes local.
+    reads: Vec<Range<u64>>,
+    comparisons: Vec<Compared>,
+}
+
+impl World {
+    fn new() -> World {
+        World {
+            contents: Contents::remote(BLOCKS_AT_START),
+            plain: (0..BLOCKS_AT_START).flat_map(|block| page_at(block, BASE_LSN)).collect(),
+            file: vec![0; (END + 4 * BLOCK) as usize],
+            differences: BTreeMap::new(),
+            log: Vec::new(),
+            unwritten: BTreeMap::new(),
+            ingest_lsn: BASE_LSN,
+            requests: Vec::new(),
+            reads: Vec::new(),
+            comparisons: Vec::new(),
+        }
+    }
+
+    fn commit_lsn(&self) -> Lsn {
+        self.log.last().map_or(BASE_LSN, |(lsn, _)| *lsn)
+    }
+
+    /// The pageserver waits for no more WAL than it is told to.
+    fn answer(&mut self, blocks: &[BlockNumber], not_modified_since: Lsn) -> Answer {
+        self.ingest_lsn = self.ingest_lsn.max(not_modified_since);
+        let version = |block: &BlockNumber| {
+            let mut changes = self.log.iter().rev();
+            let last = changes.find(|(lsn, other)| other == block && *lsn <= self.ingest_lsn);
+            let version = last.map_or(BASE_LSN, |(lsn, _)| *lsn);
+            (page_at(*block, version), version)
+        };
+        blocks.iter().map(version).collect()
+    }
+
+    fn write(&mut self, at: u64, data: &[u8]) {
+        let range = at as usize..at as usize + data.len();
+        self.plain.resize(self.plain.len().max(range.end), 0);
+        self.plain[range.clone()].copy_from_slice(data);
+        self.file[range].copy_from_slice(data);
+        self.contents.written(at, data, 0);
+    }
+
+    fn write_back(&mut self) {
+        for (block, content) in std::mem::take(&mut self.unwritten) {
+            self.write(bytes_of_block(block).start + HALF, &content[HALF as usize..]);
+        }
+    }
+
+    fn kept(&self, blocks: &[BlockNumber]) -> crate::Differences {
+        let read = |range: Range<u64>| Ok::<_, Damaged>(self.differences[&range.start].clone());
+        self.contents.differences(blocks, read).unwrap()
+    }
+
+    fn ask(&mut self, range: Range<u64>) -> Plan {
+        let plan = self.contents.plan(range);
+        if let Plan::Fetch(blocks) = &plan {
+            let asked = || self.requests.iter().flat_map(|(blocks, _)| blocks);
+            assert!(!asked().any(|other| blocks.contains(other)), "fetched twice at once");
+            let answer = self.answer(blocks, self.contents.evicted_lsn());
+            self.requests.push((blocks.clone(), answer));
+        }
+        plan
+    }
+
+    fn take(&mut self, newest: bool) -> Option<(Vec<BlockNumber>, Answer)> {
+        let index = if newest { self.requests.len().checked_sub(1)? } else { 0 };
+        (index < self.requests.len()).then(|| self.requests.remove(index))
+    }
+
+    fn arrive(&mut self, newest: bool) {
+        let Some((blocks, answer)) = self.take(newest) else { return };
+        let kept = self.kept(&blocks);
+        let restore = |(block, (stored, version)): (&BlockNumber, (Page, Lsn))| {
+            kept.0.get(block).map_or(stored, |kept| kept.restore(&stored, version).unwrap())
+        };
+        let pages: Vec<u8> = blocks.iter().zip(answer).flat_map(restore).collect();
+
+        for (from, part) in self.contents.wanted(&blocks) {
+            let len = (part.end - part.start) as usize;
+            self.file[part.start as usize..][..len].copy_from_slice(&pages[from as usize..][..len]);
+        }
+        self.contents.arrived(&blocks, &pages, 0);
+        self.contents.end_fetch(&blocks);
+    }
+
+    fn begin_read(&mut self, range: Range<u64>) {
+        let blocks = self.contents.begin_read(range, 0);
+        while self.ask(blocks.clone()) != Plan::Local {
+            self.arrive(true);
+        }
+        self.reads.push(blocks);
+    }
+
+    fn end_read(&mut self) {
+        let Some(blocks) = self.reads.pop() else { return };
+        for half in blocks.clone().step_by(HALF as usize) {
+            let is_with_kernel =
+                half % BLOCK != 0 && self.unwritten.contains_key(&((half / BLOCK) as u32));
+            let range = half as usize..self.plain.len().min((half + HALF) as usize);
+            assert!(
+                is_with_kernel || range.is_empty() || self.file[range.clone()] == self.plain[range],
+                "the half at {half} is not what was written last"
+            );
+        }
+        self.contents.end_read(&blocks);
+    }
+
+    fn punch(&mut self, holes: Vec<Range<u64>>) {
+        holes
+            .into_iter()
+            .for_each(|hole| self.file[hole.start as usize..hole.end as usize].fill(0));
+    }
+
+    fn begin_comparison(&mut self, number: ChunkNumber) {
+        let Some(comparison) = self.contents.begin_comparison(number) else { return };
+        let mut verdicts = Vec::new();
+        let mut logged = Vec::new();
+        for block in &comparison.blocks {
+            let written: Page =
+                *self.file[bytes_of_block(*block).start as usize..].first_chunk().unwrap();
+            match Candidate::of(&written, self.commit_lsn()) {
+                Candidate::Zeros => verdicts.push((*block, Verdict::Zeros)),
+                Candidate::Logged(lsn) => logged.push((*block, written, lsn)),
+                Candidate::Stays => {}
+            }
+        }
+
+        let since = logged.iter().map(|(.., lsn)| *lsn).fold(self.contents.evicted_lsn(), Lsn::max);
+        for (block, written, _) in logged {
+            let (stored, _) = self.answer(&[block], since)[0];
+            let verdict = Verdict::of(&written, &stored, self.ingest_lsn);
+            verdicts.extend(verdict.map(|verdict| (block, verdict)));
+        }
+        self.comparisons.push((comparison, verdicts, self.ingest_lsn));
+    }
+
+    fn end_comparison(&mut self) {
+        let Some((comparison, verdicts, lsn)) = self.comparisons.pop() else { return };
+        let kept = self.kept(&comparison.blocks);
+        let evicted = self.contents.evict_compared(comparison.chunk, verdicts, lsn, kept, 0);
+
+        self.punch(evicted.holes);
+        if let Some(bytes) = evicted.differences {
+            self.differences.insert(Contents::slot(comparison.chunk.number).start, bytes);
+        }
+    }
+
+    fn take_step(&mut self, step: Step) {
+        match step {
+            Step::WritePage { block, hint, first_half_only } => {
+                let lsn = Lsn(self.commit_lsn().0 + 8);
+                self.log.push((lsn, block));
+                let mut content = page_at(block, lsn);
+                content[100] ^= hint & 1;
+                content[5000] ^= hint & 2;
+
+                self.write(bytes_of_block(block).start, &content[..HALF as usize]);
+                self.unwritten.insert(block, content);
+                if !first_half_only {
+                    self.write_back();
+                }
+            }
+            Step::Write(at, len, byte) => {
+                self.write_back();
+                self.write(at, &vec![byte; len as usize]);
+            }
+            Step::Allocate(at, len) => {
+                self.plain.resize(self.plain.len().max((at + len) as usize), 0);
+                self.contents.allocated(at..at + len, false, 0);
+            }
+            Step::Resize(size) => {
+                self.write_back();
+                self.plain.resize(size as usize, 0);
+                self.file[size as usize..].fill(0);
+                self.contents.resized(size, 0);
+            }
+            Step::Ingest => self.ingest_lsn = self.commit_lsn(),
+            Step::RestartPageserver => self.ingest_lsn = BASE_LSN,
+            Step::Ask(at, len) => drop(self.ask(at..at + len)),
+            Step::Arrive(newest) => self.arrive(newest),
+            Step::Fail(newest) => {
+                if let Some((blocks, _)) = self.take(newest) {
+                    self.contents.end_fetch(&blocks);
+                }
+            }
+            Step::BeginRead(at, len) => self.begin_read(at..at + len),
+            Step::EndRead => self.end_read(),
+            Step::EvictClean(number) => {
+                let holes = self.contents.evict_clean(number);
+                self.punch(holes);
+            }
+            Step::BeginComparison(number) => self.begin_comparison(number),
+            Step::EndComparison => self.end_comparison(),
+        }
+    }
+
+    /// Ends all that is under way, and compares the whole file.
+    fn check(&mut self) {
+        self.write_back();
+        self.begin_read(START..END + 2 * BLOCK);
+        while !self.reads.is_empty() {
+            self.end_read();
+        }
+    }
+
+    fn evict_all(&mut self) {
+        for number in 0..2 {
+            [Step::EvictClean(number), Step::BeginComparison(number), Step::EndComparison]
+                .into_iter()
+                .for_each(|step| self.take_step(step));
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1000))]
+
+    /// Hazards H-P13, H-P2, H-S2 and H-S24: whatever order writes, truncations, late pages and
+    /// evictions come in, a reader sees a plain file.
+    #[test]
+    fn behaves_as_a_plain_file(steps in prop::collection::vec(step(), 1..80)) {
+        let mut world = World::new();
+        for step in steps {
+            world.take_step(step);
+            prop_assert_eq!(world.contents.size(), world.plain.len() as u64);
+            let chunks = world.contents.chunks.values();
+            prop_assert_eq!(world.contents.disk_bytes(), chunks.map(Chunk::disk_bytes).sum::<u64>());
+        }
+
+        world.check();
+        world.evict_all();
+        world.take_step(Step::RestartPageserver);
+        world.check();
+    }
+}
+
+/// A world in which one block was written with a hint, and everything is evicted.
+fn with_difference() -> World {
+    let mut world = World::new();
+    world.take_step(Step::WritePage { block: FIRST_BLOCK, hint: 3, first_half_only: false });
+    world.check();
+    world.evict_all();
+    world
+}
+
+#[test]
+fn only_a_difference_stays_of_an_evicted_file() {
+    let mut world = with_difference();
+    assert_eq!(world.contents.disk_bytes(), HALF);
+    assert!(world.file.iter().all(|byte| *byte == 0));
+    world.check();
+}
+
+/// Hazard H-S26.
+#[test]
+fn a_difference_is_not_forgotten_while_the_kernel_may_have_half_of_its_page() {
+    let mut world = with_difference();
+    assert_eq!(world.contents.forgettable(0), [], "a transaction of that time may need it");
+    let [chunk]: [Unused; 1] = world.contents.forgettable(1).try_into().unwrap();
+
+    // A read comes between the kernel's dropping of the chunk and the forgetting.
+    world.check();
+    world.evict_all();
+    assert!(!world.contents.forget(chunk, BASE_LSN));
+
+    let lsn = Lsn(2 * BASE_LSN.0);
+    assert!(world.contents.forget(world.contents.forgettable(1)[0], lsn));
+    assert_eq!((world.contents.disk_bytes(), world.contents.evicted_lsn()), (0, lsn));
+}
+
+#[test]
+fn a_block_that_stays_is_compared_less_and_less_often() {
+    let mut world = World::new();
+    world.take_step(Step::Write(START, BLOCK, 0xFF));
+    let usage = |world: &World, now| world.contents.uses(true, now).next().unwrap();
+
+    world.evict_all();
+    assert_eq!((usage(&world, 99).comparable, usage(&world, 100).comparable), (0, BLOCK));
+    assert_eq!(usage(&world, 0).unevictable, 0, "its WAL may be on the way");
+
+    world.evict_all();
+    world.evict_all();
+    assert_eq!((usage(&world, 399).comparable, usage(&world, 0).unevictable), (0, BLOCK));
+}
+
+/// Hazard H-S29.
+#[test]
+fn sealed_blocks_count_only_if_they_match_their_checksums() {
+    let mut world = with_difference();
+    world.check();
+    let sealed = world.contents.seal();
+    let mut next = Contents::sealed(BLOCKS_AT_START - 1, &sealed);
+    assert_eq!((next.disk_bytes(), next.missing(START..END)), (4 * BLOCK, vec![]));
+
+    world.file[(START + BLOCK + 5000) as usize] ^= 1;
+    for block in FIRST_BLOCK..BLOCKS_AT_START {
+        let bytes = bytes_of_block(block);
+        let have_passed =
+            next.checks(&bytes).pass(bytes.start, &world.file[bytes.start as usize..]);
+        next.checked(&bytes, have_passed);
+        assert!(next.checks(&bytes).is_empty());
+    }
+
+    assert_eq!(next.missing(START..END), [FIRST_BLOCK + 1]);
+    assert_eq!(next.begin_comparison(0).unwrap().blocks, [FIRST_BLOCK], "it has its hints");
+}
+
+#[test]
+fn a_late_page_fills_only_the_half_that_was_not_written() {
+    let mut contents = Contents::remote(2);
+    assert_eq!(contents.plan(0..2 * BLOCK), Plan::Fetch(vec![0, 1]));
+    assert_eq!(contents.plan(0..BLOCK), Plan::Wait);
+
+    contents.written(4096, &[1; 4096], 0);
+    assert_eq!(contents.wanted(&[0, 1]), [(0, 0..4096), (BLOCK, BLOCK..2 * BLOCK)]);
+    contents.arrived(&[0, 1], &[0; 2 * BLOCK_SIZE], 0);
+    assert_eq!(contents.plan(0..2 * BLOCK), Plan::Local);
+}
+
+#[test]
+fn a_page_that_arrives_after_a_handover_does_not_touch_the_new_owners_file() {
+    let mut old = Contents::remote(3);
+    old.written(0, &[1; BLOCK_SIZE], 0);
+    assert_eq!(old.plan(BLOCK..2 * BLOCK), Plan::Fetch(vec![1]));
+    let new = Contents::handed_over(old.size(), &old.hand_over());
+    assert_eq!((old.wanted(&[1]), new.missing(0..3 * BLOCK)), (vec![], vec![1, 2]));
+    assert_eq!(old.begin_comparison(0), None);
+}

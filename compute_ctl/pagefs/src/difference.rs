@@ -1,0 +1,228 @@
+//! Compares a page that Postgres wrote with the pageserver's version, so that only the difference
+//! has to stay on the local disk.
+//!
+//! The two differ in what WAL leaves out: hint bits, command ids, bytes in the free space of the
+//! page. `docs/rfcs/0009-local-disk.md` explains why a comparison is exact whenever it is made.
+//!
+//! ```text
+//! differences  difference ... | CRC-32C of all before u32
+//! difference   block u32 | lsn u64 | CRC-32C of the written page u32 | length u16
+//!              | LZ4 of the written page XOR the pageserver's
+//! ```
+//! Numbers are little-endian. These bytes do not outlive the compute.
+
+use std::collections::BTreeMap;
+
+use pgformat::{Cursor, Page, Short, page};
+use types::{BLOCK_SIZE, BlockNumber, Lsn};
+
+/// Pages with different LSNs are evicted only if their difference is no longer than this.
+const SMALL_BYTES: usize = 512;
+/// Lower LSNs are no positions in the WAL: index builds use them until they log their pages.
+const FIRST_LSN: Lsn = Lsn(1 << 20);
+/// What the special space of a sequence's page contains (`SEQ_MAGIC`, commands/sequence.c).
+const SEQUENCE_MAGIC: u32 = 0x1717;
+
+/// Local bytes that do not match their checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("it does not match its checksum")]
+pub struct Damaged;
+
+impl From<Short> for Damaged {
+    fn from(_: Short) -> Damaged {
+        Damaged
+    }
+}
+
+/// Whether this is the page of a sequence.
+pub fn is_sequence(content: &Page) -> bool {
+    // The special space of a sequence has nothing but its magic number.
+    page::special(content) == BLOCK_SIZE - 8
+        && page::u32_at(content, BLOCK_SIZE - 8) == SEQUENCE_MAGIC
+}
+
+/// What a written page says by itself about its eviction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Candidate {
+    /// It is all zeros, as a hole in the local file is.
+    Zeros,
+    /// It can be compared once the pageserver has ingested the WAL up to here.
+    Logged(Lsn),
+    /// It has to stay for now.
+    Stays,
+}
+
+impl Candidate {
+    /// Looks at a page of the main fork of a logged relation. The pageserver gets the WAL up to
+    /// `commit_lsn` without any further step of Postgres (hazard H-S27).
+    pub fn of(written: &Page, commit_lsn: Lsn) -> Candidate {
+        let lsn = page::lsn(written);
+        if *written == [0; BLOCK_SIZE] {
+            Candidate::Zeros
+        } else if (FIRST_LSN..=commit_lsn).contains(&lsn) && !is_sequence(written) {
+            Candidate::Logged(lsn)
+        } else {
+            // A sequence's log runs ahead of its page, so its difference could never be forgotten.
+            Candidate::Stays
+        }
+    }
+}
+
+/// How a written page can be evicted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// It becomes a hole, and stays local.
+    Zeros,
+    /// The pageserver has the same bytes.
+    Same,
+    /// The pageserver has the same bytes but for this.
+    Differs(Difference),
+}
+
+impl Verdict {
+    /// Compares a `written` page with the one that is `stored` as of `lsn`. Returns `None` if the
+    /// page has to stay, because it differs by more than WAL leaves out.
+    pub fn of(written: &Page, stored: &Page, lsn: Lsn) -> Option<Verdict> {
+        if written == stored {
+            return Some(Verdict::Same);
+        }
+
+        let mut bits = *written;
+        xor(&mut bits, stored);
+        let packed = lz4_flex::block::compress(&bits);
+        let is_same_version = page::lsn(written) == page::lsn(stored);
+        (is_same_version || packed.len() <= SMALL_BYTES)
+            .then(|| Verdict::Differs(Difference { lsn, sum: crc32c::crc32c(written), packed }))
+    }
+}
+
+/// Turns the pageserver's version of a page into the one that Postgres wrote.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// The LSN as of which the pageserver's version was read.
+    lsn: Lsn,
+    /// The checksum of the written page.
+    sum: u32,
+    packed: Vec<u8>,
+}
+
+impl Difference {
+    /// The written page, if `stored` is still the version that it was compared with.
+    pub fn apply(&self, stored: &Page) -> Option<Page> {
+        let mut written = [0; BLOCK_SIZE];
+        lz4_flex::block::decompress_into(&self.packed, &mut written).ok()?;
+        xor(&mut written, stored);
+        (crc32c::crc32c(&written) == self.sum).then_some(written)
+    }
+
+    /// The page that Postgres gets, given the `stored` one, whose last change was at `version`.
+    ///
+    /// A change after the comparison means that Postgres has a newer page in its buffers, and
+    /// that only the kernel reads this one. Without such a change the checksum must fit (hazard
+    /// H-S25).
+    pub fn restore(&self, stored: &Page, version: Lsn) -> Result<Page, Damaged> {
+        if version > self.lsn { Ok(*stored) } else { self.apply(stored).ok_or(Damaged) }
+    }
+}
+
+fn xor(page: &mut Page, other: &Page) {
+    page.iter_mut().zip(other).for_each(|(byte, other)| *byte ^= other);
+}
+
+/// The kept differences of some blocks of one file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Differences(pub BTreeMap<BlockNumber, Difference>);
+
+impl Differences {
+    /// The bytes that are stored; none if there is no difference.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for (block, Difference { lsn, sum, packed }) in &self.0 {
+            out.extend(block.to_le_bytes());
+            out.extend(lsn.0.to_le_bytes());
+            out.extend(sum.to_le_bytes());
+            out.extend((packed.len() as u16).to_le_bytes());
+            out.extend(packed);
+        }
+        if out.is_empty() { out } else { with_checksum(out) }
+    }
+
+    /// Reads what [`Differences::encode`] has made.
+    pub fn decode(bytes: &[u8]) -> Result<Differences, Damaged> {
+        let mut all = Differences::default();
+        let mut fields = Cursor::new(if bytes.is_empty() { bytes } else { checked(bytes)? });
+        while !fields.rest().is_empty() {
+            let (block, lsn, sum) = (fields.u32()?, Lsn(fields.u64()?), fields.u32()?);
+            let len = fields.u16()?;
+            all.0.insert(block, Difference { lsn, sum, packed: fields.take(len.into())?.to_vec() });
+        }
+        Ok(all)
+    }
+}
+
+/// `bytes`, followed by their checksum.
+pub fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+    bytes
+}
+
+/// The bytes that [`with_checksum`] was given.
+pub fn checked(bytes: &[u8]) -> Result<&[u8], Damaged> {
+    let (body, sum) = bytes.split_last_chunk().ok_or(Damaged)?;
+    if crc32c::crc32c(body) == u32::from_le_bytes(*sum) { Ok(body) } else { Err(Damaged) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LSN: Lsn = Lsn(1 << 24);
+
+    /// A page that does not compress.
+    fn page_at(lsn: Lsn) -> Page {
+        let mut content =
+            std::array::from_fn(|at| crc32c::crc32c(&(lsn.0 + at as u64).to_le_bytes()) as u8);
+        page::set_lsn(&mut content, lsn);
+        content
+    }
+
+    /// Hazards H-S24 and H-S25.
+    #[test]
+    fn only_pages_whose_wal_is_committed_are_compared() {
+        assert_eq!(Candidate::of(&page_at(LSN), LSN), Candidate::Logged(LSN));
+        assert_eq!(Candidate::of(&page_at(Lsn(LSN.0 + 8)), LSN), Candidate::Stays);
+        assert_eq!(Candidate::of(&page_at(Lsn(1)), LSN), Candidate::Stays, "a GiST build");
+        assert_eq!(Candidate::of(&[0; BLOCK_SIZE], LSN), Candidate::Zeros);
+
+        let mut sequence = page_at(LSN);
+        sequence[16..18].copy_from_slice(&(BLOCK_SIZE as u16 - 8).to_le_bytes());
+        sequence[BLOCK_SIZE - 8..][..4].copy_from_slice(&SEQUENCE_MAGIC.to_le_bytes());
+        assert_eq!(Candidate::of(&sequence, LSN), Candidate::Stays);
+
+        assert_eq!(Verdict::of(&page_at(LSN), &page_at(Lsn(2 * LSN.0)), LSN), None);
+    }
+
+    /// Hazard H-S25.
+    #[test]
+    fn a_difference_is_applied_only_to_its_own_version() {
+        let (stored, newer) = (page_at(LSN), page_at(Lsn(2 * LSN.0)));
+        let mut written = stored;
+        written[5000] ^= 1;
+        let Some(Verdict::Differs(difference)) = Verdict::of(&written, &stored, LSN) else {
+            panic!("a hint bit is a difference")
+        };
+
+        assert_eq!(difference.restore(&stored, LSN), Ok(written));
+        assert_eq!(difference.restore(&newer, Lsn(2 * LSN.0)), Ok(newer));
+        assert_eq!(difference.restore(&newer, LSN), Err(Damaged));
+
+        let all = Differences([(7, difference)].into());
+        let bytes = all.encode();
+        assert_eq!(Differences::decode(&bytes), Ok(all));
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 4;
+            assert_eq!(Differences::decode(&damaged), Err(Damaged));
+        }
+    }
+}

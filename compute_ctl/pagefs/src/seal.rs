@@ -1,0 +1,191 @@
+//! The *seal*: a description of the local files of a primary that has stopped cleanly, with which
+//! the next start on the same host goes on (hazards H-S4, H-S29).
+//!
+//! ```text
+//! seal      "VSL1" | timeline id, 16 bytes | end_lsn u64 | checkpoint_lsn u64
+//!           | checkpoint_time i64 | unlogged_lsn u64 | count u32 | logged files
+//!           | count u32 | unlogged files | CRC-32C of all before u32
+//! logged    path | count u32 | chunks
+//! chunk     number u32 | halves that are there u64 | those that were written u64
+//!           | CRC-32C of each half that is there, u32
+//! unlogged  path | size u64 | CRC-32C of its content u32 | count u32 | remote ranges, 2 x u64
+//! path      length u16 | bytes
+//! ```
+//! Numbers are little-endian. A seal that a version cannot read only makes its start a cold one.
+
+use std::ops::Range;
+
+use pgformat::Cursor;
+use types::{Lsn, TimelineId};
+
+use crate::chunk::ChunkNumber;
+use crate::difference::{Damaged, checked, with_checksum};
+
+const MAGIC: &[u8; 4] = b"VSL1";
+
+/// What a stopped primary has left on the local disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Seal {
+    /// The timeline that it wrote.
+    pub timeline_id: TimelineId,
+    /// Where the log ended.
+    pub end_lsn: Lsn,
+    /// Where its last record begins, a shutdown checkpoint.
+    pub checkpoint_lsn: Lsn,
+    /// The time in that record. It tells this log from another that ends at the same position.
+    pub checkpoint_time: i64,
+    /// The counter from which unlogged GiST indexes take the LSNs of their pages.
+    pub unlogged_lsn: Lsn,
+    /// Main forks of logged relations. Each of them may be lost, and is then fetched.
+    pub logged: Vec<LoggedFile>,
+    /// All files of all unlogged relations, but for their init forks.
+    pub unlogged: Vec<UnloggedFile>,
+}
+
+/// A file whose blocks are checked when they are first read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoggedFile {
+    /// Below the data directory.
+    pub path: String,
+    /// The blocks that are there.
+    pub chunks: Vec<SealedChunk>,
+}
+
+/// The sealed blocks of one chunk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SealedChunk {
+    pub(crate) number: ChunkNumber,
+    pub(crate) halves: u64,
+    pub(crate) written: u64,
+    /// One for each of `halves`.
+    pub(crate) sums: Vec<u32>,
+}
+
+/// A file that is checked as a whole before the start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnloggedFile {
+    /// Below the data directory.
+    pub path: String,
+    /// In bytes.
+    pub size: u64,
+    /// The CRC-32C of the local file.
+    pub sum: u32,
+    /// The bytes that are still those of the init fork, and were never fetched.
+    pub remote: Vec<Range<u64>>,
+}
+
+impl Seal {
+    /// The bytes that are stored.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = [&MAGIC[..], &self.timeline_id.0].concat();
+        out.extend(self.end_lsn.0.to_le_bytes());
+        out.extend(self.checkpoint_lsn.0.to_le_bytes());
+        out.extend(self.checkpoint_time.to_le_bytes());
+        out.extend(self.unlogged_lsn.0.to_le_bytes());
+
+        put_list(&mut out, &self.logged, |out, file| {
+            put_path(out, &file.path);
+            put_list(out, &file.chunks, |out, chunk| {
+                out.extend(chunk.number.to_le_bytes());
+                out.extend(chunk.halves.to_le_bytes());
+                out.extend(chunk.written.to_le_bytes());
+                out.extend(chunk.sums.iter().flat_map(|sum| sum.to_le_bytes()));
+            });
+        });
+        put_list(&mut out, &self.unlogged, |out, file| {
+            put_path(out, &file.path);
+            out.extend(file.size.to_le_bytes());
+            out.extend(file.sum.to_le_bytes());
+            put_list(out, &file.remote, |out, range| {
+                out.extend(range.start.to_le_bytes());
+                out.extend(range.end.to_le_bytes());
+            });
+        });
+        with_checksum(out)
+    }
+
+    /// Reads what [`Seal::encode`] has made.
+    pub fn decode(bytes: &[u8]) -> Result<Seal, Damaged> {
+        let mut fields = Cursor::new(checked(bytes)?.strip_prefix(MAGIC).ok_or(Damaged)?);
+        let chunk = |fields: &mut Cursor<'_>| {
+            let (number, halves, written) = (fields.u32()?, fields.u64()?, fields.u64()?);
+            let sums = (0..halves.count_ones()).map(|_| fields.u32()).collect::<Result<_, _>>()?;
+            Ok(SealedChunk { number, halves, written, sums })
+        };
+
+        Ok(Seal {
+            timeline_id: TimelineId(fields.array()?),
+            end_lsn: Lsn(fields.u64()?),
+            checkpoint_lsn: Lsn(fields.u64()?),
+            checkpoint_time: fields.i64()?,
+            unlogged_lsn: Lsn(fields.u64()?),
+            logged: get_list(&mut fields, |fields| {
+                Ok(LoggedFile { path: get_path(fields)?, chunks: get_list(fields, chunk)? })
+            })?,
+            unlogged: get_list(&mut fields, |fields| {
+                Ok(UnloggedFile {
+                    path: get_path(fields)?,
+                    size: fields.u64()?,
+                    sum: fields.u32()?,
+                    remote: get_list(fields, |fields| Ok(fields.u64()?..fields.u64()?))?,
+                })
+            })?,
+        })
+    }
+}
+
+fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: impl Fn(&mut Vec<u8>, &T)) {
+    out.extend((items.len() as u32).to_le_bytes());
+    items.iter().for_each(|item| put(out, item));
+}
+
+fn get_list<T>(
+    fields: &mut Cursor<'_>,
+    get: impl Fn(&mut Cursor<'_>) -> Result<T, Damaged>,
+) -> Result<Vec<T>, Damaged> {
+    (0..fields.u32()?).map(|_| get(fields)).collect()
+}
+
+fn put_path(out: &mut Vec<u8>, path: &str) {
+    out.extend((path.len() as u16).to_le_bytes());
+    out.extend(path.as_bytes());
+}
+
+fn get_path(fields: &mut Cursor<'_>) -> Result<String, Damaged> {
+    let len = fields.u16()?;
+    String::from_utf8(fields.take(len.into())?.to_vec()).map_err(|_| Damaged)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Hazard H-S29.
+    #[test]
+    fn a_seal_is_read_whole_or_not_at_all() {
+        let chunk = SealedChunk { number: 3, halves: 0b1100, written: 0b0100, sums: vec![7, 8] };
+        let seal = Seal {
+            timeline_id: TimelineId([5; 16]),
+            end_lsn: Lsn(200),
+            checkpoint_lsn: Lsn(80),
+            checkpoint_time: 1_800_000_000,
+            unlogged_lsn: Lsn(1234),
+            logged: vec![LoggedFile { path: "base/5/16384".into(), chunks: vec![chunk] }],
+            unlogged: vec![UnloggedFile {
+                path: "base/5/16385".into(),
+                size: 24_576,
+                sum: 9,
+                remote: vec![0..8192, 16_384..24_576],
+            }],
+        };
+        let bytes = seal.encode();
+        assert_eq!(Seal::decode(&bytes), Ok(seal));
+
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert_eq!(Seal::decode(&damaged), Err(Damaged));
+            assert_eq!(Seal::decode(&bytes[..at]), Err(Damaged));
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Keeps a mount's cache within its limit, and slows writers down while it cannot.
+//!
+//! Eviction needs nothing from Postgres: no connection, no flush and no write (hazard H-S27). A
+//! written page can go as soon as its WAL is committed and ingested.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use pagefs::{ChunkNumber, ChunkUse, Survey};
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use wire::problems::{ProblemCode, Problems};
+
+use super::files::Files;
+use super::health::Health;
+use super::mounted_file::{MountedFile, ReadError};
+use super::store::Store;
+use crate::page_client::PageClientError;
+
+/// Chunks that are compared at the same time.
+const COMPARISONS_MAX: usize = 8;
+/// If a comparison takes longer, the pageserver is behind or away, and clean pages go instead.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
+/// A round frees a sixteenth of the limit beyond what it must, but no more than this.
+const MARGIN_MAX: u64 = 256 << 20;
+/// The interval between checks of the disk, while it has room and while it has little.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const SHORT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Writes are not slowed down for less than this, which one writeback of the kernel can bring.
+const EXCESS_MAX: u64 = 8 << 20;
+/// Longest that the answer to a write waits while the disk has room, or nothing can be evicted.
+const WRITE_DELAY: Duration = Duration::from_millis(250);
+/// The same while the disk is short, and evictions are about to make room.
+const WRITE_DELAY_MAX: Duration = Duration::from_secs(5);
+
+type Chunks = Survey<Arc<MountedFile>>;
+
+/// Evicts pages of one mount.
+pub struct Evictor {
+    files: Arc<Files>,
+    store: Arc<Store>,
+    health: Arc<Health>,
+    problems: Problems,
+    /// As of the last check: the disk is [short](types::DiskSpace::is_short).
+    is_disk_short: AtomicBool,
+    /// The last round has found written pages that it can compare.
+    has_backlog: AtomicBool,
+    /// The pageserver has not answered the last comparison in time.
+    is_stalled: AtomicBool,
+    /// Differences take so much of the cache that they should be forgotten.
+    pub has_many_differences: Notify,
+    /// Notified after each step that may have made room.
+    progress: Notify,
+}
+
+impl Evictor {
+    /// Evicts nothing before [`Evictor::run`].
+    pub fn new(
+        files: Arc<Files>,
+        store: Arc<Store>,
+        health: Arc<Health>,
+        problems: Problems,
+    ) -> Evictor {
+        Evictor {
+            files,
+            store,
+            health,
+            problems,
+            is_disk_short: AtomicBool::new(false),
+            has_backlog: AtomicBool::new(false),
+            is_stalled: AtomicBool::new(false),
+            has_many_differences: Notify::new(),
+            progress: Notify::new(),
+        }
+    }
+
+    /// Evicts until the future is dropped.
+    pub async fn run(self: Arc<Self>) {
+        let cache = &self.store.cache;
+        let (mut surveyed, mut next_survey) = (None, Instant::now());
+        loop {
+            let interval = self.check_disk();
+            let is_over = cache.bytes() > cache.limit();
+            let state = Some((cache.changes(), cache.share()));
+
+            if is_over || (surveyed != state && Instant::now() >= next_survey) {
+                let began = Instant::now();
+                let survey = self.survey().await;
+                // With many files a survey takes a while. Statistics may cost a fiftieth of the time.
+                let cost = began.elapsed();
+                (surveyed, next_survey) = (state, began + POLL_INTERVAL.max(50 * cost));
+
+                self.check_disk();
+                if is_over && !self.make_room(&survey).await {
+                    sleep(SHORT_POLL_INTERVAL.max(4 * cost)).await;
+                }
+            }
+
+            self.progress.notify_waiters();
+            if cache.bytes() <= cache.limit() {
+                let _ = timeout(interval, cache.needs_room.notified()).await;
+            }
+        }
+    }
+
+    /// Adapts the limit to the disk. Returns when that should be done again.
+    fn check_disk(&self) -> Duration {
+        // If the disk cannot be asked, its trouble will show soon enough.
+        let Ok(disk) = self.store.reserve.disk() else { return POLL_INTERVAL };
+        self.store.cache.update_limit(disk);
+        self.is_disk_short.store(disk.is_short(), Relaxed);
+
+        // Temporary files grow by up to two gigabytes in a second.
+        if disk.room_for_caches(0) < 2 << 30 { SHORT_POLL_INTERVAL } else { POLL_INTERVAL }
+    }
+
+    async fn survey(&self) -> Chunks {
+        let (files, now) = (self.files.clone(), self.store.cache.now());
+        let surveying = spawn_blocking(move || {
+            let uses = |(_, file): (_, Arc<MountedFile>)| {
+                let contents = file.contents();
+                Vec::from_iter(
+                    contents.uses(file.is_logged(), now).map(|chunk| (file.clone(), chunk)),
+                )
+            };
+            files.on_disk().into_iter().flat_map(uses).collect()
+        });
+        let survey: Chunks = surveying.await.unwrap_or_else(|_| Survey::from_iter([]));
+
+        let cache = &self.store.cache;
+        cache.note_survey(&survey);
+        if survey.difference_bytes > cache.share().min(cache.limit()) / 4 {
+            self.has_many_differences.notify_one();
+        }
+        self.report(survey.unevictable_bytes);
+        survey
+    }
+
+    fn report(&self, unevictable: u64) {
+        // Some pages can never be evicted, and a cache that is given next to nothing is no problem.
+        let allowed = self.store.cache.share().min(self.store.cache.limit());
+        if unevictable <= allowed.max(64 << 20) {
+            return self.problems.clear(ProblemCode::CacheFull, "");
+        }
+        let message = format!(
+            "{} MiB of its pages cannot be evicted, and its cache may take {} MiB: they belong to \
+             unlogged or temporary tables, to an index that is being built, or to a long \
+             transaction. Drop those tables, or give the node more disk and raise cache_mib",
+            unevictable >> 20,
+            allowed >> 20
+        );
+        self.problems.set(ProblemCode::CacheFull, "", message);
+    }
+
+    /// Evicts what was used longest ago. Returns whether that has freed anything.
+    async fn make_room(&self, survey: &Chunks) -> bool {
+        let cache = &self.store.cache;
+        let evicted_before = cache.status().evicted_bytes;
+        let goal = cache.limit() - MARGIN_MAX.min(cache.limit() / 16);
+        let victims = survey.victims(cache.bytes().saturating_sub(goal));
+
+        let written = numbers(victims.iter().filter(|(_, chunk)| chunk.comparable > 0));
+        self.has_backlog.store(!written.is_empty(), Relaxed);
+        self.evict_clean(numbers(victims.iter().filter(|(_, chunk)| chunk.clean > 0)), 0).await;
+        self.evict_written(written).await;
+
+        if self.is_stalled.load(Relaxed) || self.is_disk_short.load(Relaxed) {
+            self.evict_clean(numbers(survey.clean()), goal).await;
+        }
+        cache.status().evicted_bytes > evicted_before
+    }
+
+    /// Evicts the clean blocks of these chunks, until the cache takes no more than `goal`.
+    async fn evict_clean(&self, chunks: Vec<(Arc<MountedFile>, ChunkNumber)>, goal: u64) {
+        let cache = self.store.cache.clone();
+        let evicting = spawn_blocking(move || {
+            let needed = chunks.iter().take_while(|_| cache.bytes() > goal);
+            needed.for_each(|(file, number)| file.evict_clean(*number));
+        });
+        if let Err(error) = evicting.await {
+            self.health.fail(format!("evicting pages failed: {error}"));
+        }
+    }
+
+    async fn evict_written(&self, chunks: Vec<(Arc<MountedFile>, ChunkNumber)>) {
+        let comparisons =
+            Vec::from_iter(chunks.into_iter().map(|(file, number)| file.evict_written(number)));
+        let mut comparisons = stream::iter(comparisons).buffer_unordered(COMPARISONS_MAX);
+        loop {
+            let outcome = timeout(COMPARISON_TIMEOUT, comparisons.next()).await;
+            self.is_stalled.store(!matches!(outcome, Ok(None | Some(Ok(())))), Relaxed);
+            match outcome {
+                Ok(Some(Ok(()))) => self.progress.notify_waiters(),
+                Ok(None) | Err(_) => return,
+                Ok(Some(Err(ReadError::Remote(
+                    error @ (PageClientError::Refused { .. } | PageClientError::Unreachable { .. }),
+                )))) => return tracing::debug!(%error, "pages cannot be compared"),
+                // Differences may be lost, or the compute has been replaced.
+                Ok(Some(Err(error))) => {
+                    return self.health.fail(format!("evicting pages failed: {error}"));
+                }
+            }
+        }
+    }
+
+    /// How long the answer to a write that has taken space may be held back now. The kernel then
+    /// slows down the processes that write, and never stops them (hazard H-S28).
+    pub fn write_delay(&self) -> Option<Duration> {
+        let has_backlog = self.has_backlog.load(Relaxed);
+        if self.is_disk_short.load(Relaxed) {
+            return Some(if has_backlog { WRITE_DELAY_MAX } else { WRITE_DELAY });
+        }
+
+        // Without the pageserver, the cache grows for as long as the disk has room (hazard H-S15).
+        let is_over = self.store.cache.excess() > EXCESS_MAX;
+        (is_over && has_backlog && !self.is_stalled.load(Relaxed)).then_some(WRITE_DELAY)
+    }
+
+    /// Returns when a write that was held back should be answered.
+    pub async fn await_room(&self, delay: Duration) {
+        let waiting = async {
+            while self.write_delay().is_some() {
+                self.progress.notified().await;
+            }
+        };
+        tokio::select! {
+            _ = timeout(delay, waiting) => {}
+            () = self.health.stopped() => {}
+        }
+    }
+}
+
+fn numbers<'a>(
+    chunks: impl Iterator<Item = &'a (Arc<MountedFile>, ChunkUse)>,
+) -> Vec<(Arc<MountedFile>, ChunkNumber)> {
+    chunks.map(|(file, chunk)| (file.clone(), chunk.number)).collect()
+}

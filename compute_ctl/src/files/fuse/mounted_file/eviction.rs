@@ -1,0 +1,131 @@
+//! Evicts the blocks of one chunk of a file. `pagefs::Contents` says what may go.
+//!
+//! A block is marked remote before its hole is punched. If punching fails, the bytes stay on disk
+//! and are never read again.
+
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use pagefs::{CHUNK_BYTES, Candidate, ChunkNumber, Comparison, Contents, Unused, Verdict};
+use rustix::fs::{FallocateFlags, fallocate};
+use tokio::task::spawn_blocking;
+use types::{BLOCK_SIZE, BlockNumber, Lsn};
+
+use super::{MountedFile, ReadError};
+use crate::files::fuse::local_files::LocalFile;
+
+impl MountedFile {
+    /// Evicts the clean blocks of a chunk. Blocks on the disk.
+    pub fn evict_clean(&self, number: ChunkNumber) {
+        self.evict(|contents| self.punch(&self.local, &contents.evict_clean(number)));
+    }
+
+    /// Compares the written blocks of a chunk with the pageserver's, and evicts those that differ
+    /// by no more than WAL leaves out. It may wait for ingest, but never for a write.
+    pub async fn evict_written(self: Arc<Self>, number: ChunkNumber) -> Result<(), ReadError> {
+        let comparison = self.contents().begin_comparison(number);
+        let (Some(comparison), Some(origin)) = (comparison, self.origin) else { return Ok(()) };
+
+        let start = u64::from(number) * CHUNK_BYTES;
+        let file = self.clone();
+        let written = blocking(move || {
+            let mut bytes = vec![0; CHUNK_BYTES as usize];
+            file.read_local(start, &mut bytes)?;
+            Ok(bytes)
+        })
+        .await?;
+        let index_of = move |block: BlockNumber| block as usize - start as usize / BLOCK_SIZE;
+
+        let (mut verdicts, mut logged, mut lsn) = (Vec::new(), Vec::new(), Lsn::INVALID);
+        let read_lsn = self.store.read_lsn();
+        for block in comparison.blocks.iter().copied() {
+            match Candidate::of(&written.as_chunks().0[index_of(block)], read_lsn) {
+                Candidate::Zeros => verdicts.push((block, Verdict::Zeros)),
+                Candidate::Logged(page_lsn) => {
+                    logged.push(block);
+                    lsn = lsn.max(page_lsn);
+                }
+                Candidate::Stays => {}
+            }
+        }
+
+        let stored = if logged.is_empty() {
+            wire::pages::Versions::default()
+        } else {
+            self.store.get_versions(origin.file, &origin.numbers(&logged), lsn).await?
+        };
+
+        blocking(move || {
+            let pages = logged.into_iter().zip(stored.changed_at).zip(stored.pages.as_chunks().0);
+            // A block without a version is not a page of zeros: its WAL is still to come.
+            for ((block, _), page) in pages.filter(|((_, version), _)| version.is_some()) {
+                let verdict =
+                    Verdict::of(&written.as_chunks().0[index_of(block)], page, stored.lsn);
+                verdicts.extend(verdict.map(|verdict| (block, verdict)));
+            }
+            self.end_comparison(&comparison, verdicts, stored.lsn)
+        })
+        .await
+    }
+
+    fn end_comparison(
+        &self,
+        Comparison { chunk, blocks }: &Comparison,
+        verdicts: Vec<(BlockNumber, Verdict)>,
+        lsn: Lsn,
+    ) -> Result<(), ReadError> {
+        self.evict(|contents| {
+            let kept = self.read_differences(contents, blocks)?;
+            let evicted =
+                contents.evict_compared(*chunk, verdicts, lsn, kept, self.store.cache.now());
+
+            // The holes come first: on a full disk they make room for the differences.
+            self.punch(&self.local, &evicted.holes);
+            if let Some(bytes) = evicted.differences {
+                let slot = Contents::slot(chunk.number);
+                let file = self.store.files.open(&self.differences)?;
+                self.punch(&self.differences, std::slice::from_ref(&slot));
+                self.store.reserve.write_with_reserve(|| file.write_all_at(&bytes, slot.start))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// See [`Contents::forget`]. Blocks on the disk.
+    pub fn forget_differences(&self, chunk: Unused, lsn: Lsn) {
+        self.evict(|contents| {
+            if contents.forget(chunk, lsn) {
+                self.punch(&self.differences, &[Contents::slot(chunk.number)]);
+            }
+        });
+    }
+
+    /// As [`MountedFile::change`], and counts the space that was freed.
+    fn evict<T>(&self, evict: impl FnOnce(&mut Contents) -> T) -> T {
+        self.change(|contents| {
+            let before = contents.disk_bytes();
+            let result = evict(contents);
+            self.store.cache.count_evicted(before.saturating_sub(contents.disk_bytes()));
+            result
+        })
+    }
+
+    fn punch(&self, file: &Arc<LocalFile>, holes: &[Range<u64>]) {
+        let punch = |hole: &Range<u64>| -> io::Result<()> {
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            Ok(fallocate(&*self.store.files.open(file)?, flags, hole.start, hole.end - hole.start)?)
+        };
+        if let Err(error) = holes.iter().try_for_each(punch) {
+            static WARNING: std::sync::Once = std::sync::Once::new();
+            WARNING.call_once(|| tracing::warn!(%error, "evicted pages do not free their space"));
+        }
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+) -> Result<T, ReadError> {
+    spawn_blocking(work).await.map_err(io::Error::other)?
+}

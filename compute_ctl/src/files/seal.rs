@@ -1,0 +1,188 @@
+//! Keeps the local pages of a primary from a clean stop to the next start on the same host (hazards
+//! H-S4, H-S29). `pagefs::Seal` has the format.
+//!
+//! ```text
+//! LOCAL_DIR.sealed/seal         says what the files are, and where the log ended
+//! LOCAL_DIR.sealed/logged/N     pages of logged relations; the node deletes them to make room
+//! LOCAL_DIR.sealed/unlogged/N   the files of unlogged relations
+//! ```
+//!
+//! # After a crash
+//! The seal is written last, and a directory without one is deleted. Files of logged relations are
+//! not synced, and a block that a power cut has damaged fails its checksum and is fetched. A start
+//! removes the seal durably before it uses any file, so no file is ever taken twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use pagefs::{BLOCKS_PER_SEGMENT, Contents, Seal};
+use pgformat::control::ControlFile;
+use tokio::task::spawn_blocking;
+use types::{BlockNumber, FileTag, Fork, Lsn, TimelineId};
+use wire::durable_file;
+use wire::pages::Snapshot;
+
+use crate::Config;
+use crate::files::data_directory::WarmFile;
+use crate::files::fuse::{self, Mounted};
+
+const SEAL: &str = "seal";
+const LOGGED: &str = "logged";
+const UNLOGGED: &str = "unlogged";
+
+/// Where the compute with this local directory leaves its pages.
+pub fn directory(local_dir: &Path) -> PathBuf {
+    local_dir.with_extension("sealed")
+}
+
+/// The directory in [`directory`] whose files may be deleted at any time, at the cost of speed.
+pub fn disposable_files(local_dir: &Path) -> PathBuf {
+    directory(local_dir).join(LOGGED)
+}
+
+/// The directory in [`directory`] that holds unlogged tables.
+pub fn unlogged_files(local_dir: &Path) -> PathBuf {
+    directory(local_dir).join(UNLOGGED)
+}
+
+/// Seals the pages of `mount`. Its Postgres has stopped cleanly with the control file `control`,
+/// and the committed log ends at `end_lsn` with the checkpoint at `checkpoint_lsn`.
+pub async fn write(
+    config: &Config,
+    mount: &Mounted,
+    control: &ControlFile,
+    checkpoint_lsn: Lsn,
+    end_lsn: Lsn,
+) -> anyhow::Result<()> {
+    let dir = directory(&config.local_dir);
+    let [logged_dir, unlogged_dir] = [LOGGED, UNLOGGED].map(|name| dir.join(name));
+    for dir in [&dir, &logged_dir, &unlogged_dir] {
+        let made = fs::DirBuilder::new().mode(0o700).create(dir);
+        made.with_context(|| format!("cannot make {}", dir.display()))?;
+    }
+
+    let (logged, unlogged) = mount.seal(&logged_dir, &unlogged_dir).await?;
+    let seal = Seal {
+        timeline_id: config.timeline_id,
+        end_lsn,
+        checkpoint_lsn,
+        checkpoint_time: control.check_point.time,
+        unlogged_lsn: control.unlogged_lsn,
+        logged,
+        unlogged,
+    };
+    let storing = spawn_blocking(move || {
+        durable_file::sync_dir(&unlogged_dir)?;
+        durable_file::replace(&dir, SEAL, &seal.encode())?;
+        dir.parent().map_or(Ok(()), durable_file::sync_dir)
+    });
+    Ok(storing.await??)
+}
+
+/// What a start has found of the last primary. The files that it has not used are deleted when this
+/// is dropped.
+pub struct Sealed {
+    /// The pages of logged relations, by their paths in the data directory.
+    pub logged: BTreeMap<String, WarmFile>,
+    /// The files of all unlogged relations, or why there are none.
+    pub unlogged: Result<BTreeMap<String, WarmFile>, String>,
+    /// The counter that goes with them.
+    pub unlogged_lsn: Lsn,
+    directory: PathBuf,
+}
+
+impl Drop for Sealed {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+}
+
+/// Takes what was sealed in `local_dir`, if it is the state that `snapshot` describes. Blocks on
+/// the disk, and reads all unlogged relations.
+pub fn take(local_dir: &Path, timeline_id: TimelineId, snapshot: &Snapshot) -> io::Result<Sealed> {
+    let directory = directory(local_dir);
+    let bytes = fs::read(directory.join(SEAL));
+    if bytes.is_ok() {
+        fs::remove_file(directory.join(SEAL))?;
+        durable_file::sync_dir(&directory)?;
+    }
+
+    let seal = bytes
+        .context("the last primary did not stop cleanly on this host")
+        .and_then(|bytes| read(&bytes, timeline_id, snapshot));
+    Ok(match seal {
+        Ok(seal) => Sealed {
+            logged: logged(&seal, &directory, snapshot),
+            unlogged: unlogged(&seal, &directory, snapshot).map_err(|error| format!("{error:#}")),
+            unlogged_lsn: seal.unlogged_lsn,
+            directory,
+        },
+        Err(error) => Sealed {
+            logged: BTreeMap::new(),
+            unlogged: Err(error.to_string()),
+            unlogged_lsn: Lsn::INVALID,
+            directory,
+        },
+    })
+}
+
+fn read(bytes: &[u8], timeline_id: TimelineId, snapshot: &Snapshot) -> anyhow::Result<Seal> {
+    let seal = Seal::decode(bytes).context("the seal of the last stop is damaged")?;
+    let time = ControlFile::decode(&snapshot.control_file)?.check_point.time;
+    ensure!(
+        (seal.timeline_id, seal.end_lsn, seal.checkpoint_lsn, seal.checkpoint_time)
+            == (timeline_id, snapshot.lsn, snapshot.prev_record_lsn, time),
+        "the branch has changed since its last clean stop on this host"
+    );
+    Ok(seal)
+}
+
+fn logged(seal: &Seal, directory: &Path, snapshot: &Snapshot) -> BTreeMap<String, WarmFile> {
+    let sizes: BTreeMap<FileTag, BlockNumber> = snapshot.files.iter().copied().collect();
+    let files = seal.logged.iter().enumerate().filter_map(|(index, file)| {
+        let (tag, segment) = pagefs::parse(&file.path)?;
+        let blocks = sizes.get(&tag)?.checked_sub(segment * BLOCKS_PER_SEGMENT)?;
+        let warm = WarmFile {
+            content: directory.join(LOGGED).join(index.to_string()),
+            contents: Contents::sealed(blocks.min(BLOCKS_PER_SEGMENT), &file.chunks),
+        };
+        Some((file.path.clone(), warm))
+    });
+    files.collect()
+}
+
+/// All files of unlogged relations, or none: a table without its index would give wrong results.
+fn unlogged(
+    seal: &Seal,
+    directory: &Path,
+    snapshot: &Snapshot,
+) -> anyhow::Result<BTreeMap<String, WarmFile>> {
+    let relation = |tag: FileTag| tag.with_fork(Fork::Main);
+    let inits = snapshot.files.iter().map(|(tag, _)| *tag).filter(|tag| tag.fork == Fork::Init);
+    let expected: BTreeSet<FileTag> = inits.map(relation).collect();
+    let mut missing = expected.clone();
+
+    let mut files = BTreeMap::new();
+    for (index, file) in seal.unlogged.iter().enumerate() {
+        let (tag, segment) = pagefs::parse(&file.path).context("the seal names a wrong file")?;
+        if !expected.contains(&relation(tag)) {
+            continue;
+        }
+        if segment == 0 {
+            missing.remove(&tag);
+        }
+
+        let content = directory.join(UNLOGGED).join(index.to_string());
+        let is_intact = fuse::checksum(&content).is_ok_and(|sum| sum == file.sum);
+        ensure!(is_intact, "the local copy of {} is damaged or missing", file.path);
+        let contents = Contents::handed_over(file.size, &file.remote);
+        files.insert(file.path.clone(), WarmFile { content, contents });
+    }
+
+    ensure!(missing.is_empty(), "the last stop has not kept all of them");
+    Ok(files)
+}

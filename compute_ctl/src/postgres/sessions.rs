@@ -1,0 +1,88 @@
+//! The processes of Postgres that run statements, seen from outside: how much they write, and two
+//! ways to end that.
+//!
+//! Cancelling is not one of them. A cancel that arrives during `COMMIT` makes Postgres acknowledge a
+//! commit that the quorum may not have.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
+
+/// The titles of processes that exit, or end the whole server, if one of their writes fails.
+const AUXILIARY: [&str; 10] = [
+    "checkpointer",
+    "background writer",
+    "walwriter",
+    "walsender",
+    "walreceiver",
+    "walsummarizer",
+    "startup",
+    "logger",
+    "archiver",
+    "io worker",
+];
+
+/// The bytes that each child of the postmaster `pid` has written to files, but for auxiliary
+/// processes.
+pub fn written_bytes(pid: i32) -> BTreeMap<i32, u64> {
+    let read = |pid: i32, name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
+    let children = read(pid, &format!("task/{pid}/children")).unwrap_or_default();
+
+    let written = |child: &str| {
+        let child = child.parse().ok()?;
+        let counters = read(child, "io")
+            .filter(|_| read(child, "cmdline").is_some_and(|title| is_session(&title)))?;
+        let bytes = counters.lines().find_map(|line| line.strip_prefix("wchar: "))?;
+        Some((child, bytes.parse().ok()?))
+    };
+    children.split_whitespace().filter_map(written).collect()
+}
+
+/// A title is `postgres: `, perhaps the `cluster_name` with a colon, and then the kind of process,
+/// or the user and the database of a session.
+fn is_session(title: &str) -> bool {
+    let is_auxiliary = |part: &str| {
+        let rest = |name: &&str| part.strip_prefix(*name);
+        AUXILIARY
+            .iter()
+            .filter_map(rest)
+            .any(|rest| rest.is_empty() || rest.starts_with([' ', '\0']))
+    };
+    title.starts_with("postgres: ") && !title.split(": ").take(3).any(is_auxiliary)
+}
+
+/// Lets all writes of a process fail that lie beyond `bytes` of their file: its statement ends
+/// with "File too large". `None` lifts that limit. Returns whether the system has allowed it.
+pub fn limit_file_size(pid: i32, bytes: Option<u64>) -> bool {
+    // Postgres has inherited its limits from this process.
+    let usual = getrlimit(Resource::Fsize);
+    let limit = Rlimit { current: bytes.or(usual.current), ..usual };
+    Pid::from_raw(pid).is_some_and(|pid| prlimit(Some(pid), Resource::Fsize, limit).is_ok())
+}
+
+/// Ends a session, as `pg_terminate_backend` does. A commit that waits is not acknowledged.
+pub fn terminate(pid: i32) {
+    // It may have ended by itself.
+    let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, Signal::TERM));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn auxiliary_processes_are_no_sessions() {
+        for title in
+            ["checkpointer \0", "shop: checkpointer \0", "startup recovering 0001", "io worker 2"]
+        {
+            assert!(!is_session(&format!("postgres: {title}")), "{title}");
+        }
+        for title in
+            ["ann shop [local] SELECT", "startups shop ::1(7) COPY", "parallel worker for PID 7"]
+        {
+            assert!(is_session(&format!("postgres: {title}")), "{title}");
+        }
+        assert!(!is_session("/usr/bin/postgres\0-D\0data"), "it has not set its title yet");
+    }
+}

@@ -1,0 +1,78 @@
+//! Forgets the differences of evicted pages when they take too much of the cache (hazard H-S26).
+//!
+//! A difference may hold what a running transaction needs and WAL leaves out, such as command ids.
+//! Once all transactions that ran at its eviction have ended, it holds only what a restart forgets
+//! as well. Only Postgres knows when that is, so this is the one part of eviction that connects to
+//! it. While that fails, the differences stay.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::time::sleep;
+use types::Lsn;
+use wire::client::Client;
+
+use crate::configuration::access::{self, Socket};
+use crate::files::fuse::Mounted;
+
+/// The interval between checks of what is waited for, and between rounds.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after a failure. Each attempt that Postgres refuses is a line in its log.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// These queries are no business of the users' logs, and must not wait for a quorum.
+const OPTIONS: &str = "-c log_statement=none -c synchronous_commit=local";
+
+/// All other transactions, including those without an id. A replica's recovery counts as one
+/// transaction that never ends, and needs no difference.
+const TRANSACTIONS: &str = "\
+    SELECT virtualxid FROM pg_catalog.pg_locks \
+    WHERE locktype = 'virtualxid' AND granted AND pid <> pg_catalog.pg_backend_pid() \
+    AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_activity WHERE backend_type = 'startup')";
+/// The end of the WAL so far. A primary's transaction takes an id, so that its commit record
+/// follows that position, and is flushed.
+const END_OF_WAL: &str = "\
+    SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
+    WHEN pg_catalog.pg_current_xact_id() IS NOT NULL THEN pg_catalog.pg_current_wal_insert_lsn() END";
+
+/// Runs until the future is dropped.
+pub async fn keep_forgetting(mount: &Mounted, socket: &Socket, role: &str) {
+    loop {
+        let time = mount.many_differences().await;
+        match await_end_of_transactions(socket, role).await {
+            Ok(lsn) => {
+                // A difference may hold a change whose record has not been ingested yet.
+                while mount.read_lsn() < lsn {
+                    sleep(INTERVAL / 10).await;
+                }
+                mount.forget_differences(time, lsn).await;
+                sleep(INTERVAL).await;
+            }
+            Err(error) => {
+                tracing::warn!("the differences of evicted pages stay for now: {error:#}");
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Waits until all transactions that run now have ended. Returns an LSN after their last record.
+async fn await_end_of_transactions(socket: &Socket, role: &str) -> anyhow::Result<Lsn> {
+    // No connection is kept open meanwhile: it would take a slot, and block DROP DATABASE.
+    let connect = || access::connect_for_sql(socket, role, OPTIONS);
+    let mut client = connect().await?;
+    let mut running = transactions(&mut client).await?;
+    while !running.is_empty() {
+        drop(client);
+        sleep(INTERVAL).await;
+        client = connect().await?;
+        running = &running & &transactions(&mut client).await?;
+    }
+
+    let end = client.query(END_OF_WAL).await?.into_iter().flatten().flatten().next();
+    Ok(end.context("Postgres does not say where its WAL ends")?.parse()?)
+}
+
+async fn transactions(client: &mut Client) -> anyhow::Result<BTreeSet<String>> {
+    Ok(client.query(TRANSACTIONS).await?.into_iter().flatten().flatten().collect())
+}

@@ -1,0 +1,200 @@
+//! Ends the statement that fills the disk, before commits and other sessions suffer (hazard H-S28).
+//!
+//! Stock Postgres would run into "No space left on device". Here the rest of the disk is for WAL,
+//! and a write into the mount cannot be refused. So the sessions that have written most get a limit
+//! on the size of files. It is the size of a WAL segment, which keeps their WAL writable. A session
+//! that goes on filling the disk with smaller files is terminated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use types::DiskSpace;
+use wire::cache::disk_space;
+use wire::problems::ProblemCode;
+
+use crate::endpoint::status::Board;
+use crate::postgres::local_dir::LocalDir;
+use crate::postgres::sessions;
+
+/// The fastest that a disk is expected to fill, in bytes per millisecond.
+const FILL_RATE: u64 = 2 << 20;
+/// The shortest and the longest interval between two checks of the disk.
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The interval while the disk is short, and nothing of this compute grows.
+const QUIET_INTERVAL: Duration = Duration::from_millis(50);
+/// The disk must stay too full for this long before Postgres is stopped. Temporary files need a
+/// moment to go.
+const STOP_DELAY: Duration = Duration::from_secs(2);
+
+/// What is seen at one moment while the disk is short.
+#[derive(Clone, Debug)]
+struct Sample {
+    disk: DiskSpace,
+    /// What this compute's temporary files and pages take.
+    own_bytes: u64,
+    /// What each session has written so far.
+    written: BTreeMap<i32, u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Limit(i32),
+    Terminate(i32),
+}
+
+/// Decides whom to stop. It lasts for one shortage of the disk.
+#[derive(Debug, Default)]
+struct Shortage {
+    /// The sample since which growth counts.
+    since: Option<Sample>,
+    limited: BTreeSet<i32>,
+}
+
+impl Shortage {
+    /// Sessions are blamed only if this compute has grown: another program may be filling the disk.
+    fn step(&mut self, now: Sample) -> Vec<Action> {
+        self.limited.retain(|pid| now.written.contains_key(pid));
+        let since = self.since.take().filter(|since| since.own_bytes <= now.own_bytes);
+        let since = self.since.insert(since.unwrap_or_else(|| now.clone()));
+
+        let allowed = now.disk.reserve() / 8;
+        if !now.disk.is_left_to_wal() || now.own_bytes - since.own_bytes < allowed {
+            return Vec::new();
+        }
+
+        let growth = |(pid, bytes): (&i32, &u64)| {
+            (*pid, bytes.saturating_sub(since.written.get(pid).copied().unwrap_or(0)))
+        };
+        let writers: Vec<(i32, u64)> = now.written.iter().map(growth).collect();
+        let most = writers.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        *since = now;
+
+        // Parallel workers write about as much as their leader.
+        let culprits =
+            writers.into_iter().filter(|(_, bytes)| *bytes >= (most / 2).max(allowed / 4));
+        let action = |(pid, _)| {
+            if self.limited.insert(pid) { Action::Limit(pid) } else { Action::Terminate(pid) }
+        };
+        culprits.map(action).collect()
+    }
+}
+
+/// Guards the disk of the postmaster `pid`, whose WAL segments have `segment_size` bytes. Returns
+/// when the disk is so full that Postgres has to stop.
+pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32) {
+    let mut shortage = Shortage::default();
+    let mut usable_at = Instant::now();
+    loop {
+        // If the disk cannot be asked, its trouble will show soon enough.
+        let disk =
+            disk_space(&local.join("wal")).unwrap_or(DiskSpace { size: u64::MAX, free: u64::MAX });
+        if !disk.is_too_full_for_postgres() {
+            usable_at = Instant::now();
+        } else if usable_at.elapsed() >= STOP_DELAY {
+            return;
+        }
+
+        if !disk.is_left_to_wal() && !shortage.limited.is_empty() {
+            lift_limits(board, &std::mem::take(&mut shortage).limited, pid);
+        }
+        if !disk.is_short() {
+            shortage.since = None;
+            let margin = disk.free - 3 * disk.reserve();
+            sleep(Duration::from_millis(margin / FILL_RATE).clamp(INTERVAL_MIN, INTERVAL_MAX))
+                .await;
+            continue;
+        }
+
+        let (temporary, pages) = (local.join("tmp"), board.cache.bytes());
+        let sampling = spawn_blocking(move || Sample {
+            disk,
+            own_bytes: pages + bytes_in(temporary),
+            written: sessions::written_bytes(pid),
+        });
+        let Ok(sample) = sampling.await else { continue };
+        let is_growing =
+            shortage.since.as_ref().is_none_or(|since| sample.own_bytes > since.own_bytes);
+        for action in shortage.step(sample) {
+            carry_out(board, action, segment_size);
+        }
+        sleep(if is_growing { INTERVAL_MIN } else { QUIET_INTERVAL }).await;
+    }
+}
+
+fn carry_out(board: &Board, action: Action, segment_size: u32) {
+    match action {
+        Action::Limit(pid) if sessions::limit_file_size(pid, Some(segment_size.into())) => {
+            let message = format!(
+                "the disk is nearly full: the session with pid {pid} has filled it, and its \
+                 statements fail with \"File too large\" until there is room. Free space, or drop \
+                 unlogged and temporary tables"
+            );
+            tracing::warn!("{message}");
+            board.problems.set(ProblemCode::StatementsLimited, "", message);
+        }
+        Action::Limit(pid) | Action::Terminate(pid) => {
+            tracing::warn!(pid, "the disk is nearly full: terminating the session that fills it");
+            sessions::terminate(pid);
+        }
+    }
+}
+
+fn lift_limits(board: &Board, limited: &BTreeSet<i32>, postmaster: i32) {
+    // The id of a session that has ended may be another program's by now.
+    for pid in sessions::written_bytes(postmaster).into_keys().filter(|pid| limited.contains(pid)) {
+        sessions::limit_file_size(pid, None);
+    }
+    board.problems.clear(ProblemCode::StatementsLimited, "");
+}
+
+/// The bytes of the files in `directory`, and in the directories directly below it. Links are not
+/// followed, since a user's program can make them.
+fn bytes_in(directory: PathBuf) -> u64 {
+    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
+    let bytes = |entry: fs::DirEntry| entry.metadata().map_or(0, |file| file.len());
+    let of_entry = |entry: fs::DirEntry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => entries(&entry.path()).map(bytes).sum(),
+        _ => bytes(entry),
+    };
+    entries(&directory).map(of_entry).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// A disk of 2 GiB is short below 384 MiB, and left to WAL below 256. Session 1 only commits.
+    fn sample(free: u64, own: u64, second: u64) -> Sample {
+        Sample {
+            disk: DiskSpace { size: 2048 * MIB, free: free * MIB },
+            own_bytes: own * MIB,
+            written: [(1, (400 - free) * MIB / 100), (2, second * MIB)].into(),
+        }
+    }
+
+    /// Hazard H-S28.
+    #[test]
+    fn the_writer_is_limited_and_then_terminated_and_no_other_session() {
+        let mut shortage = Shortage::default();
+        assert_eq!(shortage.step(sample(380, 0, 0)), []);
+        assert_eq!(shortage.step(sample(260, 120, 120)), []);
+        assert_eq!(shortage.step(sample(250, 130, 130)), [Action::Limit(2)]);
+        assert_eq!(shortage.step(sample(220, 160, 131)), [], "the kernel is writing back");
+        assert_eq!(shortage.step(sample(200, 180, 151)), [Action::Terminate(2)]);
+    }
+
+    #[test]
+    fn no_session_is_blamed_for_another_program() {
+        let mut shortage = Shortage::default();
+        assert_eq!(shortage.step(sample(380, 500, 0)), []);
+        assert_eq!(shortage.step(sample(250, 100, 300)), []);
+        assert_eq!(shortage.step(sample(130, 101, 600)), []);
+    }
+}

@@ -1,0 +1,211 @@
+//! Gives each cache of this node its share of the budget (`planner::host::budget`), and evicts from
+//! the seals of stopped endpoints, which have no process to do that.
+//!
+//! Nothing here is durable. A sealed file that is deleted, even while its endpoint starts, only has
+//! to be fetched again.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use catalog::roles::{PAGESERVER, Role};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use planner::host::budget::{self, Usage};
+use tokio::time::sleep;
+use wire::cache::{AgedBytes, CacheShare, CacheStatus, ProcessCache, disk_space};
+
+use crate::directory::local_dirs;
+use crate::processes::ProcessRecord;
+use crate::processes::api_client::ApiClient;
+use crate::shared::blocking;
+use crate::shared::state::SharedState;
+use crate::supervisor::successor::{self, Copies};
+
+/// The interval between rounds, and the time that a process has for its answer.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Copies for a pageserver that does not run here count as last used this many milliseconds ago.
+const AGE_OF_COPIES: u64 = 600_000;
+
+/// What a stopped endpoint has left.
+#[derive(Clone)]
+struct Seal {
+    local_dir: PathBuf,
+    sealed_at: SystemTime,
+    /// The space of the files that may be deleted.
+    pages: u64,
+    /// The space of its unlogged tables, which stay.
+    unlogged: u64,
+}
+
+/// What one round has learned, by the ids of processes.
+#[derive(Clone, Default)]
+struct Caches {
+    running: BTreeMap<String, CacheStatus>,
+    seals: BTreeMap<String, Seal>,
+}
+
+/// Shares out the budget for as long as the node runs.
+pub async fn run(state: Arc<SharedState>) {
+    let copies = Arc::default();
+    tokio::join!(keep_sharing(&state, &copies), successor::run(&state, &copies));
+}
+
+async fn keep_sharing(state: &Arc<SharedState>, copies: &Arc<Mutex<Copies>>) {
+    let mut caches = Caches::default();
+    loop {
+        match round(state, caches.clone(), copies.clone()).await {
+            Ok(now) => caches = now,
+            Err(error) => tracing::debug!("the caches keep their shares: {error:#}"),
+        }
+        *state.caches.lock() = describe(&caches);
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Computes shares from what the last round has learned, and learns anew from the answers.
+async fn round(
+    state: &Arc<SharedState>,
+    mut caches: Caches,
+    copies: Arc<Mutex<Copies>>,
+) -> anyhow::Result<Caches> {
+    let shared = state.clone();
+    let (mut caches, shares) = blocking::run(move || {
+        let processes = shared.processes.list().into_iter().filter(|process| process.running);
+        let records = processes.map(|process| process.record);
+        let records: Vec<ProcessRecord> = records
+            .filter(|record| matches!(record.role, Role::Compute | Role::Pageserver))
+            .collect();
+
+        let known =
+            |record: &ProcessRecord| caches.running.get(&record.id).cloned().unwrap_or_default();
+        caches.running = records.iter().map(|record| (record.id.clone(), known(record))).collect();
+        let Copies { bytes, share, is_next } = *copies.lock();
+        if is_next || bytes > 0 {
+            let by_age = vec![AgedBytes { age_millis: AGE_OF_COPIES, bytes }];
+            let status =
+                CacheStatus { bytes, limit_bytes: share, by_age, ..CacheStatus::default() };
+            caches.running.entry(PAGESERVER.into()).or_insert(status);
+        }
+        let endpoints = local_dirs::of_endpoints(&shared.cluster)?;
+        caches.seals = find_seals(&endpoints, &caches);
+
+        let shares = share_out(shared.cluster.budget()?.0, &endpoints, &mut caches)?;
+        copies.lock().share = shares.get(PAGESERVER).copied().unwrap_or_default();
+        let with_share = |record: ProcessRecord| (shares[&record.id], record);
+        Ok((caches, Vec::from_iter(records.into_iter().map(with_share))))
+    })
+    .await?;
+
+    let asked = shares.into_iter().map(async |(bytes, record)| {
+        let api = ApiClient::new(&record.listen_http, &state.cluster, INTERVAL);
+        // A process that is starting, or of an earlier version, has no answer.
+        Some((record.id, api.put("/v1/cache", &CacheShare { bytes }).await.ok()?))
+    });
+    caches.running.extend(join_all(asked).await.into_iter().flatten());
+    Ok(caches)
+}
+
+/// The seals of the endpoints in `endpoints` that do not run. Only new ones are measured.
+fn find_seals(endpoints: &Path, caches: &Caches) -> BTreeMap<String, Seal> {
+    let seal = |entry: fs::DirEntry| {
+        let id =
+            entry.file_name().into_string().ok().filter(|id| !caches.running.contains_key(id))?;
+        let local_dir = entry.path().join(local_dirs::LOCAL);
+        let sealed_at = compute_ctl::seal_directory(&local_dir).metadata().ok()?.modified().ok()?;
+
+        let known = caches.seals.get(&id).filter(|seal| seal.sealed_at == sealed_at).cloned();
+        let space = |dir: PathBuf| files_in(&dir).iter().map(|(bytes, _)| bytes).sum();
+        let seal = known.unwrap_or_else(|| Seal {
+            pages: space(compute_ctl::sealed_pages(&local_dir)),
+            unlogged: space(compute_ctl::sealed_unlogged_files(&local_dir)),
+            local_dir,
+            sealed_at,
+        });
+        Some((id, seal))
+    };
+    fs::read_dir(endpoints).into_iter().flatten().flatten().filter_map(seal).collect()
+}
+
+/// Makes the seals fit their shares, and returns those of the running processes.
+fn share_out(
+    budget: u64,
+    endpoints: &Path,
+    caches: &mut Caches,
+) -> anyhow::Result<BTreeMap<String, u64>> {
+    let of_process = |status: &CacheStatus| {
+        let mut by_age =
+            Vec::from_iter(status.by_age.iter().map(|part| (part.age_millis, part.bytes)));
+        let listed = by_age.iter().map(|(_, bytes)| bytes).sum::<u64>() + status.unevictable_bytes;
+        // The rest has come since the process has last surveyed its files.
+        by_age.push((0, status.bytes.saturating_sub(listed)));
+        Usage { unevictable: status.unevictable_bytes, by_age, is_running: true }
+    };
+    let of_seal = |seal: &Seal| {
+        let age = seal.sealed_at.elapsed().map_or(0, |age| age.as_millis() as u64);
+        Usage { unevictable: seal.unlogged, by_age: vec![(age, seal.pages)], is_running: false }
+    };
+    let usages = caches.running.values().map(of_process).chain(caches.seals.values().map(of_seal));
+
+    let total = describe(caches).iter().map(|cache| cache.status.bytes).sum();
+    let budget = budget.min(disk_space(endpoints)?.room_for_caches(total));
+    let mut shares = budget::shares(budget, &usages.collect::<Vec<_>>());
+
+    for (seal, share) in caches.seals.values_mut().zip(shares.split_off(caches.running.len())) {
+        shrink(seal, share.saturating_sub(seal.unlogged));
+    }
+    Ok(caches.running.keys().cloned().zip(shares).collect())
+}
+
+/// Deletes sealed pages until they take no more than `bytes`. The largest files go first, so that
+/// the system catalogs stay longest.
+fn shrink(seal: &mut Seal, bytes: u64) {
+    if seal.pages <= bytes {
+        return;
+    }
+
+    let mut files = files_in(&compute_ctl::sealed_pages(&seal.local_dir));
+    files.sort_unstable();
+    seal.pages = files.iter().map(|(bytes, _)| bytes).sum();
+    while seal.pages > bytes
+        && let Some((freed, path)) = files.pop()
+    {
+        // A start may have taken it meanwhile.
+        let _ = fs::remove_file(path);
+        seal.pages -= freed;
+    }
+}
+
+/// The files in `dir`, each with the space that it takes.
+fn files_in(dir: &Path) -> Vec<(u64, PathBuf)> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| Some((entry.metadata().ok()?.blocks() * 512, entry.path())))
+        .collect()
+}
+
+fn describe(caches: &Caches) -> Vec<ProcessCache> {
+    let running = caches
+        .running
+        .iter()
+        .map(|(id, status)| (id, true, CacheStatus { by_age: Vec::new(), ..status.clone() }));
+    let sealed = caches.seals.iter().map(|(id, seal)| {
+        let bytes = seal.pages + seal.unlogged;
+        (
+            id,
+            false,
+            CacheStatus { bytes, unevictable_bytes: seal.unlogged, ..CacheStatus::default() },
+        )
+    });
+
+    let describe = |(id, running, status): (&String, _, _)| ProcessCache {
+        process: id.clone(),
+        node: None,
+        running,
+        status,
+    };
+    running.chain(sealed).map(describe).filter(|cache| cache.status.bytes > 0).collect()
+}

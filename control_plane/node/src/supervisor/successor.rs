@@ -1,0 +1,95 @@
+//! Copies layers ahead while this is the node that would get the pageserver, so that a failover
+//! begins with a warm disk, and a database that fits then outlasts an outage of the object store.
+//!
+//! Nothing here is durable or required.
+
+use std::path::Path;
+use std::time::Duration;
+
+use catalog::roles::PAGESERVER;
+use pageserver::mirror;
+use parking_lot::Mutex;
+use planner::decisions::placement::{Placer, Subject};
+use planner::observed::view::View;
+use tokio::time::{Instant, sleep};
+use types::TimelineId;
+
+use crate::shared::state::SharedState;
+
+/// The interval between checks of the view and of the share.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between readings of the manifests. The pageserver uploads about as often.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The copies of a node that does not have the pageserver, as a part of its budget.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Copies {
+    /// What they take.
+    pub bytes: u64,
+    /// What they may take.
+    pub share: u64,
+    /// Whether this node would get the pageserver. If not, its copies stay until they are displaced.
+    pub is_next: bool,
+}
+
+/// Keeps `copies` up to date for as long as the node runs.
+pub async fn run(state: &SharedState, copies: &Mutex<Copies>) {
+    let node = &state.node;
+    let dir = state.cluster.process_dir(PAGESERVER).join("data").join(pageserver::LAYERS_DIR);
+    let is_owner = |view: &View| view.pageserver() == Some(node.id());
+
+    loop {
+        node.until(|view| (!is_owner(view)).then_some(())).await;
+        tokio::select! {
+            () = node.until(|view| is_owner(view).then_some(())) => {}
+            () = keep_copying(state, &dir, copies) => {}
+        }
+        *copies.lock() = Copies::default();
+    }
+}
+
+async fn keep_copying(state: &SharedState, dir: &Path, copies: &Mutex<Copies>) {
+    let mut updated: Option<(Instant, Vec<TimelineId>)> = None;
+    let mut has_share = false;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if state.processes.is_running(PAGESERVER) {
+            continue;
+        }
+
+        let share =
+            if std::mem::replace(&mut has_share, true) { copies.lock().share } else { u64::MAX };
+        let bytes = mirror::trim(dir, share).await;
+        let wanted = wanted_timelines(state).filter(|_| !state.bucket.is_local());
+        let was_next = {
+            let mut copies = copies.lock();
+            copies.bytes = bytes;
+            std::mem::replace(&mut copies.is_next, wanted.is_some())
+        };
+
+        // The budget gives a share only to a node that has said that it is next.
+        let Some(timelines) = wanted.filter(|_| was_next) else { continue };
+        if updated
+            .as_ref()
+            .is_some_and(|(at, same)| *same == timelines && at.elapsed() < UPDATE_INTERVAL)
+        {
+            continue;
+        }
+        let tenant_id = state.cluster.settings.tenant_id;
+        if let Err(error) = mirror::update(&*state.bucket, tenant_id, &timelines, dir, share).await
+        {
+            tracing::debug!(%error, "layers were not copied ahead");
+        }
+        updated = Some((Instant::now(), timelines));
+    }
+}
+
+/// The timelines of all endpoints that should run, if this node would get the pageserver.
+fn wanted_timelines(state: &SharedState) -> Option<Vec<TimelineId>> {
+    state.node.decide(|view, history, now| {
+        let placer = Placer::new(view, history, now);
+        let (next, _) = placer.choose_except(Subject::Pageserver, Some(view.pageserver()?))?;
+        let timelines = view.wanted_endpoints().map(|(branch, _)| branch.timeline_id);
+        (next == view.own_id).then(|| timelines.collect())
+    })
+}

@@ -1,0 +1,95 @@
+//! Shares out a node's budget of local disk among its caches: those of running endpoints, what
+//! stopped endpoints have sealed, and the pageserver's copies of layers.
+//!
+//! The bytes that were used last stay, whichever cache they are in. A part of the budget is left
+//! free and split among the running processes. A busy one fills its part, and at the next round its
+//! new bytes displace the oldest of all.
+
+/// The part of the budget that is left for growth is one in this many.
+const GROWTH_DIVISOR: u64 = 16;
+
+/// What one cache holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Bytes that it cannot give up.
+    pub unevictable: u64,
+    /// The others: how long ago some were last used, and how many they are.
+    pub by_age: Vec<(u64, u64)>,
+    /// Whether it can grow.
+    pub is_running: bool,
+}
+
+/// The most that each of `caches` may hold until the next round.
+///
+/// Bytes that cannot be evicted count for at most three quarters of the budget. Beyond that their
+/// cache exceeds its share, and the others go on with the last quarter.
+pub fn shares(budget: u64, caches: &[Usage]) -> Vec<u64> {
+    let unevictable: u128 = caches.iter().map(|cache| u128::from(cache.unevictable)).sum();
+    let counted = unevictable.min(u128::from(budget / 4 * 3));
+    let fixed =
+        |cache: &Usage| (u128::from(cache.unevictable) * counted / unevictable.max(1)) as u64;
+    let mut shares: Vec<u64> = caches.iter().map(fixed).collect();
+
+    let mut parts = Vec::new();
+    for (index, cache) in caches.iter().enumerate() {
+        parts.extend(cache.by_age.iter().map(|(age, bytes)| (*age, index, *bytes)));
+    }
+    parts.sort_unstable();
+
+    let for_growth = budget / GROWTH_DIVISOR;
+    let mut left = budget - for_growth - counted as u64;
+    for (_, index, bytes) in parts {
+        let kept = bytes.min(left);
+        shares[index] += kept;
+        left -= kept;
+    }
+
+    let running = caches.iter().filter(|cache| cache.is_running).count() as u64;
+    for (share, _) in shares.iter_mut().zip(caches).filter(|(_, cache)| cache.is_running) {
+        *share += (left + for_growth) / running;
+    }
+    shares
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cache(is_running: bool, unevictable: u64, by_age: &[(u64, u64)]) -> Usage {
+        Usage { unevictable, by_age: by_age.to_vec(), is_running }
+    }
+
+    #[test]
+    fn what_is_not_used_is_split_among_those_that_run() {
+        let caches =
+            [cache(true, 0, &[(5, 100)]), cache(true, 0, &[]), cache(false, 0, &[(9, 500)])];
+        assert_eq!(shares(1600, &caches), [600, 500, 500]);
+        assert!(shares(1600, &[]).is_empty());
+    }
+
+    #[test]
+    fn a_busy_cache_displaces_the_oldest_bytes_of_all() {
+        let mut held = [0, 700, 800];
+        let mut rounds = Vec::new();
+        for _ in 0..40 {
+            let caches = [
+                cache(true, 0, &[(0, held[0])]),
+                cache(true, 0, &[(60, held[1])]),
+                cache(false, 0, &[(3600, held[2])]),
+            ];
+            let shares = shares(1600, &caches);
+            assert!(shares.iter().sum::<u64>() <= 1600, "{shares:?}");
+            held = [shares[0], held[1].min(shares[1]), held[2].min(shares[2])];
+            rounds.push(held);
+        }
+
+        assert!(rounds.iter().all(|held| held[1] == 700 || held[2] == 0), "{rounds:?}");
+        assert_eq!(held, [1550, 50, 0]);
+    }
+
+    #[test]
+    fn unlogged_tables_leave_a_part_of_the_budget_to_the_others() {
+        let caches = [cache(true, u64::MAX, &[]), cache(true, 0, &[(1, 1000)])];
+        assert_eq!(shares(1600, &caches), [1250, 350]);
+    }
+}

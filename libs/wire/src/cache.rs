@@ -1,0 +1,96 @@
+//! The caches on a node's local disk. Each second the node gives every compute and the pageserver
+//! its share of the budget with `PUT /v1/cache`, and learns from the answer how the share is used.
+//!
+//! A role whose node is dead keeps its last share. Every role also watches the disk itself.
+
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use types::DiskSpace;
+use utoipa::ToSchema;
+
+/// Body of `PUT /v1/cache`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CacheShare {
+    /// The most that the cache may take.
+    pub bytes: u64,
+}
+
+/// The cache of one process. Its counts begin with the process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CacheStatus {
+    /// The space that it takes.
+    pub bytes: u64,
+    /// The most that it may take at the moment, by its share and by the free space of the disk.
+    pub limit_bytes: u64,
+    /// The part of `bytes` that exists nowhere else, and cannot be evicted.
+    pub unevictable_bytes: u64,
+    /// Reads that the local disk has answered.
+    pub hits: u64,
+    /// Reads that had to wait for the pageserver, or for the object store.
+    pub misses: u64,
+    /// The space that evictions have freed.
+    pub evicted_bytes: u64,
+    /// The evictable bytes, by the time since their last use. Only `PUT /v1/cache` lists them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub by_age: Vec<AgedBytes>,
+}
+
+/// One cache of a node, as its status lists it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ProcessCache {
+    /// The id of the process that it belongs to.
+    pub process: String,
+    /// The name of its node, if the cluster has several hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// If not, these are the pages that the process has sealed when it stopped.
+    pub running: bool,
+    /// Its figures.
+    #[serde(flatten)]
+    pub status: CacheStatus,
+}
+
+/// A part of a cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AgedBytes {
+    /// Milliseconds since it was last used.
+    pub age_millis: u64,
+    /// The space that it takes.
+    pub bytes: u64,
+}
+
+impl CacheStatus {
+    /// Its figures for Prometheus, with names that begin with `prefix`.
+    pub fn metrics(&self, prefix: &str) -> String {
+        let metrics = [
+            ("bytes", "gauge", "Local disk that the cache takes", self.bytes),
+            ("limit_bytes", "gauge", "The most that the cache may take", self.limit_bytes),
+            ("unevictable_bytes", "gauge", "What cannot be evicted", self.unevictable_bytes),
+            ("hits_total", "counter", "Reads that the local disk has answered", self.hits),
+            ("misses_total", "counter", "Reads that it has not", self.misses),
+            (
+                "evicted_bytes_total",
+                "counter",
+                "Space that evictions have freed",
+                self.evicted_bytes,
+            ),
+        ];
+        let render = |(name, kind, help, value)| {
+            let name = format!("{prefix}_cache_{name}");
+            format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+        };
+        metrics.map(render).concat()
+    }
+}
+
+/// The file system that `path` is on, or would be on if it were created.
+pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
+    let disk = rustix::fs::statvfs(path.ancestors().find(|dir| dir.exists()).unwrap_or(path))?;
+    Ok(DiskSpace {
+        size: disk.f_blocks.saturating_mul(disk.f_frsize),
+        free: disk.f_bavail.saturating_mul(disk.f_frsize),
+    })
+}
