@@ -432,6 +432,15 @@ impl Hosts {
         ]);
     }
 
+    /// Loses the packets that reach `host` from the object store, but not those of clients.
+    pub fn cut_store(&self, host: usize) {
+        let rule = format!("ip saddr {OUTSIDE} tcp dport != 5432 drop;");
+        self.namespaces[&host].run(&[
+            "nft",
+            &format!("table inet cut {{ chain input {{ type filter hook input priority 0; {rule} }}; }}"),
+        ]);
+    }
+
     /// Ends all cuts.
     pub fn heal(&self) {
         self.namespaces.values().for_each(|namespace| namespace.run(&["nft", "flush ruleset"]));

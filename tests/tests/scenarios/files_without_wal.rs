@@ -107,6 +107,8 @@ async fn no_number_comes_twice_and_no_index_breaks() {
 
     assert_ne!(in_copy("SELECT nextval('down')"), first);
     cluster.varve(&["endpoint", "restart"]);
+    assert_eq!(cluster.sql("main", through_index), "2");
+    cluster.kill("endpoint-main");
     assert_eq!(cluster.sql("main", through_index), "1");
 }
 

@@ -56,14 +56,10 @@ fn prepare(cluster: &Cluster) -> String {
     cluster.sql("main", DIGEST)
 }
 
-fn check(cluster: &Cluster, digest: &str) {
+fn check(cluster: &Cluster, digest: &str, unlogged_rows: &str) {
     assert_eq!(cluster.sql("main", DIGEST), digest);
-    assert_eq!(
-        cluster.sql("main", "SELECT count(*) FROM scratch"),
-        "0",
-        "unlogged tables are emptied on every stop"
-    );
-    cluster.sql("main", "INSERT INTO scratch VALUES (1)");
+    assert_eq!(cluster.sql("main", "SELECT count(*) FROM scratch"), unlogged_rows);
+    cluster.sql("main", "INSERT INTO scratch VALUES (0)");
     cluster.sql("main", "SET enable_seqscan = off; SELECT * FROM spread WHERE g = 4999");
     let next: i64 = cluster.sql("main", "SELECT nextval('s')").parse().expect("a number");
     assert!((41..=200).contains(&next), "a sequence may leave a gap and never repeats: {next}");
@@ -83,10 +79,10 @@ fn data_survives_clean_and_unclean_stops() {
     let digest = prepare(&cluster);
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.sql("main", "SHOW work_mem"), "5MB");
-    check(&cluster, &digest);
+    check(&cluster, &digest, "1000");
 
     cluster.lose("endpoint-main");
-    check(&cluster, &digest);
+    check(&cluster, &digest, "0");
 
     cluster.sql("main", "COMMIT PREPARED 'half'");
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM child"), "52");

@@ -106,10 +106,12 @@ fn differences(output_dir: &Path) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_regression_suite_passes_and_all_of_it_comes_back() {
     let cluster = Cluster::start(&[]);
-    // So few buffers that most pages are written out, and read again, many times.
+    // So little room that most pages are written out, evicted and read again, many times.
+    cluster.limit_caches(4);
     cluster.configure("compute", "settings = { shared_buffers = \"8MB\" }");
     let mut target = Target { cluster: &cluster, url: cluster.url("main") };
     target.run("pg_regress", "regress", "parallel_schedule");
+    assert!(cluster.cache_figure("endpoint-main", "evicted_bytes") > 100 << 20);
     pages::compare_all(&cluster, &target.database("regression")).await;
 
     let before = target.dump();
@@ -130,6 +132,7 @@ async fn the_regression_suite_passes_and_all_of_it_comes_back() {
 #[test]
 fn the_isolation_suite_passes() {
     let cluster = Cluster::start(&[]);
+    cluster.limit_caches(4);
     let target = Target { cluster: &cluster, url: cluster.url("main") };
     target.run("pg_isolation_regress", "isolation", "isolation_schedule");
 }

@@ -19,9 +19,11 @@ use wire::pages::Reason;
 use wire::problems::Problems;
 
 use super::*;
+use crate::endpoint::cache::Cache;
 use crate::files::data_directory::{DataDirectory, PagedFile};
 use crate::page_client::{PageClientError, PageSource};
 
+mod eviction;
 mod postgres;
 
 const FILE: FileTag = FileTag::new(1663, 5, 16384, Fork::Main);
@@ -70,9 +72,10 @@ impl PageSource for Fake {
 }
 
 /// A mount of one paged file, and what it needs.
-struct Setup {
+struct Setup<F = Fake> {
     mounted: Mounted,
-    fake: Arc<Fake>,
+    fake: Arc<F>,
+    cache: Arc<Cache>,
     dir: tempfile::TempDir,
 }
 
@@ -80,8 +83,10 @@ impl Setup {
     async fn new(blocks: BlockNumber) -> Setup {
         Setup::with_cache(blocks, |_| ()).await
     }
+}
 
-    async fn with_cache(blocks: BlockNumber, prepare: impl FnOnce(&Path)) -> Setup {
+impl<F: PageSource + Default + 'static> Setup<F> {
+    async fn with_cache(blocks: BlockNumber, prepare: impl FnOnce(&Path)) -> Setup<F> {
         available().expect("these tests need FUSE");
 
         let dir = tempfile::tempdir().unwrap();
@@ -110,9 +115,9 @@ impl Setup {
             ..DataDirectory::default()
         };
 
-        let fake = Arc::new(Fake::default());
+        let (fake, cache) = (Arc::new(F::default()), options.cache.clone());
         let mounted = mount(options, directory, fake.clone()).await.unwrap();
-        Setup { mounted, fake, dir }
+        Setup { mounted, fake, cache, dir }
     }
 
     /// Runs `work` on the mounted files, on a thread that may block.
@@ -382,7 +387,7 @@ async fn a_full_disk_still_takes_what_was_written() {
         .unwrap();
     };
     // 64 of the 96 MiB are the reserve, and the file has 40.
-    let setup = Setup::with_cache(5120, small_disk).await;
+    let setup: Setup = Setup::with_cache(5120, small_disk).await;
 
     let work = |mount: &Path| {
         for _ in 0..2 {

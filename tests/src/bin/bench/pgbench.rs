@@ -38,11 +38,20 @@ fn rate(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> f64 {
     // On a busy machine a single second can be over before all clients are connected.
     let length =
         if seconds > 1 { format!("--time={seconds}") } else { "--transactions=5".to_owned() };
+    rate_for(url, &length, clients, arguments)
+}
+
+/// Lookups by four clients in their first second.
+pub fn first_second(bench: &Bench, url: &str) -> f64 {
+    if bench.size.seconds > 1 { rate_for(url, "--time=1", 4, &["-S"]) } else { rate(url, 1, 4, &["-S"]) }
+}
+
+fn rate_for(url: &str, length: &str, clients: u32, arguments: &[&str]) -> f64 {
     let clients = format!("--client={clients}");
 
     let text = postgres_tool(
         "pgbench",
-        &[&["-n", "-M", "prepared", "-j", "2", &clients, &length], arguments, &[url]].concat(),
+        &[&["-n", "-M", "prepared", "-j", "2", &clients, length], arguments, &[url]].concat(),
     );
 
     let line = text

@@ -11,6 +11,9 @@ use crate::table::{Bench, Goal, Work};
 use crate::{median, microseconds};
 
 const SCAN: &str = "SELECT sum(abalance) FROM pgbench_accounts";
+/// Reads the table and its index.
+const READ_ALL: &str = "SELECT sum(abalance) FROM pgbench_accounts; SET enable_seqscan = off; \
+                        SELECT count(aid) FROM pgbench_accounts";
 
 /// Lookups in a table that is larger than Postgres's buffers, and all in the kernel's cache.
 pub fn warm(bench: &Bench, servers: &Servers) {
@@ -21,13 +24,41 @@ pub fn warm(bench: &Bench, servers: &Servers) {
     pgbench::compare(bench, servers, &script, &[(1, 0.97), (4, 0.97)]);
 }
 
-/// Varve's endpoint is restarted before each run, and so has no page. Stock Postgres is restarted,
-/// and the kernel forgets its files.
+/// What Varve's endpoint has on its disk at the start of a run.
+#[derive(Clone, Copy)]
+enum Start {
+    /// All pages: it was stopped cleanly.
+    Warm,
+    /// None: it was killed.
+    Killed,
+    /// None: it was stopped cleanly, and its seal was deleted.
+    Empty,
+}
+
+/// Ends the endpoint, and starts it again. Returns its URL.
+fn restart(cluster: &Cluster, start: Start) -> String {
+    match start {
+        Start::Killed => cluster.kill("endpoint-main"),
+        Start::Warm => {
+            query(&cluster.url("main"), READ_ALL);
+            cluster.varve(&["endpoint", "stop"]);
+        }
+        Start::Empty => {
+            let process = cluster.process("endpoint-main");
+            cluster.varve(&["endpoint", "stop"]);
+            let sealed = format!("{}.sealed", process["local_dir"].as_str().expect("a directory"));
+            std::fs::remove_dir_all(sealed).expect("a seal");
+        }
+    }
+    cluster.url("main")
+}
+
+/// Varve's endpoint is restarted before each run. Stock Postgres is restarted too, and the kernel
+/// forgets its files.
 pub fn cold(bench: &Bench, servers: &Servers) {
-    let compare = |work, read: &dyn Fn(&str, usize) -> f64| {
+    let compare = |start, work, read: &dyn Fn(&str, usize) -> f64| {
         let varve = |round| {
-            servers.cluster.varve(&["endpoint", "stop"]);
-            let url = servers.cluster.url("main");
+            let url = restart(&servers.cluster, start);
             bench.measure(|| read(&url, round))
         };
         let stock = |round| {
@@ -47,15 +78,14 @@ pub fn cold(bench: &Bench, servers: &Servers) {
         bench.block_on(client.batch_execute(SCAN)).expect("a sum");
         bytes / microseconds(start.elapsed())
     };
-    compare(
-        Work {
-            name: format!("cold scan of {:.1} GB", bytes / 1e9),
-            unit: "MB/s",
-            peer,
-            goal: Goal::RatioAtLeast(1.0),
-        },
-        &scan,
-    );
+    let work = |name: &str, unit, ratio| Work { name: name.into(), unit, peer, goal: Goal::RatioAtLeast(ratio) };
+    let size = format!("scan of {:.1} GB", bytes / 1e9);
+    compare(Start::Warm, work(&format!("{size} after a clean restart"), "MB/s", 0.9), &scan);
+    compare(Start::Empty, work(&format!("{size} with an empty cache"), "MB/s", 0.7), &scan);
+
+    let first_second = |url: &str, _| pgbench::first_second(bench, url);
+    compare(Start::Warm, work("first second after a clean restart", "tps", 0.9), &first_second);
+    compare(Start::Killed, work("first second after kill -9", "tps", 0.6), &first_second);
 
     let rows = servers.scale as usize * pgbench::ACCOUNTS;
     let lookups = |url: &str, round| {
@@ -75,6 +105,7 @@ pub fn cold(bench: &Bench, servers: &Servers) {
         microseconds(median((0..bench.size.samples).map(one).collect()))
     };
     compare(
+        Start::Empty,
         Work { name: "cold SELECT by key".into(), unit: "µs", peer, goal: Goal::AtMost(300.0) },
         &lookups,
     );

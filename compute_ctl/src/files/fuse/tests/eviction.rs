@@ -1,0 +1,145 @@
+//! Real mounts with a small cache, over a pageserver that has what was logged.
+
+use pgformat::{Page, page};
+use wire::pages::Versions;
+
+use super::*;
+
+const BLOCKS: BlockNumber = 1024;
+const SHARE: u64 = 1 << 20;
+const LOGGED_AT: Lsn = Lsn(1 << 24);
+
+/// Has every block as it was logged at one LSN, and no block before that is set.
+#[derive(Default)]
+struct Log(Mutex<Option<Lsn>>);
+
+fn logged_page(block: BlockNumber, lsn: Lsn) -> Page {
+    let mut content = remote_page(FileTag { rel: lsn.0 as u32, ..FILE }, block);
+    page::set_lsn(&mut content, lsn);
+    content
+}
+
+/// The page as Postgres writes it, with a hint in each half.
+fn written_page(block: BlockNumber) -> Page {
+    let mut content = logged_page(block, LOGGED_AT);
+    content[100] ^= 1;
+    content[5000] ^= 1;
+    content
+}
+
+#[async_trait]
+impl PageSource for Log {
+    async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], since: Lsn) -> Result<Bytes, PageClientError> {
+        assert!(since >= LOGGED_AT, "a restarted pageserver could answer with older pages");
+        Ok(self.get_versions(file, blocks, since).await?.pages)
+    }
+
+    async fn get_versions(&self, _: FileTag, blocks: &[BlockNumber], _: Lsn) -> Result<Versions, PageClientError> {
+        let version = *self.0.lock();
+        let page = |block: &BlockNumber| version.map_or([0; BLOCK_SIZE], |lsn| logged_page(*block, lsn));
+        Ok(Versions {
+            lsn: version.unwrap_or(LOGGED_AT),
+            changed_at: vec![version; blocks.len()],
+            pages: blocks.iter().flat_map(page).collect(),
+        })
+    }
+
+    fn read_lsn(&self) -> Lsn {
+        LOGGED_AT
+    }
+
+    async fn keep_slots(&self, _: Bytes) -> Result<(), PageClientError> {
+        unreachable!("nobody is told of slots")
+    }
+}
+
+/// Writes a new table that is eight times as large as the cache.
+async fn with_table(version: Option<Lsn>) -> Setup<Log> {
+    let setup = Setup::<Log>::with_cache(0, |_| ()).await;
+    *setup.fake.0.lock() = version;
+    setup.cache.set_share(SHARE);
+
+    let write = |mount: &Path| {
+        let path = mount.join("base/5/20000");
+        fs::write(&path, Vec::from_iter((0..BLOCKS).flat_map(written_page))).unwrap();
+        forget_cached(&open(&path));
+    };
+    setup.blocking(write).await;
+    setup
+}
+
+async fn until(setup: &Setup<Log>, holds: impl Fn(&Cache) -> bool) {
+    let waiting = async {
+        while !holds(&setup.cache) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let waited = tokio::time::timeout(Duration::from_secs(60), waiting).await;
+    assert!(waited.is_ok(), "{:?}", setup.cache.status());
+}
+
+async fn read_page(setup: &Setup<Log>, block: BlockNumber) -> std::io::Result<Page> {
+    let read = move |mount: &Path| {
+        let mut content = [0; BLOCK_SIZE];
+        let file = File::open(mount.join("base/5/20000"))?;
+        file.read_exact_at(&mut content, u64::from(block) * BLOCK_SIZE as u64).map(|()| content)
+    };
+    setup.blocking(read).await
+}
+
+/// Hazards H-S24 and H-S25.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn written_pages_go_once_the_pageserver_has_them_and_come_back_exactly() {
+    let setup = with_table(None).await;
+    until(&setup, |cache| cache.status().unevictable_bytes > 6 * SHARE).await;
+    assert_eq!(setup.cache.status().evicted_bytes, 0, "absent is not zeros");
+
+    *setup.fake.0.lock() = Some(LOGGED_AT);
+    until(&setup, |cache| cache.bytes() <= SHARE).await;
+    let files = fs::read_dir(setup.dir.path().join("cache")).unwrap();
+    let blocks = files.map(|file| std::os::unix::fs::MetadataExt::blocks(&file.unwrap().metadata().unwrap()));
+    assert!(blocks.sum::<u64>() * 512 < 2 * SHARE, "the disk has its space back");
+
+    for block in 0..BLOCKS {
+        assert!(read_page(&setup, block).await.unwrap() == written_page(block), "{block}");
+    }
+    setup.mounted.unmount().await.unwrap();
+}
+
+/// Hazard H-S25.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_newer_version_replaces_a_difference_and_another_mismatch_ends_the_mount() {
+    let setup = with_table(Some(LOGGED_AT)).await;
+    setup.cache.set_share(0);
+    until(&setup, |cache| cache.bytes() < SHARE / 4).await;
+
+    let later = Lsn(2 * LOGGED_AT.0);
+    *setup.fake.0.lock() = Some(later);
+    assert!(read_page(&setup, 500).await.unwrap() == logged_page(500, later));
+
+    // Other bytes, and no later change that would explain them.
+    *setup.fake.0.lock() = Some(Lsn(LOGGED_AT.0 - 8));
+    assert!(read_page(&setup, 900).await.is_err());
+    assert!(setup.mounted.failed().await.contains("cannot be restored"));
+    setup.mounted.unmount().await.unwrap();
+}
+
+/// Hazard H-S26.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_kernel_keeps_no_half_of_a_page_whose_difference_is_forgotten() {
+    let setup = with_table(Some(LOGGED_AT)).await;
+    setup.cache.set_share(0);
+    until(&setup, |cache| cache.bytes() < SHARE / 4).await;
+    assert!(read_page(&setup, 500).await.unwrap() == written_page(500));
+
+    let drop_second_half = |mount: &Path| {
+        let (file, half) = (open(&mount.join("base/5/20000")), std::num::NonZero::new(4096));
+        fadvise(&file, 500 * BLOCK_SIZE as u64 + 4096, half, Advice::DontNeed).unwrap();
+    };
+    setup.blocking(drop_second_half).await;
+    setup.mounted.forget_differences(u64::MAX, LOGGED_AT).await;
+
+    assert!(setup.cache.bytes() <= 4096, "only PG_VERSION is left");
+    assert!(read_page(&setup, 500).await.unwrap() == logged_page(500, LOGGED_AT));
+    setup.mounted.unmount().await.unwrap();
+}

@@ -1,0 +1,156 @@
+//! Databases that are larger than the local disk, and statements that fill it.
+
+use std::time::Duration;
+
+use harness::{Cluster, Disk, Hosts, eventually, in_own_network, postgres_tool, query};
+use tokio_postgres::Client;
+
+const MAIN: &str = "endpoint-main";
+
+/// Makes the kernel forget the pages of the mount, so that the next read goes to the compute.
+fn drop_kernels_cache(cluster: &Cluster) {
+    let local_dir = cluster.process(MAIN)["local_dir"].as_str().expect("a directory").to_owned();
+    for entry in std::fs::read_dir(format!("{local_dir}/data/base/5")).expect("a database").flatten() {
+        if let Ok(file) = std::fs::File::open(entry.path()) {
+            file.sync_all().expect("its pages are written");
+            // SAFETY: a plain system call on a descriptor that `file` owns.
+            unsafe { libc::posix_fadvise(std::os::fd::AsRawFd::as_raw_fd(&file), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        }
+    }
+}
+
+async fn number(client: &Client, sql: &str) -> i64 {
+    client.query_one(sql, &[]).await.expect("a row").get(0)
+}
+
+/// Hazards H-S24, H-S25 and H-S26. With data checksums, Postgres would notice a page that is put
+/// together wrongly.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_sees_its_own_rows_rightly_although_their_pages_are_evicted() {
+    let cluster = Cluster::start(&["--data-checksums"]);
+    cluster.limit_caches(4);
+    cluster.configure("compute", "settings = { shared_buffers = \"1MB\" }");
+    let url = cluster.url("main");
+    let client = Cluster::connect(&url).await.expect("a connection");
+
+    // Only command ids, which WAL leaves out, tell the cursor which rows it sees.
+    let changes = "BEGIN; CREATE TABLE t (id int, v int, pad text);
+        INSERT INTO t SELECT i, 1, repeat(md5(i::text), 10) FROM generate_series(1, 30000) i;
+        DECLARE before CURSOR FOR SELECT sum(v) FROM t; UPDATE t SET v = 2; CHECKPOINT";
+    client.batch_execute(changes).await.expect("a table of 22 MB");
+    drop_kernels_cache(&cluster);
+    eventually("it is evicted", || {
+        cluster.cache_figure(MAIN, "evicted_bytes") > 15 << 20 && cluster.cache_figure(MAIN, "bytes") < 8 << 20
+    });
+    assert_eq!(number(&client, "FETCH before").await, 30_000);
+    assert_eq!(number(&client, "SELECT sum(v) FROM t").await, 60_000);
+
+    // Each of these writes pages before their WAL, or cuts evicted ones off.
+    for sql in [
+        "COMMIT",
+        "CREATE INDEX ON t USING gin ((ARRAY[id, id % 7])); CREATE UNIQUE INDEX ON t (id)",
+        "DELETE FROM t WHERE id > 20000",
+        "VACUUM t",
+        "INSERT INTO t SELECT i, 2, 'late' FROM generate_series(20001, 30000) i",
+        "CREATE DATABASE copy STRATEGY file_copy",
+        "CHECKPOINT",
+    ] {
+        client.batch_execute(sql).await.expect(sql);
+    }
+    drop_kernels_cache(&cluster);
+    eventually("the cache is small again", || cluster.cache_figure(MAIN, "bytes") < 8 << 20);
+
+    client.batch_execute("SET enable_seqscan = off").await.expect("a setting");
+    let through_gin = "SELECT count(*) FROM t WHERE ARRAY[id, id % 7] @> ARRAY[0]";
+    assert_eq!(number(&client, through_gin).await, 30_000 / 7);
+    postgres_tool("pg_amcheck", &["--heapallindexed", "--install-missing", &url]);
+    let copy = format!("{}/copy", url.rsplit_once('/').expect("a database").0);
+    postgres_tool("pg_amcheck", &["--install-missing", &copy]);
+}
+
+/// Hazard H-S26.
+#[test]
+fn differences_are_forgotten_when_no_transaction_needs_them() {
+    let cluster = Cluster::start(&[]);
+    cluster.limit_caches(1);
+    // One row in each page, and a hint bit in each: 200 chunks, whose differences take 800 KiB.
+    cluster.sql(
+        "main",
+        "CREATE TABLE t (i int, pad char(500) DEFAULT '') WITH (fillfactor = 10, autovacuum_enabled \
+         = off); INSERT INTO t SELECT generate_series(1, 6400)",
+    );
+    cluster.sql("main", "SELECT count(*) FROM t; CHECKPOINT");
+    drop_kernels_cache(&cluster);
+
+    eventually("next to nothing is left", || {
+        cluster.cache_figure(MAIN, "evicted_bytes") > 49 << 20
+            && cluster.cache_figure(MAIN, "unevictable_bytes") < 700 << 10
+    });
+    assert_eq!(cluster.sql("main", "SELECT sum(i) FROM t"), "20483200");
+}
+
+/// Hazard H-S28.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_that_fills_the_disk_fails_and_no_other_session_notices() {
+    let store = tempfile::tempdir().expect("a directory");
+    let store = store.path().display().to_string();
+    let cluster = Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
+    let url = cluster.url("main");
+    let other = Cluster::connect(&url).await.expect("a connection");
+    other.batch_execute("CREATE TABLE t (i int)").await.expect("a table");
+
+    let rows = "SELECT repeat('x', 1900) || generate_series(1, 1000000)";
+    for statement in [
+        format!("WITH wide AS MATERIALIZED ({rows}) SELECT count(*) FROM wide"),
+        format!("CREATE UNLOGGED TABLE wide AS {rows}"),
+    ] {
+        let filler = Cluster::connect(&url).await.expect("a connection");
+        let committing = async {
+            loop {
+                other.batch_execute("INSERT INTO t VALUES (1)").await.expect("a commit");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let outcome = tokio::select! {
+            outcome = filler.batch_execute(&statement) => outcome,
+            () = committing => unreachable!("it commits for ever"),
+        };
+
+        let error = outcome.expect_err("2 GB do not fit");
+        assert!(error.as_db_error().is_some(), "{error:?}");
+        other.batch_execute("INSERT INTO t VALUES (2)").await.expect("a commit");
+        eventually("the disk has room again", || cluster.problems() == "[]");
+    }
+}
+
+#[test]
+fn a_database_that_fits_is_read_without_the_store_even_after_a_failover() {
+    in_own_network(async {
+        let mut hosts = Hosts::start(3).await;
+        let sql = |hosts: &Hosts, sql: &str| query(&hosts.url(hosts.running()[0]), sql);
+        sql(&hosts, "CREATE TABLE t AS SELECT generate_series(1, 200000) i");
+        let copies = |hosts: &Hosts, host: usize| {
+            let status = hosts.status(host);
+            let mut caches = status["caches"].as_array().into_iter().flatten();
+            let own = caches.find(|cache| cache["process"] == "pageserver" && cache["node"] == format!("n{host}"));
+            own.and_then(|cache| cache["bytes"].as_u64()).unwrap_or(0)
+        };
+
+        let lost = hosts.host_of("pageserver");
+        let others = Vec::from_iter((1..=3).filter(|host| *host != lost));
+        eventually("another node has copies", || others.iter().any(|host| copies(&hosts, *host) > 0));
+        let next = others.iter().copied().max_by_key(|host| copies(&hosts, *host));
+
+        hosts.kill(lost);
+        hosts.commit_through(others[0]).await;
+        eventually("the pageserver has moved", || Some(hosts.host_of("pageserver")) == next);
+        eventually("it has the branch", || {
+            hosts.status(others[0])["timelines"][0]["pageserver"]["state"] == "active"
+        });
+
+        let session = Cluster::connect(&hosts.url(others[0])).await.expect("a connection");
+        others.iter().for_each(|host| hosts.cut_store(*host));
+        // Neither the endpoint nor the pageserver has read these pages before.
+        assert!(number(&session, "SELECT count(*) FROM pg_description").await > 1000);
+    });
+}

@@ -1,0 +1,130 @@
+//! What a start takes over from the last compute: sealed pages, unlogged tables, the working set.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use harness::{Cluster, disk_bytes, eventually};
+
+const MAIN: &str = "endpoint-main";
+/// About 10 MB.
+const TABLE: &str = "CREATE TABLE t AS SELECT i, repeat(md5(i::text), 10) FROM generate_series(1, 30000) i";
+const DIGEST: &str = "SELECT md5(string_agg(t::text, '' ORDER BY i)) FROM t";
+const UNLOGGED: &str = "CREATE UNLOGGED TABLE u (id serial PRIMARY KEY, p point); CREATE INDEX ON u USING gist (p)";
+const MORE_ROWS: &str = "INSERT INTO u (p) SELECT point(i, i) FROM generate_series(1, 5000) i";
+const THROUGH_INDEX: &str = "SET enable_seqscan = off; SELECT count(*) FROM u WHERE p <@ box '(0,0),(9999,9999)'";
+
+fn local_dir(cluster: &Cluster) -> PathBuf {
+    cluster.process(MAIN)["local_dir"].as_str().expect("a directory").into()
+}
+
+/// Flips a bit in the first block of each sealed file of a kind.
+fn damage(sealed: &std::path::Path, kind: &str) {
+    for entry in std::fs::read_dir(sealed.join(kind)).expect("a seal").flatten() {
+        let file = std::fs::File::options().read(true).write(true).open(entry.path()).expect("a file");
+        let mut byte = [0];
+        file.read_at(&mut byte, 8100).and_then(|_| file.write_at(&[byte[0] ^ 1], 8100)).expect("a byte");
+    }
+}
+
+/// Starts `main`, and returns whether that says that it has emptied the unlogged tables.
+fn start_empties(cluster: &Cluster) -> bool {
+    cluster.json(&["endpoint", "start"])["problems"].to_string().contains("unlogged-emptied")
+}
+
+async fn pages_fetched(cluster: &Cluster, id: &str) -> u64 {
+    // The figure is published each second.
+    tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+    let url = format!("http://{}/metrics", cluster.process(id)["listen_http"].as_str().expect("an address"));
+    let metrics = reqwest::get(url).await.expect("an answer").text().await.expect("metrics");
+    let count = metrics.lines().find_map(|line| line.strip_prefix("varve_compute_pages_fetched "));
+    count.and_then(|count| count.parse().ok()).expect("a count")
+}
+
+/// Hazards H-S4 and H-S29.
+#[tokio::test]
+async fn a_clean_stop_keeps_pages_and_unlogged_tables_and_nothing_else() {
+    let cluster = Cluster::start(&[]);
+    for sql in [TABLE, UNLOGGED, MORE_ROWS] {
+        cluster.sql("main", sql);
+    }
+    let (digest, local) = (cluster.sql("main", DIGEST), local_dir(&cluster));
+
+    cluster.varve(&["down"]);
+    assert!(!local.exists() || disk_bytes(&local) < 1 << 20, "no reserve and no WAL");
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", DIGEST), digest);
+    let fetched = pages_fetched(&cluster, MAIN).await;
+    assert!(fetched < 600, "{fetched} pages were fetched, and the table has 1300");
+
+    // The index takes the LSNs of its pages from a counter that has to go on.
+    cluster.sql("main", MORE_ROWS);
+    cluster.varve(&["endpoint", "stop"]);
+    assert!(!start_empties(&cluster));
+    assert_eq!(cluster.sql("main", THROUGH_INDEX), "10000");
+    assert_eq!(cluster.sql("main", "SELECT max(id) FROM u"), "10000");
+
+    cluster.kill(MAIN);
+    assert!(start_empties(&cluster));
+    assert_eq!(cluster.sql("main", THROUGH_INDEX), "0");
+    assert_eq!(cluster.problems(), "[]");
+}
+
+/// Hazard H-S29.
+#[test]
+fn damaged_pages_are_fetched_and_one_damaged_file_empties_all_unlogged_tables() {
+    let cluster = Cluster::start(&[]);
+    for sql in [TABLE, UNLOGGED, MORE_ROWS] {
+        cluster.sql("main", sql);
+    }
+    let (digest, sealed) = (cluster.sql("main", DIGEST), local_dir(&cluster).with_extension("sealed"));
+
+    cluster.varve(&["endpoint", "stop"]);
+    damage(&sealed, "logged");
+    std::fs::remove_file(sealed.join("logged/0")).expect("a file");
+    assert!(!start_empties(&cluster));
+    assert_eq!(cluster.sql("main", DIGEST), digest);
+
+    cluster.varve(&["endpoint", "stop"]);
+    std::fs::remove_file(sealed.join("unlogged/1")).expect("a file");
+    assert!(start_empties(&cluster));
+    assert_eq!(cluster.sql("main", THROUGH_INDEX), "0");
+    assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "0");
+}
+
+/// Hazard H-S4. The old seal is what a host finds after another one has run the endpoint.
+#[test]
+fn a_seal_counts_only_while_the_log_ends_where_it_did() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 'old' AS v");
+    let sealed = local_dir(&cluster).with_extension("sealed");
+    let old = sealed.with_extension("old");
+
+    cluster.varve(&["endpoint", "stop"]);
+    std::fs::rename(&sealed, &old).expect("a seal");
+    cluster.sql("main", "UPDATE t SET v = 'new'");
+    cluster.varve(&["endpoint", "stop"]);
+    std::fs::remove_dir_all(&sealed).and_then(|()| std::fs::rename(&old, &sealed)).expect("seals");
+
+    assert_eq!(cluster.sql("main", "TABLE t"), "new");
+}
+
+#[test]
+fn a_new_branch_fetches_what_its_parent_has_used_and_old_seals_make_room() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", TABLE);
+    cluster.sql("main", "CHECKPOINT");
+    cluster.varve(&["endpoint", "restart"]);
+    cluster.varve(&["endpoint", "stop"]);
+
+    cluster.varve(&["branch", "create", "dev"]);
+    cluster.varve(&["endpoint", "start", "dev"]);
+    eventually("the table is fetched, and no query has read it", || {
+        cluster.cache_figure("endpoint-dev", "bytes") > 10 << 20
+    });
+
+    assert!(cluster.cache_figure(MAIN, "bytes") > 10 << 20);
+    cluster.limit_caches(20);
+    eventually("the seal yields", || cluster.cache_figure(MAIN, "bytes") < 10 << 20);
+    assert_eq!(cluster.cache_figure("endpoint-dev", "evicted_bytes"), 0);
+    assert_eq!(cluster.sql("main", "SELECT count(*) FROM t"), "30000");
+}
