@@ -49,6 +49,11 @@ enum Command {
     /// the first 'varve up', only Postgres and FUSE. The exit code is 1 if a line says TROUBLE. A
     /// note names something that this machine lacks and Varve can do without.
     Doctor,
+    /// Read all stored data, compare it with its checksums, and repair what has another copy.
+    ///
+    /// The exit code is 1 if something stays damaged. The scrub goes on if this command is
+    /// interrupted.
+    Scrub(cli::scrub::Scrub),
     /// Make, list, restore and delete branches.
     #[command(subcommand)]
     Branch(cli::branch::Branch),
@@ -159,6 +164,7 @@ fn main() -> ExitCode {
         Command::Down(down) => down.run(&options),
         Command::Status => cli::status::run(&options),
         Command::Doctor => return cli::exit_with(cli::doctor::run(&options)),
+        Command::Scrub(scrub) => return cli::exit_with(scrub.run(&options)),
         Command::Branch(branch) => branch.run(&options),
         Command::Endpoint(endpoint) => endpoint.run(&options),
         Command::ConnectionString(connection_string) => connection_string.run(&options),

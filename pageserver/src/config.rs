@@ -95,6 +95,10 @@ pub struct Limits {
     pub unsent_mib: u32,
     /// How long an unused timeline stays awake.
     pub idle_seconds: u32,
+    /// How long the cluster runs between two scrubs; 0 if only operators start them.
+    pub scrub_interval_seconds: u32,
+    /// How fast a scrub reads that no operator has started.
+    pub scrub_mib_per_second: u32,
 }
 
 impl Default for Limits {
@@ -107,6 +111,8 @@ impl Default for Limits {
             copies_mib: 1 << 20,
             unsent_mib: 2 << 10,
             idle_seconds: 30,
+            scrub_interval_seconds: 30 * 24 * 3600,
+            scrub_mib_per_second: 8,
         }
     }
 }

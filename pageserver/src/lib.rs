@@ -50,10 +50,11 @@ use tokio_util::sync::CancellationToken;
 use wire::listener::Listener;
 
 pub use config::{Config, LAYERS_DIR, Limits};
+pub use jobs::scrub::OtherFolders;
 pub use layers::mirror;
 pub use listeners::http::openapi;
 
-use jobs::watcher;
+use jobs::{scrub, watcher};
 use listeners::{http, page_service};
 use shared::context::Context;
 use timelines::Timelines;
@@ -62,8 +63,12 @@ use timelines::Timelines;
 /// nothing depends on it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a pageserver until `shutdown` is cancelled.
-pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
+/// Runs a pageserver until `shutdown` is cancelled. Its scrub checks `other_folders`, too.
+pub async fn run(
+    config: Config,
+    other_folders: OtherFolders,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
     let pg = Listener::bind(&config.listen_pg, &config.sockets()).await?;
     let http = Listener::bind(&config.listen_http, &config.sockets()).await?;
     let Some(context) =
@@ -74,6 +79,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
 
     let timelines = Timelines::new(context.clone());
     watcher::start(&timelines);
+    context.spawn(scrub::run(context.clone(), other_folders));
     tracing::info!(pg = pg.address(), http = http.address(), "serving");
 
     context.tasks.spawn(page_service::serve(timelines.clone(), pg));

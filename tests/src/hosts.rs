@@ -437,7 +437,9 @@ impl Hosts {
         let rule = format!("ip saddr {OUTSIDE} tcp dport != 5432 drop;");
         self.namespaces[&host].run(&[
             "nft",
-            &format!("table inet cut {{ chain input {{ type filter hook input priority 0; {rule} }}; }}"),
+            &format!(
+                "table inet cut {{ chain input {{ type filter hook input priority 0; {rule} }}; }}"
+            ),
         ]);
     }
 

@@ -201,14 +201,19 @@ impl Cluster {
     pub fn limit_caches(&self, mib: u32) {
         let file = self.dir.join("cluster.toml");
         let settings = std::fs::read_to_string(&file).expect("settings");
-        wire::durable_file::replace(&self.dir, "cluster.toml", format!("cache_mib = {mib}\n{settings}").as_bytes())
-            .expect("settings");
+        wire::durable_file::replace(
+            &self.dir,
+            "cluster.toml",
+            format!("cache_mib = {mib}\n{settings}").as_bytes(),
+        )
+        .expect("settings");
     }
 
     /// A figure of the cache of a process in `varve status`; zero if that lists none.
     pub fn cache_figure(&self, id: &str, name: &str) -> u64 {
         let status = self.json(&["status"]);
-        let cache = status["caches"].as_array().into_iter().flatten().find(|cache| cache["process"] == id);
+        let cache =
+            status["caches"].as_array().into_iter().flatten().find(|cache| cache["process"] == id);
         cache.map_or(0, |cache| cache[name].as_u64().expect("a number"))
     }
 

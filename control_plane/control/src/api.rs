@@ -19,6 +19,7 @@ use wire::http::{
 };
 use wire::pageserver::{History, SetHistory};
 use wire::problems::Problem;
+use wire::scrub::Scrub;
 
 use crate::branches::history::{self, Moment};
 use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
@@ -171,6 +172,8 @@ struct PageQuery {
         set_branch_history,
         branch_space,
         cluster_space,
+        get_scrub,
+        begin_scrub,
         cluster_history,
         set_cluster_history,
         branch_lsn,
@@ -217,6 +220,7 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/branches/{name}/history", get(branch_history).put(set_branch_history))
         .route("/v1/branches/{name}/space", get(branch_space))
         .route("/v1/space", get(cluster_space))
+        .route("/v1/scrub", get(get_scrub).post(begin_scrub))
         .route("/v1/history", get(cluster_history).put(set_cluster_history))
         .route("/v1/branches/{name}/lsn", get(branch_lsn))
         .route("/v1/branches/{name}/page", get(branch_page))
@@ -491,6 +495,18 @@ async fn branch_space(
 #[utoipa::path(get, path = "/v1/space", responses((status = 200, body = Vec<BranchSpace>)))]
 async fn cluster_space(_: Admin, State(state): Shared) -> Answer<Vec<BranchSpace>> {
     space::collect(&state, None).await.map(Json)
+}
+
+/// The newest scrub, and all damage that is known in the object store.
+#[utoipa::path(get, path = "/v1/scrub", responses((status = 200, body = Scrub)))]
+async fn get_scrub(_: Admin, State(state): Shared) -> Answer<Scrub> {
+    state.storage.scrub().await.map(Json)
+}
+
+/// Begins a scrub at full speed, unless such a scrub is under way. Does not wait for its end.
+#[utoipa::path(post, path = "/v1/scrub", responses((status = 200, body = Scrub)))]
+async fn begin_scrub(_: Admin, State(state): Shared) -> Answer<Scrub> {
+    state.storage.begin_scrub().await.map(Json)
 }
 
 /// The retention period of branches that have none of their own.

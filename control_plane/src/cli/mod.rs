@@ -18,6 +18,7 @@ pub mod reference;
 mod restore;
 pub mod role;
 pub mod safekeeper;
+pub mod scrub;
 mod space;
 pub mod spelling;
 pub mod status;

@@ -208,7 +208,9 @@ impl RoleArguments {
         let config: pageserver::Config = self.read_config()?;
         let record =
             self.record(Role::Pageserver, &config.listen_pg, &config.listen_http, &config.data_dir);
-        self.run(record, config.token_file.clone(), |shutdown| pageserver::run(config, shutdown))
+        self.run(record, config.token_file.clone(), |shutdown| {
+            pageserver::run(config, catalog::store::CHECKED_FOLDERS, shutdown)
+        })
     }
 
     fn run_compute(&self) -> anyhow::Result<()> {

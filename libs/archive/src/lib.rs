@@ -32,7 +32,7 @@
 //! matter which of them uploads.
 //!
 //! From the bottom up: `error`, `folder`, `object` (names and compression), `segments`, `pieces`,
-//! `retention` (expiry and size), `read`, `verify`, `restore` (files for stock Postgres).
+//! `retention` (expiry and size), `read`, `scrub`, `verify`, `restore` (files for stock Postgres).
 
 mod error;
 mod folder;
@@ -41,6 +41,7 @@ mod pieces;
 mod read;
 mod restore;
 mod retention;
+mod scrub;
 mod segments;
 #[cfg(test)]
 mod tests;

@@ -311,3 +311,34 @@ async fn a_branch_is_restored_through_its_ancestors() {
     assert!(matches!(fetch(segment(2)).await, Err(ArchiveError::Expired { .. })));
     assert_eq!(fetch(own).await.unwrap().unwrap().missing_before, Some(fork));
 }
+
+#[tokio::test]
+async fn a_scrub_reads_every_copy_and_piece_and_sees_gaps() {
+    use bucket::checked::Verdict;
+
+    let store = Store::filled().await;
+    let states = async || {
+        let mut segments = store.archive.expected_segments(ID, SIZE).await.unwrap();
+        segments.sort_by_key(|segment| segment.number);
+        let mut states = Vec::new();
+        for segment in segments {
+            states.push(match store.archive.scrub(segment).await.unwrap().verdict {
+                Verdict::Intact => "intact",
+                Verdict::Repaired(_) => "repaired",
+                Verdict::Damaged(_) => "damaged",
+            });
+        }
+        states
+    };
+    assert_eq!(states().await, ["intact"; 5]);
+
+    let copies_of = |number| format!("segments/{}", segment(number).name());
+    store.flip_a_byte(&segment(1).name()).await;
+    store.archive.put(segment(3), wal()[2].clone()).await.unwrap();
+    store.flip_a_byte(&copies_of(3)).await;
+    std::fs::remove_file(&store.files(&copies_of(4)).await[0]).unwrap();
+    store.flip_a_byte("pieces/").await;
+
+    assert_eq!(states().await, ["damaged", "intact", "repaired", "damaged", "damaged"]);
+    assert_eq!(states().await[2], "intact");
+}

@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 pub mod cached;
+pub mod checked;
 mod folder;
 pub mod format;
 pub mod guard;

@@ -25,6 +25,7 @@ pub mod problems;
 pub mod proposer;
 pub mod replication;
 pub mod safekeeper;
+pub mod scrub;
 pub mod server;
 pub mod sockets;
 pub mod tcp;

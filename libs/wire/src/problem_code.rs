@@ -184,6 +184,12 @@ problem_codes! {
         LayerDamaged = "layer-damaged":
             "bytes of an object are lost; reads that need them fail",
             "replace the object with a backup copy";
+        ObjectDamaged = "object-damaged":
+            "a scrub has found an object that is damaged or missing, and has no other copy",
+            "[replace it with a backup copy](scrub.md#if-something-is-damaged)";
+        ScrubWaiting = "scrub-waiting":
+            "a [scrub](scrub.md) fails and is being retried",
+            "check that the object store answers";
         PagesUnreadable = "pages-unreadable":
             "an extension writes its own kind of WAL",
             "drop the objects that it created, or do without the extension";

@@ -413,5 +413,27 @@ impl Block {
     }
 }
 
+/// Compares every byte of a layer file with a checksum, and the file with its manifest.
+pub fn verify(file: &[u8], meta: &LayerMeta) -> Result<(), String> {
+    if file.len() as u64 != meta.size {
+        return Err(format!("it has {} bytes instead of {}", file.len(), meta.size));
+    }
+    let part = |range: &std::ops::Range<u64>| {
+        file.get(range.start as usize..range.end as usize).ok_or("a part lies outside of it")
+    };
+
+    for number in 0..=meta.more_indexes.len() {
+        let (span, range) = meta.index(number);
+        let index = Index::decode(part(&range)?, range.start)?;
+        if index.blocks[0].first != span.start {
+            return Err("it holds other keys than the manifest says".into());
+        }
+        for block in &index.blocks {
+            Block::decode(part(&block.range)?, block)?;
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests;

@@ -38,6 +38,7 @@ mod download;
 mod timeline;
 
 pub mod mirror;
+mod scrub;
 mod upload;
 mod write;
 
@@ -52,6 +53,7 @@ pub use copies::{CopyStats, CopyUse};
 pub use error::StorageError;
 pub use manifest::Origin;
 pub use materialize::{Materialize, Meaning};
+pub use scrub::{Inventory, Scrubber, StoredLayer};
 pub use storage::Storage;
 pub use timeline::space::Space;
 pub use timeline::state::TimelineLsns;

@@ -24,7 +24,7 @@ use crate::manifest::sequence::{self, ManifestSequence};
 use crate::manifest::stored::Manifest;
 use crate::manifest::{Content, Origin, Stamp, rules};
 use crate::timeline::Timeline;
-use crate::{Materialize, StorageConfig, StorageError};
+use crate::{Materialize, Scrubber, StorageConfig, StorageError};
 
 /// How often memory is shared out again and timelines are checked for old unwritten changes.
 const TICK: Duration = Duration::from_secs(1);
@@ -129,6 +129,11 @@ impl Storage {
             .into_iter()
             .filter_map(|name| name.parse().ok())
             .collect())
+    }
+
+    /// What checks and repairs the objects of all timelines.
+    pub fn scrubber(&self) -> Scrubber {
+        Scrubber(self.context.clone())
     }
 
     /// Releases what is visible only before `cutoff`: reads there are refused from now on, and

@@ -24,6 +24,7 @@ use wire::pageserver::{
     Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineIds,
     TimelineStatus,
 };
+use wire::scrub::Scrub;
 
 use crate::error::{ReadError, change_failed};
 use crate::timeline::point_in_time;
@@ -100,6 +101,8 @@ pub struct FileEntry {
     paths(
         status,
         put_cache,
+        get_scrub,
+        begin_scrub,
         get_timeline,
         put_timeline,
         delete_timeline,
@@ -131,6 +134,7 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(status))
         .route("/v1/cache", put(put_cache))
+        .route("/v1/scrub", get(get_scrub).post(begin_scrub))
         .route("/v1/deleted_timelines", post(deleted_timelines))
         .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/import", put(import).layer(DefaultBodyLimit::disable()))
@@ -153,6 +157,7 @@ async fn metrics(AppState(timelines): AppState) -> Result<String, ApiError> {
         .metrics
         .render(&timelines.status(), &stores)
         .map(|text| text + &timelines.context.cache.status().metrics("varve_pageserver"))
+        .map(|text| text + &timelines.context.scrub.metrics())
         .map_err(|error| ApiError::internal(error.to_string()))
 }
 
@@ -178,6 +183,21 @@ async fn put_cache(
 ) -> Json<CacheStatus> {
     timelines.context.cache.set_share(share.bytes);
     Json(timelines.context.cache.status())
+}
+
+/// The newest scrub, and all damage that is known.
+#[utoipa::path(get, path = "/v1/scrub",
+    responses((status = 200, body = Scrub), (status = 503, body = ErrorBody)))]
+async fn get_scrub(_: Admin, State(AppState(timelines)): State<AppState>) -> Answer<Scrub> {
+    let progress = timelines.context.scrub.progress().await;
+    Ok(Json(progress.map_err(|error| change_failed(error.into()))?.lock().scrub.clone()))
+}
+
+/// Begins a scrub at full speed, unless such a scrub is under way. Does not wait for its end.
+#[utoipa::path(post, path = "/v1/scrub",
+    responses((status = 200, body = Scrub), (status = 503, body = ErrorBody)))]
+async fn begin_scrub(_: Admin, State(AppState(timelines)): State<AppState>) -> Answer<Scrub> {
+    timelines.context.scrub.request().await.map(Json).map_err(|error| change_failed(error.into()))
 }
 
 /// One timeline. Wakes it if it sleeps.

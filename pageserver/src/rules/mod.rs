@@ -4,3 +4,4 @@
 pub mod interval;
 pub mod leases;
 pub mod retention;
+pub mod scrub;

@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use layers::{Storage, StorageConfig};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use types::{Backoff, Lsn, NodeId};
+use types::{Backoff, Lsn, NodeId, TenantId};
 use wire::auth::Verifier;
 use wire::nodes::Nodes;
 use wire::problems::Problems;
@@ -29,6 +29,7 @@ use crate::shared::metrics::Metrics;
 use crate::shared::page_builder::PageMaterializer;
 use crate::shared::page_cache::PageCache;
 use crate::shared::safekeepers::Safekeepers;
+use crate::shared::scrub_state::ScrubState;
 
 /// Delays between attempts to reach an object store that does not answer.
 pub const OBJECT_STORE_BACKOFF: Backoff =
@@ -38,6 +39,10 @@ pub const OBJECT_STORE_BACKOFF: Backoff =
 pub struct Context {
     /// This pageserver's number in its cluster.
     pub node_id: NodeId,
+    /// The cluster's folder in the object store.
+    pub tenant_id: TenantId,
+    /// The object store.
+    pub bucket: Arc<dyn Bucket>,
     /// Checks the token of every client.
     pub verifier: Verifier,
     /// All versions of all keys of all timelines.
@@ -58,6 +63,12 @@ pub struct Context {
     pub replication_slots: KeptFiles,
     /// The blocks that the computes have used last.
     pub working_sets: KeptFiles,
+    /// How far the scrub has come, and what it has found.
+    pub scrub: ScrubState,
+    /// How long the cluster runs between two scrubs; 0 if only operators start them.
+    pub scrub_interval_seconds: u64,
+    /// How fast a scrub reads that no operator has started.
+    pub scrub_mib_per_second: u32,
     /// Where WAL comes from.
     pub safekeepers: Safekeepers,
     /// Pages that took redo to build.
@@ -103,7 +114,12 @@ impl Context {
             history_seconds: config.history_seconds,
             idle_time: Duration::from_secs(config.limits.idle_seconds.into()),
             replication_slots: KeptFiles::slots(bucket.clone(), config.tenant_id),
-            working_sets: KeptFiles::working_sets(bucket, config.tenant_id),
+            working_sets: KeptFiles::working_sets(bucket.clone(), config.tenant_id),
+            scrub: ScrubState::new(bucket.clone(), config.tenant_id),
+            scrub_interval_seconds: config.limits.scrub_interval_seconds.into(),
+            scrub_mib_per_second: config.limits.scrub_mib_per_second,
+            tenant_id: config.tenant_id,
+            bucket,
             safekeepers: Safekeepers::new(
                 Nodes::open(&config.safekeepers_file)?,
                 config.token_file,

@@ -4,7 +4,7 @@
 //!   files as one piece whenever one of them changes, and Postgres continues only once they are
 //!   stored (hazards H-P5, H-D12). The pageserver reads them only to learn which WAL they need.
 //!   `docs/rfcs/0004-replication-slots.md` has the reasons.
-//! - *The working set*: the blocks that it has used last. The pageserver does not read it.
+//! - *The working set*: the blocks that it has used last. Only a scrub reads it here.
 //!
 //! ```text
 //! TENANT/slots/TIMELINE/TERM-NUMBER
@@ -114,6 +114,20 @@ impl KeptFiles {
     pub async fn delete(&self, timeline_id: TimelineId) -> Result<(), BucketError> {
         self.bucket.delete_all(&self.list(timeline_id).await?).await
     }
+}
+
+/// Compares the files of replication slots with the checksums of tar and of Postgres.
+pub fn check_slots(files: &[u8]) -> Result<(), String> {
+    let text = |error: std::io::Error| error.to_string();
+    for file in tar::Archive::new(files).entries().map_err(text)? {
+        let (mut file, mut content) = (file.map_err(text)?, Vec::new());
+        file.read_to_end(&mut content).map_err(text)?;
+        let path = String::from_utf8_lossy(&file.path_bytes()).into_owned();
+        if path.starts_with("pg_replslot/") && path.ends_with("/state") {
+            pgformat::slot::decode(&content).map_err(|error| format!("{path}: {error}"))?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

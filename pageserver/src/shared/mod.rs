@@ -9,3 +9,4 @@ pub mod metrics;
 pub mod page_builder;
 pub mod page_cache;
 pub mod safekeepers;
+pub mod scrub_state;

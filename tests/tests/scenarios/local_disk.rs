@@ -10,11 +10,20 @@ const MAIN: &str = "endpoint-main";
 /// Makes the kernel forget the pages of the mount, so that the next read goes to the compute.
 fn drop_kernels_cache(cluster: &Cluster) {
     let local_dir = cluster.process(MAIN)["local_dir"].as_str().expect("a directory").to_owned();
-    for entry in std::fs::read_dir(format!("{local_dir}/data/base/5")).expect("a database").flatten() {
+    for entry in
+        std::fs::read_dir(format!("{local_dir}/data/base/5")).expect("a database").flatten()
+    {
         if let Ok(file) = std::fs::File::open(entry.path()) {
             file.sync_all().expect("its pages are written");
             // SAFETY: a plain system call on a descriptor that `file` owns.
-            unsafe { libc::posix_fadvise(std::os::fd::AsRawFd::as_raw_fd(&file), 0, 0, libc::POSIX_FADV_DONTNEED) };
+            unsafe {
+                libc::posix_fadvise(
+                    std::os::fd::AsRawFd::as_raw_fd(&file),
+                    0,
+                    0,
+                    libc::POSIX_FADV_DONTNEED,
+                )
+            };
         }
     }
 }
@@ -40,7 +49,8 @@ async fn a_transaction_sees_its_own_rows_rightly_although_their_pages_are_evicte
     client.batch_execute(changes).await.expect("a table of 22 MB");
     drop_kernels_cache(&cluster);
     eventually("it is evicted", || {
-        cluster.cache_figure(MAIN, "evicted_bytes") > 15 << 20 && cluster.cache_figure(MAIN, "bytes") < 8 << 20
+        cluster.cache_figure(MAIN, "evicted_bytes") > 15 << 20
+            && cluster.cache_figure(MAIN, "bytes") < 8 << 20
     });
     assert_eq!(number(&client, "FETCH before").await, 30_000);
     assert_eq!(number(&client, "SELECT sum(v) FROM t").await, 60_000);
@@ -94,7 +104,8 @@ fn differences_are_forgotten_when_no_transaction_needs_them() {
 async fn a_statement_that_fills_the_disk_fails_and_no_other_session_notices() {
     let store = tempfile::tempdir().expect("a directory");
     let store = store.path().display().to_string();
-    let cluster = Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
+    let cluster =
+        Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
     let url = cluster.url("main");
     let other = Cluster::connect(&url).await.expect("a connection");
     other.batch_execute("CREATE TABLE t (i int)").await.expect("a table");
@@ -132,13 +143,17 @@ fn a_database_that_fits_is_read_without_the_store_even_after_a_failover() {
         let copies = |hosts: &Hosts, host: usize| {
             let status = hosts.status(host);
             let mut caches = status["caches"].as_array().into_iter().flatten();
-            let own = caches.find(|cache| cache["process"] == "pageserver" && cache["node"] == format!("n{host}"));
+            let own = caches.find(|cache| {
+                cache["process"] == "pageserver" && cache["node"] == format!("n{host}")
+            });
             own.and_then(|cache| cache["bytes"].as_u64()).unwrap_or(0)
         };
 
         let lost = hosts.host_of("pageserver");
         let others = Vec::from_iter((1..=3).filter(|host| *host != lost));
-        eventually("another node has copies", || others.iter().any(|host| copies(&hosts, *host) > 0));
+        eventually("another node has copies", || {
+            others.iter().any(|host| copies(&hosts, *host) > 0)
+        });
         let next = others.iter().copied().max_by_key(|host| copies(&hosts, *host));
 
         hosts.kill(lost);

@@ -22,6 +22,7 @@ mod postgres;
 mod released;
 mod restore;
 mod retention;
+mod scrub;
 mod standbys;
 mod starts;
 mod strangers;

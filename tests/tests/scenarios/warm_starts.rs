@@ -7,11 +7,14 @@ use harness::{Cluster, disk_bytes, eventually};
 
 const MAIN: &str = "endpoint-main";
 /// About 10 MB.
-const TABLE: &str = "CREATE TABLE t AS SELECT i, repeat(md5(i::text), 10) FROM generate_series(1, 30000) i";
+const TABLE: &str =
+    "CREATE TABLE t AS SELECT i, repeat(md5(i::text), 10) FROM generate_series(1, 30000) i";
 const DIGEST: &str = "SELECT md5(string_agg(t::text, '' ORDER BY i)) FROM t";
-const UNLOGGED: &str = "CREATE UNLOGGED TABLE u (id serial PRIMARY KEY, p point); CREATE INDEX ON u USING gist (p)";
+const UNLOGGED: &str =
+    "CREATE UNLOGGED TABLE u (id serial PRIMARY KEY, p point); CREATE INDEX ON u USING gist (p)";
 const MORE_ROWS: &str = "INSERT INTO u (p) SELECT point(i, i) FROM generate_series(1, 5000) i";
-const THROUGH_INDEX: &str = "SET enable_seqscan = off; SELECT count(*) FROM u WHERE p <@ box '(0,0),(9999,9999)'";
+const THROUGH_INDEX: &str =
+    "SET enable_seqscan = off; SELECT count(*) FROM u WHERE p <@ box '(0,0),(9999,9999)'";
 
 fn local_dir(cluster: &Cluster) -> PathBuf {
     cluster.process(MAIN)["local_dir"].as_str().expect("a directory").into()
@@ -20,9 +23,12 @@ fn local_dir(cluster: &Cluster) -> PathBuf {
 /// Flips a bit in the first block of each sealed file of a kind.
 fn damage(sealed: &std::path::Path, kind: &str) {
     for entry in std::fs::read_dir(sealed.join(kind)).expect("a seal").flatten() {
-        let file = std::fs::File::options().read(true).write(true).open(entry.path()).expect("a file");
+        let file =
+            std::fs::File::options().read(true).write(true).open(entry.path()).expect("a file");
         let mut byte = [0];
-        file.read_at(&mut byte, 8100).and_then(|_| file.write_at(&[byte[0] ^ 1], 8100)).expect("a byte");
+        file.read_at(&mut byte, 8100)
+            .and_then(|_| file.write_at(&[byte[0] ^ 1], 8100))
+            .expect("a byte");
     }
 }
 
@@ -34,7 +40,10 @@ fn start_empties(cluster: &Cluster) -> bool {
 async fn pages_fetched(cluster: &Cluster, id: &str) -> u64 {
     // The figure is published each second.
     tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
-    let url = format!("http://{}/metrics", cluster.process(id)["listen_http"].as_str().expect("an address"));
+    let url = format!(
+        "http://{}/metrics",
+        cluster.process(id)["listen_http"].as_str().expect("an address")
+    );
     let metrics = reqwest::get(url).await.expect("an answer").text().await.expect("metrics");
     let count = metrics.lines().find_map(|line| line.strip_prefix("varve_compute_pages_fetched "));
     count.and_then(|count| count.parse().ok()).expect("a count")
@@ -76,7 +85,8 @@ fn damaged_pages_are_fetched_and_one_damaged_file_empties_all_unlogged_tables() 
     for sql in [TABLE, UNLOGGED, MORE_ROWS] {
         cluster.sql("main", sql);
     }
-    let (digest, sealed) = (cluster.sql("main", DIGEST), local_dir(&cluster).with_extension("sealed"));
+    let (digest, sealed) =
+        (cluster.sql("main", DIGEST), local_dir(&cluster).with_extension("sealed"));
 
     cluster.varve(&["endpoint", "stop"]);
     damage(&sealed, "logged");

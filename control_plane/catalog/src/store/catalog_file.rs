@@ -170,6 +170,14 @@ impl Object {
     }
 }
 
+/// Checks the bytes of one object, without those that it builds on.
+pub(super) fn check(bytes: &[u8]) -> Result<(), String> {
+    Object::decode(bytes).map(drop).map_err(|error| match error {
+        CatalogFileError::Damaged(reason) => reason,
+        other => other.to_string(),
+    })
+}
+
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CatalogFileError> {
     serde_json::from_slice(bytes).map_err(damaged)
 }

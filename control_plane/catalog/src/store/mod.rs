@@ -5,3 +5,10 @@ pub mod announcing;
 pub mod catalog_file;
 pub mod catalog_store;
 pub mod roster_store;
+
+/// Compares the bytes of an object with its checksum. The error says what is wrong.
+type Check = fn(&[u8]) -> Result<(), String>;
+
+/// The folders of the catalog and the roster, each with the check that a scrub makes of its objects.
+pub const CHECKED_FOLDERS: &[(&str, Check)] =
+    &[("catalog", catalog_file::check), ("roster", roster_store::check)];

@@ -75,6 +75,11 @@ fn decode(bytes: &[u8]) -> anyhow::Result<Roster> {
     Ok(serde_json::from_str(json)?)
 }
 
+/// Checks the bytes of one object.
+pub(super) fn check(bytes: &[u8]) -> Result<(), String> {
+    decode(bytes).map(drop).map_err(|error| format!("{error:#}"))
+}
+
 /// The copy in a node's directory, if there is one.
 pub fn read_copy(dir: &Path) -> anyhow::Result<Option<Roster>> {
     let file = dir.join(COPY_FILE);

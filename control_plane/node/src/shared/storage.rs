@@ -20,6 +20,7 @@ use wire::safekeeper::{
     self, Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, TimelineState,
     Tombstones,
 };
+use wire::scrub::Scrub;
 
 use crate::directory::cluster::Cluster;
 use crate::processes::api_client::{ApiClient, CallError};
@@ -308,6 +309,16 @@ impl Storage {
             }
             outcome => outcome.map(drop).map_err(relay),
         }
+    }
+
+    /// The newest scrub.
+    pub async fn scrub(&self) -> Result<Scrub, ApiError> {
+        self.pageserver.get("/v1/scrub", &[]).await.map_err(of_pageserver)
+    }
+
+    /// Begins a scrub at full speed, unless one is under way.
+    pub async fn begin_scrub(&self) -> Result<Scrub, ApiError> {
+        self.pageserver.post("/v1/scrub", &()).await.map_err(of_pageserver)
     }
 
     /// What a timeline holds in the object store.

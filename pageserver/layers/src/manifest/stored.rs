@@ -138,6 +138,21 @@ impl Manifest {
         ))
     }
 
+    /// Checks the bytes of one manifest, without those that it builds on.
+    pub fn check(bytes: &[u8]) -> Result<(), String> {
+        let text = |error: serde_json::Error| error.to_string();
+        let Some((edit, _)) = read_edit(bytes)? else {
+            return format_1::decode(bytes).map(drop).map_err(text);
+        };
+
+        // The checksum does not cover the number of the format.
+        let format = serde_json::from_slice::<Format>(bytes).map_err(text)?.format;
+        if (format == OVERLAP_FORMAT) != edit.head.overlap.is_some() {
+            return Err(format!("its content does not fit format {format}"));
+        }
+        Ok(())
+    }
+
     /// The numbers of the manifests that have to be decoded before this one.
     pub fn builds_on(bytes: &[u8]) -> Result<Range<u64>, String> {
         Ok(read_edit(bytes)?.map_or(0..0, |(edit, _)| edit.snapshot..edit.stamp.sequence))

@@ -11,4 +11,5 @@ mod history;
 mod manifests;
 mod model;
 mod pages;
+mod scrub;
 mod support;

@@ -43,7 +43,11 @@ fn rate(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> f64 {
 
 /// Lookups by four clients in their first second.
 pub fn first_second(bench: &Bench, url: &str) -> f64 {
-    if bench.size.seconds > 1 { rate_for(url, "--time=1", 4, &["-S"]) } else { rate(url, 1, 4, &["-S"]) }
+    if bench.size.seconds > 1 {
+        rate_for(url, "--time=1", 4, &["-S"])
+    } else {
+        rate(url, 1, 4, &["-S"])
+    }
 }
 
 fn rate_for(url: &str, length: &str, clients: u32, arguments: &[&str]) -> f64 {

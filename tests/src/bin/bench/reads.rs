@@ -78,7 +78,12 @@ pub fn cold(bench: &Bench, servers: &Servers) {
         bench.block_on(client.batch_execute(SCAN)).expect("a sum");
         bytes / microseconds(start.elapsed())
     };
-    let work = |name: &str, unit, ratio| Work { name: name.into(), unit, peer, goal: Goal::RatioAtLeast(ratio) };
+    let work = |name: &str, unit, ratio| Work {
+        name: name.into(),
+        unit,
+        peer,
+        goal: Goal::RatioAtLeast(ratio),
+    };
     let size = format!("scan of {:.1} GB", bytes / 1e9);
     compare(Start::Warm, work(&format!("{size} after a clean restart"), "MB/s", 0.9), &scan);
     compare(Start::Empty, work(&format!("{size} with an empty cache"), "MB/s", 0.7), &scan);

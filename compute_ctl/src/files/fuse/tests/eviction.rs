@@ -29,14 +29,25 @@ fn written_page(block: BlockNumber) -> Page {
 
 #[async_trait]
 impl PageSource for Log {
-    async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], since: Lsn) -> Result<Bytes, PageClientError> {
+    async fn get_pages(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        since: Lsn,
+    ) -> Result<Bytes, PageClientError> {
         assert!(since >= LOGGED_AT, "a restarted pageserver could answer with older pages");
         Ok(self.get_versions(file, blocks, since).await?.pages)
     }
 
-    async fn get_versions(&self, _: FileTag, blocks: &[BlockNumber], _: Lsn) -> Result<Versions, PageClientError> {
+    async fn get_versions(
+        &self,
+        _: FileTag,
+        blocks: &[BlockNumber],
+        _: Lsn,
+    ) -> Result<Versions, PageClientError> {
         let version = *self.0.lock();
-        let page = |block: &BlockNumber| version.map_or([0; BLOCK_SIZE], |lsn| logged_page(*block, lsn));
+        let page =
+            |block: &BlockNumber| version.map_or([0; BLOCK_SIZE], |lsn| logged_page(*block, lsn));
         Ok(Versions {
             lsn: version.unwrap_or(LOGGED_AT),
             changed_at: vec![version; blocks.len()],
@@ -97,7 +108,8 @@ async fn written_pages_go_once_the_pageserver_has_them_and_come_back_exactly() {
     *setup.fake.0.lock() = Some(LOGGED_AT);
     until(&setup, |cache| cache.bytes() <= SHARE).await;
     let files = fs::read_dir(setup.dir.path().join("cache")).unwrap();
-    let blocks = files.map(|file| std::os::unix::fs::MetadataExt::blocks(&file.unwrap().metadata().unwrap()));
+    let blocks = files
+        .map(|file| std::os::unix::fs::MetadataExt::blocks(&file.unwrap().metadata().unwrap()));
     assert!(blocks.sum::<u64>() * 512 < 2 * SHARE, "the disk has its space back");
 
     for block in 0..BLOCKS {

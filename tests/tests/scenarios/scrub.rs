@@ -1,0 +1,61 @@
+//! Damage in the object store is named before a query meets it.
+
+use std::path::{Path, PathBuf};
+
+use harness::{Cluster, eventually};
+use serde_json::Value;
+
+/// The first object below `dir` whose path has `part`.
+fn find(dir: &Path, part: &str) -> Option<PathBuf> {
+    let mut paths: Vec<PathBuf> =
+        std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path()).collect();
+    paths.sort();
+    paths.into_iter().rev().find_map(|path| {
+        if path.is_dir() {
+            return find(&path, part);
+        }
+        path.to_string_lossy().contains(part).then_some(path)
+    })
+}
+
+/// Doing it again takes it back.
+fn flip_a_bit(file: &Path) {
+    let mut bytes = std::fs::read(file).expect("an object");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(file, bytes).expect("an object");
+}
+
+#[test]
+fn damage_is_found_remembered_and_forgotten_once_it_is_undone() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 10000)");
+    cluster.sql("main", "SELECT pg_switch_wal()");
+    cluster.varve(&["branch", "create", "dev"]);
+    let objects = cluster.dir.join("objects");
+    eventually("a segment is archived", || find(&objects, "/segments/").is_some());
+    cluster.varve(&["endpoint", "stop"]);
+    assert!(cluster.varve(&["scrub", "--status"]).contains("No scrub has run"));
+    assert!(cluster.varve(&["scrub"]).contains("0 damaged, 0 repaired"));
+
+    // The oldest objects of the catalog and the roster are not read in normal operation.
+    let parts = ["/layers/", "/catalog/", "/segments/"];
+    let files = parts.map(|part| find(&objects, part).expect(part));
+    files.iter().for_each(|file| flip_a_bit(file));
+    let output = cluster.output(&["scrub", "--json"]);
+    assert_eq!(output.status.code(), Some(1));
+    let scrub: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let found = format!("{} {}", scrub["damaged"], scrub["repaired"]);
+    assert!(parts.iter().all(|part| found.contains(part)), "{scrub}");
+
+    cluster.crash("pageserver");
+    eventually("the damage is remembered", || cluster.problems().contains("object-damaged"));
+    files.iter().filter(|file| file.exists()).for_each(|file| flip_a_bit(file));
+    cluster.varve(&["scrub"]);
+    eventually("the problem is gone", || cluster.problems() == "[]");
+
+    let number = || cluster.json(&["scrub", "--status"])["number"].as_u64();
+    let before = number();
+    cluster.configure("pageserver", "limits = { scrub_interval_seconds = 1 }");
+    eventually("a scrub begins by itself", || number() > before);
+}
