@@ -180,8 +180,8 @@ mod tests {
 
     /// A page that does not compress.
     fn page_at(lsn: Lsn) -> Page {
-        let mut content =
-            std::array::from_fn(|at| crc32c::crc32c(&(lsn.0 + at as u64).to_le_bytes()) as u8);
+        let noise = |at: u64| (at * at).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56;
+        let mut content = std::array::from_fn(|at| noise(lsn.0 + at as u64) as u8);
         page::set_lsn(&mut content, lsn);
         content
     }

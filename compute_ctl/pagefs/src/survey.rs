@@ -70,6 +70,11 @@ impl<F> Survey<F> {
         self.evictable.iter().filter(|(_, chunk)| chunk.clean > 0)
     }
 
+    /// The chunks that count as not evictable, and whose next comparison is due.
+    pub fn retries(&self) -> impl Iterator<Item = &(F, ChunkUse)> {
+        self.evictable.iter().filter(|(_, chunk)| chunk.comparable > 0 && chunk.unevictable > 0)
+    }
+
     /// The evictable bytes in groups of about the same size, each with the time of its last use.
     pub fn by_last_use(&self) -> Vec<(Millis, u64)> {
         let bytes_of = |chunk: &ChunkUse| chunk.clean + chunk.comparable;

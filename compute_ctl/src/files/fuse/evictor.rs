@@ -22,6 +22,8 @@ use crate::page_client::PageClientError;
 
 /// Chunks that are compared at the same time.
 const COMPARISONS_MAX: usize = 8;
+/// Chunks that are compared again in one round while the cache is within its limit.
+const RETRIES_MAX: usize = 256;
 /// If a comparison takes longer, the pageserver is behind or away, and clean pages go instead.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 /// A round frees a sixteenth of the limit beyond what it must, but no more than this.
@@ -84,9 +86,11 @@ impl Evictor {
         loop {
             let interval = self.check_disk();
             let is_over = cache.bytes() > cache.limit();
+            // Pages that cannot be evicted raise the limit. Their WAL may come at any time.
+            let exceeds_share = cache.bytes() > cache.share();
             let state = Some((cache.changes(), cache.share()));
 
-            if is_over || (surveyed != state && Instant::now() >= next_survey) {
+            if is_over || ((exceeds_share || surveyed != state) && Instant::now() >= next_survey) {
                 let began = Instant::now();
                 let survey = self.survey().await;
                 // With many files a survey takes a while. Statistics may cost a fiftieth of the time.
@@ -96,6 +100,9 @@ impl Evictor {
                 self.check_disk();
                 if is_over && !self.make_room(&survey).await {
                     sleep(SHORT_POLL_INTERVAL.max(4 * cost)).await;
+                } else if !is_over && exceeds_share {
+                    let retries = survey.retries().take(RETRIES_MAX);
+                    self.evict_written(numbers(retries)).await;
                 }
             }
 

@@ -149,6 +149,7 @@ async fn the_kernel_keeps_no_half_of_a_page_whose_difference_is_forgotten() {
         fadvise(&file, 500 * BLOCK_SIZE as u64 + 4096, half, Advice::DontNeed).unwrap();
     };
     setup.blocking(drop_second_half).await;
+    until(&setup, |cache| cache.bytes() == cache.status().unevictable_bytes).await;
     setup.mounted.forget_differences(u64::MAX, LOGGED_AT).await;
 
     assert!(setup.cache.bytes() <= 4096, "only PG_VERSION is left");
