@@ -16,8 +16,6 @@
 //! write and an eviction (hazard H-S24).
 
 pub mod eviction;
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -424,3 +422,6 @@ impl Contents {
         result
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,8 +1,8 @@
 //! The processes of Postgres that run statements, seen from outside: how much they write, and two
 //! ways to end that.
 //!
-//! Cancelling is not one of them. A cancel that arrives during `COMMIT` makes Postgres acknowledge a
-//! commit that the quorum may not have.
+//! Cancelling is not one of them. A cancel that arrives during `COMMIT` makes Postgres acknowledge
+//! a commit that the quorum may not have.
 
 use std::collections::BTreeMap;
 use std::fs;

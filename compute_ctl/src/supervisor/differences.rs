@@ -33,7 +33,8 @@ const TRANSACTIONS: &str = "\
 /// follows that position, and is flushed.
 const END_OF_WAL: &str = "\
     SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
-    WHEN pg_catalog.pg_current_xact_id() IS NOT NULL THEN pg_catalog.pg_current_wal_insert_lsn() END";
+    WHEN pg_catalog.pg_current_xact_id() IS NOT NULL \
+    THEN pg_catalog.pg_current_wal_insert_lsn() END";
 
 /// Runs until the future is dropped.
 pub async fn keep_forgetting(mount: &Mounted, socket: &Socket, role: &str) {

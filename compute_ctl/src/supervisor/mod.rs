@@ -6,8 +6,8 @@
 //! must be started with a new generation.
 //!
 //! # After a crash
-//! The `notes` and the `seal` of a clean stop are the only local state that is read again, so a crash
-//! is harmless at any point.
+//! The `notes` and the `seal` of a clean stop are the only local state that is read again, so a
+//! crash is harmless at any point.
 
 mod compute;
 mod differences;

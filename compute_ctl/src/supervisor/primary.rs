@@ -136,7 +136,9 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         () = compute.mount_full() => Some(
             "the local disk is full: postgres was stopped; make room, or delete what is not needed"
         ),
-        () = disk_guard::watch(&compute.board, &started.local, postmaster.pid(), started.segment_size) => {
+        () = disk_guard::watch(
+            &compute.board, &started.local, postmaster.pid(), started.segment_size
+        ) => {
             Some("the disk that holds pg_wal is full: postgres was stopped")
         }
     };
@@ -186,7 +188,8 @@ async fn accompany(
         () = compute.guard_slots(&started.socket, &started.role) => {}
         () = compute.forget_differences(&started.socket, Some(&started.role)) => {}
         () = follow_working_set(compute, started, working_set) => {}
-        () = lease::follow_slots(&started.page_client, &started.local), if compute.mount.is_none() => {}
+        () = lease::follow_slots(&started.page_client, &started.local),
+            if compute.mount.is_none() => {}
     }
 }
 

@@ -262,8 +262,8 @@ fn start_within_reach(
 
         ensure!(
             Instant::now() < *deadline.get_or_insert(began + FAILOVER_TIMEOUT),
-            "the endpoint is on {node}, where it does not answer this host. If 'varve status' names a \
-             cut link, run the command on another host"
+            "the endpoint is on {node}, where it does not answer this host. If 'varve status' \
+             names a cut link, run the command on another host"
         );
         std::thread::sleep(PROBE_INTERVAL.saturating_sub(began.elapsed()));
     }

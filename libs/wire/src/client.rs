@@ -233,9 +233,9 @@ pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }
 
-/// Shows whether a Postgres begins new sessions, by asking it for TLS. It answers with one byte from
-/// a new process, before it looks at any limit or password, and does not log that the client leaves
-/// afterwards.
+/// Shows whether a Postgres begins new sessions, by asking it for TLS. It answers with one byte
+/// from a new process, before it looks at any limit or password, and does not log that the client
+/// leaves afterwards.
 pub async fn ask_for_tls(socket: &mut UnixStream) -> io::Result<u8> {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -105,7 +105,8 @@ problem_codes! {
 
     "Disk and object store" {
         DiskNearlyFull = "disk-nearly-full":
-            "the caches have yielded, and still less than 1.5 GiB, or a fifth of a small disk, is free",
+            "the caches have yielded, and still less than 1.5 GiB, or a fifth of a small disk, \
+             is free",
             "[free space](operate.md#the-disk-is-full)";
         CacheFull = "cache-full":
             "an endpoint has more pages that cannot be evicted than its cache may hold",

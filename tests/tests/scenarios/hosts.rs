@@ -82,11 +82,10 @@ fn a_branch_that_is_made_during_a_cut_gets_to_the_safekeeper_behind_it() {
         });
 
         hosts.varve(1, &["branch", "create", "late"]);
-        eventually("all safekeepers have it", || {
-            let status = hosts.status(pages);
-            let mut timelines = status["timelines"].as_array().into_iter().flatten();
-            let late = timelines.find(|timeline| timeline["branch"] == "late");
-            late.and_then(|late| late["safekeepers"].as_array()).is_some_and(|all| all.len() == 3)
+        // Status comes from the node in control, which cannot see that safekeeper.
+        let timelines = hosts.dir(behind).join(format!("safekeeper-{behind}/data/timelines"));
+        eventually("the safekeeper behind the cut has both branches", || {
+            std::fs::read_dir(&timelines).is_ok_and(|entries| entries.count() == 2)
         });
     });
 }

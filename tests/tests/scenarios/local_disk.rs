@@ -86,8 +86,8 @@ fn differences_are_forgotten_when_no_transaction_needs_them() {
     // One row in each page, and a hint bit in each: 200 chunks, whose differences take 800 KiB.
     cluster.sql(
         "main",
-        "CREATE TABLE t (i int, pad char(500) DEFAULT '') WITH (fillfactor = 10, autovacuum_enabled \
-         = off); INSERT INTO t SELECT generate_series(1, 6400)",
+        "CREATE TABLE t (i int, pad char(500) DEFAULT '') WITH (fillfactor = 10, \
+         autovacuum_enabled = off); INSERT INTO t SELECT generate_series(1, 6400)",
     );
     cluster.sql("main", "SELECT count(*) FROM t; CHECKPOINT");
     drop_kernels_cache(&cluster);

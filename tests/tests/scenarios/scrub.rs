@@ -49,7 +49,7 @@ fn damage_is_found_remembered_and_forgotten_once_it_is_undone() {
     assert!(parts.iter().all(|part| found.contains(part)), "{scrub}");
 
     cluster.crash("pageserver");
-    eventually("the damage is remembered", || cluster.problems().contains("object-damaged"));
+    eventually("the damage is remembered", || cluster.problems().contains("varve scrub"));
     files.iter().filter(|file| file.exists()).for_each(|file| flip_a_bit(file));
     cluster.varve(&["scrub"]);
     eventually("the problem is gone", || cluster.problems() == "[]");

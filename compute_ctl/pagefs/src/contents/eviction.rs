@@ -2,8 +2,8 @@
 //!
 //! - A clean block can go at any time: [`Contents::evict_clean`].
 //! - A written block goes after a comparison with the pageserver's version, from
-//!   [`Contents::begin_comparison`] to [`Contents::evict_compared`]. Any use of its chunk in between
-//!   makes the comparison void.
+//!   [`Contents::begin_comparison`] to [`Contents::evict_compared`]. Any use of its chunk in
+//!   between makes the comparison void.
 //! - Its difference goes once no transaction needs it: [`Contents::forget`].
 //!
 //! The differences of a chunk lie together in a second local file, at [`Contents::slot`].
@@ -198,8 +198,8 @@ impl Contents {
     /// Forgets the differences of a chunk, if that is still unused. Returns whether it did.
     ///
     /// Since [`Contents::forgettable`] has named the chunk, the kernel must have dropped it from
-    /// its cache, so that Postgres never gets halves of two versions. The transactions that ran when
-    /// its blocks were evicted must have ended before `lsn` (hazard H-S26).
+    /// its cache, so that Postgres never gets halves of two versions. The transactions that ran
+    /// when its blocks were evicted must have ended before `lsn` (hazard H-S26).
     pub fn forget(&mut self, chunk: Unused, lsn: Lsn) -> bool {
         let is_unused = self.is_unused(chunk);
         if is_unused {

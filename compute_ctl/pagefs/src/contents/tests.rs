@@ -67,7 +67,8 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (block, 0..3u8, prop::bool::weighted(0.2)).prop_map(|(block, hint, first_half_only)| {
             Step::WritePage { block, hint, first_half_only }
         }),
-        1 => (position(), 1..2 * BLOCK, 0..4u8).prop_map(|(at, len, byte)| Step::Write(at, len, byte)),
+        1 => (position(), 1..2 * BLOCK, 0..4u8)
+            .prop_map(|(at, len, byte)| Step::Write(at, len, byte)),
         1 => (position(), 1..2 * BLOCK).prop_map(|(at, len)| Step::Allocate(at, len)),
         1 => position().prop_map(Step::Resize),
         2 => Just(Step::Ingest),
@@ -329,7 +330,8 @@ proptest! {
             world.take_step(step);
             prop_assert_eq!(world.contents.size(), world.plain.len() as u64);
             let chunks = world.contents.chunks.values();
-            prop_assert_eq!(world.contents.disk_bytes(), chunks.map(Chunk::disk_bytes).sum::<u64>());
+            let bytes: u64 = chunks.map(Chunk::disk_bytes).sum();
+            prop_assert_eq!(world.contents.disk_bytes(), bytes);
         }
 
         world.check();

@@ -93,7 +93,7 @@ impl Evictor {
             if is_over || ((exceeds_share || surveyed != state) && Instant::now() >= next_survey) {
                 let began = Instant::now();
                 let survey = self.survey().await;
-                // With many files a survey takes a while. Statistics may cost a fiftieth of the time.
+                // With many files a survey takes a while. Statistics may take 2 % of the time.
                 let cost = began.elapsed();
                 (surveyed, next_survey) = (state, began + POLL_INTERVAL.max(50 * cost));
 

@@ -436,7 +436,7 @@ impl Reading {
 
         let have_passed = checks.pass(self.blocks.start, buffer);
         if !have_passed {
-            tracing::warn!(file = ?self.file.origin, "sealed pages are damaged, and are fetched again");
+            tracing::warn!(file = ?self.file.origin, "fetching damaged sealed pages again");
         }
         self.file.change(|contents| contents.checked(&self.blocks, have_passed));
         Ok(have_passed)

@@ -9,6 +9,6 @@ pub mod roster_store;
 /// Compares the bytes of an object with its checksum. The error says what is wrong.
 type Check = fn(&[u8]) -> Result<(), String>;
 
-/// The folders of the catalog and the roster, each with the check that a scrub makes of its objects.
+/// The folders of the catalog and the roster, each with a check of its objects for the scrub.
 pub const CHECKED_FOLDERS: &[(&str, Check)] =
     &[("catalog", catalog_file::check), ("roster", roster_store::check)];

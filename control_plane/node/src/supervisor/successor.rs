@@ -28,7 +28,7 @@ pub struct Copies {
     pub bytes: u64,
     /// What they may take.
     pub share: u64,
-    /// Whether this node would get the pageserver. If not, its copies stay until they are displaced.
+    /// Whether this node would get the pageserver. If not, its copies stay while there is room.
     pub is_next: bool,
 }
 

@@ -22,9 +22,9 @@ pub const FAILURES_MAX: u32 = 3;
 /// much, and a heartbeat is never so late.
 const CLOCK_TOLERANCE_SECONDS: i64 = 30;
 
-/// Whether a disk is full: Postgres is stopped with a little less. One that was full needs twice the
-/// room to count as usable again, so that deleting an endpoint's cache does not bring the endpoint
-/// back.
+/// Whether a disk is full: Postgres is stopped with a little less. One that was full needs twice
+/// the room to count as usable again, so that deleting an endpoint's cache does not bring the
+/// endpoint back.
 pub fn is_full(disk: DiskSpace, was_full: bool) -> bool {
     disk.free < if was_full { disk.reserve() } else { disk.reserve() / 2 }
 }
