@@ -107,6 +107,16 @@ pub trait PageSource: Send + Sync {
         Ok(Versions { lsn: not_modified_since, changed_at: vec![None; blocks.len()], pages })
     }
 
+    /// One page as of exactly `at`; `None` if that has left the retention period.
+    async fn get_past_page(
+        &self,
+        _file: FileTag,
+        _block: BlockNumber,
+        _at: Lsn,
+    ) -> Result<Option<Bytes>, PageClientError> {
+        Ok(None)
+    }
+
     /// The newest LSN as of which pages may be read. It is zero if the source follows no WAL.
     fn read_lsn(&self) -> Lsn {
         Lsn::INVALID
@@ -180,7 +190,10 @@ impl PageClient {
 
     fn connection_for(&self, question: &Question) -> &Connection {
         match question {
-            Question::Versions { .. } | Question::KeepWorkingSet(_) | Question::WorkingSet => {
+            Question::Versions { .. }
+            | Question::PastPage { .. }
+            | Question::KeepWorkingSet(_)
+            | Question::WorkingSet => {
                 self.background.get_or_init(|| Connection::start(self.pageserver.clone()))
             }
             Question::Pages { .. } | Question::Snapshot { .. } | Question::KeepSlots(_) => {
@@ -315,6 +328,21 @@ impl PageSource for PageClient {
         match self.ask(question.clone()).await? {
             Answer::Versions(versions) if versions.changed_at.len() == blocks.len() => Ok(versions),
             _ => Err(mismatch(&question)),
+        }
+    }
+
+    async fn get_past_page(
+        &self,
+        file: FileTag,
+        block: BlockNumber,
+        at: Lsn,
+    ) -> Result<Option<Bytes>, PageClientError> {
+        let question = Question::PastPage { file, block, at };
+        match self.ask(question.clone()).await {
+            Ok(Answer::Versions(versions)) => Ok(Some(versions.pages)),
+            Ok(_) => Err(mismatch(&question)),
+            Err(PageClientError::Expired(_)) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 

@@ -93,6 +93,20 @@ impl Contents {
         Contents { size, remote, ..Contents::default() }
     }
 
+    /// A new, empty file. What the pageserver has under its name before `lsn` is another file's.
+    pub fn created(lsn: Lsn) -> Contents {
+        Contents { evicted_lsn: lsn, ..Contents::default() }
+    }
+
+    /// As [`Contents::handed_over`], without the blocks of which the standby has only a part: the
+    /// rest would not fit it without the standby's differences.
+    pub fn of_standby(size: u64, remote: &[Range<u64>]) -> Contents {
+        let blocks = |range: &Range<u64>| {
+            range.start / BLOCK * BLOCK..size.min(range.end.next_multiple_of(BLOCK))
+        };
+        Contents::handed_over(size, &Vec::from_iter(remote.iter().map(blocks)))
+    }
+
     /// A file of `size` bytes that another mount has handed over. All of it is local, but for the
     /// ranges in `remote`, and counts as written.
     pub fn handed_over(size: u64, remote: &[Range<u64>]) -> Contents {
@@ -235,6 +249,12 @@ impl Contents {
     /// Whether all of `range` can be read from the local file.
     pub fn is_local(&self, range: Range<u64>) -> bool {
         !self.remote.intersects(range)
+    }
+
+    /// Whether the first half of a block is local, and the second is not.
+    pub fn has_only_first_half(&self, block: BlockNumber) -> bool {
+        let bytes = bytes_of_block(block);
+        self.is_local(bytes.start..bytes.start + HALF) && !self.is_local(bytes)
     }
 
     /// The blocks of which some byte within `range` is remote.

@@ -115,13 +115,25 @@ impl Difference {
         (crc32c::crc32c(&written) == self.sum).then_some(written)
     }
 
-    /// The page that Postgres gets, given the `stored` one, whose last change was at `version`.
+    /// The LSN as of which the pageserver has the version that this applies to.
+    pub const fn lsn(&self) -> Lsn {
+        self.lsn
+    }
+
+    /// The page that the kernel gets if that version has expired, given the `stored` one, whose
+    /// last change was at `version`.
     ///
-    /// A change after the comparison means that Postgres has a newer page in its buffers, and
-    /// that only the kernel reads this one. Without such a change the checksum must fit (hazard
-    /// H-S25).
-    pub fn restore(&self, stored: &Page, version: Lsn) -> Result<Page, Damaged> {
-        if version > self.lsn { Ok(*stored) } else { self.apply(stored).ok_or(Damaged) }
+    /// A change after the comparison means that Postgres has a newer page in its buffers, and that
+    /// only the kernel reads this one (hazard H-S25). That does not follow if the first half was
+    /// written since: the evicted second half may have been the newer page's.
+    pub fn substitute(
+        &self,
+        stored: &Page,
+        version: Lsn,
+        has_first_half: bool,
+    ) -> Result<Page, Damaged> {
+        let is_replaced = version > self.lsn && !has_first_half;
+        self.apply(stored).or(is_replaced.then_some(*stored)).ok_or(Damaged)
     }
 }
 
@@ -212,9 +224,10 @@ mod tests {
             panic!("a hint bit is a difference")
         };
 
-        assert_eq!(difference.restore(&stored, LSN), Ok(written));
-        assert_eq!(difference.restore(&newer, Lsn(2 * LSN.0)), Ok(newer));
-        assert_eq!(difference.restore(&newer, LSN), Err(Damaged));
+        assert_eq!((difference.apply(&stored), difference.apply(&newer)), (Some(written), None));
+        assert_eq!(difference.substitute(&newer, Lsn(2 * LSN.0), false), Ok(newer));
+        assert_eq!(difference.substitute(&newer, Lsn(2 * LSN.0), true), Err(Damaged));
+        assert_eq!(difference.substitute(&newer, LSN, false), Err(Damaged));
 
         let all = Differences([(7, difference)].into());
         let bytes = all.encode();

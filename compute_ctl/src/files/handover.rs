@@ -86,7 +86,7 @@ pub async fn ask(
 
     for (number, file) in answer.json::<Handover>().await?.files.into_iter().enumerate() {
         let remote = Vec::from_iter(file.remote.into_iter().map(|[start, end]| start..end));
-        let contents = pagefs::Contents::handed_over(file.size, &remote);
+        let contents = pagefs::Contents::of_standby(file.size, &remote);
         let content = taken.directory.join(number.to_string());
         taken.files.insert(file.path, WarmFile { content, contents });
     }

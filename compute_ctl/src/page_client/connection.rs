@@ -81,6 +81,15 @@ pub enum Question {
         /// They must include all changes up to this LSN.
         not_modified_since: Lsn,
     },
+    /// One page as of exactly `at`. The answer is that to [`Question::Versions`].
+    PastPage {
+        /// The file.
+        file: FileTag,
+        /// Number of the page.
+        block: BlockNumber,
+        /// The position.
+        at: Lsn,
+    },
     /// Store this working set.
     KeepWorkingSet(Bytes),
     /// The working set that was stored last.
@@ -159,6 +168,7 @@ impl fmt::Display for Question {
             Question::KeepSlots(_) => write!(f, "keeping replication slots"),
             Question::KeepWorkingSet(_) => write!(f, "keeping the working set"),
             Question::WorkingSet => write!(f, "the working set"),
+            Question::PastPage { file, block, at } => write!(f, "block {block} of {file} at {at}"),
             Question::Pages { file, blocks, .. } | Question::Versions { file, blocks, .. } => {
                 match blocks[..] {
                     [block] => write!(f, "block {block} of {file}"),
@@ -349,6 +359,9 @@ fn request(id: u64, question: Question, term: Term, commit_lsn: Lsn) -> Request 
             commit_lsn.max(not_modified_since),
             RequestBody::GetVersions { file, blocks },
         ),
+        Question::PastPage { file, block, at } => {
+            (at, at, RequestBody::GetVersions { file, blocks: vec![block] })
+        }
         Question::KeepWorkingSet(list) => {
             (Lsn::INVALID, commit_lsn, RequestBody::KeepWorkingSet(list))
         }

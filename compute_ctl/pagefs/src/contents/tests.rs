@@ -31,16 +31,18 @@ fn page_at(block: BlockNumber, lsn: Lsn) -> Page {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Postgres logs a change of a block, and writes it in halves. A hint sets it apart.
+    /// Postgres logs a change of a block, and writes it. A hint sets it apart. The kernel may hold
+    /// back the half at the offset `late`.
     WritePage {
         block: BlockNumber,
         hint: u8,
-        first_half_only: bool,
+        late: Option<u64>,
     },
     /// Bytes of any alignment, which no WAL describes.
     Write(u64, u64, u8),
     Allocate(u64, u64),
     Resize(u64),
+    WriteBack,
     Ingest,
     /// A restarted pageserver is behind again.
     RestartPageserver,
@@ -63,14 +65,15 @@ fn position() -> impl Strategy<Value = u64> {
 
 fn step() -> impl Strategy<Value = Step> {
     let block = FIRST_BLOCK..FIRST_BLOCK + 6;
+    let late = prop::option::weighted(0.4, prop::sample::select(&[0, HALF][..]));
     prop_oneof![
-        6 => (block, 0..3u8, prop::bool::weighted(0.2)).prop_map(|(block, hint, first_half_only)| {
-            Step::WritePage { block, hint, first_half_only }
-        }),
+        6 => (block, 0..3u8, late)
+            .prop_map(|(block, hint, late)| Step::WritePage { block, hint, late }),
         1 => (position(), 1..2 * BLOCK, 0..4u8)
             .prop_map(|(at, len, byte)| Step::Write(at, len, byte)),
         1 => (position(), 1..2 * BLOCK).prop_map(|(at, len)| Step::Allocate(at, len)),
         1 => position().prop_map(Step::Resize),
+        2 => Just(Step::WriteBack),
         2 => Just(Step::Ingest),
         1 => Just(Step::RestartPageserver),
         3 => (position(), 1..3 * BLOCK).prop_map(|(at, len)| Step::Ask(at, len)),
@@ -84,8 +87,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Pages as the pageserver has sent them, each with its version.
-type Answer = Vec<(Page, Lsn)>;
+/// Pages as the pageserver has sent them.
+type Answer = Vec<Page>;
 /// A comparison whose answer has arrived.
 type Compared = (Comparison, Vec<(BlockNumber, Verdict)>, Lsn);
 
@@ -97,8 +100,8 @@ struct World {
     differences: BTreeMap<u64, Vec<u8>>,
     /// The logged changes of blocks.
     log: Vec<(Lsn, BlockNumber)>,
-    /// Second halves that the kernel has not written back yet. It never reads those.
-    unwritten: BTreeMap<BlockNumber, Page>,
+    /// Halves that the kernel has not written back yet, by their offsets. It never reads those.
+    unwritten: BTreeMap<u64, Vec<u8>>,
     ingest_lsn: Lsn,
     requests: Vec<(Vec<BlockNumber>, Answer)>,
     /// Reads that have found their bytes local.
@@ -129,13 +132,12 @@ impl World {
     /// The pageserver waits for no more WAL than it is told to.
     fn answer(&mut self, blocks: &[BlockNumber], not_modified_since: Lsn) -> Answer {
         self.ingest_lsn = self.ingest_lsn.max(not_modified_since);
-        let version = |block: &BlockNumber| {
-            let mut changes = self.log.iter().rev();
-            let last = changes.find(|(lsn, other)| other == block && *lsn <= self.ingest_lsn);
-            let version = last.map_or(BASE_LSN, |(lsn, _)| *lsn);
-            (page_at(*block, version), version)
-        };
-        blocks.iter().map(version).collect()
+        blocks.iter().map(|block| self.stored(*block, self.ingest_lsn)).collect()
+    }
+
+    fn stored(&self, block: BlockNumber, at: Lsn) -> Page {
+        let last = self.log.iter().rev().find(|(lsn, other)| *other == block && *lsn <= at);
+        page_at(block, last.map_or(BASE_LSN, |(lsn, _)| *lsn))
     }
 
     fn write(&mut self, at: u64, data: &[u8]) {
@@ -147,8 +149,8 @@ impl World {
     }
 
     fn write_back(&mut self) {
-        for (block, content) in std::mem::take(&mut self.unwritten) {
-            self.write(bytes_of_block(block).start + HALF, &content[HALF as usize..]);
+        for (at, half) in std::mem::take(&mut self.unwritten) {
+            self.write(at, &half);
         }
     }
 
@@ -176,8 +178,9 @@ impl World {
     fn arrive(&mut self, newest: bool) {
         let Some((blocks, answer)) = self.take(newest) else { return };
         let kept = self.kept(&blocks);
-        let restore = |(block, (stored, version)): (&BlockNumber, (Page, Lsn))| {
-            kept.0.get(block).map_or(stored, |kept| kept.restore(&stored, version).unwrap())
+        let restore = |(block, stored): (&BlockNumber, Page)| {
+            let Some(kept) = kept.0.get(block) else { return stored };
+            kept.apply(&stored).or_else(|| kept.apply(&self.stored(*block, kept.lsn()))).unwrap()
         };
         let pages: Vec<u8> = blocks.iter().zip(answer).flat_map(restore).collect();
 
@@ -200,8 +203,7 @@ impl World {
     fn end_read(&mut self) {
         let Some(blocks) = self.reads.pop() else { return };
         for half in blocks.clone().step_by(HALF as usize) {
-            let is_with_kernel =
-                half % BLOCK != 0 && self.unwritten.contains_key(&((half / BLOCK) as u32));
+            let is_with_kernel = self.unwritten.contains_key(&half);
             let range = half as usize..self.plain.len().min((half + HALF) as usize);
             assert!(
                 is_with_kernel || range.is_empty() || self.file[range.clone()] == self.plain[range],
@@ -233,7 +235,7 @@ impl World {
 
         let since = logged.iter().map(|(.., lsn)| *lsn).fold(self.contents.evicted_lsn(), Lsn::max);
         for (block, written, _) in logged {
-            let (stored, _) = self.answer(&[block], since)[0];
+            let stored = self.answer(&[block], since)[0];
             let verdict = Verdict::of(&written, &stored, self.ingest_lsn);
             verdicts.extend(verdict.map(|verdict| (block, verdict)));
         }
@@ -253,17 +255,21 @@ impl World {
 
     fn take_step(&mut self, step: Step) {
         match step {
-            Step::WritePage { block, hint, first_half_only } => {
+            Step::WritePage { block, hint, late } => {
                 let lsn = Lsn(self.commit_lsn().0 + 8);
                 self.log.push((lsn, block));
                 let mut content = page_at(block, lsn);
                 content[100] ^= hint & 1;
                 content[5000] ^= hint & 2;
 
-                self.write(bytes_of_block(block).start, &content[..HALF as usize]);
-                self.unwritten.insert(block, content);
-                if !first_half_only {
-                    self.write_back();
+                for (offset, half) in [0, HALF].into_iter().zip(content.chunks(HALF as usize)) {
+                    let at = bytes_of_block(block).start + offset;
+                    if late == Some(offset) {
+                        self.unwritten.insert(at, half.to_vec());
+                    } else {
+                        self.unwritten.remove(&at);
+                        self.write(at, half);
+                    }
                 }
             }
             Step::Write(at, len, byte) => {
@@ -280,6 +286,7 @@ impl World {
                 self.file[size as usize..].fill(0);
                 self.contents.resized(size, 0);
             }
+            Step::WriteBack => self.write_back(),
             Step::Ingest => self.ingest_lsn = self.commit_lsn(),
             Step::RestartPageserver => self.ingest_lsn = BASE_LSN,
             Step::Ask(at, len) => drop(self.ask(at..at + len)),
@@ -344,7 +351,7 @@ proptest! {
 /// A world in which one block was written with a hint, and everything is evicted.
 fn with_difference() -> World {
     let mut world = World::new();
-    world.take_step(Step::WritePage { block: FIRST_BLOCK, hint: 3, first_half_only: false });
+    world.take_step(Step::WritePage { block: FIRST_BLOCK, hint: 3, late: None });
     world.check();
     world.evict_all();
     world
@@ -356,6 +363,26 @@ fn only_a_difference_stays_of_an_evicted_file() {
     assert_eq!(world.contents.disk_bytes(), HALF);
     assert!(world.file.iter().all(|byte| *byte == 0));
     world.check();
+}
+
+/// Hazard H-S24. The page has the LSN of its old first half, so its comparison waits for no WAL.
+#[test]
+fn a_second_half_that_is_evicted_before_its_first_has_come_is_restored_exactly() {
+    let mut world = with_difference();
+    world.check();
+    world.take_step(Step::WritePage { block: FIRST_BLOCK, hint: 3, late: Some(0) });
+    world.evict_all();
+    assert_eq!(world.contents.disk_bytes(), 2 * HALF, "only the difference is left");
+
+    world.take_step(Step::Ingest);
+    world.check();
+}
+
+#[test]
+fn a_block_of_which_a_standby_has_a_part_is_fetched_whole() {
+    let contents = Contents::of_standby(3 * BLOCK, &[0..HALF, 5 * HALF..3 * BLOCK]);
+    assert_eq!(contents.wanted(&[0, 1]), [(0, 0..BLOCK)]);
+    assert_eq!(contents.wanted(&[2]), [(0, 2 * BLOCK..3 * BLOCK)]);
 }
 
 /// Hazard H-S26.

@@ -143,11 +143,10 @@ impl Files {
         let path = self.read().path_in(parent, name);
         let origin =
             path.as_deref().and_then(pagefs::parse).map(|(file, segment)| Origin { file, segment });
-        let file = MountedFile::new(store, origin, Contents::default());
+        let file = MountedFile::new(store, origin, Contents::created(store.read_lsn()));
 
         if let Some(Origin { file: tag, .. }) = origin.filter(|_| !file.is_slru()) {
-            let find =
-                |fork, segment| self.find(&pagefs::path(self.major, tag.with_fork(fork), segment)?);
+            let find = |fork, segment| self.find(&self.sibling(path.as_deref()?, fork, segment)?);
             if tag.fork == Fork::Init {
                 (0..)
                     .map_while(|segment| find(Fork::Main, segment))
@@ -157,6 +156,13 @@ impl Files {
             }
         }
         file
+    }
+
+    /// The path of another file of the relation that `path` belongs to. The directory of a
+    /// tablespace that was made in place is not where a start would put it.
+    pub fn sibling(&self, path: &str, fork: Fork, segment: u32) -> Option<String> {
+        let usual = pagefs::path(self.major, pagefs::parse(path)?.0.with_fork(fork), segment)?;
+        Some(format!("{}/{}", path.rsplit_once('/')?.0, usual.rsplit_once('/')?.1))
     }
 
     fn add(

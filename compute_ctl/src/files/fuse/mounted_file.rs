@@ -272,13 +272,20 @@ impl MountedFile {
                 continue;
             }
 
-            let stored =
-                self.store.get_versions(origin.file, &origin.numbers(&[*block]), lsn).await?;
+            let numbers = origin.numbers(&[*block]);
+            let past = self.store.get_past_page(origin.file, numbers[0], difference.lsn()).await?;
+            if let Some(written) = past.and_then(|past| difference.apply(past.first_chunk()?)) {
+                *page = written;
+                continue;
+            }
+
+            let stored = self.store.get_versions(origin.file, &numbers, lsn).await?;
             // The block is gone only if its relation was truncated or dropped meanwhile.
             if let (Some(version), Some(stored)) =
                 (stored.changed_at[0], stored.pages.first_chunk())
             {
-                *page = difference.restore(stored, version)?;
+                let has_first_half = self.contents().has_only_first_half(*block);
+                *page = difference.substitute(stored, version, has_first_half)?;
             }
         }
         Ok(pages.into())

@@ -27,13 +27,15 @@ pub fn link_logged(files: &Files, directory: &Path) -> io::Result<Vec<LoggedFile
 /// The same for all files of unlogged relations but their init forks. These are synced.
 pub fn link_unlogged(files: &Files, directory: &Path) -> io::Result<Vec<UnloggedFile>> {
     let tree = files.read();
-    let is_unlogged = |path: &str| {
-        let (tag, _) = pagefs::parse(path).filter(|(tag, _)| tag.fork != Fork::Init)?;
-        tree.resolve(&pagefs::path(files.major, tag.with_fork(Fork::Init), 0)?)
+    // Each with the path that it has after a start.
+    let if_unlogged = |(path, file): (String, _)| {
+        let (tag, segment) = pagefs::parse(&path).filter(|(tag, _)| tag.fork != Fork::Init)?;
+        tree.resolve(&files.sibling(&path, Fork::Init, 0)?)?;
+        Some((pagefs::path(files.major, tag, segment)?, file))
     };
 
     let mut linked = Vec::new();
-    for (path, file) in tree.files().into_iter().filter(|(path, _)| is_unlogged(path).is_some()) {
+    for (path, file) in tree.files().into_iter().filter_map(if_unlogged) {
         let link = directory.join(linked.len().to_string());
         file.make_local_file()?;
         let handed = file.hand_over(&link, |contents| (contents.size(), contents.hand_over()))?;

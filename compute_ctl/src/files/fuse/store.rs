@@ -65,6 +65,16 @@ impl Store {
         self.pages.get_versions(file, blocks, self.base_lsn.max(lsn)).await
     }
 
+    /// See [`PageSource::get_past_page`].
+    pub async fn get_past_page(
+        &self,
+        file: FileTag,
+        block: BlockNumber,
+        at: Lsn,
+    ) -> Result<Option<Bytes>, PageClientError> {
+        self.pages.get_past_page(file, block, at).await
+    }
+
     /// The newest LSN as of which pages may be read.
     pub fn read_lsn(&self) -> Lsn {
         self.pages.read_lsn()

@@ -38,7 +38,8 @@ impl MountedFile {
         .await?;
         let index_of = move |block: BlockNumber| block as usize - start as usize / BLOCK_SIZE;
 
-        let (mut verdicts, mut logged, mut lsn) = (Vec::new(), Vec::new(), Lsn::INVALID);
+        let (mut verdicts, mut logged) = (Vec::new(), Vec::new());
+        let mut lsn = self.contents().evicted_lsn();
         let read_lsn = self.store.read_lsn();
         for block in comparison.blocks.iter().copied() {
             match Candidate::of(&written.as_chunks().0[index_of(block)], read_lsn) {

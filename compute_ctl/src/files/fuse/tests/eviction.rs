@@ -55,6 +55,16 @@ impl PageSource for Log {
         })
     }
 
+    /// The first half of the table has no history.
+    async fn get_past_page(
+        &self,
+        _: FileTag,
+        block: BlockNumber,
+        at: Lsn,
+    ) -> Result<Option<Bytes>, PageClientError> {
+        Ok((block > BLOCKS / 2).then(|| Bytes::copy_from_slice(&logged_page(block, at))))
+    }
+
     fn read_lsn(&self) -> Lsn {
         LOGGED_AT
     }
@@ -120,7 +130,7 @@ async fn written_pages_go_once_the_pageserver_has_them_and_come_back_exactly() {
 
 /// Hazard H-S25.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newer_version_replaces_a_difference_and_another_mismatch_ends_the_mount() {
+async fn a_newer_version_replaces_only_an_expired_one_and_another_mismatch_ends_the_mount() {
     let setup = with_table(Some(LOGGED_AT)).await;
     setup.cache.set_share(0);
     until(&setup, |cache| cache.bytes() < SHARE / 4).await;
@@ -128,10 +138,11 @@ async fn a_newer_version_replaces_a_difference_and_another_mismatch_ends_the_mou
     let later = Lsn(2 * LOGGED_AT.0);
     *setup.fake.0.lock() = Some(later);
     assert!(read_page(&setup, 500).await.unwrap() == logged_page(500, later));
+    assert!(read_page(&setup, 900).await.unwrap() == written_page(900));
 
     // Other bytes, and no later change that would explain them.
     *setup.fake.0.lock() = Some(Lsn(LOGGED_AT.0 - 8));
-    assert!(read_page(&setup, 900).await.is_err());
+    assert!(read_page(&setup, 100).await.is_err());
     assert!(setup.mounted.failed().await.contains("cannot be restored"));
     setup.mounted.unmount().await.unwrap();
 }
