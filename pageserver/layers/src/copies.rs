@@ -24,8 +24,8 @@ pub struct Absent {
     pub bytes: u64,
     /// How often it was read from the object store since it last had a copy.
     pub misses: u64,
-    /// Whether it has had a copy that was removed to make room.
-    pub was_evicted: bool,
+    /// Whether its copy was evicted lately, or could not be fetched.
+    pub is_postponed: bool,
 }
 
 /// What the local copies take, and how they have been used.
@@ -58,7 +58,7 @@ pub fn victims(copies: &[CopyUse], limit: u64) -> Vec<usize> {
 }
 
 /// The index of the layer to copy next: the one that is missed most, and else the smallest. A layer
-/// that is hardly read displaces nothing, and does not come back once it was evicted.
+/// that is hardly read displaces nothing, and waits while it is postponed.
 pub fn next_copy(absent: &[Absent], copies: &[CopyUse], limit: u64) -> Option<usize> {
     let bytes_of = |is_counted: fn(&&CopyUse) -> bool| -> u64 {
         copies.iter().filter(is_counted).map(|copy| copy.bytes).sum()
@@ -67,7 +67,7 @@ pub fn next_copy(absent: &[Absent], copies: &[CopyUse], limit: u64) -> Option<us
 
     let fits = |layer: &Absent| match layer.misses {
         MISSES_OF_HOT.. => in_use + layer.bytes <= limit,
-        _ => !layer.was_evicted && all + layer.bytes <= limit,
+        _ => !layer.is_postponed && all + layer.bytes <= limit,
     };
     let fitting = absent.iter().enumerate().filter(|(_, layer)| fits(layer));
     fitting
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn only_a_layer_that_is_read_often_displaces_others() {
-        let absent = |bytes, misses, was_evicted| Absent { bytes, misses, was_evicted };
+        let absent = |bytes, misses, is_postponed| Absent { bytes, misses, is_postponed };
         let next = |layers: &[Absent]| next_copy(layers, &COPIES, 100);
 
         assert_eq!(next(&[absent(10, 0, false), absent(5, 0, false)]), Some(1));

@@ -128,8 +128,8 @@ pub struct Layer {
     pub used_at: AtomicU64,
     /// How often it was read from the object store since it last had a copy.
     pub misses: AtomicU64,
-    /// Whether it has had a copy that was removed to make room.
-    pub was_evicted: AtomicBool,
+    /// Until then, by [`Context::now`], it is copied only if it is read often.
+    pub postponed_until: AtomicU64,
     /// The parts that the object store did not return intact, by their offset.
     damage: Mutex<BTreeMap<u64, Damage>>,
     context: Arc<Context>,
@@ -167,7 +167,7 @@ impl Layer {
             number: NUMBERS.fetch_add(1, Relaxed),
             used_at: AtomicU64::new(context.now()),
             misses: AtomicU64::new(0),
-            was_evicted: AtomicBool::new(false),
+            postponed_until: AtomicU64::new(0),
             damage: Mutex::default(),
             context,
         }

@@ -29,7 +29,8 @@ pub async fn update(
     while let Some(id) = pending.pop_front() {
         let prefix = format!("{tenant_id}/timelines/{id}/");
         if seen.insert(id)
-            && let Some(newest) = sequence::read_newest(bucket, &prefix).await?
+            && let Some(Some(newest)) =
+                unless_damaged(sequence::read_newest(bucket, &prefix).await)?
         {
             if let Origin::Branch { ancestor, .. } = newest.content.head.base {
                 pending.push_back(ancestor);
@@ -60,9 +61,17 @@ pub async fn update(
     }
 
     for (size, key, path) in layers.iter().filter(|(.., path)| !present.contains(path)) {
-        download(bucket, key, *size, path).await?;
+        unless_damaged(download(bucket, key, *size, path).await)?;
     }
     Ok(())
+}
+
+/// A damaged or missing object must not keep the others from being copied. The scrub reports it.
+fn unless_damaged<T>(outcome: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+    match outcome {
+        Err(StorageError::Corrupt(_)) => Ok(None),
+        outcome => outcome.map(Some),
+    }
 }
 
 /// Removes the largest copies in `dir` until the rest fits into `limit` bytes. Returns what that

@@ -138,3 +138,15 @@ fn a_new_branch_fetches_what_its_parent_has_used_and_old_seals_make_room() {
     assert_eq!(cluster.cache_figure("endpoint-dev", "evicted_bytes"), 0);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM t"), "30000");
 }
+
+#[test]
+fn unlogged_tables_outlast_a_renaming_also_in_a_new_tablespace() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["branch", "create", "dev"]);
+    let tablespace = ["SET allow_in_place_tablespaces = on", "CREATE TABLESPACE other LOCATION ''"];
+    cluster.varve(&["psql", "dev", "--", "-c", tablespace[0], "-c", tablespace[1]]);
+    cluster.sql("dev", "CREATE UNLOGGED TABLE u TABLESPACE other AS SELECT 1 AS i");
+
+    cluster.varve(&["branch", "rename", "dev", "test"]);
+    assert_eq!(cluster.sql("test", "TABLE u"), "1");
+}

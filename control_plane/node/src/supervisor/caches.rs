@@ -86,17 +86,29 @@ async fn round(
         let Copies { bytes, share, is_next } = *copies.lock();
         if is_next || bytes > 0 {
             let by_age = vec![AgedBytes { age_millis: AGE_OF_COPIES, bytes }];
-            let status =
-                CacheStatus { bytes, limit_bytes: share, by_age, ..CacheStatus::default() };
+            let status = CacheStatus {
+                bytes,
+                limit_bytes: share.unwrap_or(0),
+                by_age,
+                ..CacheStatus::default()
+            };
             caches.running.entry(PAGESERVER.into()).or_insert(status);
         }
         let endpoints = local_dirs::of_endpoints(&shared.cluster)?;
         caches.seals = find_seals(&endpoints, &caches);
 
         let shares = share_out(shared.cluster.budget()?.0, &endpoints, &mut caches)?;
-        copies.lock().share = shares.get(PAGESERVER).copied().unwrap_or_default();
-        let with_share = |record: ProcessRecord| (shares[&record.id], record);
-        Ok((caches, Vec::from_iter(records.into_iter().map(with_share))))
+        copies.lock().share = shares.get(PAGESERVER).copied();
+        // A share for a cache that was taken for empty would evict what it has, or is about to take
+        // over from a seal. The free space of the disk limits it until the next round.
+        let with_share = |record: ProcessRecord| {
+            let status = &caches.running[&record.id];
+            let is_counted =
+                status.bytes > 0 || (record.role == Role::Pageserver && status.limit_bytes > 0);
+            (if is_counted { shares[&record.id] } else { u64::MAX }, record)
+        };
+        let shares = Vec::from_iter(records.into_iter().map(with_share));
+        Ok((caches, shares))
     })
     .await?;
 

@@ -51,6 +51,12 @@ pub fn with_own_keys<C: DeserializeOwned>(
     let mut own_keys = cluster.current_settings()?.configuration.of(role);
     // The roster decides that one.
     own_keys.remove(HISTORY_KEY);
+    // Some limits follow the budget, and stay so unless they are set themselves.
+    if let (Some(toml::Value::Table(limits)), Some(toml::Value::Table(own))) =
+        (config.get("limits"), own_keys.get_mut("limits"))
+    {
+        *own = limits.clone().into_iter().chain(std::mem::take(own)).collect();
+    }
     config.extend(own_keys);
     let read: Result<C, toml::de::Error> = config.clone().try_into();
     read.with_context(|| {

@@ -26,8 +26,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Copies {
     /// What they take.
     pub bytes: u64,
-    /// What they may take.
-    pub share: u64,
+    /// What they may take; `None` until the budget has counted them.
+    pub share: Option<u64>,
     /// Whether this node would get the pageserver. If not, its copies stay while there is room.
     pub is_next: bool,
 }
@@ -50,25 +50,21 @@ pub async fn run(state: &SharedState, copies: &Mutex<Copies>) {
 
 async fn keep_copying(state: &SharedState, dir: &Path, copies: &Mutex<Copies>) {
     let mut updated: Option<(Instant, Vec<TimelineId>)> = None;
-    let mut has_share = false;
     loop {
         sleep(POLL_INTERVAL).await;
         if state.processes.is_running(PAGESERVER) {
             continue;
         }
 
-        let share =
-            if std::mem::replace(&mut has_share, true) { copies.lock().share } else { u64::MAX };
-        let bytes = mirror::trim(dir, share).await;
+        let share = copies.lock().share;
+        let bytes = mirror::trim(dir, share.unwrap_or(u64::MAX)).await;
         let wanted = wanted_timelines(state).filter(|_| !state.bucket.is_local());
-        let was_next = {
+        {
             let mut copies = copies.lock();
-            copies.bytes = bytes;
-            std::mem::replace(&mut copies.is_next, wanted.is_some())
-        };
+            (copies.bytes, copies.is_next) = (bytes, wanted.is_some());
+        }
 
-        // The budget gives a share only to a node that has said that it is next.
-        let Some(timelines) = wanted.filter(|_| was_next) else { continue };
+        let (Some(timelines), Some(share)) = (wanted, share) else { continue };
         if updated
             .as_ref()
             .is_some_and(|(at, same)| *same == timelines && at.elapsed() < UPDATE_INTERVAL)

@@ -23,6 +23,11 @@ use crate::timeline::Timeline;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A timeline counts as in use for this many milliseconds after [`Storage::want_copies`].
 const WANTED_MILLIS: u64 = 10_000;
+/// An evicted copy stays away for this many milliseconds: the room that the budget leaves for
+/// growth would otherwise fetch and evict it in turns.
+const EVICTED_MILLIS: u64 = 300_000;
+/// After a copy has failed, the other layers come first for this many milliseconds.
+const FAILED_MILLIS: u64 = 60_000;
 
 /// A copy of a layer of a timeline that is not open.
 #[derive(Clone, Debug)]
@@ -129,7 +134,7 @@ impl Storage {
                 Held::Open(layer) => {
                     layer.local.remove();
                     layer.misses.store(0, Relaxed);
-                    layer.was_evicted.store(true, Relaxed);
+                    layer.postponed_until.store(self.context.now() + EVICTED_MILLIS, Relaxed);
                 }
                 Held::Dormant(id, path) => {
                     // Unless its timeline was opened meanwhile.
@@ -159,7 +164,7 @@ impl Storage {
         let absent = |layer: &Arc<Layer>| Absent {
             bytes: layer.meta.size,
             misses: layer.misses.load(Relaxed),
-            was_evicted: layer.was_evicted.load(Relaxed),
+            is_postponed: layer.postponed_until.load(Relaxed) > now,
         };
         let limit = self.context.copies_limit.load(Relaxed);
         let index =
@@ -173,20 +178,24 @@ impl Storage {
 pub async fn copy_ahead(storage: Weak<Storage>) {
     let mut backoff = BACKOFF;
     loop {
-        let next = storage
-            .upgrade()
-            .map(|storage| (storage.next_to_copy(), storage.context.bucket.clone()));
-        let Some((layer, bucket)) = next else { return };
+        let next =
+            storage.upgrade().map(|storage| (storage.next_to_copy(), storage.context.clone()));
+        let Some((layer, context)) = next else { return };
         let Some(layer) = layer else {
+            drop(context);
             tokio::time::sleep(INTERVAL).await;
             continue;
         };
 
         // A layer is not deleted while it is held here, so its copy goes with it.
-        let outcome = download(&*bucket, &layer.object, layer.meta.size, layer.local.path()).await;
+        let outcome =
+            download(&*context.bucket, &layer.object, layer.meta.size, layer.local.path()).await;
         layer.local.present.store(outcome.is_ok(), Relaxed);
         layer.misses.store(0, Relaxed);
-        drop(layer);
+        if outcome.is_err() {
+            layer.postponed_until.store(context.now() + FAILED_MILLIS, Relaxed);
+        }
+        drop((layer, context));
 
         match outcome {
             Ok(()) => backoff.reset(),
