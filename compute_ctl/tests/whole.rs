@@ -163,7 +163,7 @@ impl Storage {
         config["object_store"] = json!(format!("file://{}", self.path("objects").display()));
         tokio::spawn(pageserver::run(
             serde_json::from_value(config).unwrap(),
-            &[],
+            None,
             CancellationToken::new(),
         ));
     }

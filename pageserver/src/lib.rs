@@ -50,7 +50,7 @@ use tokio_util::sync::CancellationToken;
 use wire::listener::Listener;
 
 pub use config::{Config, LAYERS_DIR, Limits};
-pub use jobs::scrub::OtherFolders;
+pub use jobs::scrub::CatalogChecks;
 pub use layers::mirror;
 pub use listeners::http::openapi;
 
@@ -63,10 +63,10 @@ use timelines::Timelines;
 /// nothing depends on it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a pageserver until `shutdown` is cancelled. Its scrub checks `other_folders`, too.
+/// Runs a pageserver until `shutdown` is cancelled. Its scrub makes the `catalog` checks, too.
 pub async fn run(
     config: Config,
-    other_folders: OtherFolders,
+    catalog: Option<CatalogChecks>,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     let pg = Listener::bind(&config.listen_pg, &config.sockets()).await?;
@@ -79,7 +79,7 @@ pub async fn run(
 
     let timelines = Timelines::new(context.clone());
     watcher::start(&timelines);
-    context.spawn(scrub::run(context.clone(), other_folders));
+    context.spawn(scrub::run(context.clone(), catalog));
     tracing::info!(pg = pg.address(), http = http.address(), "serving");
 
     context.tasks.spawn(page_service::serve(timelines.clone(), pg));

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, ensure};
 use catalog::roles::{CONTROL_PLANE, Role};
+use catalog::store::catalog_store;
 use clap::{Args, Subcommand};
 use control::{agent, api};
 use node::directory::cluster::{Cluster, LOG_FILE, SOCKETS_DIR};
@@ -208,8 +209,12 @@ impl RoleArguments {
         let config: pageserver::Config = self.read_config()?;
         let record =
             self.record(Role::Pageserver, &config.listen_pg, &config.listen_http, &config.data_dir);
+        let checks = pageserver::CatalogChecks {
+            folders: catalog::store::CHECKED_FOLDERS,
+            read: |bucket, tenant_id| Box::pin(catalog_store::stored_branches(bucket, tenant_id)),
+        };
         self.run(record, config.token_file.clone(), |shutdown| {
-            pageserver::run(config, catalog::store::CHECKED_FOLDERS, shutdown)
+            pageserver::run(config, Some(checks), shutdown)
         })
     }
 

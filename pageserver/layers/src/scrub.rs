@@ -3,9 +3,9 @@
 //!
 //! # Crash story
 //! An object cannot be overwritten, so a repair deletes it and puts it again. Before that, the
-//! intact bytes are put under `TENANT/repairs/TIMELINE/LAYER`, which is deleted last. After a crash
-//! at any point in between, [`Scrubber::finish_repairs`] finds them there. Repeating any step is
-//! harmless.
+//! intact bytes are put under `TENANT/repairs/TIMELINE/LAYER`. After a crash at any point,
+//! [`Scrubber::finish_repairs`] finds them there. They stay until that later call has seen the
+//! layer intact, because a deletion that had timed out may still land after the put.
 
 use std::sync::Arc;
 
@@ -16,8 +16,8 @@ use types::TimelineId;
 
 use crate::context::Context;
 use crate::layer_meta::LayerMeta;
-use crate::manifest::sequence;
 use crate::manifest::stored::Manifest;
+use crate::manifest::{Origin, sequence};
 use crate::{StorageError, format};
 
 /// Checks the objects of all timelines.
@@ -27,6 +27,8 @@ pub struct Scrubber(pub(crate) Arc<Context>);
 pub struct Inventory {
     /// The attributes with which the timeline was created.
     pub attributes: serde_json::Value,
+    /// The timeline from which it reads what it does not have itself.
+    pub ancestor: Option<TimelineId>,
     /// The layers that the object store must have.
     pub layers: Vec<StoredLayer>,
 }
@@ -58,6 +60,10 @@ impl Scrubber {
         let content = newest.map(|newest| newest.content).filter(|content| !content.head.deleted);
         Ok(content.map(|content| Inventory {
             layers: content.tree.layers.values().map(layer).collect(),
+            ancestor: match content.head.base {
+                Origin::Branch { ancestor, .. } => Some(ancestor),
+                Origin::Root { .. } => None,
+            },
             attributes: content.attributes,
         }))
     }
@@ -74,7 +80,7 @@ impl Scrubber {
         Ok(Checked { bytes: layer.meta.size, verdict })
     }
 
-    /// Completes the repairs that were interrupted.
+    /// Completes the repairs that were interrupted, and removes the copies of those that have held.
     pub async fn finish_repairs(&self) -> Result<(), StorageError> {
         let folder = self.repairs_folder();
         for key in self.bucket().list(&folder, usize::MAX).await? {
@@ -86,8 +92,10 @@ impl Scrubber {
                 inventory => inventory?.map(|inventory| inventory.layers).unwrap_or_default(),
             };
 
-            if let Some(layer) = layers.iter().find(|layer| self.repair_key(layer) == key) {
-                self.scrub(layer).await?;
+            if let Some(layer) = layers.iter().find(|layer| self.repair_key(layer) == key)
+                && matches!(self.scrub(layer).await?.verdict, Verdict::Repaired(_))
+            {
+                continue;
             }
             self.bucket().delete(&key).await?;
         }
@@ -113,7 +121,6 @@ impl Scrubber {
         if !self.is_needed(layer).await? {
             bucket.delete(&layer.key).await?;
         }
-        bucket.delete(&repair_key).await?;
         Ok(true)
     }
 

@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep};
 use wire::problems::ProblemCode;
 use wire::scrub::Damage;
 
+pub use self::objects::CatalogChecks;
 use self::objects::Objects;
-pub use self::objects::OtherFolders;
 use crate::rules::scrub::{Position, Progress, pause};
 use crate::shared::context::{Context, OBJECT_STORE_BACKOFF};
 
@@ -25,7 +25,8 @@ use crate::shared::context::{Context, OBJECT_STORE_BACKOFF};
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a running scrub saves its progress.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// How often damaged objects are read again: they may have been restored, or have expired.
+/// How often damaged objects are read again, which may have been restored or have expired, and
+/// repairs are confirmed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 struct Job<'a> {
@@ -38,7 +39,7 @@ struct Job<'a> {
 }
 
 /// Runs for as long as the process does.
-pub async fn run(context: Arc<Context>, other_folders: OtherFolders) {
+pub async fn run(context: Arc<Context>, catalog: Option<CatalogChecks>) {
     let mut backoff = OBJECT_STORE_BACKOFF;
     let progress = loop {
         match context.scrub.progress().await {
@@ -47,7 +48,7 @@ pub async fn run(context: Arc<Context>, other_folders: OtherFolders) {
         }
     };
 
-    let objects = Objects { context: context.clone(), other_folders };
+    let objects = Objects { context: context.clone(), catalog };
     let reported = BTreeSet::new();
     let mut job = Job { context: &context, objects, progress, rechecked_at: None, reported };
     loop {
@@ -67,15 +68,16 @@ pub async fn run(context: Arc<Context>, other_folders: OtherFolders) {
 
 impl Job<'_> {
     async fn step(&mut self) -> anyhow::Result<()> {
-        let (is_running, has_damage) = {
+        let (is_running, has_findings) = {
             let mut progress = self.progress.lock();
             if progress.is_due(self.context.age.seconds(), self.context.scrub_interval_seconds) {
                 progress.begin(false);
             }
-            (progress.scrub.is_running, !progress.scrub.damaged.is_empty())
+            let scrub = &progress.scrub;
+            (scrub.is_running, !scrub.damaged.is_empty() || !scrub.repaired.is_empty())
         };
         let needs_recheck =
-            has_damage && self.rechecked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL);
+            has_findings && self.rechecked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL);
         if !is_running && !needs_recheck {
             return Ok(());
         }

@@ -101,7 +101,7 @@ impl Pageserver {
 
     async fn start(config: Config, issuer: &Issuer) -> Pageserver {
         let shutdown = CancellationToken::new();
-        let running = tokio::spawn(pageserver::run(config.clone(), &[], shutdown.clone()));
+        let running = tokio::spawn(pageserver::run(config.clone(), None, shutdown.clone()));
         let token = issuer.issue("test", Scope::Admin, TENANT, None, 600);
         let pageserver = Pageserver { config, token, shutdown, running };
         eventually("the pageserver answers", async || pageserver.get("healthz").await.is_some())

@@ -38,7 +38,7 @@ fn damage_is_found_remembered_and_forgotten_once_it_is_undone() {
     assert!(cluster.varve(&["scrub", "--status"]).contains("No scrub has run"));
     assert!(cluster.varve(&["scrub"]).contains("0 damaged, 0 repaired"));
 
-    // The oldest objects of the catalog and the roster are not read in normal operation.
+    // The oldest object of the catalog is not read in normal operation.
     let parts = ["/layers/", "/catalog/", "/segments/"];
     let files = parts.map(|part| find(&objects, part).expect(part));
     files.iter().for_each(|file| flip_a_bit(file));
@@ -54,8 +54,18 @@ fn damage_is_found_remembered_and_forgotten_once_it_is_undone() {
     cluster.varve(&["scrub"]);
     eventually("the problem is gone", || cluster.problems() == "[]");
 
+    let manifests = find(&objects, &format!("{}/manifests/", cluster.timeline_of("dev")));
+    let manifests = manifests.as_deref().and_then(Path::parent).expect("manifests");
+    let aside = cluster.dir.join("manifests");
+    std::fs::rename(manifests, &aside).expect("a folder");
+    let printed = cluster.output(&["scrub"]).stdout;
+    assert!(String::from_utf8_lossy(&printed).contains("manifests/: they are all missing"));
+    std::fs::rename(&aside, manifests).expect("a folder");
+
     let number = || cluster.json(&["scrub", "--status"])["number"].as_u64();
     let before = number();
     cluster.configure("pageserver", "limits = { scrub_interval_seconds = 1 }");
+    let config = std::fs::read_to_string(cluster.dir.join("pageserver/config.toml"));
+    assert!(config.expect("a file").contains("layer_mib"), "the other limits follow the budget");
     eventually("a scrub begins by itself", || number() > before);
 }

@@ -57,7 +57,7 @@ use tokio::sync::{Mutex, RwLock, watch};
 use types::{TenantId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 
-use crate::branch::Branch;
+use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
 use crate::store::catalog_file::{CatalogFile, CatalogFileError, Object};
 
@@ -573,6 +573,25 @@ impl CatalogStore {
             Err(error) => return Err(not_written(&error)),
         };
         Ok(next.follows(first))
+    }
+}
+
+/// Reads the newest catalog from the object store alone. Returns the timelines of its complete
+/// branches, or what is damaged.
+pub async fn stored_branches(
+    bucket: Arc<dyn Bucket>,
+    tenant_id: TenantId,
+) -> anyhow::Result<Result<Vec<TimelineId>, String>> {
+    match CatalogStore::unread(bucket, tenant_id, None).read_newest().await {
+        Ok(file) => {
+            let branches = file.iter().flat_map(|file| file.catalog.live_branches());
+            let complete = branches.filter(|branch| branch.stage == Stage::Complete);
+            Ok(Ok(complete.map(|branch| branch.timeline_id).collect()))
+        }
+        Err(error) => match error.downcast_ref() {
+            Some(CatalogFileError::Damaged(reason)) => Ok(Err(reason.clone())),
+            _ => Err(error),
+        },
     }
 }
 

@@ -93,6 +93,7 @@ async fn an_intact_local_copy_repairs_a_damaged_or_missing_layer() {
     assert!(matches!(verdict().await, Verdict::Repaired(_)));
     site.bucket.objects.lock().remove(&layer.key);
     assert_eq!(verdict().await, Verdict::Repaired("it is missing".into()));
+    site.storage.scrubber().finish_repairs().await.unwrap();
     assert_eq!(*site.bucket.objects.lock(), stored);
 
     local_files(&site.dir).iter().for_each(|file| std::fs::write(file, "no layer").unwrap());
@@ -118,6 +119,7 @@ async fn another_host_finishes_a_repair_that_was_interrupted() {
         bucket.is_unreachable.store(false, Relaxed);
         let dir = tempfile::tempdir().unwrap();
         let storage = open(dir.path(), &bucket).await;
+        storage.scrubber().finish_repairs().await.unwrap();
         storage.scrubber().finish_repairs().await.unwrap();
 
         assert_eq!(*bucket.objects.lock(), stored);

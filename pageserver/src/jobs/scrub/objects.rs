@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use archive::Segment;
-use bucket::BucketError;
 use bucket::checked::{Checked, Verdict};
-use layers::{Scrubber, StorageError, StoredLayer};
+use bucket::{Bucket, BucketError};
+use futures::future::BoxFuture;
+use layers::{Inventory, Scrubber, StorageError, StoredLayer};
 use pagefs::WorkingSet;
-use types::TimelineId;
+use tokio::time::sleep;
+use types::{TenantId, TimelineId};
 
 use crate::rules::scrub::Position;
 use crate::shared::context::Context;
@@ -18,8 +21,21 @@ use crate::timeline::Attributes;
 /// Compares the bytes of an object with its checksum. The error says what is wrong.
 pub type Check = fn(&[u8]) -> Result<(), String>;
 
-/// Folders whose objects another role writes, below the cluster's folder, each with its check.
-pub type OtherFolders = &'static [(&'static str, Check)];
+/// The timelines that the catalog counts on, or what is wrong with the catalog.
+pub type Listed = Result<Vec<TimelineId>, String>;
+
+/// How the objects of the control plane are checked. The pageserver does not know their formats.
+#[derive(Clone, Copy)]
+pub struct CatalogChecks {
+    /// Their folders below the cluster's, each with the check of one object.
+    pub folders: &'static [(&'static str, Check)],
+    /// Reads the newest catalog, with all objects that it builds on.
+    pub read: fn(Arc<dyn Bucket>, TenantId) -> BoxFuture<'static, anyhow::Result<Listed>>,
+}
+
+/// How often reading must fail, while the object store answers other requests, to count as damage.
+const ATTEMPTS: usize = 4;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What is checked in one step.
 pub enum Item {
@@ -27,67 +43,124 @@ pub enum Item {
     Object(Check),
     /// An object that is only a hint, so that deleting it repairs it.
     Hint(Check),
-    /// The manifests of a timeline do not fit together, for this reason.
-    BrokenManifests(String),
+    /// The objects of a folder are missing or do not fit together, for this reason.
+    Broken(String),
     /// A layer.
     Layer(StoredLayer),
     /// All objects of one WAL segment.
     Segment(Segment),
 }
 
+/// Items by their keys.
+pub type Items = BTreeMap<String, Item>;
+
 /// Lists and checks the objects of a cluster.
 pub struct Objects {
     /// The pageserver.
     pub context: Arc<Context>,
-    /// What it checks for other roles.
-    pub other_folders: OtherFolders,
+    /// Absent if there is no control plane.
+    pub catalog: Option<CatalogChecks>,
 }
 
 impl Objects {
     /// What a timeline has now, or else the cluster itself, by key.
-    pub async fn list(&self, id: Option<TimelineId>) -> anyhow::Result<BTreeMap<String, Item>> {
-        let (context, mut items) = (&*self.context, BTreeMap::new());
-        let mut add_folder = async |folder: &str, item: &(dyn Fn() -> Item + Sync)| {
-            let prefix = format!("{}/{folder}/", context.tenant_id);
-            let keys = context.bucket.list(&prefix, usize::MAX).await?;
-            items.extend(keys.into_iter().map(|key| (key, item())));
-            anyhow::Ok(())
+    pub async fn list(&self, id: Option<TimelineId>) -> anyhow::Result<Items> {
+        let (folder, listed) = match id {
+            Some(id) => (manifests(id), self.persistently(|| self.of_timeline(id)).await?),
+            None => ("catalog".into(), self.persistently(|| self.of_cluster()).await?),
         };
-        let Some(id) = id else {
-            for (folder, check) in self.other_folders {
-                add_folder(folder, &|| Item::Object(*check)).await?;
-            }
-            return Ok(items);
-        };
+        Ok(listed.unwrap_or_else(|what| [(self.prefix(&folder), Item::Broken(what))].into()))
+    }
 
-        let manifests = format!("timelines/{id}/manifests");
-        add_folder(&manifests, &|| Item::Object(Scrubber::check_manifest)).await?;
-        add_folder(&format!("slots/{id}"), &|| Item::Object(kept_files::check_slots)).await?;
-        add_folder(&format!("working-sets/{id}"), &|| Item::Hint(check_working_set)).await?;
+    async fn of_cluster(&self) -> anyhow::Result<Items> {
+        let (context, mut items) = (&*self.context, Items::new());
+        let Some(CatalogChecks { folders, read }) = self.catalog else { return Ok(items) };
+        for (folder, check) in folders {
+            items.extend(self.keys(folder).await?.map(|key| (key, Item::Object(*check))));
+        }
 
-        match context.storage.scrubber().inventory(id).await {
-            Ok(None) => {}
-            Ok(Some(inventory)) => {
-                let layers = inventory.layers.into_iter();
-                items.extend(layers.map(|layer| (layer.key.clone(), Item::Layer(layer))));
-                let attributes: Attributes = serde_json::from_value(inventory.attributes)?;
-                let segments = context.archive.expected_segments(id, attributes.wal_segment_size);
-                let folder = format!("{}/wal/{id}/segments/", context.tenant_id);
-                let item =
-                    |segment: Segment| (folder.clone() + &segment.name(), Item::Segment(segment));
-                items.extend(segments.await?.into_iter().map(item));
+        match read(context.bucket.clone(), context.tenant_id).await? {
+            Ok(timelines) => {
+                for id in timelines {
+                    items.extend(self.if_lost(id).await?);
+                }
             }
-            Err(StorageError::Corrupt(what)) => {
-                let key = format!("{}/{manifests}/", context.tenant_id);
-                items.insert(key, Item::BrokenManifests(what));
-            }
-            Err(error) => return Err(error.into()),
+            Err(what) => items.extend([(self.prefix("catalog"), Item::Broken(what))]),
         }
         Ok(items)
     }
 
+    async fn of_timeline(&self, id: TimelineId) -> anyhow::Result<Items> {
+        let (context, mut items) = (&*self.context, Items::new());
+        let keys = self.keys(&manifests(id)).await?;
+        items.extend(keys.map(|key| (key, Item::Object(Scrubber::check_manifest))));
+        let keys = self.keys(&format!("slots/{id}")).await?;
+        items.extend(keys.map(|key| (key, Item::Object(kept_files::check_slots))));
+        let keys = self.keys(&format!("working-sets/{id}")).await?;
+        items.extend(keys.map(|key| (key, Item::Hint(check_working_set))));
+
+        let inventory = match context.storage.scrubber().inventory(id).await {
+            Err(StorageError::Corrupt(what)) => {
+                let what = format!("{what}; so the timeline's layers and WAL cannot be checked");
+                items.insert(self.prefix(&manifests(id)), Item::Broken(what));
+                None
+            }
+            inventory => inventory?,
+        };
+        let Some(Inventory { attributes, ancestor, layers }) = inventory else { return Ok(items) };
+
+        if let Some(ancestor) = ancestor {
+            items.extend(self.if_lost(ancestor).await?);
+        }
+        items.extend(layers.into_iter().map(|layer| (layer.key.clone(), Item::Layer(layer))));
+        let Attributes { wal_segment_size, .. } = serde_json::from_value(attributes)?;
+        let folder = self.prefix(&format!("wal/{id}/segments"));
+        for segment in context.archive.expected_segments(id, wal_segment_size).await? {
+            items.insert(format!("{folder}{}", segment.name()), Item::Segment(segment));
+        }
+        Ok(items)
+    }
+
+    /// The finding if a timeline that is needed has no manifest. Even a deleted one has some.
+    async fn if_lost(&self, id: TimelineId) -> anyhow::Result<Option<(String, Item)>> {
+        let prefix = self.prefix(&manifests(id));
+        let is_lost = self.context.bucket.list(&prefix, 1).await?.is_empty();
+        Ok(is_lost.then(|| (prefix, Item::Broken("they are all missing".into()))))
+    }
+
+    fn prefix(&self, folder: &str) -> String {
+        format!("{}/{folder}/", self.context.tenant_id)
+    }
+
+    async fn keys(&self, folder: &str) -> anyhow::Result<std::vec::IntoIter<String>> {
+        Ok(self.context.bucket.list(&self.prefix(folder), usize::MAX).await?.into_iter())
+    }
+
+    /// The result of `read`, or why it keeps failing although the object store answers: file
+    /// systems with checksums report damage as an error. Fails itself during an outage.
+    async fn persistently<T, F: Future<Output = anyhow::Result<T>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> anyhow::Result<Result<T, String>> {
+        let mut failure = String::new();
+        for _ in 0..ATTEMPTS {
+            match read().await {
+                Ok(found) => return Ok(Ok(found)),
+                Err(error) => failure = format!("it cannot be read: {error:#}"),
+            }
+            self.context.bucket.list(&self.prefix("scrub"), 1).await?;
+            sleep(RETRY_DELAY).await;
+        }
+        Ok(Err(failure))
+    }
+
     /// Reads and checks one item, and repairs it if that is possible.
     pub async fn check(&self, key: &str, item: &Item) -> anyhow::Result<Checked> {
+        let checked = self.persistently(|| self.try_check(key, item)).await?;
+        Ok(checked.unwrap_or_else(|what| Checked { bytes: 0, verdict: Verdict::Damaged(what) }))
+    }
+
+    async fn try_check(&self, key: &str, item: &Item) -> anyhow::Result<Checked> {
         let context = &*self.context;
         match item {
             Item::Object(check) => self.check_object(key, *check).await,
@@ -97,10 +170,7 @@ impl Objects {
                 context.bucket.delete(key).await?;
                 Ok(Checked { verdict: Verdict::Repaired(what), ..checked })
             }
-            Item::BrokenManifests(what) => {
-                let what = format!("{what}; so the timeline's layers and WAL cannot be checked");
-                Ok(Checked { bytes: 0, verdict: Verdict::Damaged(what) })
-            }
+            Item::Broken(what) => Ok(Checked { bytes: 0, verdict: Verdict::Damaged(what.clone()) }),
             Item::Layer(layer) => Ok(context.storage.scrubber().scrub(layer).await?),
             Item::Segment(segment) => Ok(context.archive.scrub(*segment).await?),
         }
@@ -125,6 +195,10 @@ impl Objects {
         let checking = move || Checked { bytes: bytes.len() as u64, verdict: check(&bytes).into() };
         Ok(tokio::task::spawn_blocking(checking).await?)
     }
+}
+
+fn manifests(id: TimelineId) -> String {
+    format!("timelines/{id}/manifests")
 }
 
 fn check_working_set(bytes: &[u8]) -> Result<(), String> {
