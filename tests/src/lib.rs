@@ -197,6 +197,28 @@ impl Cluster {
         self.varve(&["up"]);
     }
 
+    /// Runs a command that stops the endpoint of `main` cleanly, and deletes its sealed pages and
+    /// the working sets: the next start then reads each page from storage when it needs it.
+    pub fn stop_cold(&self, arguments: &[&str]) {
+        let process = self.process("endpoint-main");
+        let local = Path::new(process["local_dir"].as_str().expect("a directory"));
+        self.varve(arguments);
+
+        let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
+        for file in entries(local.with_extension("sealed").join("logged")) {
+            std::fs::remove_file(file.path()).expect("a sealed file");
+        }
+        for tenant in entries(self.dir.join("objects")) {
+            let _ = std::fs::remove_dir_all(tenant.path().join("working-sets"));
+        }
+    }
+
+    /// Restarts the endpoint of `main` as [`Cluster::stop_cold`] says.
+    pub fn restart_cold(&self) {
+        self.stop_cold(&["endpoint", "stop"]);
+        self.varve(&["endpoint", "start"]);
+    }
+
     /// Sets the budget of all caches, once. It counts within a second.
     pub fn limit_caches(&self, mib: u32) {
         let file = self.dir.join("cluster.toml");

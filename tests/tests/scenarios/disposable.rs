@@ -211,7 +211,7 @@ async fn a_query_that_waits_for_the_pageserver_can_be_ended() {
         "main",
         "CREATE TABLE t WITH (autovacuum_enabled = off) AS SELECT generate_series(1, 5000) AS i",
     );
-    cluster.varve(&["endpoint", "restart"]);
+    cluster.restart_cold();
     let url = cluster.url("main");
     let observer = Cluster::connect(&url).await.expect("a session");
     let reader = Cluster::connect(&url).await.expect("a session");

@@ -69,7 +69,7 @@ fn outlives_everything(arguments: &[&str]) -> Cluster {
     check(&cluster, "child");
 
     cluster.sql("main", "COMMIT PREPARED 'second'");
-    cluster.varve(&["down"]);
+    cluster.stop_cold(&["down"]);
     cluster.varve(&["up"]);
     check(&cluster, "child");
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM notes"), "2");

@@ -81,13 +81,16 @@ fn data_survives_clean_and_unclean_stops() {
     assert_eq!(cluster.sql("main", "SHOW work_mem"), "5MB");
     check(&cluster, &digest, "1000");
 
+    cluster.restart_cold();
+    check(&cluster, &digest, "1001");
+
     cluster.lose("endpoint-main");
     check(&cluster, &digest, "0");
 
     cluster.sql("main", "COMMIT PREPARED 'half'");
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM child"), "52");
 
-    cluster.varve(&["down"]);
+    cluster.stop_cold(&["down"]);
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM child"), "52");
 }
@@ -103,7 +106,7 @@ fn free_space_and_statistics_survive_a_clean_stop() {
     cluster.sql("main", "VACUUM t");
     let size = cluster.sql("main", "SELECT pg_relation_size('t')");
 
-    cluster.varve(&["endpoint", "restart"]);
+    cluster.restart_cold();
     cluster.sql("main", "INSERT INTO t SELECT g, repeat('y', 500) FROM generate_series(1, 2000) g");
     assert_eq!(
         cluster.sql("main", "SELECT pg_relation_size('t')"),
