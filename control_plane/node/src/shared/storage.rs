@@ -109,7 +109,7 @@ fn relay(error: CallError) -> ApiError {
     }
 }
 
-/// As [`relay`]. The pageserver's address means nothing to users: among nodes it is a relay's.
+/// As [`relay()`], without the address. That means nothing to users: among nodes it is a relay's.
 fn of_pageserver(error: CallError) -> ApiError {
     let CallError::Unreachable { address, .. } = &error else { return relay(error) };
     let message = format!(
