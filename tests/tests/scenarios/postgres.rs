@@ -59,7 +59,7 @@ fn prepare(cluster: &Cluster) -> String {
 fn check(cluster: &Cluster, digest: &str, unlogged_rows: &str) {
     assert_eq!(cluster.sql("main", DIGEST), digest);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM scratch"), unlogged_rows);
-    cluster.sql("main", "INSERT INTO scratch VALUES (0)");
+    cluster.sql("main", "INSERT INTO scratch SELECT -count(*) FROM scratch");
     cluster.sql("main", "SET enable_seqscan = off; SELECT * FROM spread WHERE g = 4999");
     let next: i64 = cluster.sql("main", "SELECT nextval('s')").parse().expect("a number");
     assert!((41..=200).contains(&next), "a sequence may leave a gap and never repeats: {next}");

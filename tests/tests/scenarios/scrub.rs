@@ -61,6 +61,7 @@ fn damage_is_found_remembered_and_forgotten_once_it_is_undone() {
     let printed = cluster.output(&["scrub"]).stdout;
     assert!(String::from_utf8_lossy(&printed).contains("manifests/: they are all missing"));
     std::fs::rename(&aside, manifests).expect("a folder");
+    cluster.varve(&["scrub"]);
 
     let number = || cluster.json(&["scrub", "--status"])["number"].as_u64();
     let before = number();
