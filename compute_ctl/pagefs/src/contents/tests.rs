@@ -372,7 +372,7 @@ fn a_second_half_that_is_evicted_before_its_first_has_come_is_restored_exactly()
     world.check();
     world.take_step(Step::WritePage { block: FIRST_BLOCK, hint: 3, late: Some(0) });
     world.evict_all();
-    assert_eq!(world.contents.disk_bytes(), 2 * HALF, "only the difference is left");
+    assert_eq!(world.contents.missing(START..START + BLOCK), [FIRST_BLOCK]);
 
     world.take_step(Step::Ingest);
     world.check();
