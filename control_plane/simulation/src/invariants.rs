@@ -229,8 +229,14 @@ impl World {
         let placer = Placer::new(&node.view, &node.history, self.clocks(id));
         let load = |id: NodeId| placer.load(id) + gains.get(&id).copied().unwrap_or_default();
 
-        let is_fine =
-            |id: &NodeId| self.is_healthy(*id) && placer.objections(moved, *id).is_empty();
+        // A node that refuses some clients comes last, whatever its load.
+        let is_cut = |id: NodeId| {
+            let mut others = node.view.reports.keys().filter(|other| !node.view.is_lost(**other));
+            others.any(|other| node.view.is_cut(*other, id))
+        };
+        let is_fine = |id: &NodeId| {
+            self.is_healthy(*id) && !is_cut(*id) && placer.objections(moved, *id).is_empty()
+        };
         let least = node
             .view
             .able(NodeRole::Compute)
