@@ -139,7 +139,7 @@ impl Job<'_> {
         self.finish(scrub.number).await
     }
 
-    /// Whoever sees the scrub finished can rely on its findings to survive a crash.
+    /// Saves the findings before the scrub shows as finished, so that they survive a crash.
     async fn finish(&mut self, number: u64) -> anyhow::Result<()> {
         let age = self.context.age.seconds();
         let now = Timestamp::now().as_second().unsigned_abs();
