@@ -247,7 +247,7 @@ pub fn reserve_item(
         .filter(|upper| lower <= *upper)
         .ok_or(Fault::NoRoom(size))?;
 
-    if !reused {
+    if !reused && number < next {
         // The line pointers after the new one move up; `lower` need not be a whole number of them
         // on a damaged page.
         page.copy_within(item_id_at(number)..item_id_at(next), item_id_at(number + 1));

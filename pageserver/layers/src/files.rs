@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use types::Lsn;
 
 use crate::StorageError;
-use crate::key_lsn::{Span, overlap};
+use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer::Layer;
 use crate::layer_meta::LayerName;
 use crate::manifest::rules;
@@ -78,6 +78,24 @@ impl Files {
         for (layer, span) in self.parts(&search.span(at), at).into_iter().rev() {
             if layer.meta.max_lsn > search.floor && layer.search(search, &span).await? {
                 break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The same for searches of neighbouring keys, in ascending order.
+    pub async fn search_in_order(
+        &self,
+        searches: &mut [Search],
+        at: Lsn,
+    ) -> Result<(), StorageError> {
+        let (Some(first), Some(last)) = (searches.first(), searches.last()) else { return Ok(()) };
+        let span = KeyLsn::new(&first.key, Lsn::INVALID)..last.span(at).end;
+        for (layer, span) in self.parts(&span, at).into_iter().rev() {
+            let is_needed =
+                |search: &Search| !search.is_done() && layer.meta.max_lsn > search.floor;
+            if searches.iter().any(is_needed) {
+                layer.search_in_order(searches, &span, at).await?;
             }
         }
         Ok(())

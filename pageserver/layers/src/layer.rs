@@ -28,6 +28,8 @@ use crate::search::Search;
 
 /// Blocks that a merge reads with one request: about two megabytes of entries.
 const BLOCKS_AT_ONCE: usize = 64;
+/// Blocks that lie at most this far apart are read with one request.
+const GAP_MAX: usize = 2;
 /// How long merges wait before they retry damaged bytes: the first delay and the longest.
 const DAMAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 /// With this many damaged parts, merges treat the whole file as damaged.
@@ -303,12 +305,24 @@ impl Layer {
         let index_number = self.meta.indexes_in(span).start;
         let index = self.index(index_number).await?;
         let numbers = index.blocks_in(span);
-        let wanted = &index.blocks[numbers.start..numbers.end.min(numbers.start + BLOCKS_AT_ONCE)];
-        let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else {
+        if numbers.is_empty() {
             return Ok((Vec::new(), self.meta.index(index_number).0.end));
-        };
+        }
 
-        let start = first.range.start;
+        let end = numbers.end.min(numbers.start + BLOCKS_AT_ONCE);
+        let blocks = self.load_blocks(&index, numbers.start..end).await?;
+        let next = index.block_span(numbers.start + blocks.len() - 1).end;
+        Ok((blocks, next))
+    }
+
+    /// Reads at least one neighbouring block in one request, as [`Layer::read_blocks`] says.
+    async fn load_blocks(
+        &self,
+        index: &Index,
+        numbers: Range<usize>,
+    ) -> Result<Vec<Block>, StorageError> {
+        let (span, wanted) = (index.block_span(numbers.start), &index.blocks[numbers]);
+        let (start, end) = (wanted[0].range.start, wanted[wanted.len() - 1].range.end);
         let decode = |bytes: &[u8]| {
             let stored = |block: &BlockRef| {
                 let from = usize::try_from(block.range.start.checked_sub(start)?).ok()?;
@@ -321,16 +335,11 @@ impl Layer {
                     block,
                 )
             };
-            Ok(std::iter::once(block(first)?)
+            Ok(std::iter::once(block(&wanted[0])?)
                 .chain(wanted[1..].iter().map_while(|next| block(next).ok()))
                 .collect())
         };
-
-        let blocks: Vec<Block> = self
-            .load(start..last.range.end.max(start), index.block_span(numbers.start), decode)
-            .await?;
-        let next = index.block_span(numbers.start + blocks.len() - 1).end;
-        Ok((blocks, next))
+        self.load(start..end.max(start), span, decode).await
     }
 
     /// Bytes of the local copy of a layer that the object store has, too.
@@ -357,6 +366,52 @@ impl Layer {
             }
         }
         Ok(false)
+    }
+
+    /// As [`Layer::search`], for ascending keys as of `at`. Their blocks are read with few
+    /// requests, and bypass the cache: a table scan would only displace what others need.
+    pub async fn search_in_order(
+        &self,
+        searches: &mut [Search],
+        span: &Span,
+        at: Lsn,
+    ) -> Result<(), StorageError> {
+        for number in self.meta.indexes_in(span).rev() {
+            let index = self.index(number).await?;
+            let part_of = |search: &Search| {
+                let is_needed = !search.is_done()
+                    && self.meta.max_lsn > search.floor
+                    && index.may_contain(&search.key);
+                let span = is_needed.then(|| overlap(&search.span(at), span))??;
+                Some((index.blocks_in(&span), span))
+            };
+            let parts: Vec<_> = searches.iter().map(part_of).collect();
+
+            // Of a key's blocks only the newest is certain to be needed.
+            let mut newest = Vec::from_iter(
+                parts.iter().flatten().filter_map(|(numbers, _)| numbers.clone().next_back()),
+            );
+            newest.dedup();
+            let mut blocks = BTreeMap::new();
+            for run in newest.chunk_by(|one, next| (one + 1..=one + GAP_MAX).contains(next)) {
+                let numbers = run[0]..run[run.len() - 1] + 1;
+                blocks.extend(numbers.clone().zip(self.load_blocks(&index, numbers).await?));
+            }
+
+            for (search, part) in searches.iter_mut().zip(parts) {
+                let Some((numbers, span)) = part else { continue };
+                for number in numbers.rev() {
+                    let is_done = match blocks.get(&number) {
+                        Some(block) => block.search(search, &span),
+                        None => self.block(&index, number).await?.search(search, &span),
+                    };
+                    if is_done {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The first block that has entries in `span`.

@@ -7,7 +7,7 @@
 
 use std::sync::LazyLock;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::future::join_all;
 use keyspace::FileSize;
 use layers::{Materialize, Meaning, Version};
@@ -74,12 +74,16 @@ fn redo(
 /// `page` with the checksum that it has as this block. What is stored has none, or that of an
 /// earlier version. SLRUs never have one.
 pub fn with_checksum(file: FileTag, block: BlockNumber, page: Bytes) -> Bytes {
-    let Ok(mut copy) = pgformat::Page::try_from(&page[..]) else { return page };
     if file.as_slru().is_some() {
         return page;
     }
-    pgformat::checksum::set(&mut copy, block);
-    Bytes::copy_from_slice(&copy)
+
+    // This copies only a page that shares its memory, and not one that was just built.
+    let mut page = BytesMut::from(page);
+    if let Ok(whole) = <&mut pgformat::Page>::try_from(&mut page[..]) {
+        pgformat::checksum::set(whole, block);
+    }
+    page.freeze()
 }
 
 /// Builds all pages, in their order. If that is much work, it is spread over threads.

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, TryStreamExt};
 use types::{Key, Lsn};
@@ -22,6 +22,8 @@ use crate::{StorageError, Version};
 /// How long a branch waits for its ancestor to read WAL up to the branch point again after a
 /// restart.
 const ANCESTOR_TIMEOUT: Duration = Duration::from_secs(10);
+/// This many keys in a row count as a part of a table scan.
+const SCAN_KEYS_MIN: usize = 16;
 
 /// On whose behalf a search runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -89,9 +91,18 @@ impl Timeline {
             (state.files.clone(), below(&state, at))
         };
 
-        let unfinished = searches.iter_mut().filter(|search| search.continues(at));
-        let reads: FuturesUnordered<_> =
-            unfinished.map(|search| files.search(search, at)).collect();
+        let follows = |one: &Search, next: &Search| {
+            one.key.block.checked_add(1).is_some_and(|block| next.key == Key { block, ..one.key })
+        };
+        let reads = FuturesUnordered::new();
+        for run in searches.chunk_by_mut(follows) {
+            if run.len() >= SCAN_KEYS_MIN {
+                reads.push(Either::Left(Box::pin(files.search_in_order(run, at))));
+            } else {
+                let unfinished = run.iter_mut().filter(|search| search.continues(at));
+                unfinished.for_each(|search| reads.push(Either::Right(files.search(search, at))));
+            }
+        }
         reads.try_collect::<()>().await?;
         Ok(below)
     }
