@@ -79,7 +79,7 @@ pub async fn run(
 
     let timelines = Timelines::new(context.clone());
     watcher::start(&timelines);
-    context.spawn(scrub::run(context.clone(), catalog));
+    context.spawn(scrub::run(timelines.clone(), catalog));
     tracing::info!(pg = pg.address(), http = http.address(), "serving");
 
     context.tasks.spawn(page_service::serve(timelines.clone(), pg));

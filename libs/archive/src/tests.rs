@@ -342,3 +342,35 @@ async fn a_scrub_reads_every_copy_and_piece_and_sees_gaps() {
     assert_eq!(states().await, ["damaged", "intact", "repaired", "damaged", "damaged"]);
     assert_eq!(states().await[2], "intact");
 }
+
+/// A few bits of a zstd frame do not affect what it unpacks to, and flipping those is no damage.
+#[tokio::test]
+async fn each_of_300_flipped_bytes_is_found_unless_the_wal_is_the_same_and_none_is_served() {
+    use bucket::checked::Verdict;
+    use rand::{Rng as _, SeedableRng as _};
+
+    let (store, wal) = (Store::filled().await, wal());
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
+    let mut found = 0;
+    for _ in 0..300 {
+        let number = random.random_range(1..=5);
+        let name = segment(number).name();
+        let prefix = [name.clone(), format!("segments/{name}"), "pieces/".into()];
+        let file = store.files(&prefix[(number as usize - 1) / 2]).await.remove(0);
+        let intact = std::fs::read(&file).unwrap();
+        let mut damaged = intact.clone();
+        damaged[random.random_range(..intact.len())] ^= random.random_range(1..=255);
+        std::fs::write(&file, damaged).unwrap();
+
+        let verdict = store.archive.scrub(segment(number)).await.unwrap().verdict;
+        match store.archive.read(segment(number)).await {
+            Ok(read) => assert!(read == wal[number as usize - 1] && verdict == Verdict::Intact),
+            Err(error) => {
+                assert!(matches!(verdict, Verdict::Damaged(_)), "{verdict:?} for {error}");
+                found += 1;
+            }
+        }
+        std::fs::write(file, intact).unwrap();
+    }
+    assert!(found > 280, "{found}");
+}

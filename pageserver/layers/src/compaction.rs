@@ -13,6 +13,7 @@ mod inherit;
 mod merge;
 mod plan;
 mod prune;
+pub mod replace;
 pub mod rewrite;
 pub mod unsent;
 

@@ -25,10 +25,10 @@ mod sampler;
 use bytes::Bytes;
 use types::{Key, Lsn};
 
-use crate::Value;
-use crate::key_lsn::{KeyLsn, Span, array_at};
+use crate::key_lsn::{Entry, KeyLsn, Span, array_at};
 use crate::layer_meta::{LayerMeta, LayerName};
 use crate::search::Search;
+use crate::{StorageError, Value};
 use sampler::Sampler;
 
 /// Longer values are refused. A WAL record has at most 1020 MiB, and what is stored of one adds
@@ -392,6 +392,16 @@ impl Block {
         if length & WHOLE != 0 { Value::Whole(bytes) } else { Value::Delta(bytes) }
     }
 
+    /// All its entries.
+    pub fn entries(&self) -> Result<Vec<Entry>, StorageError> {
+        let entry = |number| {
+            let key_lsn = self.key_lsn(number);
+            let invalid = || StorageError::Corrupt(format!("entry {key_lsn} has no valid key"));
+            Ok((key_lsn.key().ok_or_else(invalid)?, key_lsn.lsn(), self.value(number)))
+        };
+        (0..self.offsets.len()).map(entry).collect()
+    }
+
     /// The numbers of the entries in `span`.
     pub fn entries_in(&self, span: &Span) -> std::ops::Range<usize> {
         let before = |key_lsn: KeyLsn| {
@@ -411,6 +421,27 @@ impl Block {
     pub fn bytes(&self) -> usize {
         self.entries.len() + self.offsets.len() * 4
     }
+}
+
+/// What is left of a damaged layer file, in its order: each intact block, and the span of each
+/// block or index that is lost.
+pub fn salvage<'a>(
+    file: &'a [u8],
+    meta: &'a LayerMeta,
+) -> impl Iterator<Item = Result<Block, Span>> + Send + 'a {
+    let part = |range: &std::ops::Range<u64>| file.get(range.start as usize..range.end as usize);
+    (0..=meta.more_indexes.len()).flat_map(move |number| {
+        let (span, range) = meta.index(number);
+        let index = part(&range).and_then(|bytes| Index::decode(bytes, range.start).ok());
+        let index = index.filter(|index| index.blocks[0].first == span.start);
+
+        (0..index.as_ref().map_or(1, |index| index.blocks.len())).map(move |number| {
+            let index = index.as_ref().ok_or_else(|| span.clone())?;
+            let block = &index.blocks[number];
+            let decoded = part(&block.range).and_then(|bytes| Block::decode(bytes, block).ok());
+            decoded.ok_or_else(|| index.block_span(number))
+        })
+    })
 }
 
 /// Compares every byte of a layer file with a checksum, and the file with its manifest.

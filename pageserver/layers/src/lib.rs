@@ -48,6 +48,7 @@ mod workers;
 
 mod storage;
 
+pub use compaction::replace::Loss;
 pub use config::StorageConfig;
 pub use copies::{CopyStats, CopyUse};
 pub use error::StorageError;

@@ -38,8 +38,9 @@ pub struct Inventory {
 pub struct StoredLayer {
     /// Its key in the object store.
     pub key: String,
-    timeline: TimelineId,
-    meta: Arc<LayerMeta>,
+    /// The timeline to which it belongs.
+    pub timeline: TimelineId,
+    pub(crate) meta: Arc<LayerMeta>,
 }
 
 impl Scrubber {

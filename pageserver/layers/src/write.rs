@@ -75,6 +75,11 @@ impl RunWriter {
         }
     }
 
+    /// For a layer that takes the place of one other: it may have any size.
+    pub fn for_one_file(self) -> RunWriter {
+        RunWriter { file_bytes: u64::MAX, ..self }
+    }
+
     fn begin_file(&self) -> io::Result<Output> {
         let name = LayerName { epoch: self.epoch, number: rand::random() };
         std::fs::create_dir_all(self.context.dir(self.timeline))?;

@@ -3,3 +3,4 @@
 
 pub mod ingester;
 pub mod receiver;
+pub mod replay;

@@ -1,5 +1,5 @@
 //! Reads all stored data from time to time, so that damage is named before a query meets it, and is
-//! repaired while another copy exists.
+//! repaired while another copy or the WAL exists.
 //!
 //! After an error the scrub goes on behind the last object that it has checked.
 
@@ -20,6 +20,7 @@ pub use self::objects::CatalogChecks;
 use self::objects::Objects;
 use crate::rules::scrub::{Position, Progress, pause};
 use crate::shared::context::{Context, OBJECT_STORE_BACKOFF};
+use crate::timelines::Timelines;
 
 /// The delay between two checks for work.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +40,8 @@ struct Job<'a> {
 }
 
 /// Runs for as long as the process does.
-pub async fn run(context: Arc<Context>, catalog: Option<CatalogChecks>) {
+pub async fn run(timelines: Arc<Timelines>, catalog: Option<CatalogChecks>) {
+    let context = timelines.context.clone();
     let mut backoff = OBJECT_STORE_BACKOFF;
     let progress = loop {
         match context.scrub.progress().await {
@@ -48,7 +50,7 @@ pub async fn run(context: Arc<Context>, catalog: Option<CatalogChecks>) {
         }
     };
 
-    let objects = Objects { context: context.clone(), catalog };
+    let objects = Objects { context: context.clone(), timelines, catalog };
     let reported = BTreeSet::new();
     let mut job = Job { context: &context, objects, progress, rechecked_at: None, reported };
     loop {

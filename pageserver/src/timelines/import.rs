@@ -18,6 +18,7 @@ use layers::{Origin, Value};
 use tokio::sync::mpsc;
 use types::{Term, TimelineId};
 use wire::http::{ApiError, ErrorCode};
+use wire::pages::Reason;
 use wire::pageserver::Imported;
 
 use crate::error::{ReadError, change_failed};
@@ -141,8 +142,14 @@ async fn fill(
 /// Whether an imported timeline has all that the import stored. Always true for branches, which
 /// have nothing of their own to begin with.
 pub async fn is_complete(timeline: &Timeline) -> Result<bool, ReadError> {
-    let is_imported = matches!(timeline.store.origin(), Origin::Root { .. });
-    Ok(!is_imported || timeline.newest_value(RESUME_POINT, timeline.ingest_lsn()).await?.is_some())
+    if !matches!(timeline.store.origin(), Origin::Root { .. }) {
+        return Ok(true);
+    }
+    match timeline.newest_value(RESUME_POINT, timeline.ingest_lsn()).await {
+        // A damaged layer must not keep the timeline from being opened for its repair.
+        Err(error) if error.reason == Reason::Unreadable => Ok(true),
+        found => Ok(found?.is_some()),
+    }
 }
 
 fn unpack<E>(

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use harness::{Cluster, eventually};
+use harness::{Cluster, eventually, postgres_tool};
 use serde_json::Value;
 
 /// The first object below `dir` whose path has `part`.
@@ -69,4 +69,53 @@ fn damage_is_found_remembered_and_forgotten_once_it_is_undone() {
     let config = std::fs::read_to_string(cluster.dir.join("pageserver/config.toml"));
     assert!(config.expect("a file").contains("layer_mib"), "the other limits follow the budget");
     eventually("a scrub begins by itself", || number() > before);
+}
+
+/// The layers of `main` that the object store has, the smallest first.
+fn layers(cluster: &Cluster) -> Vec<PathBuf> {
+    let first = find(&cluster.dir.join("objects"), "/layers/").expect("a layer");
+    let entries = std::fs::read_dir(first.parent().expect("a folder")).expect("layers");
+    let mut layers: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    layers.sort_by_key(|layer| layer.metadata().expect("a layer").len());
+    layers
+}
+
+#[test]
+fn a_layer_is_made_again_from_the_archived_wal() {
+    const DIGEST: &str = "SELECT md5(string_agg(t::text, '' ORDER BY i)) FROM t";
+    let cluster = Cluster::start(&[]);
+    let imported = layers(&cluster);
+    for sql in [
+        "CREATE TABLE t AS SELECT i, md5(i::text) FROM generate_series(1, 50000) i",
+        "CREATE INDEX ON t (i); DELETE FROM t WHERE i > 40000",
+        "VACUUM t",
+        "UPDATE t SET md5 = 'changed' WHERE i % 9 = 0",
+        "CREATE DATABASE copy STRATEGY file_copy",
+    ] {
+        cluster.sql("main", sql);
+    }
+    let digest = cluster.sql("main", DIGEST);
+    cluster.varve(&["endpoint", "stop"]);
+
+    let damages: [fn(&Path); 2] =
+        [flip_a_bit, |layer| std::fs::remove_file(layer).expect("a layer")];
+    for damage in damages {
+        cluster.stop_cold(&["down"]);
+        let new = layers(&cluster).into_iter().rfind(|layer| !imported.contains(layer));
+        damage(&new.expect("a layer with the table"));
+        cluster.varve(&["up"]);
+        eventually("it is repaired", || cluster.output(&["scrub"]).status.success());
+
+        assert_eq!(cluster.sql("main", DIGEST), digest);
+        let url = cluster.url("main");
+        for url in [format!("{}/copy", url.rsplit_once('/').expect("a database").0), url] {
+            postgres_tool("pg_amcheck", &["--heapallindexed", "--install-missing", &url]);
+        }
+        cluster.varve(&["endpoint", "stop"]);
+    }
+
+    // No WAL describes what initdb has made.
+    flip_a_bit(imported.last().expect("a layer"));
+    let printed = String::from_utf8_lossy(&cluster.output(&["scrub"]).stdout).into_owned();
+    assert!(printed.contains("may be older than the retained WAL"), "{printed}");
 }

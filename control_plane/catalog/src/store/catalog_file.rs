@@ -460,6 +460,19 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn every_flipped_bit_is_found() {
+        let (first, snapshot) = CatalogFile::write(None, catalog());
+        for intact in [snapshot, change(&first, |_| {}).1] {
+            assert_eq!(check(&intact), Ok(()));
+            for bit in 0..8 * intact.len() {
+                let mut damaged = intact.to_vec();
+                damaged[bit / 8] ^= 1 << (bit % 8);
+                assert!(check(&damaged).is_err(), "{}", String::from_utf8_lossy(&damaged));
+            }
+        }
+    }
+
+    #[test]
     fn an_edit_counts_only_behind_its_predecessor() {
         let (first, snapshot) = CatalogFile::write(None, catalog());
         let (second, edit) = change(&first, |catalog| {

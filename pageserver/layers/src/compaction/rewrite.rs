@@ -69,7 +69,8 @@ impl Timeline {
         self.context.merge_clock.count_polls(Box::pin(work)).await
     }
 
-    async fn upload_output(&self, layer: &Arc<Layer>) -> Result<(), StorageError> {
+    /// Uploads a layer that is not in the tree yet.
+    pub(super) async fn upload_output(&self, layer: &Arc<Layer>) -> Result<(), StorageError> {
         // The layer counts as replaced until it is in the tree. So however the merge ends, nothing
         // is left behind.
         self.change(|state| state.replaced.push(Replaced::new(layer.clone())));

@@ -126,3 +126,42 @@ async fn another_host_finishes_a_repair_that_was_interrupted() {
         assert_eq!(read(&storage.open_timeline(id(1)).await.unwrap(), 0, END).await, content(0));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn versions_that_were_made_again_replace_what_a_layer_has_lost() {
+    const BLOCKS: u32 = 100;
+    let all = || {
+        let whole = |block| Value::Whole(content(block).into());
+        Vec::from_iter((0..BLOCKS).map(|block| (page(block), Lsn(2), whole(block))))
+    };
+
+    // A block, the index, the end of the file, and all of it.
+    for damage in [Ok(50_000), Ok(usize::MAX), Err(100_000), Err(0)] {
+        let (site, timeline) =
+            Site::with(|config| (config.layer_bytes, config.file_bytes) = (1 << 20, 1 << 20)).await;
+        timeline.put(Lsn(2), all()).await.unwrap();
+        timeline.flush().await.unwrap();
+        let layer =
+            site.storage.scrubber().inventory(id(1)).await.unwrap().unwrap().layers.remove(0);
+
+        let len = site.bucket.objects.lock()[&layer.key].len();
+        match damage {
+            Ok(at) => flip(&site.bucket, &layer.key, at.min(len - 20), 1),
+            Err(0) => drop(site.bucket.objects.lock().remove(&layer.key)),
+            Err(len) => site.bucket.objects.lock().get_mut(&layer.key).unwrap().truncate(len),
+        }
+        let loss = timeline.loss(&layer).await.unwrap();
+        let lost = (0..BLOCKS).filter(|block| loss.contains(&page(*block), Lsn(2))).count();
+        assert_eq!(lost, if damage == Ok(50_000) { 22 } else { 100 });
+        timeline.replace(&loss, all()).await.unwrap();
+        settle(std::slice::from_ref(&timeline)).await;
+
+        let (_, bucket) = site.die(timeline);
+        let dir = tempfile::tempdir().unwrap();
+        let timeline = open(dir.path(), &bucket).await.open_timeline(id(1)).await.unwrap();
+        for block in 0..BLOCKS {
+            assert_eq!(read(&timeline, block, Lsn(2)).await, content(block));
+        }
+        assert_eq!(bucket.sizes("/layers/"), [len]);
+    }
+}

@@ -13,10 +13,12 @@ use pagefs::WorkingSet;
 use tokio::time::sleep;
 use types::{TenantId, TimelineId};
 
+use crate::ingest::replay;
 use crate::rules::scrub::Position;
 use crate::shared::context::Context;
 use crate::shared::kept_files;
 use crate::timeline::Attributes;
+use crate::timelines::Timelines;
 
 /// Compares the bytes of an object with its checksum. The error says what is wrong.
 pub type Check = fn(&[u8]) -> Result<(), String>;
@@ -58,6 +60,8 @@ pub type Items = BTreeMap<String, Item>;
 pub struct Objects {
     /// The pageserver.
     pub context: Arc<Context>,
+    /// Its timelines. One is woken only to repair it.
+    pub timelines: Arc<Timelines>,
     /// Absent if there is no control plane.
     pub catalog: Option<CatalogChecks>,
 }
@@ -171,9 +175,24 @@ impl Objects {
                 Ok(Checked { verdict: Verdict::Repaired(what), ..checked })
             }
             Item::Broken(what) => Ok(Checked { bytes: 0, verdict: Verdict::Damaged(what.clone()) }),
-            Item::Layer(layer) => Ok(context.storage.scrubber().scrub(layer).await?),
+            Item::Layer(layer) => {
+                let checked = context.storage.scrubber().scrub(layer).await?;
+                let Verdict::Damaged(what) = checked.verdict else { return Ok(checked) };
+                let verdict = match self.repair_from_wal(layer).await {
+                    Ok(()) => Verdict::Repaired(what),
+                    Err(error) => {
+                        Verdict::Damaged(format!("{what}, and WAL cannot repair it: {error:#}"))
+                    }
+                };
+                Ok(Checked { verdict, ..checked })
+            }
             Item::Segment(segment) => Ok(context.archive.scrub(*segment).await?),
         }
+    }
+
+    async fn repair_from_wal(&self, layer: &StoredLayer) -> anyhow::Result<()> {
+        let timeline = self.timelines.get(layer.timeline).await?;
+        Box::pin(replay::repair(&self.context, Arc::clone(&timeline), layer)).await
     }
 
     /// The state of an object now. One that is no longer needed counts as intact.
