@@ -2,7 +2,8 @@
 //!
 //! Source: PostgreSQL documentation, "Frontend/Backend Protocol", Message Formats.
 
-use std::io;
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -15,6 +16,8 @@ const READ_SIZE: usize = 64 << 10;
 /// Room to reserve beyond the missing bytes. A read that fills the buffer is followed by another
 /// one, which mostly finds nothing.
 const READ_SPARE: usize = 16 << 10;
+/// Pieces in one write: more pages than the buffer of a socket takes.
+const PIECES_AT_ONCE: usize = 64;
 /// Longest start-up packet, as in Postgres (`MAX_STARTUP_PACKET_LENGTH`).
 pub const STARTUP_LEN_MAX: usize = 10_000;
 
@@ -171,28 +174,49 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
 #[derive(Debug)]
 pub struct MessageWriter<W> {
     stream: W,
+    /// What goes out before `buffer`, and is sent from where it is.
+    pieces: VecDeque<Bytes>,
+    /// The sum of their lengths.
+    pieces_len: usize,
     buffer: BytesMut,
 }
 
 impl<W> MessageWriter<W> {
     pub(crate) fn from_parts(stream: W, buffer: BytesMut) -> Self {
-        MessageWriter { stream, buffer }
+        MessageWriter { stream, pieces: VecDeque::new(), pieces_len: 0, buffer }
     }
 
     pub(crate) fn into_parts(self) -> (W, BytesMut) {
-        (self.stream, self.buffer)
+        if self.pieces.is_empty() {
+            return (self.stream, self.buffer);
+        }
+        let unsent = self.pieces.iter().flatten().chain(&self.buffer).collect();
+        (self.stream, unsent)
     }
 }
 
 impl<W: AsyncWrite + Unpin> MessageWriter<W> {
     /// Writes to `stream`.
     pub fn new(stream: W) -> Self {
-        MessageWriter { stream, buffer: BytesMut::with_capacity(16 << 10) }
+        MessageWriter::from_parts(stream, BytesMut::with_capacity(16 << 10))
     }
 
     /// Queues a message whose body `fill` writes.
     pub fn put(&mut self, tag: u8, fill: impl FnOnce(&mut BytesMut)) {
         put_message(&mut self.buffer, tag, fill);
+    }
+
+    /// As [`MessageWriter::put`], for a body that ends with `tail`. That is not copied.
+    pub fn put_with_tail(&mut self, tag: u8, fill: impl FnOnce(&mut BytesMut), tail: Vec<Bytes>) {
+        let start = self.buffer.len() + 1;
+        self.put(tag, fill);
+        let tail_len: usize = tail.iter().map(Bytes::len).sum();
+        let len = (self.buffer.len() - start + tail_len) as u32;
+        self.buffer[start..start + 4].copy_from_slice(&len.to_be_bytes());
+
+        self.pieces_len += self.buffer.len() + tail_len;
+        self.pieces.push_back(self.buffer.split().freeze());
+        self.pieces.extend(tail.into_iter().filter(|piece| !piece.is_empty()));
     }
 
     /// Queues a CopyData message.
@@ -207,12 +231,27 @@ impl<W: AsyncWrite + Unpin> MessageWriter<W> {
 
     /// Bytes queued and not sent yet.
     pub fn queued(&self) -> usize {
-        self.buffer.len()
+        self.pieces_len + self.buffer.len()
     }
 
     /// Sends what is queued. If the call is dropped in the middle, the rest goes out with the next
     /// flush.
     pub async fn flush(&mut self) -> io::Result<()> {
+        while !self.pieces.is_empty() {
+            let pieces = self.pieces.iter().take(PIECES_AT_ONCE);
+            let slices: Vec<IoSlice<'_>> = pieces.map(|piece| IoSlice::new(piece)).collect();
+            let mut sent = self.stream.write_vectored(&slices).await?;
+            if sent == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+
+            self.pieces_len -= sent;
+            while let Some(piece) = self.pieces.pop_front_if(|piece| piece.len() <= sent) {
+                sent -= piece.len();
+            }
+            self.pieces.iter_mut().take(1).for_each(|piece| piece.advance(sent));
+        }
+
         while !self.buffer.is_empty() {
             if self.stream.write_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
@@ -253,6 +292,28 @@ pub fn take_string(body: &mut Bytes) -> Result<String, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_tail_arrives_in_its_place_however_little_each_write_takes() {
+        let (near, far) = tokio::io::duplex(7);
+        let (mut writer, mut reader) = (MessageWriter::new(near), MessageReader::new(far));
+        writer.copy_data(b"first");
+        writer.put_with_tail(
+            b'd',
+            |out| out.put_u8(b'<'),
+            ["a long tail", "", ">"].map(Bytes::from).into(),
+        );
+        writer.copy_data(b"last");
+        assert_eq!(writer.queued(), 3 * 5 + 5 + 13 + 4);
+
+        let reading = async {
+            for expected in ["first", "<a long tail>", "last"] {
+                assert_eq!(reader.next().await.unwrap().unwrap().body, expected);
+            }
+        };
+        tokio::join!(writer.flush(), reading).0.unwrap();
+        assert_eq!(writer.queued(), 0);
+    }
 
     #[tokio::test]
     async fn messages_survive_any_split() {

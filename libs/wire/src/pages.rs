@@ -89,8 +89,8 @@ pub enum RequestBody {
     /// Everything that a compute needs to start, except the pages themselves.
     GetSnapshot,
     /// Keeps the files of the branch's replication slots for the next compute, in place of those
-    /// kept before. Only a compute may ask this. They are a tar archive, and the server keeps the
-    /// WAL that the slots in it need.
+    /// kept before. Only a compute may ask this. They are a tar archive
+    /// ([`slots_with_checksum`]), and the server keeps the WAL that the slots in it need.
     KeepSlots(Bytes),
     /// As [`RequestBody::GetPages`], and says when each page was last changed. A block that does
     /// not exist is no error.
@@ -197,6 +197,23 @@ pub struct Snapshot {
 #[error("malformed page stream message: {0}")]
 pub struct MalformedPageMessage(&'static str);
 
+/// A tar archive for [`RequestBody::KeepSlots`], followed by its CRC-32C. Readers of tar stop
+/// before that.
+pub fn slots_with_checksum(mut archive: Vec<u8>) -> Bytes {
+    archive.extend(crc32c::crc32c(&archive).to_le_bytes());
+    archive.into()
+}
+
+/// The archive that [`slots_with_checksum`] was given. Earlier versions stored it without a
+/// checksum, which shows in its length: tar has blocks of 512 bytes.
+pub fn checked_slots(kept: &[u8]) -> Result<&[u8], &'static str> {
+    match kept.split_last_chunk() {
+        _ if kept.len().is_multiple_of(512) => Ok(kept),
+        Some((archive, sum)) if crc32c::crc32c(archive) == u32::from_le_bytes(*sum) => Ok(archive),
+        _ => Err("it does not match its checksum"),
+    }
+}
+
 const SHORT: MalformedPageMessage = MalformedPageMessage("it ends early");
 
 fn need(input: &Bytes, len: usize) -> Result<(), MalformedPageMessage> {
@@ -301,13 +318,6 @@ impl Request {
 }
 
 impl Response {
-    /// Appends a [`ResponseBody::Pages`] whose pages are still in separate buffers.
-    pub fn encode_pages(id: u64, lsn: Lsn, pages: &[Bytes], out: &mut BytesMut) {
-        Response { id, body: ResponseBody::Pages { lsn, pages: Bytes::new() } }.encode(out);
-        out.reserve(pages.len() * BLOCK_SIZE);
-        pages.iter().for_each(|page| out.extend_from_slice(page));
-    }
-
     /// Appends the message to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64(self.id);

@@ -23,6 +23,9 @@ pub struct StorageConfig {
     /// Local disk for layers that the object store does not have yet, over all timelines. Beyond it
     /// ingest waits.
     pub unsent_bytes: u64,
+    /// When a timeline is opened, its smallest layers are fetched at once, up to this many bytes. A
+    /// start would otherwise wait for their indexes and blocks one after the other.
+    pub small_layers_bytes: u64,
     /// The most that one merge reads. The sizes of partitions follow from it.
     pub merge_bytes: u64,
     /// The most that one timeline gathers in memory before it writes a layer.
@@ -48,6 +51,7 @@ impl StorageConfig {
             cache_bytes: 256 << 20,
             disk_bytes: 10 << 30,
             unsent_bytes: 2 << 30,
+            small_layers_bytes: 16 << 20,
             merge_bytes: 2 << 30,
             layer_bytes: 96 << 20,
             file_bytes: 128 << 20,

@@ -13,7 +13,7 @@ use crate::StorageError;
 use crate::layer::LocalFile;
 
 /// Bytes in one request.
-const PIECE_BYTES: u64 = 8 << 20;
+const PIECE_BYTES: u64 = 16 << 20;
 
 /// Copies the object `key`, which has `size` bytes, to `path`.
 pub async fn download(

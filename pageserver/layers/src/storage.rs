@@ -19,10 +19,11 @@ use tokio::sync::{OnceCell, RwLock};
 use types::{Lsn, TimelineId};
 
 use self::local_copies::Dormant;
+use self::sleep::Sleeper;
 use crate::context::Context;
 use crate::manifest::sequence::{self, ManifestSequence};
 use crate::manifest::stored::Manifest;
-use crate::manifest::{Content, Origin, Stamp, rules};
+use crate::manifest::{Content, Origin, rules};
 use crate::timeline::Timeline;
 use crate::{Materialize, Scrubber, StorageConfig, StorageError};
 
@@ -47,8 +48,8 @@ pub struct Storage {
     context: Arc<Context>,
     /// The timelines that are open, or being opened.
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
-    /// The stamp of the last manifest of each timeline that this process has put to sleep.
-    sleepers: Mutex<BTreeMap<TimelineId, Stamp>>,
+    /// The timelines that this process has put to sleep.
+    sleepers: Mutex<BTreeMap<TimelineId, Sleeper>>,
     /// The local copies of timelines that are not open.
     dormant: Mutex<BTreeMap<TimelineId, Vec<Dormant>>>,
     /// Read-locked while a timeline is opened, created or deleted, so that none is put to sleep
@@ -95,7 +96,7 @@ impl Storage {
         self.timelines.lock()
     }
 
-    fn sleepers(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Stamp>> {
+    fn sleepers(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Sleeper>> {
         self.sleepers.lock()
     }
 
@@ -241,7 +242,9 @@ impl Storage {
         async move {
             descendants.push(id);
             for _ in 0..ATTACH_TRIES {
-                let newest = self.newest_manifest(id).await?;
+                let kept = self.kept_manifest(id).await;
+                let is_kept = kept.is_some();
+                let newest = if is_kept { kept } else { self.newest_manifest(id).await? };
                 let newest = newest
                     .filter(|manifest| !manifest.content.head.deleted)
                     .ok_or(StorageError::NotFound(id))?;
@@ -270,9 +273,11 @@ impl Storage {
 
                 // The previous writer may have been faster with one more manifest. Then that one
                 // counts: see rule 8 of `manifest::rules`.
-                if let Ok(Err(StorageError::Fenced { .. })) =
-                    tokio::time::timeout(ATTACH_TIMEOUT, timeline.publish()).await
-                {
+                let (attached, _) = tokio::join!(
+                    tokio::time::timeout(ATTACH_TIMEOUT, timeline.publish()),
+                    tokio::time::timeout(ATTACH_TIMEOUT, local_copies::copy_small(&timeline))
+                );
+                if let Ok(Err(StorageError::Fenced { .. })) = attached {
                     continue;
                 }
                 match timeline.resume_lowering().await {
@@ -282,6 +287,9 @@ impl Storage {
 
                 self.sleepers().remove(&id);
                 timeline.start();
+                if is_kept {
+                    timeline.workers.lock().spawn(timeline.clone().check_ownership());
+                }
                 return Ok(timeline);
             }
             Err(StorageError::Conflict(format!(
@@ -426,22 +434,27 @@ impl Storage {
         }
     }
 
+    /// Writes to the object store all that the open timelines have now. A timeline that another
+    /// writer has taken over, or that is being deleted, has nothing to write.
+    pub async fn flush(&self) -> Result<(), StorageError> {
+        let timelines = self.open_timelines();
+        let flushes = join_all(timelines.iter().map(|timeline| timeline.flush())).await;
+        let has_failed = |flush: &Result<(), _>| matches!(flush, Err(StorageError::Unavailable(_)));
+        flushes.into_iter().find(has_failed).unwrap_or(Ok(()))
+    }
+
     /// Writes everything to the object store and stops all background work. To be called before the
     /// process ends; without it nothing is lost, but WAL since the last upload is read again.
     pub async fn close(&self) -> Result<(), StorageError> {
         let timelines = self.open_timelines();
-        let flushes = join_all(timelines.iter().map(|timeline| timeline.flush()));
-        let outcome = match tokio::time::timeout(CLOSE_TIMEOUT, flushes).await {
-            Ok(flushes) => flushes
-                .into_iter()
-                .find(|flush| matches!(flush, Err(StorageError::Unavailable(_))))
-                .unwrap_or(Ok(())),
-            Err(_) => Err(StorageError::Unavailable(
+        let outcome =
+            tokio::time::timeout(CLOSE_TIMEOUT, self.flush()).await.unwrap_or_else(|_| {
+                Err(StorageError::Unavailable(
                 "the object store does not accept the data that exists only here: its WAL will be \
                  read again"
                     .into(),
-            )),
-        };
+            ))
+            });
 
         for timeline in timelines {
             timeline.stop().await;

@@ -101,6 +101,7 @@ pub struct FileEntry {
     paths(
         status,
         put_cache,
+        flush,
         get_scrub,
         begin_scrub,
         get_timeline,
@@ -134,6 +135,7 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(status))
         .route("/v1/cache", put(put_cache))
+        .route("/v1/flush", post(flush))
         .route("/v1/scrub", get(get_scrub).post(begin_scrub))
         .route("/v1/deleted_timelines", post(deleted_timelines))
         .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
@@ -183,6 +185,15 @@ async fn put_cache(
 ) -> Json<CacheStatus> {
     timelines.context.cache.set_share(share.bytes);
     Json(timelines.context.cache.status())
+}
+
+/// Uploads all that was ingested so far, and returns when the object store has it. The pageserver's
+/// node does so when it is drained.
+#[utoipa::path(post, path = "/v1/flush",
+    responses((status = 200), (status = 503, body = ErrorBody)))]
+async fn flush(_: Admin, State(AppState(timelines)): State<AppState>) -> Answer<serde_json::Value> {
+    timelines.context.storage.flush().await.map_err(change_failed)?;
+    Ok(Json(serde_json::json!({})))
 }
 
 /// The newest scrub, and all damage that is known.

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use layers::Version;
+use tokio_util::task::AbortOnDropHandle;
 use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use wire::auth::Claims;
 use wire::frame::WireError;
@@ -14,7 +15,7 @@ use wire::listener::{Accepted, Listener, Socket};
 use wire::server::{ClientMessage, ColumnType, Server};
 
 use crate::error::ReadError;
-use crate::listeners::page_stream;
+use crate::listeners::page_stream::{self, EarlySlots};
 use crate::timelines::Timelines;
 
 const HELP: &str = "commands here: 'show timelines', 'show versions TIMELINE_ID SPC/DB/REL BLOCK \
@@ -87,25 +88,39 @@ async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(
             None => server.error(SYNTAX_ERROR, HELP).await?,
             Some(Command::PageStream(id)) => match startup.claims.require_timeline(id) {
                 Err(error) => server.error(NOT_ALLOWED, &error.to_string()).await?,
-                Ok(()) => match timelines.follow(id).await {
-                    Err(error) => server.error(FAILED, &error.message).await?,
-                    Ok(timeline) => {
-                        let (reader, writer) = server.copy_both().await?;
-                        return page_stream::serve(
-                            timelines.context.clone(),
-                            Arc::clone(&timeline),
-                            &startup.claims,
-                            reader,
-                            writer,
-                        )
-                        .await;
+                Ok(()) => {
+                    let early_slots = read_slots_early(timelines, &startup.claims, id);
+                    match timelines.follow(id).await {
+                        Err(error) => server.error(FAILED, &error.message).await?,
+                        Ok(timeline) => {
+                            let (reader, writer) = server.copy_both().await?;
+                            return page_stream::serve(
+                                timelines.context.clone(),
+                                Arc::clone(&timeline),
+                                &startup.claims,
+                                early_slots,
+                                reader,
+                                writer,
+                            )
+                            .await;
+                        }
                     }
-                },
+                }
             },
             Some(command) => show(&mut server, timelines, &startup.claims, command).await?,
         }
     }
     Ok(())
+}
+
+/// Begins to read the replication slots of a timeline that has to be woken first, so that a
+/// starting primary waits for both at the same time. A primary connects only after its election, so
+/// the slots are as new as those that its request would find.
+fn read_slots_early(timelines: &Timelines, claims: &Claims, id: TimelineId) -> EarlySlots {
+    let context = timelines.context.clone();
+    let reading = async move { context.replication_slots.newest(id).await };
+    (claims.can_write() && !timelines.is_open(id))
+        .then(|| AbortOnDropHandle::new(tokio::spawn(reading)))
 }
 
 /// Answers the commands for people.

@@ -13,16 +13,17 @@
 //! (hazard H-D21). All of a connection's work lives in one task and ends with it.
 
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::Duration;
 
+use bucket::BucketError;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::FutureExt as _;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::task::AbortOnDropHandle;
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Term};
 use wire::auth::Claims;
 use wire::frame::{MessageWriter, WireError};
@@ -58,9 +59,9 @@ const UNSENT_BYTES_MAX: usize = 16 << 20;
 const PAGES_MAX: usize = 8192;
 /// A snapshot counts as this many pages: it lists every file.
 const SNAPSHOT_PAGES: usize = 1024;
-/// Longest that a new connection waits for its timeline to get onto the agenda. Without the object
-/// store computes must still read.
-const AGENDA_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The files of replication slots, while they are read for a compute that is about to ask for them.
+pub type EarlySlots = Option<AbortOnDropHandle<Result<Bytes, BucketError>>>;
 
 /// Serves `reader` until the peer is gone, or the timeline is closed here. `claims` are those of
 /// the peer's token.
@@ -68,20 +69,23 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     context: Arc<Context>,
     timeline: Arc<Timeline>,
     claims: &Claims,
+    early_slots: EarlySlots,
     mut reader: CopyReader<S>,
     mut writer: MessageWriter<WriteHalf<S>>,
 ) -> Result<(), WireError> {
     let closing = timeline.closing.clone();
     let lease = timeline.leases.take_for_compute(claims.sub.clone());
-    // After a crash the next start must check for this compute's WAL, and to wait for its lease. If
-    // this fails, upkeep repeats it.
-    let _ = tokio::time::timeout(AGENDA_TIMEOUT, context.agenda.begin_work(timeline.id)).await;
+    // After a crash the next start must check for this compute's WAL, and wait for its lease. No
+    // read waits for that note, and if it fails, upkeep repeats it.
+    let (shared, id) = (context.clone(), timeline.id);
+    let mut noting = pin!(shared.agenda.begin_work(id).fuse());
 
     let mut session = Session {
         context,
         timeline,
         lease,
         can_write: claims.can_write(),
+        early_slots,
         page_memory: Arc::new(Semaphore::new(PAGES_MAX)),
         unsent: Vec::new(),
         running: FuturesUnordered::new(),
@@ -112,6 +116,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
                 let Some(requests) = gather(&mut reader, message?)? else { return Ok(()) };
                 queue(&mut writer, session.begin(requests));
             }
+            _ = &mut noting => {}
         }
     }
 }
@@ -155,15 +160,17 @@ fn decode(message: Option<ClientMessage>) -> Result<Option<Request>, WireError> 
 
 fn queue<S: AsyncWrite + Unpin>(writer: &mut MessageWriter<S>, answers: Vec<Answer>) {
     for answer in answers {
-        writer.put(b'd', |out| match answer {
-            Answer::Pages { id, lsn, pages } => Response::encode_pages(id, lsn, &pages, out),
-            Answer::Other(response) => response.encode(out),
-        });
+        match answer {
+            Answer::Pages { id, lsn, pages } => {
+                let head = Response { id, body: ResponseBody::Pages { lsn, pages: Bytes::new() } };
+                writer.put_with_tail(b'd', |out| head.encode(out), pages);
+            }
+            Answer::Other(response) => writer.put(b'd', |out| response.encode(out)),
+        }
     }
 }
 
-/// A [`Response`] that is to be sent. Pages stay where they are until they are copied into the
-/// connection's buffer.
+/// A [`Response`] that is to be sent. Pages are sent from where they were unpacked or built.
 enum Answer {
     Pages { id: u64, lsn: Lsn, pages: Vec<Bytes> },
     Other(Response),
@@ -184,6 +191,15 @@ struct PageRequest {
     blocks: Vec<BlockNumber>,
 }
 
+/// A request that may have to wait.
+struct LateRequest {
+    id: u64,
+    term: Term,
+    interval: Interval,
+    body: RequestBody,
+    early_slots: EarlySlots,
+}
+
 /// A share of the connection's [`PAGES_MAX`] pages; `None` for answers without pages.
 type PageMemory = Option<OwnedSemaphorePermit>;
 
@@ -202,6 +218,8 @@ struct Session {
     lease: Lease,
     /// The peer's token is that of the timeline's compute.
     can_write: bool,
+    /// For the first request for a snapshot.
+    early_slots: EarlySlots,
     /// One permit for each of [`PAGES_MAX`] pages.
     page_memory: Arc<Semaphore>,
     /// The memory of answers that may not have been sent yet.
@@ -304,11 +322,12 @@ impl Session {
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
+        let early_slots = self.early_slots.take_if(|_| body == RequestBody::GetSnapshot);
 
         self.running.push(Box::pin(async move {
             let _lease = lease;
-            let answer =
-                answer_late(&context, &timeline, id, term, interval, body, page_memory).await;
+            let request = LateRequest { id, term, interval, body, early_slots };
+            let answer = answer_late(&context, &timeline, request, page_memory).await;
             let (response, memory) = answer.unwrap_or_else(|error| (refusal(id, error), None));
             Finished::Single(response, memory)
         }));
@@ -340,10 +359,7 @@ async fn reserve(page_memory: Arc<Semaphore>, pages: usize) -> PageMemory {
 async fn answer_late(
     context: &Context,
     timeline: &Timeline,
-    id: u64,
-    term: Term,
-    interval: Interval,
-    body: RequestBody,
+    LateRequest { id, term, interval, body, early_slots }: LateRequest,
     page_memory: Arc<Semaphore>,
 ) -> Result<(Answer, PageMemory), ReadError> {
     let without_pages = |body| Ok((Answer::Other(Response { id, body }), None));
@@ -387,7 +403,10 @@ async fn answer_late(
             let mut snapshot = timeline.snapshot(lsn, &context.safekeepers).await?;
             // Only a compute needs the replication slots.
             if term > Term(0) {
-                snapshot.slots = context.replication_slots.newest(timeline.id).await?;
+                snapshot.slots = match OptionFuture::from(early_slots).await {
+                    Some(Ok(Ok(slots))) => slots,
+                    _ => context.replication_slots.newest(timeline.id).await?,
+                };
             }
             Answer::Other(Response { id, body: ResponseBody::Snapshot(Box::new(snapshot)) })
         }

@@ -116,10 +116,11 @@ impl KeptFiles {
     }
 }
 
-/// Compares the files of replication slots with the checksums of tar and of Postgres.
+/// Compares the files of replication slots with their checksum, and with those of tar and of
+/// Postgres.
 pub fn check_slots(files: &[u8]) -> Result<(), String> {
     let text = |error: std::io::Error| error.to_string();
-    for file in tar::Archive::new(files).entries().map_err(text)? {
+    for file in tar::Archive::new(wire::pages::checked_slots(files)?).entries().map_err(text)? {
         let (mut file, mut content) = (file.map_err(text)?, Vec::new());
         file.read_to_end(&mut content).map_err(text)?;
         let path = String::from_utf8_lossy(&file.path_bytes()).into_owned();

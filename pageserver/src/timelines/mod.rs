@@ -275,6 +275,11 @@ impl Timelines {
         self.entries().values().cloned().collect()
     }
 
+    /// Whether a timeline is awake, and can be read at once.
+    pub fn is_open(&self, id: TimelineId) -> bool {
+        self.entries().get(&id).is_some_and(|entry| entry.timeline.get().is_some())
+    }
+
     /// How many timelines are awake or being woken.
     pub fn awake_count(&self) -> usize {
         self.entries().len()

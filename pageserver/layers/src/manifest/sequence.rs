@@ -7,10 +7,12 @@
 //! unknown, the manifest stays unresolved, and the next caller repeats that same put before
 //! anything else.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::{StreamExt, stream};
 
 use super::stored::Manifest;
@@ -77,6 +79,19 @@ impl ManifestSequence {
     /// Number and writer of the newest durable manifest.
     pub const fn stamp(&self) -> Stamp {
         self.newest.stamp
+    }
+
+    /// The newest durable manifest.
+    pub const fn newest(&self) -> &Manifest {
+        &self.newest
+    }
+
+    /// Whether the object store has a manifest after the newest one that we know, and that cannot
+    /// be ours.
+    pub async fn is_outdated(&self) -> Result<bool, StorageError> {
+        let ours = key(&self.prefix, self.newest.stamp.sequence);
+        let newest = newest_key(&*self.bucket, &self.prefix).await?;
+        Ok(self.is_settled() && newest.is_some_and(|newest| newest < ours))
     }
 
     /// What the newest durable manifest says.
@@ -169,16 +184,17 @@ pub async fn read_newest(
     bucket: &dyn Bucket,
     prefix: &str,
 ) -> Result<Option<Manifest>, StorageError> {
-    let mut newest = newest_key(bucket, prefix).await?;
-    while let Some(key) = newest {
-        let damage = match read_chain(bucket, prefix, &key).await {
+    let list = async || bucket.list(&format!("{prefix}manifests/"), REQUESTS_AT_ONCE).await;
+    let mut keys = list().await?;
+    while !keys.is_empty() {
+        let damage = match read_chain(bucket, prefix, &keys).await {
             Err(damage @ StorageError::Corrupt(_)) => damage,
             outcome => return outcome.map(Some),
         };
 
         // Nothing is wrong if its writer has continued and deleted old manifests since the listing.
-        newest = newest_key(bucket, prefix).await?;
-        if newest == Some(key) {
+        let before = std::mem::replace(&mut keys, list().await?);
+        if keys.first() == before.first() {
             return Err(damage);
         }
     }
@@ -189,19 +205,35 @@ async fn newest_key(bucket: &dyn Bucket, prefix: &str) -> Result<Option<String>,
     Ok(bucket.list(&format!("{prefix}manifests/"), 1).await?.pop())
 }
 
-/// Reads the manifest at `last_key` with the snapshot and the edits on which it builds.
+/// Reads the manifest at the first of the `listed` keys, with the snapshot and the edits on which
+/// it builds. Those that are listed right behind it are probably among them, and are fetched too.
 async fn read_chain(
     bucket: &dyn Bucket,
     prefix: &str,
-    last_key: &str,
+    listed: &[String],
 ) -> Result<Manifest, StorageError> {
+    let follows = |pair: &&[String]| {
+        let position = |key: &str| u64::from_str_radix(key.rsplit('/').next()?, 16).ok();
+        position(&pair[0]).and_then(|newer| newer.checked_add(1)) == position(&pair[1])
+    };
+    let likely = &listed[..=listed.windows(2).take_while(follows).count()];
+    let fetched = join_all(likely.iter().map(|key| bucket.get(key))).await;
+    let fetched: BTreeMap<&String, _> = likely.iter().zip(fetched).collect();
+
     let damaged = |key: &str, damage: String| StorageError::Corrupt(format!("{key}: {damage}"));
-    let last = bucket.get(last_key).await?;
+    let last_key = &listed[0];
+    let last = fetched[last_key].clone()?;
     let numbers = Manifest::builds_on(&last).map_err(|damage| damaged(last_key, damage))?;
 
-    let read = |number| async move {
+    let read = |number| {
         let key = key(prefix, number);
-        (bucket.get(&key).await, key)
+        let known = fetched.get(&key).cloned();
+        async move {
+            match known {
+                Some(bytes) => (bytes, key),
+                None => (bucket.get(&key).await, key),
+            }
+        }
     };
     let mut earlier = stream::iter(numbers).map(read).buffered(REQUESTS_AT_ONCE);
     let mut before = None;
@@ -210,7 +242,7 @@ async fn read_chain(
     }
     let manifest = Manifest::decode(before, &last).map_err(|damage| damaged(last_key, damage))?;
 
-    if key(prefix, manifest.stamp.sequence) != last_key {
+    if key(prefix, manifest.stamp.sequence) != *last_key {
         return Err(damaged(
             last_key,
             format!("it is a copy of manifest {}", manifest.stamp.sequence),

@@ -87,7 +87,7 @@ pub struct Manifest {
 
 /// The last snapshot and the edits since.
 #[derive(Clone, Debug, Default)]
-struct Chain {
+pub struct Chain {
     /// Number of the snapshot.
     snapshot: u64,
     /// Checksum of the last manifest; none in format 1.
@@ -136,6 +136,17 @@ impl Manifest {
             Manifest { stamp, content, chain: chain(base, &edit, checksum, bytes.len()) },
             bytes.into(),
         ))
+    }
+
+    /// All that it says, as the bytes of one snapshot, and how it is really stored.
+    pub fn to_copy(&self) -> serde_json::Result<(Bytes, Chain)> {
+        let (_, bytes) = Manifest::encode(None, self.stamp, self.content.clone())?;
+        Ok((bytes, self.chain.clone()))
+    }
+
+    /// Reads what [`Manifest::to_copy`] has made.
+    pub fn from_copy(bytes: &[u8], chain: Chain) -> Result<Manifest, String> {
+        Ok(Manifest { chain, ..Manifest::decode(None, bytes)? })
     }
 
     /// Checks the bytes of one manifest, without those that it builds on.

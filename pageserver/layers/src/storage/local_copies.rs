@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use types::TimelineId;
 
 use super::Storage;
@@ -28,8 +29,10 @@ const WANTED_MILLIS: u64 = 10_000;
 const EVICTED_MILLIS: u64 = 300_000;
 /// After a copy has failed, the other layers come first for this many milliseconds.
 const FAILED_MILLIS: u64 = 60_000;
+/// Small layers that are fetched at the same time.
+const SMALL_AT_ONCE: usize = 32;
 
-/// A copy of a layer of a timeline that is not open.
+/// A copy of a layer or of the manifest of a timeline that is not open.
 #[derive(Clone, Debug)]
 pub struct Dormant {
     path: PathBuf,
@@ -38,6 +41,11 @@ pub struct Dormant {
 }
 
 impl Dormant {
+    /// A file of so many `bytes` that was last used at this time of storage.
+    pub const fn new(path: PathBuf, bytes: u64, used_at: u64) -> Dormant {
+        Dormant { path, bytes, used_at }
+    }
+
     /// The copies that earlier processes have left in `dir`. `now` is the time of storage.
     pub fn find(dir: &Path, now: u64) -> BTreeMap<TimelineId, Vec<Dormant>> {
         let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
@@ -172,6 +180,27 @@ impl Storage {
         self.evict_copies(layers[index].meta.size);
         Some(layers.swap_remove(index))
     }
+}
+
+/// Copies the smallest layers of a timeline that is being opened, all at once and with one request
+/// each. A failure only leaves a layer to [`copy_ahead`].
+pub async fn copy_small(timeline: &Timeline) {
+    let context = &timeline.context;
+    let mut layers = Vec::from_iter(timeline.files().layers.values().cloned());
+    layers.sort_by_key(|layer| layer.meta.size);
+
+    let mut room = Some(context.config.small_layers_bytes.min(context.copies_limit.load(Relaxed)));
+    layers.retain(|layer| {
+        room = room.and_then(|room| room.checked_sub(layer.meta.size));
+        room.is_some() && layer.copy_bytes() == 0 && !context.bucket.is_local()
+    });
+    stream::iter(layers)
+        .for_each_concurrent(SMALL_AT_ONCE, async |layer| {
+            let copied =
+                download(&*context.bucket, &layer.object, layer.meta.size, layer.local.path());
+            layer.local.present.store(copied.await.is_ok(), Relaxed);
+        })
+        .await;
 }
 
 /// Copies layers, one at a time, for as long as storage is open.

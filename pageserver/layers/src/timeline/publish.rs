@@ -1,6 +1,8 @@
 //! Makes a timeline's state durable: a manifest says what the object store holds, and what must not
 //! be forgotten.
 
+use std::sync::Arc;
+
 use types::{Lsn, TimelineId};
 
 use super::Timeline;
@@ -26,7 +28,8 @@ impl Timeline {
             if !manifests.prepare(content)? {
                 return Ok(());
             }
-            if let Some(nonce) = manifests.attaching_nonce() {
+            let attaching_nonce = manifests.attaching_nonce();
+            if let Some(nonce) = attaching_nonce {
                 self.context.note_attempt(nonce);
             }
 
@@ -37,17 +40,31 @@ impl Timeline {
                         state.lsns.remote_consistent_lsn =
                             state.lsns.remote_consistent_lsn.max(durable)
                     });
-                    manifests.delete_obsolete().await;
+                    // Opening a timeline waits for this call, and leaves the rest to `attach`.
+                    if attaching_nonce.is_none() {
+                        manifests.delete_obsolete().await;
+                    }
                 }
-                Outcome::Refused { number } => {
-                    let reason = format!("another pageserver wrote manifest {number}");
-                    let fenced = StorageError::Fenced { timeline: self.id, reason };
-                    tracing::error!(%fenced, "stopped writing");
-                    self.change(|state| state.halted = Some(fenced.clone()));
-                    return Err(fenced);
-                }
+                Outcome::Refused { number } => return Err(self.fence(number)),
             }
         }
+    }
+
+    /// Halts the timeline if another writer has taken it over. Otherwise that shows only when the
+    /// next manifest is put.
+    pub(crate) async fn check_ownership(self: Arc<Timeline>) {
+        let manifests = self.manifests.lock().await;
+        if manifests.is_outdated().await.is_ok_and(|is_outdated| is_outdated) {
+            self.fence(manifests.stamp().sequence + 1);
+        }
+    }
+
+    fn fence(&self, number: u64) -> StorageError {
+        let reason = format!("another pageserver wrote manifest {number}");
+        let fenced = StorageError::Fenced { timeline: self.id, reason };
+        tracing::error!(%fenced, "stopped writing");
+        self.change(|state| state.halted = Some(fenced.clone()));
+        fenced
     }
 
     /// Replaces [`Timeline::attributes`]. Durable when this returns.

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use layers::{Origin, StorageError};
+use layers::{Origin, Storage, StorageConfig, StorageError};
 use serde_json::{Value, json};
 use types::{Lsn, TimelineId};
 
-use crate::support::{FaultyBucket, Site, delta, id, open, read, until};
+use crate::support::{Append, FaultyBucket, Site, config, delta, id, open, read, settle, until};
 
 fn manifests(bucket: &FaultyBucket) -> Vec<(String, Bytes)> {
     let folder = format!("{}/manifests/", id(1));
@@ -260,6 +260,9 @@ async fn a_sleeping_timeline_is_not_taken_back_from_its_new_owner() {
     let storage = open(dir.path(), &site.bucket).await;
     let new = storage.open_timeline(id(1)).await.unwrap();
 
+    // It wakes from the copy of its manifest, and then learns of the other writer by itself.
+    site.storage.open_timeline(id(1)).await.unwrap();
+    until("it is fenced", || site.storage.is_fenced(id(1))).await;
     for _ in 0..2 {
         assert!(matches!(
             site.storage.open_timeline(id(1)).await,
@@ -267,6 +270,47 @@ async fn a_sleeping_timeline_is_not_taken_back_from_its_new_owner() {
         ));
     }
     new.set_attributes(1.into()).await.unwrap();
+}
+
+/// H-V9.
+#[tokio::test(start_paused = true)]
+async fn a_wake_waits_for_no_request_and_a_new_process_for_four_in_a_row() {
+    const LATENCY: Duration = Duration::from_millis(100);
+    let (site, timeline) = Site::new().await;
+    for lsn in 2..12 {
+        timeline.put(Lsn(lsn), vec![delta(lsn as u32, lsn)]).await.unwrap();
+        timeline.flush().await.unwrap();
+    }
+    settle(std::slice::from_ref(&timeline)).await;
+    site.bucket.latency_ms.store(LATENCY.as_millis() as u64, Relaxed);
+
+    let rounds_until_read = async |storage: &Storage| {
+        let start = tokio::time::Instant::now();
+        let timeline = storage.open_timeline(id(1)).await.unwrap();
+        for lsn in 2..12 {
+            assert_eq!(read(&timeline, lsn, Lsn(11)).await, format!("{lsn},").as_bytes());
+        }
+        let rounds = start.elapsed().as_millis() / LATENCY.as_millis();
+        settle(&[timeline]).await;
+        until_asleep(storage).await;
+        rounds
+    };
+    until_asleep(&site.storage).await;
+    assert_eq!(rounds_until_read(&site.storage).await, 0);
+
+    std::fs::write(site.dir.path().join(id(1).to_string()).join("manifest"), "{").unwrap();
+    assert_eq!(rounds_until_read(&site.storage).await, 2, "a damaged copy is passed over");
+
+    let dir = tempfile::tempdir().unwrap();
+    let config = StorageConfig { small_layers_bytes: 1 << 20, ..config(dir.path()) };
+    let elsewhere = Storage::open(config, site.bucket.clone(), Arc::new(Append)).await.unwrap();
+    assert_eq!(rounds_until_read(&elsewhere).await, 4);
+}
+
+async fn until_asleep(storage: &Storage) {
+    while !storage.sleep(id(1)).await {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -42,6 +42,8 @@ pub struct FaultyBucket {
     pub holds_reads: AtomicBool,
     /// Reading parts of objects takes this many milliseconds.
     pub delay_ms: AtomicU64,
+    /// Every request takes this many milliseconds.
+    pub latency_ms: AtomicU64,
     /// Some puts and reads of parts take long, so that tasks overtake each other.
     pub is_uneven: AtomicBool,
     /// Bytes of all parts of objects that were read.
@@ -123,10 +125,14 @@ impl FaultyBucket {
     }
 
     /// Runs `request`, or fails before or after it.
-    fn serve<T>(
+    async fn serve<T>(
         &self,
         request: impl FnOnce(&mut BTreeMap<String, Bytes>) -> Result<T, BucketError>,
     ) -> Result<T, BucketError> {
+        if let latency @ 1.. = self.latency_ms.load(Relaxed) {
+            tokio::time::sleep(Duration::from_millis(latency)).await;
+        }
+
         let dice = self.roll();
         let fails =
             self.is_unreachable.load(Relaxed) || dice % 100 < self.failing_percent.load(Relaxed);
@@ -147,20 +153,24 @@ impl Bucket for FaultyBucket {
             return Err(FaultyBucket::trouble());
         }
 
-        let outcome = self.serve(|objects| {
-            if objects.contains_key(key) {
-                return Ok(Put::Exists);
-            }
-            self.layer_bytes_put
-                .fetch_add(if key.contains("/layers/") { bytes.len() as u64 } else { 0 }, Relaxed);
-            objects.insert(key.into(), bytes);
-            if let Some(states) = self.states.lock().as_mut()
-                && key.contains("/manifests/")
-            {
-                states.push(objects.clone());
-            }
-            Ok(Put::Created)
-        });
+        let outcome = self
+            .serve(|objects| {
+                if objects.contains_key(key) {
+                    return Ok(Put::Exists);
+                }
+                self.layer_bytes_put.fetch_add(
+                    if key.contains("/layers/") { bytes.len() as u64 } else { 0 },
+                    Relaxed,
+                );
+                objects.insert(key.into(), bytes);
+                if let Some(states) = self.states.lock().as_mut()
+                    && key.contains("/manifests/")
+                {
+                    states.push(objects.clone());
+                }
+                Ok(Put::Created)
+            })
+            .await;
 
         if self.puts_until_outage.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
             == Ok(1)
@@ -182,6 +192,7 @@ impl Bucket for FaultyBucket {
         self.serve(|objects| {
             objects.get(key).cloned().ok_or_else(|| BucketError::NotFound(key.into()))
         })
+        .await
     }
 
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
@@ -203,6 +214,7 @@ impl Bucket for FaultyBucket {
             let from_prefix = objects.range(prefix.to_owned()..).map(|(key, _)| key);
             Ok(from_prefix.take_while(|key| key.starts_with(prefix)).take(limit).cloned().collect())
         })
+        .await
     }
 
     async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError> {
@@ -220,6 +232,7 @@ impl Bucket for FaultyBucket {
             objects.remove(key);
             Ok(())
         })
+        .await
     }
 
     fn is_local(&self) -> bool {
@@ -328,6 +341,7 @@ pub fn config(dir: &Path) -> StorageConfig {
         layer_bytes: 8 << 10,
         file_bytes: 2 << 10,
         deltas_max: 4,
+        small_layers_bytes: 0,
         grace: Duration::ZERO,
         cache_bytes: 64 << 10,
         ..StorageConfig::new(dir.into(), TenantId([9; 16]))
