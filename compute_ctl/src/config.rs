@@ -51,6 +51,10 @@ pub struct Config {
     /// and Postgres's user must not be able to write there.
     #[serde(default)]
     pub endpoint_dir: Option<PathBuf>,
+    /// Where a primary that stops cleanly leaves its pages for the next start, on the file system
+    /// of `local_dir`. Without it every start is cold.
+    #[serde(default)]
+    pub seal_dir: Option<PathBuf>,
     /// Installation directory of the branch's major of Postgres, with `bin/postgres`.
     pub postgres_dir: PathBuf,
     /// The user that runs Postgres if root runs compute_ctl: Postgres refuses to run as root.

@@ -164,14 +164,20 @@ impl PageClient {
         })
     }
 
-    /// Everything that a compute needs to start but the pages, as of exactly `at`.
-    pub async fn get_snapshot(&self, at: Lsn) -> Result<Snapshot, PageClientError> {
-        match self.ask(Question::Snapshot { at }).await? {
+    /// Everything that a compute needs to start but the pages, as of exactly `at`. It has the files
+    /// of replication slots only if `needs_slots` is set.
+    pub async fn get_snapshot(
+        &self,
+        at: Lsn,
+        needs_slots: bool,
+    ) -> Result<Snapshot, PageClientError> {
+        let question = Question::Snapshot { at, needs_slots };
+        match self.ask(question.clone()).await? {
             Answer::Snapshot(snapshot) if snapshot.lsn == at => Ok(*snapshot),
             Answer::Snapshot(snapshot) => {
-                Err(invalid(&Question::Snapshot { at }, format!("it is as of {}", snapshot.lsn)))
+                Err(invalid(&question, format!("it is as of {}", snapshot.lsn)))
             }
-            _ => Err(mismatch(&Question::Snapshot { at })),
+            _ => Err(mismatch(&question)),
         }
     }
 

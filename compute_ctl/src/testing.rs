@@ -63,6 +63,7 @@ pub fn config(dir: &Path) -> Config {
         socket_dir: None,
         local_dir: dir.join("local"),
         endpoint_dir: None,
+        seal_dir: None,
         postgres_dir: std::env::var_os("VARVE_TEST_POSTGRES")
             .map(PathBuf::from)
             .unwrap_or_default(),

@@ -10,6 +10,7 @@ mod hosts;
 mod ledger;
 mod line;
 mod namespaces;
+mod slow_store;
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -28,6 +29,7 @@ pub use hosts::{FrozenDisk, Hosts};
 pub use ledger::Ledger;
 pub use line::line;
 pub use namespaces::{in_own_network, isolate, run_network_tool};
+pub use slow_store::SlowStore;
 
 /// How long a test waits for something that should happen soon.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -200,17 +202,24 @@ impl Cluster {
     /// Runs a command that stops the endpoint of `main` cleanly, and deletes its sealed pages and
     /// the working sets: the next start then reads each page from storage when it needs it.
     pub fn stop_cold(&self, arguments: &[&str]) {
-        let process = self.process("endpoint-main");
-        let local = Path::new(process["local_dir"].as_str().expect("a directory"));
+        let seal = self.seal_of_main();
         self.varve(arguments);
 
         let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
-        for file in entries(local.with_extension("sealed").join("logged")) {
+        for file in entries(seal.join("logged")) {
             std::fs::remove_file(file.path()).expect("a sealed file");
         }
         for tenant in entries(self.dir.join("objects")) {
             let _ = std::fs::remove_dir_all(tenant.path().join("working-sets"));
         }
+    }
+
+    /// The directory in which the endpoint of `main` leaves its seal.
+    pub fn seal_of_main(&self) -> PathBuf {
+        let process = self.process("endpoint-main");
+        let local = Path::new(process["local_dir"].as_str().expect("a directory"));
+        let endpoints = local.ancestors().nth(2).expect("a directory");
+        endpoints.join("seals").join(self.timeline_of("main"))
     }
 
     /// Restarts the endpoint of `main` as [`Cluster::stop_cold`] says.

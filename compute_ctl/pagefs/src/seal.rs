@@ -4,11 +4,12 @@
 //! ```text
 //! seal      "VSL1" | timeline id, 16 bytes | end_lsn u64 | checkpoint_lsn u64
 //!           | checkpoint_time i64 | unlogged_lsn u64 | count u32 | logged files
-//!           | count u32 | unlogged files | CRC-32C of all before u32
+//!           | count u32 | unlogged files | slots | CRC-32C of all before u32
 //! logged    path | count u32 | chunks
 //! chunk     number u32 | halves that are there u64 | those that were written u64
 //!           | CRC-32C of each half that is there, u32
 //! unlogged  path | size u64 | CRC-32C of its content u32 | count u32 | remote ranges, 2 x u64
+//! slots     nothing if they are not known, or else: length u32 | bytes
 //! path      length u16 | bytes
 //! ```
 //! Numbers are little-endian. A seal that a version cannot read only makes its start a cold one.
@@ -40,6 +41,9 @@ pub struct Seal {
     pub logged: Vec<LoggedFile>,
     /// All files of all unlogged relations, but for their init forks.
     pub unlogged: Vec<UnloggedFile>,
+    /// The files of replication slots and settings that the pageserver had stored at the end, if
+    /// that is known. The next start then need not wait for the object store.
+    pub slots: Option<Vec<u8>>,
 }
 
 /// A file whose blocks are checked when they are first read.
@@ -101,6 +105,10 @@ impl Seal {
                 out.extend(range.end.to_le_bytes());
             });
         });
+        if let Some(slots) = &self.slots {
+            out.extend((slots.len() as u32).to_le_bytes());
+            out.extend(slots);
+        }
         with_checksum(out)
     }
 
@@ -130,6 +138,10 @@ impl Seal {
                     remote: get_list(fields, |fields| Ok(fields.u64()?..fields.u64()?))?,
                 })
             })?,
+            slots: match fields.rest() {
+                [] => None,
+                _ => Some(fields.u32().and_then(|len| fields.take(len as usize))?.to_vec()),
+            },
         })
     }
 }
@@ -177,6 +189,7 @@ mod tests {
                 sum: 9,
                 remote: vec![0..8192, 16_384..24_576],
             }],
+            slots: Some(b"slots".to_vec()),
         };
         let bytes = seal.encode();
         assert_eq!(Seal::decode(&bytes), Ok(seal));

@@ -106,6 +106,11 @@ impl Cache {
         if is_hit { &self.hits } else { &self.misses }.fetch_add(1, Relaxed);
     }
 
+    /// How many reads of the kernel had to wait for the pageserver.
+    pub fn misses(&self) -> u64 {
+        self.misses.load(Relaxed)
+    }
+
     /// Counts space that an eviction has freed.
     pub fn count_evicted(&self, bytes: u64) {
         self.evicted.fetch_add(bytes, Relaxed);

@@ -2,9 +2,9 @@
 //! H-S4, H-S29). `pagefs::Seal` has the format.
 //!
 //! ```text
-//! LOCAL_DIR.sealed/seal         says what the files are, and where the log ended
-//! LOCAL_DIR.sealed/logged/N     pages of logged relations; the node deletes them to make room
-//! LOCAL_DIR.sealed/unlogged/N   the files of unlogged relations
+//! SEAL_DIR/seal         says what the files are, and where the log ended
+//! SEAL_DIR/logged/N     pages of logged relations; the node deletes them to make room
+//! SEAL_DIR/unlogged/N   the files of unlogged relations
 //! ```
 //!
 //! # After a crash
@@ -19,6 +19,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
+use bytes::Bytes;
 use pagefs::{BLOCKS_PER_SEGMENT, Contents, Seal};
 use pgformat::control::ControlFile;
 use tokio::task::spawn_blocking;
@@ -26,64 +27,57 @@ use types::{BlockNumber, FileTag, Fork, Lsn, TimelineId};
 use wire::durable_file;
 use wire::pages::Snapshot;
 
-use crate::Config;
 use crate::files::data_directory::WarmFile;
 use crate::files::fuse::{self, Mounted};
 
 const SEAL: &str = "seal";
-const LOGGED: &str = "logged";
-const UNLOGGED: &str = "unlogged";
+/// The directory in a seal's whose files may be deleted at any time, at the cost of speed.
+pub const LOGGED: &str = "logged";
+/// The directory in a seal's that holds unlogged tables.
+pub const UNLOGGED: &str = "unlogged";
 
-/// Where the compute with this local directory leaves its pages.
-pub fn directory(local_dir: &Path) -> PathBuf {
-    local_dir.with_extension("sealed")
-}
-
-/// The directory in [`directory`] whose files may be deleted at any time, at the cost of speed.
-pub fn disposable_files(local_dir: &Path) -> PathBuf {
-    directory(local_dir).join(LOGGED)
-}
-
-/// The directory in [`directory`] that holds unlogged tables.
-pub fn unlogged_files(local_dir: &Path) -> PathBuf {
-    directory(local_dir).join(UNLOGGED)
-}
-
-/// Seals the pages of `mount`. Its Postgres has stopped cleanly with the control file `control`,
-/// and the committed log ends at `end_lsn` with the checkpoint at `checkpoint_lsn`.
+/// Seals the pages of `mount` in `dir`. Its Postgres has stopped cleanly with the control file
+/// `control`, and the committed log ends at `end_lsn` with the checkpoint at `checkpoint_lsn`.
 pub async fn write(
-    config: &Config,
+    dir: PathBuf,
+    timeline_id: TimelineId,
     mount: &Mounted,
     control: &ControlFile,
     checkpoint_lsn: Lsn,
     end_lsn: Lsn,
 ) -> anyhow::Result<()> {
-    let dir = directory(&config.local_dir);
     let [logged_dir, unlogged_dir] = [LOGGED, UNLOGGED].map(|name| dir.join(name));
-    for dir in [&dir, &logged_dir, &unlogged_dir] {
-        let made = fs::DirBuilder::new().mode(0o700).create(dir);
+    for dir in [&logged_dir, &unlogged_dir] {
+        let made = fs::DirBuilder::new().mode(0o700).recursive(true).create(dir);
         made.with_context(|| format!("cannot make {}", dir.display()))?;
     }
 
     let (logged, unlogged) = mount.seal(&logged_dir, &unlogged_dir).await?;
     let seal = Seal {
-        timeline_id: config.timeline_id,
+        timeline_id,
         end_lsn,
         checkpoint_lsn,
         checkpoint_time: control.check_point.time,
         unlogged_lsn: control.unlogged_lsn,
         logged,
         unlogged,
+        slots: mount.kept_slots().map(Vec::from),
     };
     let storing = spawn_blocking(move || {
         durable_file::sync_dir(&unlogged_dir)?;
         durable_file::replace(&dir, SEAL, &seal.encode())?;
-        dir.parent().map_or(Ok(()), durable_file::sync_dir)
+        dir.ancestors().skip(1).take(2).try_for_each(durable_file::sync_dir)
     });
     Ok(storing.await??)
 }
 
-/// What a start has found of the last primary. The files that it has not used are deleted when this
+/// The seal that a start has found, before it is compared with the branch.
+pub struct Found {
+    seal: anyhow::Result<Seal>,
+    directory: Option<PathBuf>,
+}
+
+/// What a start can use of the last primary. The files that it has not used are deleted when this
 /// is dropped.
 pub struct Sealed {
     /// The pages of logged relations, by their paths in the data directory.
@@ -92,46 +86,69 @@ pub struct Sealed {
     pub unlogged: Result<BTreeMap<String, WarmFile>, String>,
     /// The counter that goes with them.
     pub unlogged_lsn: Lsn,
-    directory: PathBuf,
+    /// The files of replication slots that the pageserver has, if the seal says so.
+    pub slots: Option<Bytes>,
+    _directory: Directory,
 }
 
-impl Drop for Sealed {
+/// A directory that is deleted with its owner.
+struct Directory(Option<PathBuf>);
+
+impl Drop for Directory {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.directory);
+        let _ = self.0.as_ref().map(fs::remove_dir_all);
     }
 }
 
-/// Takes what was sealed in `local_dir`, if it is the state that `snapshot` describes. Blocks on
-/// the disk, and reads all unlogged relations.
-pub fn take(local_dir: &Path, timeline_id: TimelineId, snapshot: &Snapshot) -> io::Result<Sealed> {
-    let directory = directory(local_dir);
-    let bytes = fs::read(directory.join(SEAL));
-    if bytes.is_ok() {
-        fs::remove_file(directory.join(SEAL))?;
-        durable_file::sync_dir(&directory)?;
+impl Found {
+    /// Reads the seal in `directory`. Blocks on the disk.
+    pub fn read(directory: Option<PathBuf>) -> Found {
+        let bytes = directory.as_ref().and_then(|directory| fs::read(directory.join(SEAL)).ok());
+        let seal = bytes
+            .context("the last primary did not stop cleanly on this host")
+            .and_then(|bytes| Seal::decode(&bytes).context("the seal of the last stop is damaged"));
+        Found { seal, directory }
     }
 
-    let seal = bytes
-        .context("the last primary did not stop cleanly on this host")
-        .and_then(|bytes| read(&bytes, timeline_id, snapshot));
-    Ok(match seal {
-        Ok(seal) => Sealed {
-            logged: logged(&seal, &directory, snapshot),
-            unlogged: unlogged(&seal, &directory, snapshot).map_err(|error| format!("{error:#}")),
-            unlogged_lsn: seal.unlogged_lsn,
-            directory,
-        },
-        Err(error) => Sealed {
-            logged: BTreeMap::new(),
-            unlogged: Err(error.to_string()),
-            unlogged_lsn: Lsn::INVALID,
-            directory,
-        },
-    })
+    /// Whether it probably has the slots of a log that ends at `end_lsn`. Only [`Found::take`] can
+    /// tell for certain.
+    pub fn may_have_slots(&self, end_lsn: Lsn) -> bool {
+        self.seal.as_ref().is_ok_and(|seal| seal.end_lsn == end_lsn && seal.slots.is_some())
+    }
+
+    /// Removes the seal, and takes what it describes if that is the state in `snapshot`. Blocks on
+    /// the disk, and reads all unlogged relations.
+    pub fn take(self, timeline_id: TimelineId, snapshot: &Snapshot) -> io::Result<Sealed> {
+        let Found { seal, directory } = self;
+        if let Some(directory) = &directory
+            && directory.join(SEAL).exists()
+        {
+            fs::remove_file(directory.join(SEAL))?;
+            durable_file::sync_dir(directory)?;
+        }
+
+        let path = directory.clone().unwrap_or_default();
+        let _directory = Directory(directory);
+        Ok(match seal.and_then(|seal| if_current(seal, timeline_id, snapshot)) {
+            Ok(seal) => Sealed {
+                logged: logged(&seal, &path, snapshot),
+                unlogged: unlogged(&seal, &path, snapshot).map_err(|error| format!("{error:#}")),
+                unlogged_lsn: seal.unlogged_lsn,
+                slots: seal.slots.map(Bytes::from),
+                _directory,
+            },
+            Err(error) => Sealed {
+                logged: BTreeMap::new(),
+                unlogged: Err(error.to_string()),
+                unlogged_lsn: Lsn::INVALID,
+                slots: None,
+                _directory,
+            },
+        })
+    }
 }
 
-fn read(bytes: &[u8], timeline_id: TimelineId, snapshot: &Snapshot) -> anyhow::Result<Seal> {
-    let seal = Seal::decode(bytes).context("the seal of the last stop is damaged")?;
+fn if_current(seal: Seal, timeline_id: TimelineId, snapshot: &Snapshot) -> anyhow::Result<Seal> {
     let time = ControlFile::decode(&snapshot.control_file)?.check_point.time;
     ensure!(
         (seal.timeline_id, seal.end_lsn, seal.checkpoint_lsn, seal.checkpoint_time)

@@ -69,6 +69,8 @@ pub enum Question {
     Snapshot {
         /// As of exactly this LSN.
         at: Lsn,
+        /// With the files of replication slots.
+        needs_slots: bool,
     },
     /// Store these files of replication slots.
     KeepSlots(Bytes),
@@ -164,7 +166,7 @@ impl Connection {
 impl fmt::Display for Question {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Question::Snapshot { at } => write!(f, "the snapshot at {at}"),
+            Question::Snapshot { at, .. } => write!(f, "the snapshot at {at}"),
             Question::KeepSlots(_) => write!(f, "keeping replication slots"),
             Question::KeepWorkingSet(_) => write!(f, "keeping the working set"),
             Question::WorkingSet => write!(f, "the working set"),
@@ -346,8 +348,11 @@ fn lease_question(slots_lsn: Lsn) -> Question {
 
 /// A question as the pageserver gets it, with the interval of LSNs in which the answer is right.
 fn request(id: u64, question: Question, term: Term, commit_lsn: Lsn) -> Request {
+    // Slots are sent only to a reader that names a term.
+    let term =
+        if let Question::Snapshot { needs_slots: false, .. } = question { Term(0) } else { term };
     let (not_modified_since, read_lsn, body) = match question {
-        Question::Snapshot { at } => (at, at, RequestBody::GetSnapshot),
+        Question::Snapshot { at, .. } => (at, at, RequestBody::GetSnapshot),
         Question::KeepSlots(files) => (Lsn::INVALID, commit_lsn, RequestBody::KeepSlots(files)),
         Question::Pages { file, blocks, not_modified_since } => (
             not_modified_since,

@@ -178,7 +178,7 @@ pub fn restore_settings(snapshot: &mut Snapshot) {
 }
 
 /// Packs `files` into one blob for the pageserver to store. The blob is a deterministic tar
-/// archive, or empty if there are no files.
+/// archive with a checksum, or empty if there are no files.
 pub fn pack(files: &Files) -> io::Result<Bytes> {
     if files.is_empty() {
         return Ok(Bytes::new());
@@ -191,7 +191,7 @@ pub fn pack(files: &Files) -> io::Result<Bytes> {
         header.set_mode(0o600);
         archive.append_data(&mut header, path, &content[..])?;
     }
-    Ok(archive.into_inner()?.into())
+    Ok(wire::pages::slots_with_checksum(archive.into_inner()?))
 }
 
 fn unpack(kept: &Bytes) -> io::Result<Files> {
@@ -200,7 +200,8 @@ fn unpack(kept: &Bytes) -> io::Result<Files> {
         return Ok(files);
     }
 
-    for entry in tar::Archive::new(&kept[..]).entries()? {
+    let archive = wire::pages::checked_slots(kept).map_err(io::Error::other)?;
+    for entry in tar::Archive::new(archive).entries()? {
         let mut entry = entry?;
         let path = entry.path()?.to_str().map(str::to_owned).ok_or(io::ErrorKind::InvalidData)?;
         let mut content = Vec::new();
@@ -257,7 +258,10 @@ pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
         Err(error) => {
             let lost = LostSlot {
                 name: "*".into(),
-                reason: format!("their saved state cannot be read: {error}"),
+                reason: format!(
+                    "their saved state cannot be read: {error}. What ALTER SYSTEM has set since \
+                     the last clean stop is lost with it"
+                ),
             };
             return Restored { lost: vec![lost], ..Restored::default() };
         }
@@ -335,6 +339,24 @@ mod tests {
         snapshot.slots = Bytes::new();
         restore_settings(&mut snapshot);
         assert_eq!(snapshot.small_files.len(), 1);
+    }
+
+    #[test]
+    fn no_flipped_byte_is_restored_and_files_without_a_checksum_are_still_read() {
+        let files = vec![
+            ("pg_replslot/one/state".to_owned(), state("one", 100, true)),
+            (AUTO_CONF.to_owned(), Bytes::from_static(b"work_mem = '2MB'")),
+        ];
+        let packed = pack(&files).unwrap();
+        assert_eq!(unpack(&packed.slice(..packed.len() - 4)).unwrap(), files);
+
+        for at in 0..packed.len() {
+            let mut damaged = packed.to_vec();
+            damaged[at] ^= 1;
+            assert!(wire::pages::checked_slots(&damaged).is_err(), "the scrub would miss it");
+            let restored = restore(&damaged.into(), Lsn::MAX, true);
+            assert_eq!((restored.count, restored.settings, restored.lost.len()), (0, None, 1));
+        }
     }
 
     fn collect_from(directory: &BTreeMap<&str, Bytes>) -> Files {

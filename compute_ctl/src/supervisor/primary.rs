@@ -299,10 +299,11 @@ async fn finish(
 
 /// Leaves the local pages to the next start. The epilogue must be committed.
 async fn seal_pages(compute: &Compute, leader: &Leader, control: &ControlFile) {
-    let Some(mount) = compute.mount.as_ref().filter(|_| !compute.config.ephemeral) else { return };
+    let Config { seal_dir, timeline_id, .. } = &compute.config;
+    let (Some(mount), Some(dir)) = (&compute.mount, seal_dir.clone()) else { return };
     let (checkpoint_lsn, end_lsn) = (leader.last_record_lsn(), leader.end_lsn());
-    if let Err(error) = seal::write(&compute.config, mount, control, checkpoint_lsn, end_lsn).await
-    {
+    let written = seal::write(dir, *timeline_id, mount, control, checkpoint_lsn, end_lsn).await;
+    if let Err(error) = written {
         tracing::warn!("no seal, so the next start is cold and empties unlogged tables: {error:#}");
     }
 }

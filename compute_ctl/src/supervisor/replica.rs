@@ -255,7 +255,7 @@ async fn start(
         read_lsn.subscribe(),
         board.problems.clone(),
     );
-    let snapshot = page_client.get_snapshot(base_lsn).await?;
+    let snapshot = page_client.get_snapshot(base_lsn, false).await?;
     let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
 
@@ -308,7 +308,7 @@ async fn checkpoint_after(
     pages: &PageClient,
 ) {
     let newest_redo = async || {
-        let snapshot = pages.get_snapshot(find_base(config, nodes, token).await?).await?;
+        let snapshot = pages.get_snapshot(find_base(config, nodes, token).await?, false).await?;
         anyhow::Ok(ControlFile::decode(&snapshot.control_file)?.check_point.redo)
     };
 

@@ -23,6 +23,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use pgformat::control::ControlFile;
+use tokio::task::spawn_blocking;
 use types::{Fork, Lsn};
 use wire::pages::Snapshot;
 
@@ -88,7 +89,7 @@ pub async fn start(
     // 1. Snapshot
     let page_client =
         PageClient::new(config, leader.term(), leader.commit_lsn(), board.problems.clone());
-    let mut snapshot = page_client.get_snapshot(leader.start_lsn()).await?;
+    let (mut snapshot, mut sealed) = get_snapshot(config, &page_client, leader.start_lsn()).await?;
     let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
 
@@ -116,7 +117,6 @@ pub async fn start(
 
     // 3. Boot record
     let notes = Notes::of(config);
-    let mut sealed = take_seal(config, &snapshot).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =
         Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
@@ -184,12 +184,28 @@ pub async fn start(
     })
 }
 
-async fn take_seal(config: &Config, snapshot: &Snapshot) -> anyhow::Result<Sealed> {
-    let (local_dir, timeline_id, snapshot) =
-        (config.local_dir.clone(), config.timeline_id, snapshot.clone());
-    let taking =
-        tokio::task::spawn_blocking(move || seal::take(&local_dir, timeline_id, &snapshot));
-    taking.await?.context("cannot remove the seal of the last stop")
+/// The snapshot at the end of the log, and what the last clean stop on this host has left. The
+/// replication slots come from the seal if it has them, since the pageserver would have to read
+/// them from the object store.
+async fn get_snapshot(
+    config: &Config,
+    pages: &PageClient,
+    end_lsn: Lsn,
+) -> anyhow::Result<(Snapshot, Sealed)> {
+    let (seal_dir, timeline_id) = (config.seal_dir.clone(), config.timeline_id);
+    let found = spawn_blocking(move || seal::Found::read(seal_dir)).await?;
+    let needs_slots = !found.may_have_slots(end_lsn);
+    let snapshot = pages.get_snapshot(end_lsn, needs_slots).await?;
+
+    let taking = spawn_blocking(move || (found.take(timeline_id, &snapshot), snapshot));
+    let (sealed, mut snapshot) = taking.await?;
+    let mut sealed = sealed.context("cannot remove the seal of the last stop")?;
+    match sealed.slots.take() {
+        _ if needs_slots => {}
+        Some(slots) => snapshot.slots = slots,
+        None => snapshot = pages.get_snapshot(end_lsn, true).await?,
+    }
+    Ok((snapshot, sealed))
 }
 
 /// Says so if unlogged tables were emptied, and deletes the sealed files that were not used.
@@ -204,7 +220,7 @@ fn end_seal(compute: &Compute, sealed: Sealed, snapshot: &Snapshot) {
     {
         report::unlogged_emptied(&compute.board, reason);
     }
-    tokio::task::spawn_blocking(move || drop(sealed));
+    spawn_blocking(move || drop(sealed));
 }
 
 /// Makes subscriptions safe, if there are any. If that has detached inherited ones, returns where

@@ -80,6 +80,9 @@ pub struct Placement {
     /// H-V3). Earlier versions drop this field; the node then takes a generation itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<Generation>,
+    /// While the endpoint has no node: the one that it had last. Earlier versions drop this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_node_id: Option<NodeId>,
 }
 
 impl Placement {

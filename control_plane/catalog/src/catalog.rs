@@ -311,9 +311,10 @@ impl Catalog {
 
         for kind in EndpointKind::ALL {
             // A compute that was placed meanwhile belongs to the old timeline.
-            let should_run = old.placement(kind).should_run;
+            let Placement { should_run, last_node_id, .. } = old.placement(kind);
             let placed_at = self.version + 1;
-            new.set_placement(kind, Placement { should_run, placed_at, ..Placement::default() });
+            let stopped = Placement { should_run, placed_at, last_node_id, ..Placement::default() };
+            new.set_placement(kind, stopped);
             old.set_placement(kind, Placement::default());
         }
         match keep_as {

@@ -81,7 +81,7 @@ impl Catalog {
             should_run: true,
             node_id: Some(node_id),
             placed_at: self.version + 1,
-            generation: None,
+            ..Placement::default()
         };
         if seen.kind == EndpointKind::Primary {
             placement.generation = Some(branch.take_generation(generation_seen));
@@ -99,8 +99,10 @@ impl Catalog {
         should_run: bool,
     ) -> Result<Branch, CatalogError> {
         let mut branch = self.same_endpoint(seen)?.clone();
+        let before = branch.placement(seen.kind);
         let placement = Placement {
             should_run: should_run && !branch.deleting,
+            last_node_id: before.node_id.or(before.last_node_id),
             placed_at: self.version + 1,
             ..Placement::default()
         };

@@ -11,7 +11,7 @@ use planner::actions::{
     Action, CatalogChange, ObstacleKind, Plan, Planned, RosterChange, Step, StorageWork,
 };
 use planner::decisions::branches::cluster_retention;
-use planner::decisions::placement::{Placer, Subject};
+use planner::decisions::placement::Placer;
 use planner::decisions::{quorum, retention};
 use rand::Rng as _;
 use types::{Generation, NodeId, TimelineId};
@@ -252,8 +252,8 @@ impl World {
             .live_branch(name)
             .ok()
             .filter(|branch| !branch.placement(kind).should_run)?;
-        let (target, _) = Placer::new(&node.view, &node.history, clocks)
-            .choose(Subject::Endpoint(branch, kind))?;
+        let target =
+            Placer::new(&node.view, &node.history, clocks).choose_for_start(branch, kind)?;
 
         let seen = SeenEndpoint::of(branch, kind);
         self.change_catalog(id, |catalog| {

@@ -9,8 +9,10 @@ use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState};
 use planner::actions::{Action, CatalogChange, ObstacleKind, Planned, RosterChange};
+use planner::decisions::moves::FLUSH_TIMEOUT;
 use planner::decisions::placement::{Placer, Subject};
 use planner::host::duties;
+use planner::observed::history::Condition;
 use types::NodeId;
 
 use crate::rules::{Flaw, Invariant};
@@ -141,6 +143,14 @@ impl World {
             }
         }
 
+        let has_news = |host: &Host| {
+            let flushed_at = host.node.as_ref().and_then(|node| node.flushed_at);
+            host.disk != Disk::Works || flushed_at.is_some_and(|at| at <= self.now)
+        };
+        if !self.is_without_faults() || self.is_mixed() || self.hosts.values().any(has_news) {
+            self.ledger.unsettled_at = Some(self.now);
+        }
+
         if !self.cuts.is_empty() {
             self.note_cuts();
         }
@@ -192,7 +202,9 @@ impl World {
 
         for planned in actions {
             let origin = match &planned.action {
-                Action::Roster(RosterChange::MovePageserver { from, .. }) => *from,
+                Action::Roster(RosterChange::MovePageserver { from, .. }) => {
+                    from.inspect(|from| self.check_flush(id, *from, planned))
+                }
                 Action::Catalog(CatalogChange::Place(seen, target, _)) => {
                     let Ok(branch) = catalog.same_endpoint(seen) else { continue };
                     let origin =
@@ -252,6 +264,18 @@ impl World {
                 Invariant::MovesSpreadEvenly,
                 format!("n{target} gets too much: {gains:?}"),
             );
+        }
+    }
+
+    /// Checks a move of the pageserver from the node `origin`, which the node `id` has planned.
+    fn check_flush(&mut self, id: NodeId, origin: NodeId, planned: &Planned) {
+        let (Some(planner), Some(node)) = (self.node(id), self.node(origin)) else { return };
+        let drain = Condition::PageserverIsDrained(origin);
+        let has_waited = planner.history.has_lasted(drain, FLUSH_TIMEOUT, self.clocks(id));
+
+        let is_calm = self.is_past(self.ledger.unsettled_at);
+        if is_calm && !has_waited && node.flushed_at.is_some_and(|at| self.now < at) {
+            self.violate(Invariant::DrainsFlushFirst, planned.what.clone());
         }
     }
 

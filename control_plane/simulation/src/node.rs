@@ -53,6 +53,7 @@ impl World {
             computes: BTreeMap::new(),
             pageserver: None,
             silent_since: None,
+            flushed_at: None,
             slow_actions: vec![],
         });
     }
@@ -197,6 +198,9 @@ impl World {
             is_pageserver_failing: node
                 .silent_since
                 .is_some_and(|since| self.now - since > PAGESERVER_SILENCE_MAX),
+            must_flush: node.flushed_at.is_none_or(|at| self.now < at)
+                && !self.hosts[&id].has_earlier_version
+                && !self.has(Flaw::DrainDoesNotWait),
             operations: restore
                 .flat_map(|restore| [restore.branch.timeline_id, restore.draft])
                 .collect(),
@@ -233,6 +237,11 @@ impl World {
             node.pageserver = has_store.then_some(now + Duration::from_millis(500));
             node.must_read |= !has_store;
         }
+
+        // One flush in eight takes longer than a drain waits.
+        let seconds = [0, 0, 1, 1, 2, 3, 8, 600][node.view.own().boot_id as usize % 8];
+        let flushed_at = node.flushed_at.unwrap_or(now + Duration::from_secs(seconds));
+        node.flushed_at = (node.view.drained_pageserver() == Some(id)).then_some(flushed_at);
 
         let is_silent = match may_start {
             true => !can_write || node.pageserver.is_none_or(|since| since > now),

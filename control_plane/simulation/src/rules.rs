@@ -20,6 +20,9 @@ pub enum Invariant {
     HealthyWorkStays,
     /// Work that moves together is spread evenly.
     MovesSpreadEvenly,
+    /// The pageserver leaves a drained node in a cluster without faults only after it has flushed,
+    /// or has tried for as long as a drain waits.
+    DrainsFlushFirst,
     /// Safekeepers refuse at most two starts of an endpoint in a row.
     FencedStartsEnd,
     /// A new epoch of the catalog, which leaves objects for ever, begins only when another node
@@ -61,6 +64,8 @@ pub enum Flaw {
     OutageBlamesPageserver,
     /// Moves that are decided together go by the loads before all of them.
     LoadsAreStale,
+    /// A drain stops the pageserver while it flushes.
+    DrainDoesNotWait,
     /// A fenced start does not learn the safekeepers' generation.
     GenerationIsNotLearned,
     /// Each start is a put by the endpoint's node.
@@ -94,7 +99,7 @@ pub enum Flaw {
 
 impl Flaw {
     /// Each flaw, with the invariant that it breaks.
-    pub const ALL: [(Flaw, Invariant); 21] = [
+    pub const ALL: [(Flaw, Invariant); 22] = [
         (Flaw::MoveKeepsGeneration, Invariant::GenerationHasOneHost),
         (Flaw::LowestFreePort, Invariant::PortsAreNotReused),
         (Flaw::ParentGoesAtOnce, Invariant::NeededDataStays),
@@ -102,6 +107,7 @@ impl Flaw {
         (Flaw::LoneHostKeepsServing, Invariant::DeposedPrimariesEnd),
         (Flaw::OutageBlamesPageserver, Invariant::HealthyWorkStays),
         (Flaw::LoadsAreStale, Invariant::MovesSpreadEvenly),
+        (Flaw::DrainDoesNotWait, Invariant::DrainsFlushFirst),
         (Flaw::GenerationIsNotLearned, Invariant::FencedStartsEnd),
         (Flaw::HostsWriteCatalog, Invariant::CatalogStaysSmall),
         (Flaw::OperationsAreNotShared, Invariant::RestoresSucceed),

@@ -84,6 +84,8 @@ pub struct Node {
     pub pageserver: Option<Duration>,
     /// Since when its pageserver should answer and does not.
     pub silent_since: Option<Duration>,
+    /// When its pageserver will have flushed for a drain.
+    pub flushed_at: Option<Duration>,
     /// Actions that were planned in the last step, and are slow.
     pub slow_actions: Vec<Planned>,
 }
@@ -132,6 +134,8 @@ pub struct ControlLapses {
 /// What the invariants remember.
 #[derive(Default)]
 pub struct Ledger {
+    /// When there was last a fault or a completed flush, of which reports may still tell.
+    pub unsettled_at: Option<Duration>,
     pub generations: BTreeMap<(TimelineId, Generation), NodeId>,
     pub ports: BTreeMap<u16, BranchId>,
     /// When each branch really expires.

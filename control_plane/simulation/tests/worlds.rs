@@ -8,6 +8,8 @@ use simulation::{Flaw, Invariant, simulate};
 
 /// Worlds in an ordinary run.
 const SEEDS: u64 = 2000;
+/// A long run prints a line after this many worlds.
+const PROGRESS_SEEDS: u64 = 50_000;
 /// A flaw shows within this many worlds.
 const FLAW_SEEDS: u64 = 3000;
 
@@ -21,8 +23,14 @@ fn failing_seeds(count: u64) -> BTreeMap<Invariant, Vec<u64>> {
     let search = || {
         let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
             .take_while(|seed| *seed < count);
-        let failures = seeds
-            .filter_map(|seed| Some((simulate(seed, None).violations.first()?.invariant, seed)));
+        let failures = seeds.filter_map(|seed| {
+            if seed > 0 && seed % PROGRESS_SEEDS == 0 {
+                println!("{seed} of {count} worlds");
+            }
+            let invariant = simulate(seed, None).violations.first()?.invariant;
+            println!("world {seed} breaks {invariant:?}");
+            Some((invariant, seed))
+        });
         failures.collect::<Vec<_>>()
     };
 

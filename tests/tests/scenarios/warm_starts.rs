@@ -2,8 +2,9 @@
 
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use harness::{Cluster, disk_bytes, eventually};
+use harness::{Cluster, Hosts, SlowStore, disk_bytes, eventually, in_own_network};
 
 const MAIN: &str = "endpoint-main";
 /// About 10 MB.
@@ -39,7 +40,7 @@ fn start_empties(cluster: &Cluster) -> bool {
 
 async fn pages_fetched(cluster: &Cluster, id: &str) -> u64 {
     // The figure is published each second.
-    tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+    tokio::time::sleep(Duration::from_millis(1500)).await;
     let url = format!(
         "http://{}/metrics",
         cluster.process(id)["listen_http"].as_str().expect("an address")
@@ -64,6 +65,7 @@ async fn a_clean_stop_keeps_pages_and_unlogged_tables_and_nothing_else() {
     assert_eq!(cluster.sql("main", DIGEST), digest);
     let fetched = pages_fetched(&cluster, MAIN).await;
     assert!(fetched < 600, "{fetched} pages were fetched, and the table has 1300");
+    assert_eq!(cluster.cache_figure(MAIN, "evicted_bytes"), 0);
 
     // The index takes the LSNs of its pages from a counter that has to go on.
     cluster.sql("main", MORE_ROWS);
@@ -85,8 +87,7 @@ fn damaged_pages_are_fetched_and_one_damaged_file_empties_all_unlogged_tables() 
     for sql in [TABLE, UNLOGGED, MORE_ROWS] {
         cluster.sql("main", sql);
     }
-    let (digest, sealed) =
-        (cluster.sql("main", DIGEST), local_dir(&cluster).with_extension("sealed"));
+    let (digest, sealed) = (cluster.sql("main", DIGEST), cluster.seal_of_main());
 
     cluster.varve(&["endpoint", "stop"]);
     damage(&sealed, "logged");
@@ -106,7 +107,7 @@ fn damaged_pages_are_fetched_and_one_damaged_file_empties_all_unlogged_tables() 
 fn a_seal_counts_only_while_the_log_ends_where_it_did() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 'old' AS v");
-    let sealed = local_dir(&cluster).with_extension("sealed");
+    let sealed = cluster.seal_of_main();
     let old = sealed.with_extension("old");
 
     cluster.varve(&["endpoint", "stop"]);
@@ -149,4 +150,45 @@ fn unlogged_tables_outlast_a_renaming_also_in_a_new_tablespace() {
 
     cluster.varve(&["branch", "rename", "dev", "test"]);
     assert_eq!(cluster.sql("test", "TABLE u"), "1");
+}
+
+/// Hazard H-V9.
+#[test]
+fn a_warm_start_waits_for_no_request_but_those_of_the_catalog() {
+    let store = SlowStore::start();
+    let cluster = &store.cluster;
+    cluster.sql("main", TABLE);
+    cluster.sql("main", "ALTER SYSTEM SET work_mem = '7MB'");
+    store.put_to_sleep();
+
+    store.delay(Duration::from_secs(3600));
+    assert_eq!(cluster.sql("main", "SELECT count(*) FROM t; SHOW work_mem"), "30000\n7MB");
+    store.delay(Duration::ZERO);
+}
+
+#[test]
+fn a_stopped_endpoint_returns_to_its_seal_under_a_new_name_and_a_drain_flushes_first() {
+    in_own_network(async {
+        let hosts = Hosts::start(3).await;
+        hosts.varve(1, &["branch", "create", "dev"]);
+        let sql = |branch, sql| hosts.varve(1, &["psql", branch, "--", "-XAtqc", sql]);
+        sql("dev", "CREATE UNLOGGED TABLE u AS SELECT 1 AS i");
+        let home = hosts.host_of("endpoint-dev");
+        hosts.varve(1, &["endpoint", "stop", "dev"]);
+
+        // Its node is now one of those with the most load.
+        for name in ["a", "b"] {
+            hosts.varve(1, &["branch", "create", name]);
+            sql(name, "SELECT");
+        }
+        hosts.varve(home % 3 + 1, &["branch", "rename", "dev", "test"]);
+        assert_eq!(sql("test", "TABLE u"), "1");
+
+        sql("main", TABLE);
+        let drained = hosts.host_of("pageserver");
+        let name = format!("n{drained}");
+        hosts.varve(1, &["node", "drain", &name]);
+        assert!(hosts.log(drained).contains("the pageserver has flushed"));
+        assert_eq!(sql("main", "SELECT count(*) FROM t"), "30000");
+    });
 }

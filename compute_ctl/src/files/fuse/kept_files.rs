@@ -7,7 +7,7 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,6 +41,8 @@ pub struct KeptFiles {
     pages: Arc<dyn PageSource>,
     /// What the pageserver keeps, as `slots::pack` made it.
     kept: Mutex<Bytes>,
+    /// The same after a clean stop, once nothing is left to store.
+    stopped: OnceLock<Bytes>,
     settings: parking_lot::Mutex<Settings>,
     problems: Problems,
     /// Requests to protect new slots.
@@ -79,6 +81,7 @@ impl KeptFiles {
             health,
             pages,
             kept: Mutex::new(kept),
+            stopped: OnceLock::new(),
             settings: parking_lot::Mutex::new(settings),
             problems,
             requests,
@@ -171,6 +174,16 @@ impl KeptFiles {
     pub async fn keep_stopped(&self) {
         self.keep_settings().await;
         self.keep_all(slots::stopped).await;
+
+        let kept = self.kept.lock().await.clone();
+        if !self.health.is_stopped() {
+            self.stopped.get_or_init(|| kept);
+        }
+    }
+
+    /// What the pageserver keeps, if [`KeptFiles::keep_stopped`] has succeeded.
+    pub fn stopped(&self) -> Option<Bytes> {
+        self.stopped.get().cloned()
     }
 
     async fn keep_all(&self, finish: impl FnOnce(Files) -> Files) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Session, SessionACL};
+use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use pagefs::{CHUNK_BYTES, LoggedFile, Millis, UnloggedFile, WorkingSet};
 use rustix::process::geteuid;
@@ -35,7 +36,7 @@ use crate::replication::slot_guard;
 /// Threads that take requests from the kernel. One would let a slow local read hold up all others;
 /// more gain nothing (measured).
 const READER_THREADS: usize = 2;
-/// Requests for the working set that are under way at once. More would delay those of queries.
+/// Requests for the working set that are under way at once, while no query waits for a page.
 const PREFETCHES_MAX: usize = 4;
 
 /// Where and for whom to mount.
@@ -285,7 +286,19 @@ impl Mounted {
                 tracing::debug!(%error, "a part of the working set was not fetched");
             }
         };
-        futures::stream::iter(requests).for_each_concurrent(PREFETCHES_MAX, fetch).await;
+
+        let (mut requests, mut running) = (requests.into_iter(), FuturesUnordered::new());
+        let mut misses = self.store.cache.misses();
+        loop {
+            // While queries wait for pages, they wait behind at most one of these requests.
+            let before = std::mem::replace(&mut misses, self.store.cache.misses());
+            let allowed = if misses == before { PREFETCHES_MAX } else { 1 };
+            let room = allowed.saturating_sub(running.len());
+            running.extend(requests.by_ref().take(room).map(&fetch));
+            if running.next().await.is_none() {
+                return;
+            }
+        }
     }
 
     /// Returns when the differences of evicted pages take so much space that they should be
@@ -337,6 +350,11 @@ impl Mounted {
         if let Some(kept) = &self.kept {
             kept.keep_stopped().await;
         }
+    }
+
+    /// What the pageserver keeps of slots, if [`Mounted::keep_stopped_slots`] has succeeded.
+    pub fn kept_slots(&self) -> Option<Bytes> {
+        self.kept.as_ref()?.stopped()
     }
 
     /// How many pages the pageserver was asked for since the mount.

@@ -15,7 +15,7 @@ use node::supervisor::{computes, endpoint_files};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
-use types::{Generation, NodeId};
+use types::Generation;
 use wire::http::{ApiError, ErrorCode};
 
 /// Whether an endpoint accepts connections.
@@ -127,14 +127,14 @@ pub async fn start(
     name: &str,
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
-    start_on(state, name, kind, None).await?;
+    start_on(state, name, kind, false).await?;
     let endpoint = describe_named(state, name, kind).await?;
     if endpoint.state == EndpointState::Running || state.node.is_standalone() {
         return Ok(endpoint);
     }
 
     // Its node was lost in this moment: wait for the next one.
-    start_on(state, name, kind, None).await?;
+    start_on(state, name, kind, false).await?;
     describe_named(state, name, kind).await
 }
 
@@ -155,12 +155,12 @@ async fn start_on(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
-    last_node: Option<NodeId>,
+    has_stopped_it: bool,
 ) -> Result<(), ApiError> {
     if kind == EndpointKind::Replica {
         write_checkpoint(state, name).await?;
     }
-    placement::start(state, name, kind, last_node).await
+    placement::start(state, name, kind, has_stopped_it).await
 }
 
 /// Starts the primary of a branch that [lacks a checkpoint](Branch::lacks_checkpoint), and stops it
@@ -173,7 +173,7 @@ pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), Api
 
     // The planner would start the replica as soon as the primary has a generation.
     let _operation = state.node.begin_operation(branch.timeline_id);
-    placement::start(state, name, EndpointKind::Primary, None).await?;
+    placement::start(state, name, EndpointKind::Primary, false).await?;
     if !branch.placement.should_run {
         stop(state, name, EndpointKind::Primary).await?;
     }
@@ -219,10 +219,10 @@ pub async fn restart(
     let _operation =
         state.node.begin_operation(state.catalog.get().await?.live_branch(branch)?.timeline_id);
     let placing = placement::lock(state, branch, kind).await;
-    let last_node = placement::stop(state, branch, kind, true).await?;
+    let has_stopped_it = placement::stop(state, branch, kind, true).await?;
     drop(placing);
 
-    start_on(state, branch, kind, last_node).await?;
+    start_on(state, branch, kind, has_stopped_it).await?;
     describe_named(state, branch, kind).await
 }
 
@@ -253,8 +253,8 @@ pub async fn remove(state: &SharedState, branch: &str) -> Result<(), ApiError> {
 /// Both endpoints of a branch, stopped for a moment. If this is dropped, or the node dies, the
 /// planner starts those that should run.
 pub struct Paused {
-    /// Each with the node that it had.
-    were_running: Vec<(EndpointKind, Option<NodeId>)>,
+    /// Each with whether it had a node.
+    were_running: Vec<(EndpointKind, bool)>,
     locks: Vec<OwnedMutexGuard<()>>,
     _operation: Operation,
 }
@@ -283,8 +283,8 @@ impl Paused {
         };
         for kind in [EndpointKind::Replica, EndpointKind::Primary] {
             let should_run = describe(state, &branch, kind).should_run;
-            let last_node = placement::stop(state, name, kind, should_run).await?;
-            paused.were_running.extend(should_run.then_some((kind, last_node)));
+            let has_stopped_it = placement::stop(state, name, kind, should_run).await?;
+            paused.were_running.extend(should_run.then_some((kind, has_stopped_it)));
         }
         Ok(paused)
     }
@@ -294,9 +294,12 @@ impl Paused {
     pub async fn start_as(mut self, state: &SharedState, name: &str) -> Vec<String> {
         self.locks.clear();
         let mut reasons = Vec::new();
-        for (kind, last_node) in self.were_running.iter().rev() {
+        for (kind, has_stopped_it) in self.were_running.iter().rev() {
             reasons.extend(
-                start_on(state, name, *kind, *last_node).await.err().map(|error| error.message),
+                start_on(state, name, *kind, *has_stopped_it)
+                    .await
+                    .err()
+                    .map(|error| error.message),
             );
         }
         reasons

@@ -17,7 +17,8 @@ use catalog::roles::EndpointKind;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
 use node::supervisor::computes;
-use planner::decisions::placement::{Placer, Subject};
+use planner::decisions::placement::Placer;
+use planner::observed::history::History;
 use planner::observed::report::EndpointReport;
 use planner::observed::view::View;
 use tokio::sync::OwnedMutexGuard;
@@ -41,18 +42,20 @@ pub async fn lock(state: &SharedState, branch: &str, kind: EndpointKind) -> Owne
     state.process_lock(&format!("placing {}", kind.process_id(branch))).lock_owned().await
 }
 
-/// Gives an endpoint a node unless it has one, and returns once it accepts connections. It goes
-/// back to `last_node` if nothing speaks against that.
+/// Gives an endpoint a node unless it has one, and returns once it accepts connections. One that is
+/// on its way to another node is left to the planner, unless `has_stopped_it` says that the caller
+/// has taken it from its node.
 pub async fn start(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
-    last_node: Option<NodeId>,
+    has_stopped_it: bool,
 ) -> Result<(), ApiError> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let placing = lock(state, name, kind).await;
-        let branch = retry_if_changed(|| place_if_needed(state, name, kind, last_node)).await?;
+        let branch =
+            retry_if_changed(|| place_if_needed(state, name, kind, has_stopped_it)).await?;
         drop(placing);
 
         await_serving(state, &branch, kind, deadline).await?;
@@ -85,7 +88,7 @@ async fn place_if_needed(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
-    last_node: Option<NodeId>,
+    has_stopped_it: bool,
 ) -> Result<Branch, ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     state.update_view().await;
@@ -101,34 +104,23 @@ async fn place_if_needed(
         .endpoint(&branch, kind)
         .is_some_and(|report| report.is_down || is_marked || has_died(report));
     let is_moving = placement.should_run
-        && last_node.is_none()
+        && !has_stopped_it
         && view.reports.values().any(|report| report.endpoints.contains_key(&id));
     let is_under_way = if placement.node_id.is_some() { !is_down } else { is_moving };
     if is_under_way {
         return Ok(branch);
     }
 
-    let target =
-        choose_node(state, &branch, kind, last_node.or(placement.node_id)).ok_or_else(|| {
-            let message = format!(
-                "no node can run the endpoint of '{name}' now: 'varve status' shows what they lack"
-            );
-            ApiError::unavailable(ErrorCode::NoNode, message)
-        })?;
+    let choose = |view: &View, history: &History, now| {
+        Placer::new(view, history, now).choose_for_start(&branch, kind)
+    };
+    let target = state.node.decide(choose).ok_or_else(|| {
+        let message = format!(
+            "no node can run the endpoint of '{name}' now: 'varve status' shows what they lack"
+        );
+        ApiError::unavailable(ErrorCode::NoNode, message)
+    })?;
     place(state, &branch, kind, target).await
-}
-
-fn choose_node(
-    state: &SharedState,
-    branch: &Branch,
-    kind: EndpointKind,
-    preferred: Option<NodeId>,
-) -> Option<NodeId> {
-    state.node.decide(|view, history, now| {
-        let (placer, subject) = (Placer::new(view, history, now), Subject::Endpoint(branch, kind));
-        let is_fine = |id: &NodeId| view.is_able(*id) && placer.objections(subject, *id).is_empty();
-        preferred.filter(is_fine).or_else(|| Some(placer.choose(subject)?.0))
-    })
 }
 
 /// Gives an endpoint to `target`. At its first start it also gets a port that is free on all hosts:
@@ -227,14 +219,14 @@ async fn await_serving(
     await_ports(state).await
 }
 
-/// Takes an endpoint from its node, and returns that node once it has stopped the endpoint, or
-/// cannot. Needs the [`lock`].
+/// Takes an endpoint from its node, and returns once that node has stopped the endpoint, or cannot.
+/// Returns whether it had a node. Needs the [`lock`].
 pub async fn stop(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
     should_run: bool,
-) -> Result<Option<NodeId>, ApiError> {
+) -> Result<bool, ApiError> {
     let release = || async {
         let before = state.catalog.get().await?.branch(name)?.clone();
         let (placement, seen) = (before.placement(kind), SeenEndpoint::of(&before, kind));
@@ -251,7 +243,7 @@ pub async fn stop(
     let needs_fence = kind == EndpointKind::Primary && !should_run && !before.deleting;
     let node_id = before.placement(kind).node_id;
     await_stopped(state, &kind.process_id(name), node_id, needs_fence).await?;
-    Ok(node_id)
+    Ok(node_id.is_some())
 }
 
 /// Waits until no node that acts on the catalog has the process `id`. `last_node` is where it was

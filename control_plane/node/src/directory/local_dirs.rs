@@ -12,12 +12,16 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use types::TimelineId;
 
 use crate::directory::cluster::Cluster;
 use crate::directory::postgres;
 
 /// A compute's local directory, below that of its process.
 pub const LOCAL: &str = "local";
+/// Beside the directories of processes: has one for each timeline whose primary has left a seal.
+/// They are not kept under the names of branches, which can change while a node is away.
+pub const SEALS: &str = "seals";
 
 /// The directory that has one for each process whose files Postgres must reach.
 pub fn of_endpoints(cluster: &Cluster) -> anyhow::Result<PathBuf> {
@@ -40,14 +44,14 @@ pub fn logs_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
     Ok(reachable_by_postgres(cluster, id)?.join(compute_ctl::LOG_DIRECTORY))
 }
 
-/// Deletes the local files of the compute `id`, which does not run. Its seal stays if `keep_seal`
-/// is set.
-pub fn delete_of_compute(cluster: &Cluster, id: &str, keep_seal: bool) -> anyhow::Result<()> {
+/// The directory in which the primary of a timeline leaves its pages.
+pub fn of_seal(cluster: &Cluster, id: TimelineId) -> anyhow::Result<PathBuf> {
+    Ok(of_endpoints(cluster)?.join(SEALS).join(id.to_string()))
+}
+
+/// Deletes the local files of the compute `id`, which does not run.
+pub fn delete_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<()> {
     let dir = of_compute(cluster, id)?;
-    if !keep_seal {
-        // The next start there would refuse it, and delete it too.
-        let _ = std::fs::remove_dir_all(compute_ctl::seal_directory(&dir));
-    }
     if !dir.exists() {
         return Ok(());
     }
@@ -97,17 +101,17 @@ pub fn delete_outside_logs(cluster: &Cluster) -> anyhow::Result<()> {
     std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
 }
 
-/// `dir` has a directory for each process, and stays only if one of them has collected logs or
-/// a seal.
+/// `dir` has a directory for each process, and stays only if one of them has collected logs, or if
+/// there are seals.
 fn delete_working_files(dir: &Path) -> std::io::Result<()> {
     let mut is_needed = false;
     for process in std::fs::read_dir(dir)? {
         let process = process?.path();
         let local = process.join(LOCAL);
-        let logs = std::fs::read_dir(process.join(compute_ctl::LOG_DIRECTORY));
-        if logs.is_ok_and(|mut logs| logs.next().is_some())
-            || compute_ctl::seal_directory(&local).exists()
-        {
+        let is_seals = process.ends_with(SEALS);
+        let kept =
+            if is_seals { process.clone() } else { process.join(compute_ctl::LOG_DIRECTORY) };
+        if std::fs::read_dir(kept).is_ok_and(|mut files| files.next().is_some()) {
             is_needed = true;
             if local.exists() {
                 std::fs::remove_dir_all(local)?;

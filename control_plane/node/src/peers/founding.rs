@@ -340,7 +340,13 @@ fn with_placements(state: &SharedState, mut branch: Branch, placed_at: u64) -> B
             let generation = (kind == EndpointKind::Primary).then_some(branch.generation);
             branch.set_placement(
                 kind,
-                Placement { should_run, node_id: Some(FOUNDER), placed_at, generation },
+                Placement {
+                    should_run,
+                    node_id: Some(FOUNDER),
+                    placed_at,
+                    generation,
+                    last_node_id: None,
+                },
             );
         }
     }

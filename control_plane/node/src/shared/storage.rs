@@ -321,6 +321,11 @@ impl Storage {
         self.pageserver.post("/v1/scrub", &()).await.map_err(of_pageserver)
     }
 
+    /// Returns when the pageserver has uploaded all that it had ingested.
+    pub async fn flush_pageserver(&self) -> Result<(), ApiError> {
+        self.pageserver.post::<IgnoredAny>("/v1/flush", &()).await.map(drop).map_err(of_pageserver)
+    }
+
     /// What a timeline holds in the object store.
     pub async fn space(&self, id: TimelineId) -> Result<Space, ApiError> {
         self.pageserver.get(&format!("/v1/timelines/{id}/space"), &[]).await.map_err(of_pageserver)

@@ -1,5 +1,6 @@
 //! Gives each cache of this node its share of the budget (`planner::host::budget`), and evicts from
-//! the seals of stopped endpoints, which have no process to do that.
+//! the seals of stopped endpoints, which have no process to do that. Seals that no start will use
+//! are deleted.
 //!
 //! Nothing here is durable. A sealed file that is deleted, even while its endpoint starts, only has
 //! to be fetched again.
@@ -11,10 +12,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use catalog::roles::{PAGESERVER, Role};
+use catalog::roles::{EndpointKind, PAGESERVER, Role};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use planner::host::budget::{self, Usage};
+use planner::host::duties;
+use planner::observed::view::View;
 use tokio::time::sleep;
 use wire::cache::{AgedBytes, CacheShare, CacheStatus, ProcessCache, disk_space};
 
@@ -33,7 +36,7 @@ const AGE_OF_COPIES: u64 = 600_000;
 /// What a stopped endpoint has left.
 #[derive(Clone)]
 struct Seal {
-    local_dir: PathBuf,
+    dir: PathBuf,
     sealed_at: SystemTime,
     /// The space of the files that may be deleted.
     pages: u64,
@@ -95,7 +98,7 @@ async fn round(
             caches.running.entry(PAGESERVER.into()).or_insert(status);
         }
         let endpoints = local_dirs::of_endpoints(&shared.cluster)?;
-        caches.seals = find_seals(&endpoints, &caches);
+        caches.seals = find_seals(&endpoints, &shared.node.view(), &caches);
 
         let shares = share_out(shared.cluster.budget()?.0, &endpoints, &mut caches)?;
         copies.lock().share = shares.get(PAGESERVER).copied();
@@ -121,25 +124,34 @@ async fn round(
     Ok(caches)
 }
 
-/// The seals of the endpoints in `endpoints` that do not run. Only new ones are measured.
-fn find_seals(endpoints: &Path, caches: &Caches) -> BTreeMap<String, Seal> {
+/// The seals in `endpoints` of those that do not run. Only new ones are measured, and those that
+/// are of no use any more are deleted.
+fn find_seals(endpoints: &Path, view: &View, caches: &Caches) -> BTreeMap<String, Seal> {
     let seal = |entry: fs::DirEntry| {
-        let id =
-            entry.file_name().into_string().ok().filter(|id| !caches.running.contains_key(id))?;
-        let local_dir = entry.path().join(local_dirs::LOCAL);
-        let sealed_at = compute_ctl::seal_directory(&local_dir).metadata().ok()?.modified().ok()?;
+        let (dir, timeline_id) = (entry.path(), entry.file_name().to_str()?.parse().ok()?);
+        let Some(branch) = duties::owner_of_seal(view.catalog.as_ref()?, view.own_id, timeline_id)
+        else {
+            let _ = fs::remove_dir_all(dir);
+            return None;
+        };
+        let id = EndpointKind::Primary.process_id(&branch.name);
+        if caches.running.contains_key(&id) {
+            return None;
+        }
 
+        let sealed_at = dir.metadata().ok()?.modified().ok()?;
         let known = caches.seals.get(&id).filter(|seal| seal.sealed_at == sealed_at).cloned();
-        let space = |dir: PathBuf| files_in(&dir).iter().map(|(bytes, _)| bytes).sum();
+        let space = |part| files_in(&dir.join(part)).iter().map(|(bytes, _)| bytes).sum();
         let seal = known.unwrap_or_else(|| Seal {
-            pages: space(compute_ctl::sealed_pages(&local_dir)),
-            unlogged: space(compute_ctl::sealed_unlogged_files(&local_dir)),
-            local_dir,
+            pages: space(compute_ctl::SEALED_PAGES),
+            unlogged: space(compute_ctl::SEALED_UNLOGGED_TABLES),
+            dir: dir.clone(),
             sealed_at,
         });
         Some((id, seal))
     };
-    fs::read_dir(endpoints).into_iter().flatten().flatten().filter_map(seal).collect()
+    let entries = fs::read_dir(endpoints.join(local_dirs::SEALS)).into_iter().flatten().flatten();
+    entries.filter_map(seal).collect()
 }
 
 /// Makes the seals fit their shares, and returns those of the running processes.
@@ -179,7 +191,7 @@ fn shrink(seal: &mut Seal, bytes: u64) {
         return;
     }
 
-    let mut files = files_in(&compute_ctl::sealed_pages(&seal.local_dir));
+    let mut files = files_in(&seal.dir.join(compute_ctl::SEALED_PAGES));
     files.sort_unstable();
     seal.pages = files.iter().map(|(bytes, _)| bytes).sum();
     while seal.pages > bytes

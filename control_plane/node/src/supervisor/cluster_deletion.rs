@@ -87,6 +87,13 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
             .any(|part| path.join(part).exists());
     }
 
+    if name == local_dirs::SEALS {
+        let is_seal = |entry: std::fs::DirEntry| {
+            entry.file_name().to_string_lossy().parse::<types::TimelineId>().is_ok()
+        };
+        return std::fs::read_dir(path).is_ok_and(|seals| seals.flatten().all(is_seal));
+    }
+
     let files = [
         SETTINGS_FILE,
         SAFEKEEPERS_FILE,

@@ -122,6 +122,9 @@ async fn spawn_compute(
         socket_dir: Some(cluster.socket_dir()),
         local_dir: local_dirs::of_compute(cluster, &id)?,
         endpoint_dir: Some(dir),
+        seal_dir: (kind == EndpointKind::Primary && !branch.ephemeral)
+            .then(|| local_dirs::of_seal(cluster, branch.timeline_id))
+            .transpose()?,
         postgres_dir,
         postgres_user: settings.postgres_user,
         superuser: compute_ctl::Config::default_superuser(),

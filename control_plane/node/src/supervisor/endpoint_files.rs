@@ -2,7 +2,7 @@
 //! records, their logs, and the notes that each compute leaves for the next.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use catalog::roles::EndpointKind;
 use wire::http::ApiError;
@@ -53,7 +53,7 @@ pub async fn copy_notes(state: &SharedState, from: &str, to: &str) -> Result<(),
     blocking::run(move || copy_files(&from, &to, |name| !name.starts_with("log"))).await
 }
 
-/// As [`copy_notes`], with their logs, records and seals.
+/// As [`copy_notes`], with their logs and records.
 pub async fn copy_all(state: &SharedState, from: &str, to: &str) -> Result<(), ApiError> {
     delete_leftovers(state, to).await?;
     let (cluster, processes) = (state.cluster.clone(), state.processes.clone());
@@ -66,16 +66,6 @@ pub async fn copy_all(state: &SharedState, from: &str, to: &str) -> Result<(), A
                 &local_dirs::logs_of_compute(&cluster, from)?,
                 &local_dirs::logs_of_compute(&cluster, to)?,
             )?;
-
-            // The seal itself comes last, as when it is written.
-            let [from, to] =
-                [local_dirs::of_compute(&cluster, from)?, local_dirs::of_compute(&cluster, to)?];
-            let parts: [fn(&Path) -> PathBuf; 3] = [
-                compute_ctl::sealed_pages,
-                compute_ctl::sealed_unlogged_files,
-                compute_ctl::seal_directory,
-            ];
-            parts.iter().try_for_each(|part| link_files(&part(&from), &part(&to)))?;
         }
         Ok(())
     })

@@ -115,7 +115,7 @@ pub async fn keep_sweeping(state: Arc<SharedState>) {
 }
 
 async fn sweep(state: &SharedState, id: &str) -> anyhow::Result<()> {
-    let Some((kind, branch)) = EndpointKind::of_process(id) else { return Ok(()) };
+    let Some((_, branch)) = EndpointKind::of_process(id) else { return Ok(()) };
     // A renaming copies files to a name that the catalog does not have yet.
     let Ok(_unchanged) = state.change_lock.try_lock() else { return Ok(()) };
     let _starting = state.process_lock(id).lock_owned().await;
@@ -127,10 +127,8 @@ async fn sweep(state: &SharedState, id: &str) -> anyhow::Result<()> {
     }
 
     state.processes.forget(id);
-    // A start on another node makes the seal worthless.
-    let is_stopped = catalog.branch(&branch).is_ok_and(|branch| !branch.placement(kind).should_run);
     let (cluster, id) = (state.cluster.clone(), id.to_owned());
-    blocking::run(move || local_dirs::delete_of_compute(&cluster, &id, is_stopped)).await?;
+    blocking::run(move || local_dirs::delete_of_compute(&cluster, &id)).await?;
 
     if catalog.branch(&branch).is_err() {
         endpoint_files::delete(state, &branch).await?;

@@ -34,6 +34,32 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Supervises the pageserver while the roster assigns it to this node, removes it otherwise, and
 /// reports its health.
 pub async fn run(state: Arc<SharedState>) {
+    tokio::join!(follow_roster(&state), flush_for_drains(&state));
+}
+
+/// Lets the pageserver upload all that it has when this node is drained. The planner moves it only
+/// after that, so queries do not wait for the upload, nor for a successor that reads WAL again.
+async fn flush_for_drains(state: &SharedState) {
+    let node = &state.node;
+    let until_drained = |is_wanted: bool| {
+        node.until(move |view: &View| {
+            ((view.drained_pageserver() == Some(node.id())) == is_wanted).then_some(())
+        })
+    };
+
+    loop {
+        node.report(|report| report.must_flush = true);
+        until_drained(true).await;
+        match state.storage.flush_pageserver().await {
+            Ok(()) => tracing::info!("the pageserver has flushed for the drain"),
+            Err(error) => tracing::warn!("the pageserver has not flushed for the drain: {error}"),
+        }
+        node.report(|report| report.must_flush = false);
+        until_drained(false).await;
+    }
+}
+
+async fn follow_roster(state: &SharedState) {
     let node = &state.node;
     let duty = |view: &View| {
         (view.pageserver(), duties::may_start_pageserver(view), view.roster.history_seconds)
@@ -47,9 +73,9 @@ pub async fn run(state: Arc<SharedState>) {
         let is_ours = owner == Some(node.id());
         let outcome = if is_ours {
             node.report(|report| report.runs_pageserver = true);
-            supervise(&state, may_start && !could_start).await
+            supervise(state, may_start && !could_start).await
         } else {
-            give_up(&state).await.map(|()| None)
+            give_up(state).await.map(|()| None)
         };
         could_start = may_start;
         let history_seconds =

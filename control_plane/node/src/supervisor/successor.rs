@@ -65,9 +65,10 @@ async fn keep_copying(state: &SharedState, dir: &Path, copies: &Mutex<Copies>) {
         }
 
         let (Some(timelines), Some(share)) = (wanted, share) else { continue };
-        if updated
-            .as_ref()
-            .is_some_and(|(at, same)| *same == timelines && at.elapsed() < UPDATE_INTERVAL)
+        let is_fresh =
+            |(at, same): &(Instant, _)| *same == timelines && at.elapsed() < UPDATE_INTERVAL;
+        if updated.as_ref().is_some_and(is_fresh)
+            && state.node.view().drained_pageserver().is_none()
         {
             continue;
         }

@@ -23,6 +23,9 @@ use crate::observed::view::View;
 /// Longest that released work may take to stop before it is started elsewhere. Nothing that was
 /// committed is lost by that.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longest that a drain waits for the pageserver to flush. Its successor reads the WAL that was not
+/// flushed again, and queries that need those pages wait meanwhile.
+pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
 const NO_NODE: &str = "no other node can take it. A node needs the role, access to a majority and \
                        to the object store, and FUSE if any node has it";
@@ -149,6 +152,20 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
 
     let what = format!("move {id} from {name} to {}", view.roster.name_of(target));
     let objections = placer.objections(subject, origin);
+    let is_mild = |objection| matches!(objection, &(Objection::Drained | Objection::FailedLately));
+    if matches!(subject, Subject::Pageserver)
+        && objections.iter().all(is_mild)
+        && view.reports.get(&origin).is_some_and(|report| report.must_flush)
+        && !placer.history.has_lasted(
+            Condition::PageserverIsDrained(origin),
+            FLUSH_TIMEOUT,
+            placer.now,
+        )
+    {
+        let why_not = format!("{why}, and first uploads the pages that only it has");
+        return plan.wait(ObstacleKind::Delay, &id, what, why_not);
+    }
+
     let works = |objection: &Objection| {
         objection.allows_clean_stop() || *objection == Objection::FailedLately
     };

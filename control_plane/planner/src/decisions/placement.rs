@@ -183,6 +183,18 @@ impl<'a> Placer<'a> {
         self.choose_except(subject, None)
     }
 
+    /// The node for an endpoint that a command starts. That is the node on which it ran last, which
+    /// has its pages and unlogged tables, unless something speaks against that node.
+    pub fn choose_for_start(&self, branch: &Branch, kind: EndpointKind) -> Option<NodeId> {
+        let (subject, placement) = (Subject::Endpoint(branch, kind), branch.placement(kind));
+        let is_fine = |id: &NodeId| {
+            self.candidates(subject).iter().any(|node| node.node_id == *id)
+                && self.objections(subject, *id).is_empty()
+        };
+        let last = placement.node_id.or(placement.last_node_id);
+        last.filter(is_fine).or_else(|| Some(self.choose(subject)?.0))
+    }
+
     /// As [`Placer::choose`], without the node `excluded`.
     pub fn choose_except(
         &self,
@@ -509,6 +521,22 @@ mod tests {
         let chosen = Placer::new(&seen, &history, NOW)
             .choose(Subject::Endpoint(&test, EndpointKind::Primary));
         assert_eq!(chosen, Some((NodeId(2), None)));
+    }
+
+    #[test]
+    fn a_stopped_endpoint_starts_where_it_ran_last_unless_that_node_is_drained() {
+        let mut main = catalog().branch("main").unwrap().clone();
+        main.placement.last_node_id = Some(NodeId(2));
+        let (mut seen, history) = (with_cut_link(2), History::default());
+        let chosen = |view: &View| {
+            Placer::new(view, &history, NOW).choose_for_start(&main, EndpointKind::Primary)
+        };
+        report_of(&mut seen, 1).unreachable.clear();
+        report_of(&mut seen, 3).unreachable.clear();
+        assert_eq!(chosen(&seen), Some(NodeId(2)), "although it has the most load");
+
+        Arc::make_mut(&mut seen.roster).nodes[1].state = NodeState::Drained;
+        assert_eq!(chosen(&seen), Some(NodeId(1)));
     }
 
     /// Hazard H-N15.

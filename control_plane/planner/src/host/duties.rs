@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
+use types::{NodeId, TimelineId};
 
 use crate::observed::deadlines::Now;
 use crate::observed::history::{CUT_MIN, Condition, History};
@@ -44,6 +46,14 @@ pub fn must_kill(view: &View, endpoint: &SeenEndpoint) -> bool {
     node_id.is_some_and(|id| id != view.own_id)
         || view.has_successor(endpoint)
         || !view.has_majority()
+}
+
+/// The branch whose next start may use a seal that the node `own_id` has of a timeline. There is
+/// none if the branch was deleted or restored, or has been given to another node since.
+pub fn owner_of_seal(catalog: &Catalog, own_id: NodeId, id: TimelineId) -> Option<&Branch> {
+    let branch = catalog.branches.get(id).filter(|branch| !branch.deleting)?;
+    let last = branch.placement.node_id.or(branch.placement.last_node_id);
+    last.is_none_or(|last| last == own_id).then_some(branch)
 }
 
 /// Whether another host may do better with a primary that has not won its election here in time.
@@ -88,6 +98,25 @@ pub fn accepts_clients(
 mod tests {
     use super::*;
     use crate::observed::view::tests::views;
+
+    #[test]
+    fn a_seal_stays_through_a_restart_and_until_another_node_gets_its_endpoint() {
+        let mut catalog = catalog::testing::catalog();
+        let id = catalog.branch("dev").unwrap().timeline_id;
+        let seen = |catalog: &Catalog| {
+            SeenEndpoint::of(catalog.branches.get(id).unwrap(), EndpointKind::Primary)
+        };
+
+        for (node_id, is_kept) in [(NodeId(1), true), (NodeId(2), false)] {
+            catalog.place(&seen(&catalog), node_id, types::Generation(0)).unwrap();
+            assert_eq!(owner_of_seal(&catalog, NodeId(1), id).is_some(), is_kept);
+            catalog.release(&seen(&catalog), true).unwrap();
+            assert_eq!(owner_of_seal(&catalog, NodeId(1), id).is_some(), is_kept);
+        }
+
+        catalog.branches.change(id, |branch| branch.deleting = true);
+        assert!(owner_of_seal(&catalog, NodeId(2), id).is_none());
+    }
 
     #[test]
     fn a_primary_that_needs_all_votes_moves_only_where_that_can_help() {

@@ -51,6 +51,8 @@ pub enum Condition {
     Unheard(NodeId),
     /// That node and the pageserver's cannot reach each other, although the latter is not lost.
     CutFromPageserver(NodeId),
+    /// That node has the pageserver, and is drained or being removed.
+    PageserverIsDrained(NodeId),
     /// The probes of that node have found something.
     Unhealthy(NodeId),
     /// That node cannot commit, and another one could.
@@ -320,6 +322,7 @@ fn conditions(view: &View) -> Vec<Condition> {
         );
     }
 
+    all.extend(view.drained_pageserver().map(Condition::PageserverIsDrained));
     if view.roster.pageserver.is_none() {
         all.push(Condition::Unplaced(Work::Pageserver));
     }

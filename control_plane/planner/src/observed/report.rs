@@ -59,6 +59,9 @@ pub struct Report {
     pub history_seconds: Option<u64>,
     /// Its pageserver should run, and has not answered for long.
     pub is_pageserver_failing: bool,
+    /// It flushes its pageserver when it is drained, and has not done so yet. This holds before a
+    /// drain too, because the node in control may learn of the drain first.
+    pub must_flush: bool,
     /// The timelines on which a command is working at this node. The planner leaves their stopped
     /// endpoints and their drafts to that command.
     pub operations: BTreeSet<TimelineId>,

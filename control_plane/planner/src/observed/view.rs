@@ -13,7 +13,7 @@ use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
-use catalog::roster::{NodeEntry, NodeRole, Roster};
+use catalog::roster::{NodeEntry, NodeRole, NodeState, Roster};
 use types::{NodeId, TimelineId};
 
 use crate::observed::heartbeat::Reports;
@@ -400,6 +400,12 @@ impl View {
             .max_by_key(|(_, report)| report.roster_version)
             .map(|(id, _)| *id)
             .or(self.roster.pageserver)
+    }
+
+    /// The pageserver's node, if that is drained or being removed.
+    pub fn drained_pageserver(&self) -> Option<NodeId> {
+        let node = self.roster.node(self.roster.pageserver?)?;
+        (node.state != NodeState::Active).then_some(node.node_id)
     }
 
     /// Whether a pageserver answers on the node that should have it.

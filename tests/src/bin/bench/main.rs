@@ -79,6 +79,8 @@ enum Part {
     Cold,
     /// From a stopped endpoint to its first answer.
     Start,
+    /// The requests to the object store that a start waits for.
+    Requests,
     /// Making a branch.
     Branching,
     /// Appending WAL, without Postgres.
@@ -157,6 +159,7 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Load => *servers = Some(writes::load(bench, large_scale)),
         Part::Cold => reads::cold(bench, Servers::loaded(servers, large_scale)),
         Part::Start => starts::endpoints(bench),
+        Part::Requests => starts::requests(bench),
         Part::Branching => starts::branches(bench),
         Part::Safekeeper => {
             in_process::run(size);

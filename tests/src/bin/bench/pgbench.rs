@@ -41,10 +41,10 @@ fn rate(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> f64 {
     rate_for(url, &length, clients, arguments)
 }
 
-/// Lookups by four clients in their first second.
-pub fn first_second(bench: &Bench, url: &str) -> f64 {
+/// Lookups by four clients in their first `seconds`.
+pub fn select_for(bench: &Bench, url: &str, seconds: u32) -> f64 {
     if bench.size.seconds > 1 {
-        rate_for(url, "--time=1", 4, &["-S"])
+        rate_for(url, &format!("--time={seconds}"), 4, &["-S"])
     } else {
         rate(url, 1, 4, &["-S"])
     }

@@ -29,42 +29,40 @@ pub fn warm(bench: &Bench, servers: &Servers) {
 enum Start {
     /// All pages: it was stopped cleanly.
     Warm,
-    /// None: it was killed.
+    /// None: it was killed. It fetches its working set in the background.
     Killed,
-    /// None: it was stopped cleanly, and its seal was deleted.
+    /// None, and it has no working set.
     Empty,
 }
 
-/// Ends the endpoint, and starts it again. Returns its URL.
-fn restart(cluster: &Cluster, start: Start) -> String {
+/// Ends the endpoint, and starts it again once the machine is quiet. Returns its URL.
+fn restart(bench: &Bench, cluster: &Cluster, start: Start) -> String {
     match start {
         Start::Killed => cluster.kill("endpoint-main"),
         Start::Warm => {
             query(&cluster.url("main"), READ_ALL);
             cluster.varve(&["endpoint", "stop"]);
         }
-        Start::Empty => {
-            let process = cluster.process("endpoint-main");
-            cluster.varve(&["endpoint", "stop"]);
-            let sealed = format!("{}.sealed", process["local_dir"].as_str().expect("a directory"));
-            std::fs::remove_dir_all(sealed).expect("a seal");
-        }
+        Start::Empty => cluster.stop_cold(&["endpoint", "stop"]),
     }
+    bench.await_quiet();
     cluster.url("main")
 }
 
 /// Varve's endpoint is restarted before each run. Stock Postgres is restarted too, and the kernel
-/// forgets its files.
+/// forgets its files. Each run begins right after the start, so what Varve then does in the
+/// background counts against it.
 pub fn cold(bench: &Bench, servers: &Servers) {
     let compare = |start, work, read: &dyn Fn(&str, usize) -> f64| {
         let varve = |round| {
-            let url = restart(&servers.cluster, start);
-            bench.measure(|| read(&url, round))
+            let url = restart(bench, &servers.cluster, start);
+            bench.measure_at_once(|| read(&url, round))
         };
         let stock = |round| {
             servers.stock.stop("fast");
+            bench.await_quiet();
             servers.stock.start_cold();
-            bench.measure(|| read(&servers.stock.url, round))
+            bench.measure_at_once(|| read(&servers.stock.url, round))
         };
         bench.compare(work, varve, stock);
     };
@@ -88,7 +86,7 @@ pub fn cold(bench: &Bench, servers: &Servers) {
     compare(Start::Warm, work(&format!("{size} after a clean restart"), "MB/s", 0.9), &scan);
     compare(Start::Empty, work(&format!("{size} with an empty cache"), "MB/s", 0.7), &scan);
 
-    let first_second = |url: &str, _| pgbench::first_second(bench, url);
+    let first_second = |url: &str, _| pgbench::select_for(bench, url, 1);
     compare(Start::Warm, work("first second after a clean restart", "tps", 0.9), &first_second);
     compare(Start::Killed, work("first second after kill -9", "tps", 0.6), &first_second);
 
@@ -114,4 +112,11 @@ pub fn cold(bench: &Bench, servers: &Servers) {
         Work { name: "cold SELECT by key".into(), unit: "µs", peer, goal: Goal::AtMost(300.0) },
         &lookups,
     );
+
+    let all = "SELECT pg_database_size('postgres') / 1024 / 1024";
+    let mib: u32 = query(&servers.url, all).parse().expect("a size");
+    servers.cluster.limit_caches(mib / 10);
+    let name = "select-only with a cache of a tenth of the data".into();
+    let select = |url: &str, _| pgbench::select_for(bench, url, 5);
+    compare(Start::Empty, Work { name, unit: "tps", peer, goal: Goal::None }, &select);
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use harness::Cluster;
+use harness::{Cluster, SlowStore, eventually};
 
 use crate::api::Api;
 use crate::floor::small_file_floor;
@@ -65,6 +65,42 @@ pub fn endpoints(bench: &Bench) {
         varve,
         stock,
     );
+}
+
+/// How many requests to the object store, one after the other, a start waits for besides those of
+/// the catalog: how much longer it takes when each of them is delayed, divided by that delay.
+pub fn requests(bench: &Bench) {
+    const DELAY: Duration = Duration::from_millis(500);
+    let store = SlowStore::start();
+    let cluster = &store.cluster;
+    let (api, url) = (Api::of(cluster), cluster.url("main"));
+
+    let start = |is_cold, delay| {
+        store.put_to_sleep();
+        if is_cold {
+            std::fs::remove_dir_all(cluster.seal_of_main()).expect("a seal");
+            std::fs::remove_dir_all(cluster.dir.join("pageserver/data/layers")).expect("copies");
+            cluster.crash("pageserver");
+            eventually("the pageserver is back", || cluster.problems() == "[]");
+        }
+
+        bench.await_quiet();
+        store.delay(delay);
+        let start = Instant::now();
+        bench.block_on(api.post("/v1/endpoints/main/start"));
+        bench.block_on(first_answer(&url));
+        store.delay(Duration::ZERO);
+        start.elapsed().as_secs_f64()
+    };
+
+    for (name, is_cold, goal) in [("warm", false, 0.0), ("cold", true, 4.0)] {
+        let rounds = |_| {
+            let longer = start(is_cold, DELAY) - start(is_cold, Duration::ZERO);
+            (longer / DELAY.as_secs_f64()).round().abs()
+        };
+        let name = format!("waits of a {name} start for the object store");
+        bench.state(name, "rounds", Goal::AtMost(goal), rounds);
+    }
 }
 
 async fn first_answer(url: &str) {

@@ -26,6 +26,8 @@ pub enum Goal {
     RatioAtMost(f64),
     /// Its figure, divided by the peer's, is at least this.
     RatioAtLeast(f64),
+    /// It has none: the figure is only stated.
+    None,
 }
 
 /// What one row of the table is about.
@@ -82,13 +84,29 @@ impl Bench {
         self.rows.borrow_mut().push(row);
     }
 
+    /// Adds a row for a figure that has no peer.
+    pub fn state(
+        &self,
+        name: String,
+        unit: &'static str,
+        goal: Goal,
+        varve: impl FnMut(usize) -> f64,
+    ) {
+        self.compare(Work { name, unit, peer: "", goal }, varve, |_| 1.0);
+    }
+
     /// Does `work` once the machine is quiet: what one side has left to do in the background must
     /// not slow the other down.
     pub fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.await_quiet();
+        self.measure_at_once(work)
+    }
+
+    /// Waits until the machine has nothing else to do.
+    pub fn await_quiet(&self) {
         if self.size.wants_quiet {
             wait_until_quiet();
         }
-        self.measure_at_once(work)
     }
 
     /// As [`Bench::measure`], without the wait: for work that is meant to overlap with background
@@ -131,13 +149,19 @@ fn row(work: &Work, figures: &[(f64, f64)]) -> String {
         Goal::AtLeast(limit) => (format!("≥ {}", number(limit)), ours.median >= limit),
         Goal::RatioAtMost(limit) => (format!("ratio ≤ {limit}"), ratio.median <= limit),
         Goal::RatioAtLeast(limit) => (format!("ratio ≥ {limit}"), ratio.median >= limit),
+        Goal::None => (String::new(), true),
     };
 
-    let verdict = if is_met { "met" } else { "**missed**" };
-    format!(
-        "| {}, {} | {ours} | {} | {peer} | {ratio} | {goal} | {verdict} |",
-        work.name, work.unit, work.peer
-    )
+    let verdict = match is_met {
+        _ if goal.is_empty() => "",
+        true => "met",
+        false => "**missed**",
+    };
+    let beside = match work.peer {
+        "" => "| |".to_owned(),
+        name => format!("{name} | {peer} | {ratio}"),
+    };
+    format!("| {}, {} | {ours} | {beside} | {goal} | {verdict} |", work.name, work.unit)
 }
 
 struct Spread {
