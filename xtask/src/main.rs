@@ -137,6 +137,7 @@ fn run_tests(scratch: &Path) -> anyhow::Result<()> {
     // The benchmarks still work; their figures mean nothing here.
     run_there(&["target/debug/bench", "--tiny"])?;
     run_there(&["target/debug/soak", "--tiny"])?;
+    run_there(&["target/debug/soak", "--table-mb", "20"])?;
     if distribution.is_empty() {
         println!(
             "\nNOT RUN: the tests on the distribution's own PostgreSQL, since it has none that \

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
+use harness::Cluster;
 use pgformat::records::rmgr;
 use pgformat::{Page, mask, page};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Term};
@@ -14,6 +15,7 @@ use wire::pages::{BLOCKS_PER_REQUEST_MAX, Request, RequestBody, Response, Respon
 
 use crate::events::crash;
 use crate::run::Run;
+use crate::standby::Standby;
 
 /// Fewer pages than `initdb` makes: a comparison that covers fewer than this has overlooked files.
 const PAGES_MIN: usize = 2500;
@@ -27,17 +29,23 @@ pub fn all_branches(run: &Run) {
 
     // The answers must come from what is stored, not from a cache.
     crash(cluster, "pageserver");
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    for branch in &run.branches {
-        let lsn = cluster.varve(&["lsn", branch.name]).parse().expect("an LSN");
-        branch.standby.finish(lsn);
-
-        let (reader, writer) = runtime.block_on(cluster.page_stream(branch.name));
-        let compared = runtime
-            .block_on(compare(Pageserver { reader, writer, lsn }, &branch.standby.data_dir()));
-        assert!(compared >= PAGES_MIN, "only {compared} pages were compared");
-        println!("{}: all {compared} pages at {lsn} equal those of stock Postgres.", branch.name);
+    for each in &run.branches {
+        branch(cluster, each.name, &each.standby);
     }
+}
+
+/// Stops the standby of a branch whose endpoint is stopped, and fails at the first page that
+/// differs.
+pub fn branch(cluster: &Cluster, name: &str, standby: &Standby) {
+    let lsn = cluster.varve(&["lsn", name]).parse().expect("an LSN");
+    standby.finish(lsn);
+
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let (reader, writer) = runtime.block_on(cluster.page_stream(name));
+    let compared =
+        runtime.block_on(compare(Pageserver { reader, writer, lsn }, &standby.data_dir()));
+    assert!(compared >= PAGES_MIN, "only {compared} pages were compared");
+    println!("{name}: all {compared} pages at {lsn} equal those of stock Postgres.");
 }
 
 /// Answers questions about one branch as of `lsn`.
@@ -84,8 +92,9 @@ impl Pageserver {
 async fn compare(mut pageserver: Pageserver, data_dir: &Path) -> usize {
     let mut sizes = pageserver.sizes().await;
     let mut compared = 0;
-    for (file, path) in files_of_pages(data_dir) {
-        let stock = std::fs::read(path).expect("a file of the standby");
+    for (file, segments) in files_of_pages(data_dir) {
+        let read = |path| std::fs::read(path).expect("a file of the standby");
+        let stock = Vec::from_iter(segments.values().map(read)).concat();
         let size = sizes.remove(&file).unwrap_or_else(|| panic!("only stock Postgres has {file}"));
         let mut stored = pageserver.read(file, size).await;
 
@@ -109,8 +118,9 @@ async fn compare(mut pageserver: Pageserver, data_dir: &Path) -> usize {
     compared
 }
 
-fn files_of_pages(data_dir: &Path) -> Vec<(FileTag, PathBuf)> {
-    let mut files = Vec::new();
+/// Each with the paths of its segments, by their numbers.
+fn files_of_pages(data_dir: &Path) -> BTreeMap<FileTag, BTreeMap<u32, PathBuf>> {
+    let mut files = BTreeMap::<_, BTreeMap<_, _>>::new();
     let mut waiting = vec![data_dir.to_owned()];
     while let Some(path) = waiting.pop() {
         if path.is_dir() {
@@ -119,11 +129,9 @@ fn files_of_pages(data_dir: &Path) -> Vec<(FileTag, PathBuf)> {
             );
         } else if let Some((file, segment)) =
             pagefs::parse(&path.strip_prefix(data_dir).expect("a path below it").to_string_lossy())
+            && file.fork != Fork::Fsm
         {
-            assert_eq!(segment, 0, "{file} has more than 1 GiB, too much for this disk");
-            if file.fork != Fork::Fsm {
-                files.push((file, path));
-            }
+            files.entry(file).or_default().insert(segment, path);
         }
     }
     files

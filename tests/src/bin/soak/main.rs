@@ -8,6 +8,7 @@
 
 mod compare;
 mod events;
+mod large_table;
 mod load;
 mod run;
 mod space;
@@ -24,6 +25,11 @@ const OVERTIME: Duration = Duration::from_secs(300);
 
 fn main() {
     let options = Options::parse();
+    if let Some(megabytes) = options.table_mb {
+        large_table::run(megabytes);
+        return println!("ok");
+    }
+
     println!("{options:?}");
     let cluster = start_cluster(&options);
 

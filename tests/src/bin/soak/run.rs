@@ -23,6 +23,9 @@ pub struct Options {
     /// Other defaults, for a run of about half a minute.
     #[arg(long)]
     tiny: bool,
+    /// Work on one table of this size on a disk of 2 GiB instead, without failures.
+    #[arg(long, exclusive = true, value_parser = clap::value_parser!(u64).range(1..))]
+    pub table_mb: Option<u64>,
     /// How long clients work.
     #[arg(long, default_value = "3600", default_value_if("tiny", "true", "24"))]
     pub seconds: u64,
