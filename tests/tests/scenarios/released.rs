@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 /// The folders of `tests/released`.
-const RELEASES: [u32; 4] = [1, 2, 3, 4];
+const RELEASES: [u32; 5] = [1, 2, 3, 4, 5];
 
 fn recorded(release: u32, name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("released/{release}/{name}"))
@@ -61,6 +61,14 @@ fn what_was_stored_for_another_major_opens_whole() {
 #[test]
 fn what_was_stored_by_a_founding_node_opens_whole() {
     assert_eq!(open_and_ask(4).sql("child", "SHOW statement_timeout"), "1h");
+}
+
+/// It has seals, one of them with the row of an unlogged table, and the result of a scrub.
+#[test]
+fn what_was_stored_for_warm_starts_and_scrubs_opens_whole() {
+    let cluster = open_and_ask(5);
+    assert_eq!(cluster.json(&["scrub", "--status"])["number"], 1);
+    assert!(cluster.varve(&["scrub"]).contains("0 damaged, 0 repaired"));
 }
 
 /// Hazard H-N16. Earlier versions kept the password in the catalog.
