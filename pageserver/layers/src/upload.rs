@@ -95,7 +95,6 @@ impl Timeline {
     /// `named` are the layers of the manifest from which we attach.
     pub(crate) async fn attach(&self, named: &BTreeSet<LayerName>) -> Result<(), StorageError> {
         self.publish().await?;
-        self.manifests.lock().await.delete_obsolete().await;
 
         let mut leftovers =
             self.context.bucket.list(&self.context.layers_prefix(self.id()), usize::MAX).await?;

@@ -169,11 +169,14 @@ impl ManifestSequence {
 
     /// Deletes the manifests that the newest has made obsolete. A failure only leaves a few unused
     /// kilobytes behind.
-    pub async fn delete_obsolete(&self) {
+    pub fn delete_obsolete(&self) -> impl Future<Output = ()> + use<> {
+        let (bucket, prefix) = (self.bucket.clone(), self.prefix.clone());
         let keys: Vec<String> =
-            self.newest.obsolete().iter().map(|number| key(&self.prefix, *number)).collect();
-        if let Err(error) = self.bucket.delete_all(&keys).await {
-            tracing::warn!(prefix = self.prefix, %error, "cannot delete old manifests");
+            self.newest.obsolete().iter().map(|number| key(&prefix, *number)).collect();
+        async move {
+            if let Err(error) = bucket.delete_all(&keys).await {
+                tracing::warn!(prefix, %error, "cannot delete old manifests");
+            }
         }
     }
 }

@@ -7,6 +7,7 @@ use types::{Lsn, TimelineId};
 
 use super::Timeline;
 use crate::StorageError;
+use crate::backoff::BACKOFF;
 use crate::manifest::rules;
 use crate::manifest::sequence::Outcome;
 
@@ -40,9 +41,12 @@ impl Timeline {
                         state.lsns.remote_consistent_lsn =
                             state.lsns.remote_consistent_lsn.max(durable)
                     });
-                    // Opening a timeline waits for this call, and leaves the rest to `attach`.
-                    if attaching_nonce.is_none() {
-                        manifests.delete_obsolete().await;
+                    let deleting = manifests.delete_obsolete();
+                    if attaching_nonce.is_some() {
+                        // The start of a compute waits for this call.
+                        tokio::spawn(deleting);
+                    } else {
+                        deleting.await;
                     }
                 }
                 Outcome::Refused { number } => return Err(self.fence(number)),
@@ -53,9 +57,15 @@ impl Timeline {
     /// Halts the timeline if another writer has taken it over. Otherwise that shows only when the
     /// next manifest is put.
     pub(crate) async fn check_ownership(self: Arc<Timeline>) {
-        let manifests = self.manifests.lock().await;
-        if manifests.is_outdated().await.is_ok_and(|is_outdated| is_outdated) {
-            self.fence(manifests.stamp().sequence + 1);
+        let mut backoff = BACKOFF;
+        loop {
+            let manifests = self.manifests.lock().await;
+            match manifests.is_outdated().await {
+                Ok(false) => return,
+                Ok(true) => return drop(self.fence(manifests.stamp().sequence + 1)),
+                Err(_) => drop(manifests),
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

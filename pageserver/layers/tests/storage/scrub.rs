@@ -54,6 +54,8 @@ async fn each_of_1000_flipped_bytes_is_found_and_none_is_served() {
 
     let (mut random, mut refused) = (StdRng::seed_from_u64(1), 0);
     for _ in 0..1000 {
+        // A store of its own: requests of the round before may still arrive.
+        let bucket = Arc::new(FaultyBucket::default());
         *bucket.objects.lock() = stored.clone();
         let key = keys[random.random_range(..keys.len())];
         let (at, bits) = (random.random_range(..stored[key].len()), random.random_range(1..=255));
