@@ -111,6 +111,11 @@ impl Cache {
         self.misses.load(Relaxed)
     }
 
+    /// The space that all evictions so far have freed.
+    pub fn evicted_bytes(&self) -> u64 {
+        self.evicted.load(Relaxed)
+    }
+
     /// Counts space that an eviction has freed.
     pub fn count_evicted(&self, bytes: u64) {
         self.evicted.fetch_add(bytes, Relaxed);

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use pagefs::{ChunkNumber, ChunkUse, Survey};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use wire::problems::{ProblemCode, Problems};
 
 use super::files::Files;
@@ -33,9 +34,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SHORT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Writes are not slowed down for less than this, which one writeback of the kernel can bring.
 const EXCESS_MAX: u64 = 8 << 20;
-/// Longest that the answer to a write waits while the disk has room, or nothing can be evicted.
+/// How long the answer to a write waits while the disk is short, and nothing can be evicted.
 const WRITE_DELAY: Duration = Duration::from_millis(250);
-/// The same while the disk is short, and evictions are about to make room.
+/// Longest that it waits for the next eviction while the disk is short. With room on the disk that
+/// is [`COMPARISON_TIMEOUT`].
 const WRITE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 type Chunks = Survey<Arc<MountedFile>>;
@@ -52,6 +54,8 @@ pub struct Evictor {
     has_backlog: AtomicBool,
     /// The pageserver has not answered the last comparison in time.
     is_stalled: AtomicBool,
+    /// The count of evicted bytes for which the newest write that is held back waits.
+    promised: Mutex<u64>,
     /// Differences take so much of the cache that they should be forgotten.
     pub has_many_differences: Notify,
     /// Notified after each step that may have made room.
@@ -74,6 +78,7 @@ impl Evictor {
             is_disk_short: AtomicBool::new(false),
             has_backlog: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
+            promised: Mutex::new(0),
             has_many_differences: Notify::new(),
             progress: Notify::new(),
         }
@@ -165,7 +170,7 @@ impl Evictor {
     /// Evicts what was used longest ago. Returns whether that has freed anything.
     async fn make_room(&self, survey: &Chunks) -> bool {
         let cache = &self.store.cache;
-        let evicted_before = cache.status().evicted_bytes;
+        let evicted_before = cache.evicted_bytes();
         let goal = cache.limit() - MARGIN_MAX.min(cache.limit() / 16);
         let victims = survey.victims(cache.bytes().saturating_sub(goal));
 
@@ -177,7 +182,7 @@ impl Evictor {
         if self.is_stalled.load(Relaxed) || self.is_disk_short.load(Relaxed) {
             self.evict_clean(numbers(survey.clean()), goal).await;
         }
-        cache.status().evicted_bytes > evicted_before
+        cache.evicted_bytes() > evicted_before
     }
 
     /// Evicts the clean blocks of these chunks, until the cache takes no more than `goal`.
@@ -213,8 +218,8 @@ impl Evictor {
         }
     }
 
-    /// How long the answer to a write that has taken space may be held back now. The kernel then
-    /// slows down the processes that write, and never stops them (hazard H-S28).
+    /// How long the answer to a write that has taken space may wait for an eviction now. The kernel
+    /// then slows down the processes that write, and never stops them (hazard H-S28).
     pub fn write_delay(&self) -> Option<Duration> {
         let has_backlog = self.has_backlog.load(Relaxed);
         if self.is_disk_short.load(Relaxed) {
@@ -223,18 +228,36 @@ impl Evictor {
 
         // Without the pageserver, the cache grows for as long as the disk has room (hazard H-S15).
         let is_over = self.store.cache.excess() > EXCESS_MAX;
-        (is_over && has_backlog && !self.is_stalled.load(Relaxed)).then_some(WRITE_DELAY)
+        (is_over && has_backlog && !self.is_stalled.load(Relaxed)).then_some(COMPARISON_TIMEOUT)
     }
 
-    /// Returns when a write that was held back should be answered.
-    pub async fn await_room(&self, delay: Duration) {
+    /// Returns when a write of `len` bytes that was held back should be answered: once evictions
+    /// have freed twice as much as it and the writes before it have taken, or have freed nothing
+    /// for `delay`. The kernel keeps many writes under way, so a fixed delay would let them outrun
+    /// the evictions.
+    pub async fn await_room(&self, len: u64, delay: Duration) {
+        let evicted = || self.store.cache.evicted_bytes();
+        let due = {
+            let mut promised = self.promised.lock();
+            *promised = evicted().max(*promised) + 2 * len;
+            *promised
+        };
+
         let waiting = async {
-            while self.write_delay().is_some() {
-                self.progress.notified().await;
+            let (mut seen, mut deadline) = (evicted(), Instant::now() + delay);
+            while evicted() < due {
+                if self.write_delay().is_none() || Instant::now() >= deadline {
+                    // Later writes do not wait for what this one has not waited for.
+                    return *self.promised.lock() = 0;
+                }
+                let _ = timeout_at(deadline, self.progress.notified()).await;
+                if evicted() > seen {
+                    (seen, deadline) = (evicted(), Instant::now() + delay);
+                }
             }
         };
         tokio::select! {
-            _ = timeout(delay, waiting) => {}
+            () = waiting => {}
             () = self.health.stopped() => {}
         }
     }

@@ -488,7 +488,7 @@ impl Filesystem for PageFs {
             Some(delay) => {
                 let evictor = self.evictor.clone();
                 self.runtime.spawn(async move {
-                    evictor.await_room(delay).await;
+                    evictor.await_room(len.into(), delay).await;
                     reply.written(len);
                 });
             }
