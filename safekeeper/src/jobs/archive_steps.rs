@@ -153,6 +153,10 @@ impl Steps<'_> {
 
             self.progress.archived_lsn = reached.min(finished_lsn);
             self.timeline.set_archived(self.progress.archived_lsn);
+            // A round with a backlog takes long, and the disk must not fill meanwhile.
+            if self.progress.archived_lsn < finished_lsn {
+                self.trim().await?;
+            }
         }
         Ok(())
     }

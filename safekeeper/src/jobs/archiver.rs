@@ -36,6 +36,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How long each member gives the one before it to upload a segment, from the moment when all of it
 /// is committed.
 const TURN: Duration = Duration::from_secs(30);
+/// A turn also ends when four times the WAL that a member keeps has been committed behind the
+/// segment, and at least this much. A member that lags must not fill the small disks of the others.
+const TURN_BYTES_MIN: u64 = 128 << 20;
 /// A segment that is not archived this long after it was committed is late, and is reported as a
 /// problem. Enough for the turns of nine members.
 const LATE: Duration = Duration::from_secs(300);
@@ -246,9 +249,11 @@ impl Watched {
 
         // A timeline that was stopped meanwhile has no configuration any more.
         let configuration = self.timeline.configuration().ok()?;
-        let turn_delay =
-            TURN * members_before(timelines.member(), self.timeline.id, &configuration);
-        let upload_to = self.commit_times.commit_lsn_before(now, turn_delay);
+        let turns = members_before(timelines.member(), self.timeline.id, &configuration);
+        let turn_delay = TURN * turns;
+        let turn_bytes = archiver.wal_keep_bytes.saturating_mul(4).max(TURN_BYTES_MIN);
+        let overdue_to = Lsn(commit_lsn.0.saturating_sub(turn_bytes.saturating_mul(turns.into())));
+        let upload_to = self.commit_times.commit_lsn_before(now, turn_delay).max(overdue_to);
         let pieces_to = if idle_time >= DELAY + turn_delay {
             commit_lsn
         } else {
