@@ -86,8 +86,6 @@ pub struct Sealed {
     pub unlogged: Result<BTreeMap<String, WarmFile>, String>,
     /// The counter that goes with them.
     pub unlogged_lsn: Lsn,
-    /// The files of replication slots that the pageserver has, if the seal says so.
-    pub slots: Option<Bytes>,
     _directory: Directory,
 }
 
@@ -110,10 +108,18 @@ impl Found {
         Found { seal, directory }
     }
 
-    /// Whether it probably has the slots of a log that ends at `end_lsn`. Only [`Found::take`] can
-    /// tell for certain.
+    /// Whether it probably has the slots of a log that ends at `end_lsn`. Only [`Found::slots`]
+    /// can tell for certain.
     pub fn may_have_slots(&self, end_lsn: Lsn) -> bool {
         self.seal.as_ref().is_ok_and(|seal| seal.end_lsn == end_lsn && seal.slots.is_some())
+    }
+
+    /// The files of replication slots that the pageserver has, if the seal has them and describes
+    /// the state in `snapshot`.
+    pub fn slots(&self, timeline_id: TimelineId, snapshot: &Snapshot) -> Option<Bytes> {
+        let seal = self.seal.as_ref().ok()?;
+        check_current(seal, timeline_id, snapshot).ok()?;
+        seal.slots.clone().map(Bytes::from)
     }
 
     /// Removes the seal, and takes what it describes if that is the state in `snapshot`. Blocks on
@@ -129,33 +135,31 @@ impl Found {
 
         let path = directory.clone().unwrap_or_default();
         let _directory = Directory(directory);
-        Ok(match seal.and_then(|seal| if_current(seal, timeline_id, snapshot)) {
+        Ok(match seal.and_then(|seal| check_current(&seal, timeline_id, snapshot).map(|()| seal)) {
             Ok(seal) => Sealed {
                 logged: logged(&seal, &path, snapshot),
                 unlogged: unlogged(&seal, &path, snapshot).map_err(|error| format!("{error:#}")),
                 unlogged_lsn: seal.unlogged_lsn,
-                slots: seal.slots.map(Bytes::from),
                 _directory,
             },
             Err(error) => Sealed {
                 logged: BTreeMap::new(),
                 unlogged: Err(error.to_string()),
                 unlogged_lsn: Lsn::INVALID,
-                slots: None,
                 _directory,
             },
         })
     }
 }
 
-fn if_current(seal: Seal, timeline_id: TimelineId, snapshot: &Snapshot) -> anyhow::Result<Seal> {
+fn check_current(seal: &Seal, timeline_id: TimelineId, snapshot: &Snapshot) -> anyhow::Result<()> {
     let time = ControlFile::decode(&snapshot.control_file)?.check_point.time;
     ensure!(
         (seal.timeline_id, seal.end_lsn, seal.checkpoint_lsn, seal.checkpoint_time)
             == (timeline_id, snapshot.lsn, snapshot.prev_record_lsn, time),
         "the branch has changed since its last clean stop on this host"
     );
-    Ok(seal)
+    Ok(())
 }
 
 fn logged(seal: &Seal, directory: &Path, snapshot: &Snapshot) -> BTreeMap<String, WarmFile> {

@@ -89,7 +89,7 @@ pub async fn start(
     // 1. Snapshot
     let page_client =
         PageClient::new(config, leader.term(), leader.commit_lsn(), board.problems.clone());
-    let (mut snapshot, mut sealed) = get_snapshot(config, &page_client, leader.start_lsn()).await?;
+    let (mut snapshot, found) = get_snapshot(config, &page_client, leader.start_lsn()).await?;
     let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
 
@@ -117,6 +117,7 @@ pub async fn start(
 
     // 3. Boot record
     let notes = Notes::of(config);
+    let mut sealed = take_seal(config, found, &snapshot).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =
         Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
@@ -191,21 +192,26 @@ async fn get_snapshot(
     config: &Config,
     pages: &PageClient,
     end_lsn: Lsn,
-) -> anyhow::Result<(Snapshot, Sealed)> {
-    let (seal_dir, timeline_id) = (config.seal_dir.clone(), config.timeline_id);
+) -> anyhow::Result<(Snapshot, seal::Found)> {
+    let seal_dir = config.seal_dir.clone();
     let found = spawn_blocking(move || seal::Found::read(seal_dir)).await?;
-    let needs_slots = !found.may_have_slots(end_lsn);
-    let snapshot = pages.get_snapshot(end_lsn, needs_slots).await?;
-
-    let taking = spawn_blocking(move || (found.take(timeline_id, &snapshot), snapshot));
-    let (sealed, mut snapshot) = taking.await?;
-    let mut sealed = sealed.context("cannot remove the seal of the last stop")?;
-    match sealed.slots.take() {
-        _ if needs_slots => {}
-        Some(slots) => snapshot.slots = slots,
-        None => snapshot = pages.get_snapshot(end_lsn, true).await?,
+    if found.may_have_slots(end_lsn) {
+        let snapshot = pages.get_snapshot(end_lsn, false).await?;
+        if let Some(slots) = found.slots(config.timeline_id, &snapshot) {
+            return Ok((Snapshot { slots, ..snapshot }, found));
+        }
     }
-    Ok((snapshot, sealed))
+    Ok((pages.get_snapshot(end_lsn, true).await?, found))
+}
+
+async fn take_seal(
+    config: &Config,
+    found: seal::Found,
+    snapshot: &Snapshot,
+) -> anyhow::Result<Sealed> {
+    let (timeline_id, snapshot) = (config.timeline_id, snapshot.clone());
+    let taking = spawn_blocking(move || found.take(timeline_id, &snapshot));
+    taking.await?.context("cannot remove the seal of the last stop")
 }
 
 /// Says so if unlogged tables were emptied, and deletes the sealed files that were not used.

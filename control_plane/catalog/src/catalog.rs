@@ -315,7 +315,7 @@ impl Catalog {
             let placed_at = self.version + 1;
             let stopped = Placement { should_run, placed_at, last_node_id, ..Placement::default() };
             new.set_placement(kind, stopped);
-            old.set_placement(kind, Placement::default());
+            old.set_placement(kind, Placement { last_node_id, ..Placement::default() });
         }
         match keep_as {
             Some(name) => {
