@@ -57,5 +57,5 @@ pub use page::{PageError, page, unreadable_copy};
 pub use sequences::SEQUENCES_PATH;
 pub use size::FileSize;
 pub use state::ClusterState;
-pub use uncommitted_files::UNCOMMITTED_PATH;
+pub use uncommitted_files::{UNCOMMITTED_PATH, lists_uncommitted_file};
 pub use view::{View, ViewError};

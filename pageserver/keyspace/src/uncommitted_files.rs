@@ -51,6 +51,12 @@ pub struct UncommittedFiles {
     checked_commit: Lsn,
 }
 
+/// Whether this value of `key` puts a file on the list.
+pub fn lists_uncommitted_file(key: &Key, value: &[u8]) -> bool {
+    let (from, to) = keys::range(keys::UNCOMMITTED_FILE);
+    (from..to).contains(key) && !value.is_empty()
+}
+
 const fn key(file: FileTag) -> Key {
     Key { block: file.spc, ..keys::uncommitted_file(file.db, file.rel) }
 }

@@ -92,11 +92,7 @@ impl Files {
         let (Some(first), Some(last)) = (searches.first(), searches.last()) else { return Ok(()) };
         let span = KeyLsn::new(&first.key, Lsn::INVALID)..last.span(at).end;
         for (layer, span) in self.parts(&span, at).into_iter().rev() {
-            let is_needed =
-                |search: &Search| !search.is_done() && layer.meta.max_lsn > search.floor;
-            if searches.iter().any(is_needed) {
-                layer.search_in_order(searches, &span, at).await?;
-            }
+            layer.search_in_order(searches, &span, at).await?;
         }
         Ok(())
     }

@@ -377,12 +377,18 @@ impl Layer {
         at: Lsn,
     ) -> Result<(), StorageError> {
         for number in self.meta.indexes_in(span).rev() {
+            let Some(span) = overlap(&self.meta.index(number).0, span) else { continue };
+            let needed = |search: &Search| {
+                let is_open = !search.is_done() && self.meta.max_lsn > search.floor;
+                is_open.then(|| overlap(&search.span(at), &span))?
+            };
+            if !searches.iter().any(|search| needed(search).is_some()) {
+                continue;
+            }
+
             let index = self.index(number).await?;
             let part_of = |search: &Search| {
-                let is_needed = !search.is_done()
-                    && self.meta.max_lsn > search.floor
-                    && index.may_contain(&search.key);
-                let span = is_needed.then(|| overlap(&search.span(at), span))??;
+                let span = needed(search).filter(|_| index.may_contain(&search.key))?;
                 Some((index.blocks_in(&span), span))
             };
             let parts: Vec<_> = searches.iter().map(part_of).collect();

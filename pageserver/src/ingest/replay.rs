@@ -11,10 +11,12 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use archive::Segment;
 use bytes::Bytes;
+use foldhash::HashSet;
 use keyspace::{ClusterState, FileCopy, FileSize, Ingest, View, ViewError};
 use layers::{Loss, StoredLayer, Value};
 use pgformat::wal::{Record, StreamDecoder};
@@ -30,6 +32,9 @@ use crate::timeline::resume_point::{RESUME_POINT, ResumePoint};
 const BYTES_MAX: usize = 256 << 20;
 /// What a version takes in memory besides its value.
 const ENTRY_BYTES: usize = size_of::<(Key, Lsn, Value)>();
+/// How long the replay waits for WAL that safekeepers have not archived yet.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Replaces a damaged `layer` of `timeline`. The error says why the WAL does not allow that.
 pub async fn repair(
@@ -48,6 +53,7 @@ pub async fn repair(
         runtime: Handle::current(),
         from,
         small_values: RefCell::default(),
+        changed_files: HashSet::default(),
         loss,
         versions: Vec::new(),
         bytes: 0,
@@ -85,6 +91,8 @@ struct Replay {
     from: Lsn,
     /// The sizes and other small values that the records so far have changed, or have asked for.
     small_values: RefCell<BTreeMap<Key, Bytes>>,
+    /// The files that the records so far have changed.
+    changed_files: HashSet<FileTag>,
     loss: Loss,
     /// The lost versions that were made so far.
     versions: Vec<(Key, Lsn, Value)>,
@@ -127,7 +135,6 @@ impl Replay {
 
     /// The archived WAL from `lsn` to the end of its segment, or to its own end. Not empty.
     fn read_wal(&self, lsn: Lsn) -> anyhow::Result<Bytes> {
-        ensure!(!self.timeline.closing.is_cancelled(), "the timeline is being closed");
         let size = self.timeline.attributes.wal_segment_size;
         let segment = Segment {
             timeline_id: self.timeline.id,
@@ -137,9 +144,16 @@ impl Replay {
         };
 
         let offset = (lsn.0 - segment.start().0) as usize;
-        let wal = self.runtime.block_on(self.context.archive.read_past(segment, offset))?;
-        ensure!(offset < wal.len(), "the WAL from {lsn} on is not archived yet");
-        Ok(wal.slice(offset..))
+        let deadline = Instant::now() + ARCHIVE_TIMEOUT;
+        while Instant::now() < deadline {
+            ensure!(!self.timeline.closing.is_cancelled(), "the timeline is being closed");
+            match self.runtime.block_on(self.context.archive.read_past(segment, offset)) {
+                Ok(wal) if offset < wal.len() => return Ok(wal.slice(offset..)),
+                Err(error) if !error.is_not_found() => return Err(error.into()),
+                _ => std::thread::sleep(POLL_INTERVAL),
+            }
+        }
+        bail!("the archive lacks the WAL from {lsn} on")
     }
 
     fn add(&mut self, key: Key, lsn: Lsn, value: &Value) -> anyhow::Result<()> {
@@ -149,7 +163,13 @@ impl Replay {
             self.small_values.get_mut().insert(key, bytes());
         }
 
-        if self.loss.contains(&key, lsn) {
+        if matches!(key.kind, KeyKind::Size | KeyKind::Page) {
+            self.changed_files.extend(key.file());
+        }
+
+        // An earlier version has ingested commits without taking their files off this list. A file
+        // that is missing from the list is only kept.
+        if self.loss.contains(&key, lsn) && !keyspace::lists_uncommitted_file(&key, value.bytes()) {
             self.bytes += ENTRY_BYTES + value.bytes().len();
             ensure!(self.bytes <= BYTES_MAX, "more than {} MiB are lost", BYTES_MAX >> 20);
             let value =
@@ -162,12 +182,17 @@ impl Replay {
     /// Adds the lost pages of a file that the record which ends at `end` copies. The record before
     /// it ends at `before`.
     fn copy(&mut self, copy: &FileCopy, before: Lsn, end: Lsn) -> anyhow::Result<()> {
+        // Later versions of the source may lie in the damaged layer.
+        let at = if self.changed_files.contains(&copy.from) { before } else { self.from };
+        self.changed_files.insert(copy.to);
         for block in 0..copy.blocks {
             let key = Key::page(copy.to, block);
             if self.loss.contains(&key, end) {
                 let wanted = [(copy.from, block)];
-                let page =
-                    self.runtime.block_on(self.timeline.pages(&wanted, before, None))?.remove(0)?;
+                let reading = self.runtime.block_on(self.timeline.pages(&wanted, at, None));
+                let page = reading.and_then(|mut pages| pages.remove(0)).with_context(|| {
+                    format!("it has a copy of {}, which cannot be read as of {at}", copy.from)
+                })?;
                 self.add(key, end, &Value::Whole(page))?;
             }
         }

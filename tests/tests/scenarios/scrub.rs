@@ -86,11 +86,11 @@ fn a_layer_is_made_again_from_the_archived_wal() {
     let cluster = Cluster::start(&[]);
     let imported = layers(&cluster);
     for sql in [
+        "CREATE DATABASE copy STRATEGY file_copy",
         "CREATE TABLE t AS SELECT i, md5(i::text) FROM generate_series(1, 50000) i",
         "CREATE INDEX ON t (i); DELETE FROM t WHERE i > 40000",
         "VACUUM t",
         "UPDATE t SET md5 = 'changed' WHERE i % 9 = 0",
-        "CREATE DATABASE copy STRATEGY file_copy",
     ] {
         cluster.sql("main", sql);
     }
@@ -104,7 +104,7 @@ fn a_layer_is_made_again_from_the_archived_wal() {
         let new = layers(&cluster).into_iter().rfind(|layer| !imported.contains(layer));
         damage(&new.expect("a layer with the table"));
         cluster.varve(&["up"]);
-        eventually("it is repaired", || cluster.output(&["scrub"]).status.success());
+        assert!(cluster.varve(&["scrub"]).contains("0 damaged, 1 repaired"));
 
         assert_eq!(cluster.sql("main", DIGEST), digest);
         let url = cluster.url("main");

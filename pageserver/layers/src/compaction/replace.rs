@@ -101,8 +101,11 @@ impl Timeline {
         self.change(|state| {
             let edited = with_replacement(&state.files.tree, &loss.meta, layer.meta.clone());
             edited.check().map_err(|_| empty())?;
-            state.edit_tree(vec![layer], |tree, _| *tree = edited);
-            state.compaction.ask();
+            // A merge may have replaced the old layer meanwhile. The new one is then deleted.
+            if state.files.tree.layers.contains_key(&loss.meta.name) {
+                state.edit_tree(vec![layer], |tree, _| *tree = edited);
+                state.compaction.ask();
+            }
             Ok::<(), StorageError>(())
         })?;
         self.publish().await

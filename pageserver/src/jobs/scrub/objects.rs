@@ -175,17 +175,7 @@ impl Objects {
                 Ok(Checked { verdict: Verdict::Repaired(what), ..checked })
             }
             Item::Broken(what) => Ok(Checked { bytes: 0, verdict: Verdict::Damaged(what.clone()) }),
-            Item::Layer(layer) => {
-                let checked = context.storage.scrubber().scrub(layer).await?;
-                let Verdict::Damaged(what) = checked.verdict else { return Ok(checked) };
-                let verdict = match self.repair_from_wal(layer).await {
-                    Ok(()) => Verdict::Repaired(what),
-                    Err(error) => {
-                        Verdict::Damaged(format!("{what}, and WAL cannot repair it: {error:#}"))
-                    }
-                };
-                Ok(Checked { verdict, ..checked })
-            }
+            Item::Layer(layer) => Ok(context.storage.scrubber().scrub(layer).await?),
             Item::Segment(segment) => Ok(context.archive.scrub(*segment).await?),
         }
     }
@@ -195,12 +185,21 @@ impl Objects {
         Box::pin(replay::repair(&self.context, Arc::clone(&timeline), layer)).await
     }
 
-    /// The state of an object now. One that is no longer needed counts as intact.
+    /// The state of an object now. One that is no longer needed counts as intact. A layer that is
+    /// still damaged is made again from the WAL, if that is possible.
     pub async fn check_again(&self, (id, key): &Position) -> anyhow::Result<Verdict> {
-        match self.list(*id).await?.get(key) {
-            Some(item) => Ok(self.check(key, item).await?.verdict),
-            None => Ok(Verdict::Intact),
-        }
+        let items = self.list(*id).await?;
+        let Some(item) = items.get(key) else { return Ok(Verdict::Intact) };
+        Ok(match (self.check(key, item).await?.verdict, item) {
+            (Verdict::Damaged(what), Item::Layer(layer)) => match self.repair_from_wal(layer).await
+            {
+                Ok(()) => Verdict::Repaired(what),
+                Err(error) => {
+                    Verdict::Damaged(format!("{what}, and WAL cannot repair it: {error:#}"))
+                }
+            },
+            (verdict, _) => verdict,
+        })
     }
 
     async fn check_object(&self, key: &str, check: Check) -> anyhow::Result<Checked> {
