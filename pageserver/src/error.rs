@@ -53,7 +53,9 @@ impl From<StorageError> for ReadError {
             StorageError::Ahead { .. }
             | StorageError::Fenced { .. }
             | StorageError::Unavailable(_) => Reason::Busy,
-            StorageError::Corrupt(_) => Reason::Unreadable,
+            StorageError::Corrupt(_) => {
+                return ReadError::unreadable(format!("{error}; 'varve scrub' may repair it"));
+            }
             StorageError::Conflict(_) | StorageError::Invalid(_) => Reason::Invalid,
         };
         ReadError::new(reason, error.to_string())

@@ -184,7 +184,7 @@ problem_codes! {
             "stop one of the two, restart the other";
         LayerDamaged = "layer-damaged":
             "bytes of an object are lost; reads that need them fail",
-            "replace the object with a backup copy";
+            "run `varve scrub`, which [repairs what it can](scrub.md)";
         ObjectDamaged = "object-damaged":
             "a scrub has found an object that is damaged or missing, and has no other copy",
             "[replace it with a backup copy](scrub.md#if-something-is-damaged)";

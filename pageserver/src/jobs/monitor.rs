@@ -222,8 +222,8 @@ impl Monitor {
         if let Some(damage) = observation.damaged_layers.first() {
             let count = observation.damaged_layers.len();
             let message = format!(
-                "{damage}. Reads that need these bytes fail: put a copy of the object in its \
-                 place ({count} are damaged)"
+                "{damage}. Reads that need these bytes fail: run 'varve scrub' to repair it, or \
+                 put a copy of the object in its place ({count} are damaged)"
             );
             found.push(Symptom {
                 code: ProblemCode::LayerDamaged,

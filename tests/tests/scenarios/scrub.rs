@@ -99,12 +99,21 @@ fn a_layer_is_made_again_from_the_archived_wal() {
 
     let damages: [fn(&Path); 2] =
         [flip_a_bit, |layer| std::fs::remove_file(layer).expect("a layer")];
+    // A layer that was replaced stays in the store for a while.
+    let mut others = imported.clone();
     for damage in damages {
         cluster.stop_cold(&["down"]);
-        let new = layers(&cluster).into_iter().rfind(|layer| !imported.contains(layer));
-        damage(&new.expect("a layer with the table"));
-        cluster.varve(&["up"]);
-        assert!(cluster.varve(&["scrub"]).contains("0 damaged, 1 repaired"));
+        let layer = layers(&cluster).into_iter().rfind(|layer| !others.contains(layer));
+        let layer = layer.expect("a layer with the table");
+        damage(&layer);
+        others.push(layer);
+        // Whether the endpoint can start depends on what is lost.
+        let up = cluster.output(&["up"]);
+        let complaint = String::from_utf8_lossy(&up.stderr);
+        assert!(up.status.success() || complaint.contains("varve scrub"), "{complaint}");
+        let printed = cluster.varve(&["scrub"]);
+        assert!(printed.contains("0 damaged, 1 repaired"), "{printed}");
+        cluster.varve(&["endpoint", "start"]);
 
         assert_eq!(cluster.sql("main", DIGEST), digest);
         let url = cluster.url("main");
