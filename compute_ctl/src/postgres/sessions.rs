@@ -6,6 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
@@ -59,6 +62,18 @@ pub fn limit_file_size(pid: i32, bytes: Option<u64>) -> bool {
     let usual = getrlimit(Resource::Fsize);
     let limit = Rlimit { current: bytes.or(usual.current), ..usual };
     Pid::from_raw(pid).is_some_and(|pid| prlimit(Some(pid), Resource::Fsize, limit).is_ok())
+        || limit_as_owner(pid, limit.current)
+}
+
+/// In a container root usually lacks `CAP_SYS_RESOURCE`, and only the user of a process may change
+/// its limits.
+fn limit_as_owner(pid: i32, bytes: Option<u64>) -> bool {
+    let Ok(owner) = fs::metadata(format!("/proc/{pid}")) else { return false };
+    let bytes = bytes.map_or("unlimited".into(), |bytes| bytes.to_string());
+    let mut command = Command::new("prlimit");
+    command.args([format!("--pid={pid}"), format!("--fsize={bytes}:")]);
+    command.env_clear().uid(owner.uid()).gid(owner.gid());
+    command.output().is_ok_and(|output| output.status.success())
 }
 
 /// Ends a session, as `pg_terminate_backend` does. A commit that waits is not acknowledged.

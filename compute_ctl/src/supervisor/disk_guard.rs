@@ -121,6 +121,8 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
             shortage.since.as_ref().is_none_or(|since| sample.own_bytes > since.own_bytes);
         for action in shortage.step(sample) {
             carry_out(board, action, segment_size);
+            // What a session wrote until its limit was set does not count against it.
+            shortage.since = None;
         }
         sleep(if is_growing { INTERVAL_MIN } else { QUIET_INTERVAL }).await;
     }

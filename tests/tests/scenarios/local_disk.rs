@@ -129,6 +129,7 @@ async fn a_statement_that_fills_the_disk_fails_and_no_other_session_notices() {
 
         let error = outcome.expect_err("2 GB do not fit");
         assert!(error.as_db_error().is_some(), "{error:?}");
+        filler.batch_execute("SELECT 1").await.expect("its session goes on");
         other.batch_execute("INSERT INTO t VALUES (2)").await.expect("a commit");
         eventually("the disk has room again", || cluster.problems() == "[]");
     }
