@@ -1,6 +1,7 @@
 //! What a compute knows about itself: its status, the notes that it leaves for the endpoint's next
 //! compute, and whether its machine was suspended.
 
+pub mod backpressure;
 pub mod cache;
 pub mod notes;
 pub mod standstill;

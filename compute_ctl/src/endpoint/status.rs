@@ -11,6 +11,7 @@ use wire::compute::{State, Status, Step};
 use wire::problems::Problems;
 
 use crate::Config;
+use crate::endpoint::backpressure::Backpressure;
 use crate::endpoint::cache::Cache;
 
 /// Why an election waits although a majority has voted (`consensus::Standing`).
@@ -30,6 +31,8 @@ pub struct Board {
     pub problems: Problems,
     /// Its pages on the local disk, if it has a mount.
     pub cache: Arc<Cache>,
+    /// Slows its Postgres down, if it has a mount.
+    pub backpressure: Arc<Backpressure>,
 }
 
 impl Board {
@@ -61,6 +64,7 @@ impl Board {
             last_step: Mutex::new(Instant::now()),
             problems: Problems::default(),
             cache: Arc::default(),
+            backpressure: Arc::default(),
         }
     }
 
@@ -146,6 +150,11 @@ impl Board {
                 "varve_compute_pages_fetched",
                 "Pages that were read and not on local disk yet",
                 status.pages_fetched.unwrap_or(0),
+            ),
+            (
+                "varve_compute_backpressure_milliseconds",
+                "How long writes of pages have waited for the safekeepers",
+                self.backpressure.held().as_millis() as u64,
             ),
             (
                 "varve_compute_start_milliseconds",

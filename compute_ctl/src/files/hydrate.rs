@@ -71,6 +71,7 @@ async fn mount(
         mountpoint: local.data(),
         cache_dir: local.join("cache"),
         cache: board.cache.clone(),
+        backpressure: board.backpressure.clone(),
         uid: local.owner().uid,
         gid: local.owner().gid,
         kept_slots,

@@ -50,6 +50,7 @@ mod window;
 mod witnesses;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -57,6 +58,8 @@ use types::{Generation, Lsn, TimelineId};
 use wire::nodes::Nodes;
 use wire::problems::Problems;
 use wire::sockets::Sockets;
+
+use crate::endpoint::backpressure::Backpressure;
 
 pub use leader::{Leader, elect};
 
@@ -90,6 +93,8 @@ pub struct Config {
     pub waiting: Option<watch::Sender<Option<String>>>,
     /// Receives the problems that hold up commits, or soon may.
     pub problems: Problems,
+    /// Is told how far Postgres and the quorum have come.
+    pub backpressure: Arc<Backpressure>,
 }
 
 /// Why WAL cannot be written.

@@ -11,6 +11,7 @@
 use std::future::pending;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +32,7 @@ use super::replicas::Replicas;
 use super::spill::Spill;
 use super::window::{UNCOMMITTED_BYTES_MAX, Window, last_record};
 use super::{Config, ProposerError};
+use crate::endpoint::backpressure::Backpressure;
 
 /// In how many heartbeats the last acknowledgement is repeated on a new connection: Postgres
 /// ignores it until its walsender has noticed that this standby has caught up
@@ -75,6 +77,7 @@ struct Stream {
 pub struct Standby {
     background: Background,
     problems: Problems,
+    backpressure: Arc<Backpressure>,
     spill_dir: PathBuf,
     /// The newest WAL, with the end of the log.
     window: Window,
@@ -101,6 +104,7 @@ impl Standby {
         Standby {
             background,
             problems: config.problems.clone(),
+            backpressure: config.backpressure.clone(),
             spill_dir: config.spill_dir.clone(),
             window: Window::new(Lsn::INVALID, Spill::new(config.spill_dir.clone())),
             commit_lsn: Lsn::INVALID,
@@ -225,7 +229,10 @@ impl Standby {
     pub fn on_message(&mut self, message: Result<Option<Bytes>, WireError>) -> Option<Lsn> {
         let stream = self.stream.as_mut()?;
         match message.and_then(|message| message.map(FromSender::decode).transpose()) {
-            Ok(Some(FromSender::Wal { start, wal, .. })) => return self.on_wal(start, wal),
+            Ok(Some(FromSender::Wal { start, end_lsn, wal })) => {
+                self.backpressure.note_flushed(end_lsn);
+                return self.on_wal(start, wal);
+            }
             Ok(Some(FromSender::Keepalive { reply, .. })) => {
                 if reply {
                     self.acknowledge();
@@ -330,6 +337,7 @@ impl Standby {
     pub fn on_committed(&mut self, commit_lsn: Lsn) {
         self.commit_lsn = commit_lsn;
         self.window.trim(commit_lsn);
+        self.backpressure.note_committed(commit_lsn);
 
         for (_, done) in self.appends.extract_if(.., |(end, _)| *end <= commit_lsn) {
             let _ = done.send(Ok(commit_lsn));

@@ -260,6 +260,7 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
         pageserver: None,
         time_limit: Some(Duration::from_secs(20)),
         spill_dir: std::env::temp_dir(),
+        backpressure: Default::default(),
         waiting: None,
         problems: Problems::default(),
     };

@@ -80,6 +80,7 @@ async fn elect(config: &Config, board: &Board) -> anyhow::Result<Leader> {
         spill_dir: config.local_dir.clone(),
         waiting: Some(board.waiting.clone()),
         problems: board.problems.clone(),
+        backpressure: board.backpressure.clone(),
     };
     Ok(proposer::elect(config).await?)
 }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use types::DiskSpace;
 use wire::problems::{ProblemCode, Problems};
 
 use super::files::Files;
@@ -48,8 +49,8 @@ pub struct Evictor {
     store: Arc<Store>,
     health: Arc<Health>,
     problems: Problems,
-    /// As of the last check: the disk is [short](types::DiskSpace::is_short).
-    is_disk_short: AtomicBool,
+    /// As of the last check.
+    disk: Mutex<DiskSpace>,
     /// The last round has found written pages that it can compare.
     has_backlog: AtomicBool,
     /// The pageserver has not answered the last comparison in time.
@@ -75,7 +76,7 @@ impl Evictor {
             store,
             health,
             problems,
-            is_disk_short: AtomicBool::new(false),
+            disk: Mutex::new(DiskSpace { size: u64::MAX, free: u64::MAX }),
             has_backlog: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
             promised: Mutex::new(0),
@@ -118,12 +119,17 @@ impl Evictor {
         }
     }
 
+    /// The disk as it was a moment ago.
+    pub fn disk(&self) -> DiskSpace {
+        *self.disk.lock()
+    }
+
     /// Adapts the limit to the disk. Returns when that should be done again.
     fn check_disk(&self) -> Duration {
         // If the disk cannot be asked, its trouble will show soon enough.
         let Ok(disk) = self.store.reserve.disk() else { return POLL_INTERVAL };
         self.store.cache.update_limit(disk);
-        self.is_disk_short.store(disk.is_short(), Relaxed);
+        *self.disk.lock() = disk;
 
         // Temporary files grow by up to two gigabytes in a second.
         if disk.room_for_caches(0) < 2 << 30 { SHORT_POLL_INTERVAL } else { POLL_INTERVAL }
@@ -179,7 +185,7 @@ impl Evictor {
         self.evict_clean(numbers(victims.iter().filter(|(_, chunk)| chunk.clean > 0)), 0).await;
         self.evict_written(written).await;
 
-        if self.is_stalled.load(Relaxed) || self.is_disk_short.load(Relaxed) {
+        if self.is_stalled.load(Relaxed) || self.disk().is_short() {
             self.evict_clean(numbers(survey.clean()), goal).await;
         }
         cache.evicted_bytes() > evicted_before
@@ -205,7 +211,10 @@ impl Evictor {
             let outcome = timeout(COMPARISON_TIMEOUT, comparisons.next()).await;
             self.is_stalled.store(!matches!(outcome, Ok(None | Some(Ok(())))), Relaxed);
             match outcome {
-                Ok(Some(Ok(()))) => self.progress.notify_waiters(),
+                Ok(Some(Ok(()))) => {
+                    self.check_disk();
+                    self.progress.notify_waiters();
+                }
                 Ok(None) | Err(_) => return,
                 Ok(Some(Err(ReadError::Remote(
                     error @ (PageClientError::Refused { .. } | PageClientError::Unreachable { .. }),
@@ -222,7 +231,7 @@ impl Evictor {
     /// then slows down the processes that write, and never stops them (hazard H-S28).
     pub fn write_delay(&self) -> Option<Duration> {
         let has_backlog = self.has_backlog.load(Relaxed);
-        if self.is_disk_short.load(Relaxed) {
+        if self.disk().is_short() {
             return Some(if has_backlog { WRITE_DELAY_MAX } else { WRITE_DELAY });
         }
 

@@ -27,6 +27,7 @@ use super::kernel;
 use super::mounted_file::MountedFile;
 use super::reader::{REQUEST_LEN_MAX, Reader};
 use super::store::Store;
+use crate::endpoint::backpressure::Backpressure;
 use crate::postgres::postmaster;
 
 /// How long the kernel may remember what it was told: for ever, in effect.
@@ -47,8 +48,10 @@ pub struct PageFs {
     pub health: Arc<Health>,
     /// Answers reads.
     pub reader: Reader,
-    /// Says when writes have to be slowed down.
+    /// Says when writes have to wait for evictions.
     pub evictor: Arc<Evictor>,
+    /// Says when they have to wait for the safekeepers.
+    pub backpressure: Arc<Backpressure>,
     /// Files of which the next compute must know; `None` for a replica, whose slots end with it.
     pub kept: Option<Arc<KeptFiles>>,
     /// Runs the answers that have to wait.
@@ -483,16 +486,25 @@ impl Filesystem for PageFs {
 
         // Closing a file waits for its writes, so small files such as pg_control are not delayed.
         let len = data.len() as u32;
-        match self.evictor.write_delay().filter(|_| has_grown && offset >= DELAYED_FROM) {
-            None => reply.written(len),
-            Some(delay) => {
-                let evictor = self.evictor.clone();
-                self.runtime.spawn(async move {
-                    evictor.await_room(len.into(), delay).await;
-                    reply.written(len);
-                });
-            }
+        if offset < DELAYED_FROM {
+            return reply.written(len);
         }
+        let turn = self.backpressure.admit(len.into(), self.evictor.disk());
+        let delay = self.evictor.write_delay().filter(|_| has_grown);
+        if turn.is_none() && delay.is_none() {
+            return reply.written(len);
+        }
+
+        let (evictor, backpressure) = (self.evictor.clone(), self.backpressure.clone());
+        self.runtime.spawn(async move {
+            if let Some(delay) = delay {
+                evictor.await_room(len.into(), delay).await;
+            }
+            if let Some(turn) = turn {
+                backpressure.wait(turn, || evictor.disk()).await;
+            }
+            reply.written(len);
+        });
     }
 
     fn fallocate(

@@ -28,6 +28,7 @@ use super::sealing;
 use super::store::Store;
 use crate::configuration::access::Socket;
 use crate::configuration::settings::AUTO_CONF;
+use crate::endpoint::backpressure::Backpressure;
 use crate::endpoint::cache::Cache;
 use crate::files::data_directory::DataDirectory;
 use crate::page_client::PageSource;
@@ -48,6 +49,8 @@ pub struct Options {
     pub cache_dir: PathBuf,
     /// How much they take, and may take.
     pub cache: Arc<Cache>,
+    /// Says when writes have to wait for the safekeepers.
+    pub backpressure: Arc<Backpressure>,
     /// Owner of all files: Postgres's user.
     pub uid: u32,
     /// Group of all files.
@@ -157,6 +160,7 @@ fn mount_blocking(
         health: health.clone(),
         reader,
         evictor: evictor.clone(),
+        backpressure: options.backpressure,
         kept: kept.clone(),
         runtime,
         uid: options.uid,

@@ -97,6 +97,7 @@ impl<F: PageSource + Default + 'static> Setup<F> {
 
         let own = fs::metadata("/proc/self").unwrap();
         let options = Options {
+            backpressure: Default::default(),
             mountpoint: dir.path().join("mount"),
             cache_dir: dir.path().join("cache"),
             cache: Arc::default(),

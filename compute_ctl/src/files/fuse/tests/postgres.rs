@@ -317,6 +317,7 @@ async fn stock_postgres_runs_on_a_mount() {
     let source = Cluster { data: stock, latency_max: Duration::from_millis(1) };
     let directory = source.describe(wal);
     let options = Options {
+        backpressure: Default::default(),
         mountpoint: mountpoint.clone(),
         cache_dir: dir.path().join("cache"),
         cache: Arc::default(),

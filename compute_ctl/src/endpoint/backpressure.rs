@@ -1,0 +1,174 @@
+//! Slows Postgres down while it writes WAL faster than the safekeepers take or archive it.
+//!
+//! Only a commit waits for the quorum, so a bulk load could run ahead of it without bound. Its WAL
+//! would pile up in `pg_wal`, its pages could not be evicted, and other sessions' commits would
+//! wait behind it. The lever is the answer to a write of pages: when that is late, the kernel slows
+//! down the processes that write. The proposer reports the WAL, and the mount asks.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use types::{DiskSpace, Lsn};
+
+/// The WAL by which Postgres may be ahead of the quorum.
+const LAG_MAX: u64 = 64 << 20;
+/// Nothing is slowed down unless this much WAL is committed in [`FLOW_PERIOD`]. Waiting would not
+/// bring back a quorum, and a checkpoint or a load of unlogged tables makes no WAL.
+const FLOW_BYTES: u64 = 1 << 20;
+const FLOW_PERIOD: Duration = Duration::from_secs(2);
+/// While the disk is short, pages are written at a rate that takes this many seconds for the room
+/// above what is left to WAL. Each page makes WAL, of which the disk may get four copies.
+const ROOM_SECONDS: u64 = 8;
+/// The lowest rate, in bytes per second.
+const RATE_MIN: u64 = 8 << 20;
+/// The longest that one write is held back.
+const DELAY_MAX: Duration = Duration::from_secs(5);
+/// How often a write that is held back is looked at.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The backpressure of one compute.
+#[derive(Debug, Default)]
+pub struct Backpressure(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The end of the WAL that Postgres has flushed, as far as it has said.
+    flush_lsn: Lsn,
+    commit_lsn: Lsn,
+    /// When `commit_lsn` has last passed a multiple of [`FLOW_BYTES`].
+    flowed_at: Option<Instant>,
+    /// When the writes that were paced so far have had their time.
+    paced_until: Option<Instant>,
+    /// How long writes have been held back in all, and up to when that is counted.
+    held: Duration,
+    counted_until: Option<Instant>,
+}
+
+impl State {
+    fn is_flowing(&self, now: Instant) -> bool {
+        self.flowed_at.is_some_and(|flowed_at| now < flowed_at + FLOW_PERIOD)
+    }
+
+    /// Whether a write whose turn comes at `turn` has to wait.
+    fn holds(&self, now: Instant, turn: Instant, disk: DiskSpace) -> bool {
+        let is_ahead = self.flush_lsn.bytes_since(self.commit_lsn) > LAG_MAX;
+        self.is_flowing(now) && (is_ahead || (disk.is_short() && now < turn))
+    }
+
+    /// When it is the turn of a new write of `len` bytes.
+    fn take_turn(&mut self, now: Instant, len: u64, disk: DiskSpace) -> Instant {
+        if !self.is_flowing(now) || !disk.is_short() {
+            self.paced_until = None;
+            return now;
+        }
+
+        let rate = (disk.free.saturating_sub(2 * disk.reserve()) / ROOM_SECONDS).max(RATE_MIN);
+        let turn = self.paced_until.unwrap_or(now).clamp(now, now + DELAY_MAX);
+        self.paced_until = Some(turn + Duration::from_micros(len * 1_000_000 / rate));
+        turn
+    }
+
+    /// Counts the time from `since` to `now`, but for what other writes have counted.
+    fn count_held(&mut self, since: Instant, now: Instant) {
+        let counted_until = self.counted_until.replace(now).unwrap_or(since);
+        self.held += now - since.max(counted_until);
+    }
+}
+
+impl Backpressure {
+    /// Postgres has flushed its WAL up to `lsn`.
+    pub fn note_flushed(&self, lsn: Lsn) {
+        self.0.lock().flush_lsn = lsn;
+    }
+
+    /// The quorum has the WAL up to `lsn`.
+    pub fn note_committed(&self, lsn: Lsn) {
+        let mut state = self.0.lock();
+        let before = std::mem::replace(&mut state.commit_lsn, lsn);
+        if before != Lsn::INVALID && before.0 / FLOW_BYTES < lsn.0 / FLOW_BYTES {
+            state.flowed_at = Some(Instant::now());
+        }
+    }
+
+    /// Takes a write of `len` bytes. If it has to wait, returns its turn, for
+    /// [`Backpressure::wait`].
+    pub fn admit(&self, len: u64, disk: DiskSpace) -> Option<Instant> {
+        let (mut state, now) = (self.0.lock(), Instant::now());
+        let turn = state.take_turn(now, len, disk);
+        state.holds(now, turn, disk).then_some(turn)
+    }
+
+    /// Returns when a write that had to wait should be answered.
+    pub async fn wait(&self, turn: Instant, disk: impl Fn() -> DiskSpace) {
+        let began = Instant::now();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let disk = disk();
+            let (mut state, now) = (self.0.lock(), Instant::now());
+            state.count_held(began, now);
+            if now >= began + DELAY_MAX || !state.holds(now, turn, disk) {
+                return;
+            }
+        }
+    }
+
+    /// For how long at least one write has been held back so far.
+    pub fn held(&self) -> Duration {
+        self.0.lock().held
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Writes 32 MiB at once on a disk of 2 GiB, while Postgres is `lag` MiB ahead and does not go
+    /// on, and the quorum takes `speed` MiB a second. Returns the milliseconds that this takes.
+    async fn write(free: u64, lag: u64, speed: u64) -> u128 {
+        let (backpressure, began) = (Backpressure::default(), Instant::now());
+        let disk = DiskSpace { size: 2048 * MIB, free: free * MIB };
+        backpressure.note_flushed(Lsn((100 + lag) * MIB));
+        backpressure.note_committed(Lsn(99 * MIB));
+
+        let committing = async {
+            for tenth in 0.. {
+                backpressure.note_committed(Lsn(100 * MIB + tenth * speed * MIB / 10));
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let one = async |_| {
+            if let Some(turn) = backpressure.admit(MIB, disk) {
+                backpressure.wait(turn, || disk).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = committing => unreachable!("it commits for ever"),
+            _ = join_all((0..32).map(one)) => {}
+        }
+
+        assert_eq!(backpressure.held(), began.elapsed());
+        began.elapsed().as_millis()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_wait_until_the_quorum_is_near_and_never_for_long() {
+        assert_eq!(write(1000, 64, 10).await, 0);
+        assert_eq!(write(1000, 84, 10).await, 2000);
+        assert_eq!(write(1000, 9000, 10).await, 5000);
+        assert_eq!(write(1000, 9000, 0).await, 2000, "there is no quorum any more");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_less_room_the_slower_are_writes_that_make_wal() {
+        assert_eq!(write(384, 0, 10).await, 0);
+        assert_eq!(write(383, 0, 10).await, 1960);
+        assert_eq!(write(100, 0, 10).await, 3880);
+        assert_eq!(write(100, 0, 0).await, 2000, "the WAL has ended");
+    }
+}
