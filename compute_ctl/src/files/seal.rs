@@ -103,9 +103,15 @@ impl Found {
     pub fn read(directory: Option<PathBuf>) -> Found {
         let bytes = directory.as_ref().and_then(|directory| fs::read(directory.join(SEAL)).ok());
         let seal = bytes
-            .context("the last primary did not stop cleanly on this host")
+            .context("the branch is new, or its last primary did not stop cleanly on this host")
             .and_then(|bytes| Seal::decode(&bytes).context("the seal of the last stop is damaged"));
         Found { seal, directory }
+    }
+
+    /// Its directory, if it has unlogged tables, of which there is no other copy.
+    pub fn unlogged_dir(&self) -> Option<PathBuf> {
+        let has_tables = self.seal.as_ref().is_ok_and(|seal| !seal.unlogged.is_empty());
+        self.directory.clone().filter(|_| has_tables)
     }
 
     /// Whether it probably has the slots of a log that ends at `end_lsn`. Only [`Found::slots`]

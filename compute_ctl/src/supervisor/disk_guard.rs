@@ -17,6 +17,7 @@ use wire::cache::disk_space;
 use wire::problems::ProblemCode;
 
 use crate::endpoint::status::Board;
+use crate::files::fuse::reserve_len;
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::sessions;
 
@@ -84,6 +85,25 @@ impl Shortage {
     }
 }
 
+/// Waits until the disk has room for a mount and for its first WAL. A start removes the seal in
+/// `seal_dir`, so one that then failed or was given up would lose the unlogged tables.
+pub async fn await_room_for_start(board: &Board, seal_dir: &Path) {
+    let needed = |disk: DiskSpace| disk.reserve() + reserve_len();
+    while let Some(disk) = disk_space(seal_dir).ok().filter(|disk| disk.free < needed(*disk)) {
+        let message = format!(
+            "the start waits until {} MiB of the disk are free. Free space, or delete {}, which \
+             empties the unlogged tables",
+            needed(disk) >> 20,
+            seal_dir.display()
+        );
+        board.update(|status| status.reason = Some(message.clone()));
+        board.problems.set(ProblemCode::DiskNearlyFull, "", message);
+        sleep(QUIET_INTERVAL).await;
+    }
+    board.update(|status| status.reason = None);
+    board.problems.clear(ProblemCode::DiskNearlyFull, "");
+}
+
 /// Guards the disk of the postmaster `pid`, whose WAL segments have `segment_size` bytes. Returns
 /// when the disk is so full that Postgres has to stop.
 pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32) {
@@ -100,7 +120,10 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
         }
 
         if !disk.is_left_to_wal() && !shortage.limited.is_empty() {
-            lift_limits(board, &std::mem::take(&mut shortage).limited, pid);
+            lift_limits(&std::mem::take(&mut shortage).limited, pid);
+        }
+        if shortage.limited.is_empty() {
+            board.problems.clear(ProblemCode::StatementsLimited, "");
         }
         if !disk.is_short() {
             shortage.since = None;
@@ -146,12 +169,11 @@ fn carry_out(board: &Board, action: Action, segment_size: u32) {
     }
 }
 
-fn lift_limits(board: &Board, limited: &BTreeSet<i32>, postmaster: i32) {
+fn lift_limits(limited: &BTreeSet<i32>, postmaster: i32) {
     // The id of a session that has ended may be another program's by now.
     for pid in sessions::written_bytes(postmaster).into_keys().filter(|pid| limited.contains(pid)) {
         sessions::limit_file_size(pid, None);
     }
-    board.problems.clear(ProblemCode::StatementsLimited, "");
 }
 
 /// The bytes of the files in `directory`, and in the directories directly below it. Links are not

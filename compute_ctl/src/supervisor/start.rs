@@ -28,7 +28,7 @@ use types::{Fork, Lsn};
 use wire::pages::Snapshot;
 
 use super::compute::Compute;
-use super::{inherited, report};
+use super::{disk_guard, inherited, report};
 use crate::configuration::access::Socket;
 use crate::configuration::command_line::allows_logical_slots;
 use crate::configuration::settings::{self, AUTO_CONF};
@@ -117,6 +117,9 @@ pub async fn start(
 
     // 3. Boot record
     let notes = Notes::of(config);
+    if let Some(seal_dir) = found.unlogged_dir() {
+        disk_guard::await_room_for_start(board, &seal_dir).await;
+    }
     let mut sealed = take_seal(config, found, &snapshot).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =

@@ -2,9 +2,10 @@
 
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
-use harness::{Cluster, Hosts, SlowStore, disk_bytes, eventually, in_own_network};
+use harness::{Cluster, Disk, Hosts, SlowStore, disk_bytes, eventually, in_own_network};
 
 const MAIN: &str = "endpoint-main";
 /// About 10 MB.
@@ -191,4 +192,28 @@ fn a_stopped_endpoint_returns_to_its_seal_under_a_new_name_and_a_drain_flushes_f
         assert!(hosts.log(drained).contains("the pageserver has flushed"));
         assert_eq!(sql("main", "SELECT count(*) FROM t"), "30000");
     });
+}
+
+#[test]
+fn a_start_on_a_full_disk_waits_and_keeps_the_unlogged_tables() {
+    let store = tempfile::tempdir().expect("a directory");
+    let store = store.path().display().to_string();
+    let cluster =
+        Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
+    cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
+    cluster.varve(&["endpoint", "stop"]);
+
+    let filler = cluster.dir.with_file_name("filler");
+    let bytes = wire::cache::disk_space(&cluster.dir).expect("a disk").free - (40 << 20);
+    let filled = Command::new("fallocate").arg(format!("-l{bytes}")).arg(&filler).status();
+    assert!(filled.expect("fallocate").success());
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.output(&["endpoint", "start"]));
+        eventually("the wait is named", || cluster.problems().contains("the start waits until"));
+        cluster.varve(&["endpoint", "stop"]);
+        std::fs::remove_file(&filler).expect("a file");
+    });
+    assert!(!start_empties(&cluster));
+    assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "1");
 }

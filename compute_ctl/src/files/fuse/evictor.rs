@@ -40,6 +40,8 @@ const WRITE_DELAY: Duration = Duration::from_millis(250);
 /// Longest that it waits for the next eviction while the disk is short. With room on the disk that
 /// is [`COMPARISON_TIMEOUT`].
 const WRITE_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Longest that it waits in all. A trickle of evictions must not hold a write for ever.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Chunks = Survey<Arc<MountedFile>>;
 
@@ -243,8 +245,12 @@ impl Evictor {
     /// Returns when a write of `len` bytes that was held back should be answered: once evictions
     /// have freed twice as much as it and the writes before it have taken, or have freed nothing
     /// for `delay`. The kernel keeps many writes under way, so a fixed delay would let them outrun
-    /// the evictions.
-    pub async fn await_room(&self, len: u64, delay: Duration) {
+    /// the evictions. No eviction can make up for a write that is not logged: it waits briefly.
+    pub async fn await_room(&self, len: u64, is_logged: bool, delay: Duration) {
+        if !is_logged {
+            return sleep(WRITE_DELAY).await;
+        }
+
         let evicted = || self.store.cache.evicted_bytes();
         let due = {
             let mut promised = self.promised.lock();
@@ -253,7 +259,8 @@ impl Evictor {
         };
 
         let waiting = async {
-            let (mut seen, mut deadline) = (evicted(), Instant::now() + delay);
+            let began = Instant::now();
+            let (mut seen, mut deadline) = (evicted(), began + delay);
             while evicted() < due {
                 if self.write_delay().is_none() || Instant::now() >= deadline {
                     // Later writes do not wait for what this one has not waited for.
@@ -261,7 +268,8 @@ impl Evictor {
                 }
                 let _ = timeout_at(deadline, self.progress.notified()).await;
                 if evicted() > seen {
-                    (seen, deadline) = (evicted(), Instant::now() + delay);
+                    seen = evicted();
+                    deadline = (Instant::now() + delay).min(began + WRITE_TIMEOUT);
                 }
             }
         };

@@ -495,10 +495,11 @@ impl Filesystem for PageFs {
             return reply.written(len);
         }
 
+        let is_logged = self.file(inode).is_ok_and(|file| file.is_logged());
         let (evictor, backpressure) = (self.evictor.clone(), self.backpressure.clone());
         self.runtime.spawn(async move {
             if let Some(delay) = delay {
-                evictor.await_room(len.into(), delay).await;
+                evictor.await_room(len.into(), is_logged, delay).await;
             }
             if let Some(turn) = turn {
                 backpressure.wait(turn, || evictor.disk()).await;

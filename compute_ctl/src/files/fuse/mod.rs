@@ -58,4 +58,5 @@ mod tests;
 
 pub use kernel::{available, try_mount};
 pub use mount::{MountError, Mounted, Options, mount};
+pub use reserve::reserve_len;
 pub use sealing::checksum;

@@ -24,6 +24,7 @@ use super::health::Health;
 use super::kept_files::KeptFiles;
 use super::kernel;
 use super::reader::Reader;
+use super::reserve::is_full;
 use super::sealing;
 use super::store::Store;
 use crate::configuration::access::Socket;
@@ -68,6 +69,9 @@ pub enum MountError {
     /// The data directory cannot be shown.
     #[error("data directory: {0}")]
     DataDirectory(#[from] InvalidFile),
+    /// The disk has no room for what a mount sets aside.
+    #[error("the disk is too full to start: free some space in {}", .0.display())]
+    DiskFull(PathBuf),
     /// The system refuses to mount, or to open what a mount needs.
     #[error("cannot mount at {}: {error}", mountpoint.display())]
     System {
@@ -109,7 +113,12 @@ fn mount_blocking(
     pages: Arc<dyn PageSource>,
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
-    let system = |error| MountError::System { mountpoint: options.mountpoint.clone(), error };
+    let system = |error| {
+        if is_full(&error) {
+            return MountError::DiskFull(options.cache_dir.clone());
+        }
+        MountError::System { mountpoint: options.mountpoint.clone(), error }
+    };
     kernel::remove_dead_mount(&options.mountpoint).map_err(system)?;
     let mountpoint = options.mountpoint.canonicalize().map_err(system)?;
 

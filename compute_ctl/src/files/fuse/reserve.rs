@@ -32,7 +32,7 @@ pub struct Reserve {
 }
 
 /// More than the kernel keeps dirty for one FUSE mount, which is 1% of a fifth of its memory.
-fn reserve_len() -> u64 {
+pub fn reserve_len() -> u64 {
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kib = memory.lines().find_map(|line| {
         line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
