@@ -53,12 +53,13 @@ impl Checks {
         self.0.is_empty()
     }
 
-    /// Whether they all fit `bytes`, which the local file has from `offset` on.
-    pub fn pass(&self, offset: u64, bytes: &[u8]) -> bool {
-        self.0.iter().all(|(at, sum)| {
+    /// Those that do not fit `bytes`, which the local file has from `offset` on.
+    pub fn failed(&self, offset: u64, bytes: &[u8]) -> Checks {
+        let has_failed = |(at, sum): &(u64, u32)| {
             let half = bytes.get((at - offset) as usize..(at - offset + HALF) as usize);
-            half.is_some_and(|half| crc32c::crc32c(half) == *sum)
-        })
+            half.is_none_or(|half| crc32c::crc32c(half) != *sum)
+        };
+        Checks(self.0.iter().copied().filter(has_failed).collect())
     }
 }
 
@@ -224,16 +225,22 @@ impl Contents {
         Checks(self.chunks.range(chunks_in(blocks)).flat_map(of_chunk).collect())
     }
 
-    /// The [`Contents::checks`] of these `blocks` were made. If they have not passed, the sealed
-    /// bytes are given up, and the read has to begin again.
-    pub fn checked(&mut self, blocks: &Range<u64>, have_passed: bool) {
-        for number in chunks_in(blocks) {
-            let halves = covered_halves(number, blocks);
-            if have_passed {
-                self.change(number, |chunk| chunk.unverified &= !halves);
-            } else {
-                self.give_up_unverified(number, halves);
+    /// The [`Contents::checks`] of these `blocks` were made. If some have `failed`, the read has to
+    /// begin again.
+    ///
+    /// Only damaged blocks are given up. Another read may have served one half of an intact block,
+    /// and the pageserver's other half would not fit that. A half that was written during the read
+    /// fails its check too, and is not damaged.
+    pub fn checked(&mut self, blocks: &Range<u64>, failed: &Checks) {
+        for (at, _) in &failed.0 {
+            let block = bytes_of_block((at / BLOCK) as BlockNumber);
+            let is_damaged = !self.checks(&(*at..at + HALF)).is_empty();
+            for number in chunks_in(&block).filter(|_| is_damaged) {
+                self.give_up_unverified(number, covered_halves(number, &block));
             }
+        }
+        for number in chunks_in(blocks) {
+            self.change(number, |chunk| chunk.unverified &= !covered_halves(number, blocks));
         }
     }
 

@@ -427,16 +427,26 @@ fn sealed_blocks_count_only_if_they_match_their_checksums() {
     assert_eq!((next.disk_bytes(), next.missing(START..END)), (4 * BLOCK, vec![]));
 
     world.file[(START + BLOCK + 5000) as usize] ^= 1;
-    for block in FIRST_BLOCK..BLOCKS_AT_START {
-        let bytes = bytes_of_block(block);
-        let have_passed =
-            next.checks(&bytes).pass(bytes.start, &world.file[bytes.start as usize..]);
-        next.checked(&bytes, have_passed);
-        assert!(next.checks(&bytes).is_empty());
-    }
+    let failed = next.checks(&(START..END)).failed(START, &world.file[START as usize..]);
+    next.checked(&(START..END), &failed);
+    assert!(next.checks(&(START..END)).is_empty());
 
     assert_eq!(next.missing(START..END), [FIRST_BLOCK + 1]);
     assert_eq!(next.begin_comparison(0).unwrap().blocks, [FIRST_BLOCK], "it has its hints");
+}
+
+#[test]
+fn a_write_during_the_check_of_a_sealed_block_does_not_tear_it() {
+    let mut file = vec![7; BLOCK_SIZE];
+    let mut last = Contents::remote(1);
+    last.written(0, &file, 0);
+    let mut contents = Contents::sealed(1, &last.seal());
+    let checks = contents.checks(&(0..BLOCK));
+
+    file[..4096].fill(8);
+    contents.written(0, &file[..4096], 0);
+    contents.checked(&(0..BLOCK), &checks.failed(0, &file));
+    assert!(contents.is_local(0..BLOCK));
 }
 
 #[test]

@@ -196,8 +196,8 @@ impl MountedFile {
     /// Writes `data` at `offset`. Returns whether the file takes more space than before.
     pub fn write(&self, offset: u64, data: &[u8]) -> io::Result<bool> {
         self.change(|contents| {
-            let file = self.store.files.open(&self.local)?;
-            self.store.reserve.write_with_reserve(|| file.write_all_at(data, offset))?;
+            let write = || self.store.files.open(&self.local)?.write_all_at(data, offset);
+            self.store.reserve.write_with_reserve(write)?;
 
             let before = contents.disk_bytes();
             contents.written(offset, data, self.store.cache.now());
@@ -208,8 +208,8 @@ impl MountedFile {
     /// Truncates the file to `size`, or extends it with zeros.
     pub fn resize(&self, size: u64) -> io::Result<()> {
         self.change(|contents| {
-            let file = self.store.files.open(&self.local)?;
-            self.store.reserve.write_with_reserve(|| file.set_len(size))?;
+            let resize = || self.store.files.open(&self.local)?.set_len(size);
+            self.store.reserve.write_with_reserve(resize)?;
             contents.resized(size, self.store.cache.now());
 
             let first_cut = size.div_ceil(pagefs::CHUNK_BYTES).try_into();
@@ -441,12 +441,12 @@ impl Reading {
             return Ok(true);
         }
 
-        let have_passed = checks.pass(self.blocks.start, buffer);
-        if !have_passed {
+        let failed = checks.failed(self.blocks.start, buffer);
+        if !failed.is_empty() {
             tracing::warn!(file = ?self.file.origin, "fetching damaged sealed pages again");
         }
-        self.file.change(|contents| contents.checked(&self.blocks, have_passed));
-        Ok(have_passed)
+        self.file.change(|contents| contents.checked(&self.blocks, &failed));
+        Ok(failed.is_empty())
     }
 
     /// The part of the blocks that was asked for, and that lies within a file of `size` bytes.
