@@ -39,7 +39,8 @@ impl Scrub {
         } else {
             describe(&scrub)?;
         }
-        Ok(if scrub.damaged.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        let is_well = scrub.damaged.is_empty() && scrub.trouble.is_none();
+        Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 

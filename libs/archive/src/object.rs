@@ -133,7 +133,7 @@ impl Object {
         let mut wal = bucket.get(&self.key).await?;
         if self.compressed_bytes.is_some() {
             let plain = in_thread(move || zstd::bulk::decompress(&wal, len)).await?;
-            wal = plain.map_err(|error| damaged(error.to_string()))?.into();
+            wal = plain.map_err(|error| damaged(format!("damaged compression ({error})")))?.into();
         }
 
         if wal.len() != len {

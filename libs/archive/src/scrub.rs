@@ -1,25 +1,32 @@
 //! Reads every object of a segment, also those that readers skip because another one answers.
 
 use bucket::checked::{Checked, Verdict};
-use types::TimelineId;
+use types::{Lsn, TimelineId};
 
 use crate::error::ArchiveError;
 use crate::folder::Archive;
 use crate::object::Segment;
 
 impl Archive {
-    /// The segments that the archive must have: those that it has, and any that are missing between
-    /// them.
+    /// The segments that the archive of a timeline must have, whose own WAL begins at `start_lsn`:
+    /// those that it has, and any that are missing before them and have not expired.
     pub async fn expected_segments(
         &self,
         id: TimelineId,
+        start_lsn: Lsn,
         segment_size: u32,
     ) -> Result<Vec<Segment>, ArchiveError> {
         let present = self.segments(id, segment_size).await?;
-        // One missing segment stands for its gap: a stray object could make that of any length.
-        let after = |pair: &[Segment]| Segment { number: pair[0].number + 1, ..pair[0] };
-        let gaps = present.windows(2).filter(|pair| after(pair).number < pair[1].number);
-        Ok(gaps.map(after).chain(present.iter().copied()).collect())
+        let mut next = start_lsn.max(self.begin_lsn(id).await?).segment_number(segment_size);
+
+        let mut expected = Vec::new();
+        for segment in present {
+            // One missing segment stands for its gap: a stray object could make that of any length.
+            expected.extend((next < segment.number).then_some(Segment { number: next, ..segment }));
+            expected.push(segment);
+            next = next.max(segment.number + 1);
+        }
+        Ok(expected)
     }
 
     /// Checks all copies of a segment, or its pieces if there is no copy. Damaged copies are
@@ -49,7 +56,9 @@ impl Archive {
                 Verdict::Repaired(findings.join("; "))
             }
             Ok(()) | Err(ArchiveError::Expired { .. }) => Verdict::Intact,
-            Err(error) if error.is_not_found() => Verdict::Damaged("it is missing".into()),
+            Err(error) if error.is_not_found() => {
+                Verdict::Damaged("it is missing; the name of its object begins with this".into())
+            }
             Err(ArchiveError::Damaged { what, .. }) => Verdict::Damaged(what),
             Err(error @ ArchiveError::Differs { .. }) => Verdict::Damaged(error.to_string()),
             Err(error @ ArchiveError::Bucket(_)) => return Err(error),

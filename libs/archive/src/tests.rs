@@ -318,8 +318,7 @@ async fn a_scrub_reads_every_copy_and_piece_and_sees_gaps() {
 
     let store = Store::filled().await;
     let states = async || {
-        let mut segments = store.archive.expected_segments(ID, SIZE).await.unwrap();
-        segments.sort_by_key(|segment| segment.number);
+        let segments = store.archive.expected_segments(ID, segment(1).start(), SIZE).await.unwrap();
         let mut states = Vec::new();
         for segment in segments {
             states.push(match store.archive.scrub(segment).await.unwrap().verdict {
@@ -341,6 +340,11 @@ async fn a_scrub_reads_every_copy_and_piece_and_sees_gaps() {
 
     assert_eq!(states().await, ["damaged", "intact", "repaired", "damaged", "damaged"]);
     assert_eq!(states().await[2], "intact");
+
+    std::fs::remove_file(&store.files(&segment(1).name()).await[0]).unwrap();
+    assert_eq!(states().await[..2], ["damaged", "intact"], "the oldest is missing");
+    store.archive.trim(ID, segment(2).start(), SIZE).await.unwrap();
+    assert_eq!(states().await[..2], ["intact", "intact"], "it has expired");
 }
 
 /// A few bits of a zstd frame do not affect what it unpacks to, and flipping those is no damage.

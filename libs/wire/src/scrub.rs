@@ -17,7 +17,7 @@ pub struct Scrub {
     pub objects: u64,
     /// How many bytes it has read.
     pub bytes: u64,
-    /// The size of all objects when it began. It reads only those that are needed.
+    /// What it has to read. Until it ends, that is estimated by the size of all objects.
     pub total_bytes: u64,
     /// When a scrub was last completed, in seconds since 1970.
     pub finished_at: Option<u64>,

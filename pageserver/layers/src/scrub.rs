@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bucket::checked::{Checked, Verdict};
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
-use types::TimelineId;
+use types::{Lsn, TimelineId};
 
 use crate::context::Context;
 use crate::layer_meta::LayerMeta;
@@ -29,6 +29,8 @@ pub struct Inventory {
     pub attributes: serde_json::Value,
     /// The timeline from which it reads what it does not have itself.
     pub ancestor: Option<TimelineId>,
+    /// Where its own history begins.
+    pub start_lsn: Lsn,
     /// The layers that the object store must have.
     pub layers: Vec<StoredLayer>,
 }
@@ -65,6 +67,7 @@ impl Scrubber {
                 Origin::Branch { ancestor, .. } => Some(ancestor),
                 Origin::Root { .. } => None,
             },
+            start_lsn: content.head.base.lsn(),
             attributes: content.attributes,
         }))
     }

@@ -186,6 +186,12 @@ impl Monitor {
             None => self.lags(now, id, observation),
         };
 
+        // Work that fails on a damaged layer has the same cause, and other advice would mislead.
+        let is_other_cause = |error: &str| {
+            !observation.damaged_layers.iter().any(|damage| error.contains(damage.as_str()))
+        };
+        found.retain(|symptom| is_other_cause(&symptom.message));
+
         for (work, error) in &observation.failing_work {
             let message = format!("{work} fails and is being retried: {error}");
             found.push(Symptom {
@@ -223,7 +229,7 @@ impl Monitor {
             let count = observation.damaged_layers.len();
             let message = format!(
                 "{damage}. Reads that need these bytes fail: run 'varve scrub' to repair it, or \
-                 put a copy of the object in its place ({count} are damaged)"
+                 put a copy of the object in its place ({count} damaged in all)"
             );
             found.push(Symptom {
                 code: ProblemCode::LayerDamaged,
@@ -379,6 +385,10 @@ mod tests {
             ..Observation::default()
         };
         assert_eq!(story.after(1, &stuck), ["ingest-stuck", "layer-damaged"]);
+        let receiver_trouble = Some("storage: object x".into());
+        let unreadable = Observation { stop_reason: None, receiver_trouble, ..stuck };
+        story.after(1, &unreadable);
+        assert_eq!(story.after(60, &unreadable), ["layer-damaged"], "one cause is one problem");
 
         assert_eq!(
             story.after(

@@ -60,6 +60,16 @@ impl Progress {
     /// Replaces what is known about an object.
     pub fn note(&mut self, (timeline_id, object): &Position, verdict: Verdict) {
         self.scrub.damaged.retain(|damage| damage.object != *object);
+        // A folder that cannot be used needs no finding beside that of its damaged object.
+        let is_in =
+            |object: &str, folder: &str| folder.ends_with('/') && object.starts_with(folder);
+        if self.scrub.damaged.iter().any(|damage| is_in(&damage.object, object)) {
+            return;
+        }
+        if matches!(verdict, Verdict::Damaged(_)) {
+            self.scrub.damaged.retain(|damage| !is_in(object, &damage.object));
+        }
+
         let (findings, message) = match verdict {
             Verdict::Intact => return,
             Verdict::Repaired(message) => (&mut self.scrub.repaired, message),
@@ -73,6 +83,7 @@ impl Progress {
     /// Ends the running scrub. `now` is in seconds since 1970.
     pub const fn finish(&mut self, age: u64, now: u64) {
         self.scrub.is_running = false;
+        self.scrub.total_bytes = self.scrub.bytes;
         self.scrub.finished_at = Some(now);
         self.finished_at_age = age;
     }
@@ -120,6 +131,16 @@ mod tests {
         assert_eq!((progress.scrub.damaged.len(), progress.scrub.repaired.len()), (1, 1));
         progress.note(&at("b"), Verdict::Intact);
         assert!(progress.scrub.damaged.is_empty());
+    }
+
+    #[test]
+    fn an_object_that_makes_its_folder_useless_counts_once() {
+        let mut progress = Progress::default();
+        for key in ["manifests/", "manifests/7", "manifests/"] {
+            progress.note(&at(key), Verdict::Damaged("cut off".into()));
+        }
+        let objects = progress.scrub.damaged.iter().map(|damage| damage.object.as_str());
+        assert_eq!(Vec::from_iter(objects), ["manifests/7"]);
     }
 
     #[test]

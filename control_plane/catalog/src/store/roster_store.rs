@@ -60,7 +60,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<Roster> {
         let (format, checksum) = head.split_once(' ')?;
         Some((format.parse::<u64>().ok()?, checksum, json))
     });
-    let (format, checksum, json) = parts.context("it is damaged")?;
+    let (format, checksum, json) = parts.context("it does not begin as a roster does")?;
 
     ensure!(
         format <= FORMAT,
@@ -69,7 +69,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<Roster> {
     );
     ensure!(
         checksum == format!("{:08x}", crc32c::crc32c(json.as_bytes())),
-        "it is damaged: its checksum does not match"
+        "it does not match its checksum"
     );
 
     Ok(serde_json::from_str(json)?)

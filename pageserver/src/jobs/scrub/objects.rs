@@ -111,7 +111,9 @@ impl Objects {
             }
             inventory => inventory?,
         };
-        let Some(Inventory { attributes, ancestor, layers }) = inventory else { return Ok(items) };
+        let Some(Inventory { attributes, ancestor, start_lsn, layers }) = inventory else {
+            return Ok(items);
+        };
 
         if let Some(ancestor) = ancestor {
             items.extend(self.if_lost(ancestor).await?);
@@ -119,7 +121,7 @@ impl Objects {
         items.extend(layers.into_iter().map(|layer| (layer.key.clone(), Item::Layer(layer))));
         let Attributes { wal_segment_size, .. } = serde_json::from_value(attributes)?;
         let folder = self.prefix(&format!("wal/{id}/segments"));
-        for segment in context.archive.expected_segments(id, wal_segment_size).await? {
+        for segment in context.archive.expected_segments(id, start_lsn, wal_segment_size).await? {
             items.insert(format!("{folder}{}", segment.name()), Item::Segment(segment));
         }
         Ok(items)
