@@ -22,6 +22,7 @@ const COMPUTE: [&str; 2] = ["configuration", "compute"];
 
 /// The value that `toml` describes, if the roles would take their keys in it too.
 pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
+    check_place_of_budget(toml)?;
     let value = match toml.parse() {
         Ok(value) => value,
         // A key that seems to be missing may be misspelt, and that mistake has a line.
@@ -42,6 +43,21 @@ pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
 /// Fails if the section `[pageserver]` has a key that is ignored.
 pub fn check_pageserver_keys(toml: &Toml) -> anyhow::Result<()> {
     check::<NodeKeys>(toml, &["pageserver"])
+}
+
+/// A line that is appended to a file belongs to its last section.
+fn check_place_of_budget(toml: &Toml) -> anyhow::Result<()> {
+    fn offset_in(table: &DeTable, is_section: bool) -> Option<usize> {
+        table.iter().find_map(|(key, value)| match value.get_ref() {
+            DeValue::Table(section) => offset_in(section, true),
+            _ => (is_section && key.get_ref() == "cache_mib").then(|| key.span().start),
+        })
+    }
+
+    match DeTable::parse(&toml.text).ok().and_then(|root| offset_in(root.get_ref(), false)) {
+        None => Ok(()),
+        offset => Err(toml.mistake(offset, "cache_mib belongs above the first [section]").into()),
+    }
 }
 
 /// People may take a retention period of zero for "no limit", and it would delete all history.
@@ -132,6 +148,7 @@ mod tests {
             ("[pageserver]\nlisten_htp = 'a'", "Did you mean `listen_http`?"),
             ("[configuration.pageserver]\nhistory_seconds = 0", "give at least 1"),
             ("[configuration.compute]\nshared_buffers = '1GB'", "[configuration.compute.settings]"),
+            ("[configuration.compute.settings]\ncache_mib = 64", "above the first [section]"),
             ("[configuration.compute]\nhydrat = 'lazy'", "Did you mean `hydrate`?"),
         ] {
             let toml = Toml { file: "f".into(), text: text.into() };
