@@ -55,6 +55,10 @@ pub struct Config {
     /// of `local_dir`. Without it every start is cold.
     #[serde(default)]
     pub seal_dir: Option<PathBuf>,
+    /// The most that its pages may take on the local disk until the node gives it a share. Without
+    /// it, only the free space limits them.
+    #[serde(default)]
+    pub cache_bytes: Option<u64>,
     /// Installation directory of the branch's major of Postgres, with `bin/postgres`.
     pub postgres_dir: PathBuf,
     /// The user that runs Postgres if root runs compute_ctl: Postgres refuses to run as root.

@@ -64,6 +64,7 @@ pub fn config(dir: &Path) -> Config {
         local_dir: dir.join("local"),
         endpoint_dir: None,
         seal_dir: None,
+        cache_bytes: None,
         postgres_dir: std::env::var_os("VARVE_TEST_POSTGRES")
             .map(PathBuf::from)
             .unwrap_or_default(),

@@ -5,14 +5,24 @@
 //! wait behind it. The lever is the answer to a write of pages: when that is late, the kernel slows
 //! down the processes that write. The proposer reports the WAL, and the mount asks.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use types::{DiskSpace, Lsn};
+use wire::problems::{Problem, ProblemCode};
 
-/// The WAL by which Postgres may be ahead of the quorum.
+/// Postgres may be ahead of the quorum by the WAL that this takes in a second, within these bounds.
+const LAG_MIN: u64 = 16 << 20;
 const LAG_MAX: u64 = 64 << 20;
+/// The period over which the speed of the quorum is measured.
+const RATE_PERIOD: Duration = Duration::from_secs(1);
+/// It is a problem if WAL waits this long for the quorum.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// The precision with which that wait is known, and the most moments that are remembered for it.
+const MARK_INTERVAL: Duration = Duration::from_millis(250);
+const MARKS_MAX: usize = 256;
 /// Nothing is slowed down unless this much WAL is committed in [`FLOW_PERIOD`]. Waiting would not
 /// bring back a quorum, and a checkpoint or a load of unlogged tables makes no WAL.
 const FLOW_BYTES: u64 = 1 << 20;
@@ -36,6 +46,12 @@ struct State {
     /// The end of the WAL that Postgres has flushed, as far as it has said.
     flush_lsn: Lsn,
     commit_lsn: Lsn,
+    /// Earlier values of `flush_lsn` that are not committed yet, and when they were reached.
+    marks: VecDeque<(Lsn, Instant)>,
+    /// The bytes per second that were committed in the last [`RATE_PERIOD`], and the beginning of
+    /// the present one.
+    rate: u64,
+    period: Option<(Lsn, Instant)>,
     /// When `commit_lsn` has last passed a multiple of [`FLOW_BYTES`].
     flowed_at: Option<Instant>,
     /// When the writes that were paced so far have had their time.
@@ -46,14 +62,21 @@ struct State {
 }
 
 impl State {
+    fn lag(&self) -> u64 {
+        self.flush_lsn.bytes_since(self.commit_lsn)
+    }
+
     fn is_flowing(&self, now: Instant) -> bool {
         self.flowed_at.is_some_and(|flowed_at| now < flowed_at + FLOW_PERIOD)
     }
 
     /// Whether a write whose turn comes at `turn` has to wait.
     fn holds(&self, now: Instant, turn: Instant, disk: DiskSpace) -> bool {
-        let is_ahead = self.flush_lsn.bytes_since(self.commit_lsn) > LAG_MAX;
-        self.is_flowing(now) && (is_ahead || (disk.is_short() && now < turn))
+        let is_ahead = self.lag() > self.rate.clamp(LAG_MIN, LAG_MAX);
+        // At the beginning of a load, a slow quorum has not committed any of it yet.
+        let has_just_begun = self.marks.front().is_some_and(|(_, at)| now < *at + FLOW_PERIOD);
+        (is_ahead && has_just_begun)
+            || (self.is_flowing(now) && (is_ahead || (disk.is_short() && now < turn)))
     }
 
     /// When it is the turn of a new write of `len` bytes.
@@ -79,16 +102,45 @@ impl State {
 impl Backpressure {
     /// Postgres has flushed its WAL up to `lsn`.
     pub fn note_flushed(&self, lsn: Lsn) {
-        self.0.lock().flush_lsn = lsn;
+        let (mut state, now) = (self.0.lock(), Instant::now());
+        state.flush_lsn = lsn;
+        let is_due = state.marks.back().is_none_or(|(_, at)| now >= *at + MARK_INTERVAL);
+        if is_due && state.marks.len() < MARKS_MAX {
+            state.marks.push_back((lsn, now));
+        }
     }
 
     /// The quorum has the WAL up to `lsn`.
     pub fn note_committed(&self, lsn: Lsn) {
-        let mut state = self.0.lock();
+        let (mut state, now) = (self.0.lock(), Instant::now());
         let before = std::mem::replace(&mut state.commit_lsn, lsn);
         if before != Lsn::INVALID && before.0 / FLOW_BYTES < lsn.0 / FLOW_BYTES {
-            state.flowed_at = Some(Instant::now());
+            state.flowed_at = Some(now);
         }
+        state.marks.retain(|(flushed, _)| *flushed > lsn);
+
+        let (from, since) = *state.period.get_or_insert((lsn, now));
+        if now >= since + RATE_PERIOD {
+            state.rate = lsn.bytes_since(from) * 1000 / (now - since).as_millis() as u64;
+            state.period = Some((lsn, now));
+        }
+    }
+
+    /// The problem, if commits wait for long behind WAL that the quorum has yet to take.
+    pub fn problem(&self) -> Option<Problem> {
+        let state = self.0.lock();
+        let waited = state.marks.front()?.1.elapsed();
+        // A record that Postgres has flushed in part waits for its rest, and not for the quorum.
+        (waited >= WAIT_MAX && state.lag() >= FLOW_BYTES).then(|| Problem {
+            code: ProblemCode::QuorumBehind.as_str().into(),
+            subject: String::new(),
+            message: format!(
+                "commits wait {} seconds: Postgres writes WAL faster than the safekeepers take it, \
+                 and is {} MiB ahead. Check their disks and the network, or slow down bulk writes",
+                waited.as_secs(),
+                state.lag() >> 20
+            ),
+        })
     }
 
     /// Takes a write of `len` bytes. If it has to wait, returns its turn, for
@@ -158,10 +210,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writes_wait_until_the_quorum_is_near_and_never_for_long() {
-        assert_eq!(write(1000, 64, 10).await, 0);
-        assert_eq!(write(1000, 84, 10).await, 2000);
+        assert_eq!(write(1000, 16, 10).await, 0);
+        assert_eq!(write(1000, 36, 10).await, 2000);
+        assert_eq!(write(1000, 120, 40).await, 2000, "a second's worth of WAL is near");
+        assert_eq!(write(1000, 264, 100).await, 2000, "but no more than 64 MiB");
         assert_eq!(write(1000, 9000, 10).await, 5000);
         assert_eq!(write(1000, 9000, 0).await, 2000, "there is no quorum any more");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wal_that_waits_for_the_quorum_is_a_problem_and_a_partial_record_is_none() {
+        let backpressure = Backpressure::default();
+        backpressure.note_committed(Lsn(100 * MIB));
+        backpressure.note_flushed(Lsn(130 * MIB));
+        assert_eq!(backpressure.problem(), None);
+
+        sleep(WAIT_MAX).await;
+        assert!(backpressure.problem().unwrap().message.contains("is 30 MiB ahead"));
+        backpressure.note_committed(Lsn(130 * MIB - 8192));
+        assert_eq!(backpressure.problem(), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -31,13 +31,13 @@ pub struct Cache {
     pub needs_room: Notify,
 }
 
-impl Default for Cache {
-    /// Until it gets a share, only the disk limits it.
-    fn default() -> Cache {
+impl Cache {
+    /// An empty cache with this share.
+    pub fn new(share: u64) -> Cache {
         Cache {
             began: Instant::now(),
-            share: AtomicU64::new(u64::MAX),
-            limit: AtomicU64::new(u64::MAX),
+            share: AtomicU64::new(share),
+            limit: AtomicU64::new(share),
             bytes: AtomicU64::new(0),
             changes: AtomicU64::new(0),
             unevictable: AtomicU64::new(0),
@@ -48,9 +48,7 @@ impl Default for Cache {
             needs_room: Notify::new(),
         }
     }
-}
 
-impl Cache {
     /// The time by which the use of pages is tracked.
     pub fn now(&self) -> Millis {
         self.began.elapsed().as_millis() as Millis

@@ -13,6 +13,8 @@ const EARLY_CRASHES: &str = "early-crashes";
 /// Exists from before a start disables the subscriptions that came with the branch, until that is
 /// committed.
 const INHERITED_SUBSCRIPTIONS: &str = "inherited-subscriptions";
+/// Says why the last stop has lost the unlogged tables.
+const UNLOGGED_LOSS: &str = "unlogged-loss";
 
 /// The notes of one endpoint, stored in this directory. Without a directory there are no notes.
 pub struct Notes(Option<PathBuf>);
@@ -23,7 +25,7 @@ impl Notes {
         Notes(config.endpoint_dir.clone())
     }
 
-    /// The notes in an endpoint's directory, for moving the endpoint to another host.
+    /// The notes in an endpoint's directory, for the control plane.
     pub fn in_dir(endpoint_dir: PathBuf) -> Notes {
         Notes(Some(endpoint_dir))
     }
@@ -36,11 +38,7 @@ impl Notes {
 
     /// How many computes in a row ended by an early crash.
     pub fn early_crashes(&self) -> u32 {
-        let text = self
-            .0
-            .as_ref()
-            .and_then(|directory| fs::read_to_string(directory.join(EARLY_CRASHES)).ok());
-        text.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+        self.read(EARLY_CRASHES).and_then(|text| text.trim().parse().ok()).unwrap_or(0)
     }
 
     /// Records that this compute ends by an early crash.
@@ -71,6 +69,30 @@ impl Notes {
     /// Records that the branch has no enabled inherited subscriptions any more.
     pub fn forget_inherited_subscriptions(&self) {
         self.remove(INHERITED_SUBSCRIPTIONS);
+    }
+
+    /// The warning for whoever has stopped the endpoint, if that has lost its unlogged tables.
+    pub fn unlogged_loss(&self) -> Option<String> {
+        let why = self.read(UNLOGGED_LOSS)?;
+        Some(format!(
+            "its stop was not clean, so its next start empties all unlogged tables: {why}"
+        ))
+    }
+
+    /// Records that this stop loses the unlogged tables, and why.
+    pub fn keep_unlogged_loss(&self, why: &str) {
+        if let Err(error) = self.write(UNLOGGED_LOSS, why) {
+            tracing::warn!("cannot record that the unlogged tables are lost: {error}");
+        }
+    }
+
+    /// Forgets that, because the endpoint starts again.
+    pub fn forget_unlogged_loss(&self) {
+        self.remove(UNLOGGED_LOSS);
+    }
+
+    fn read(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.0.as_ref()?.join(name)).ok()
     }
 
     fn write(&self, name: &str, content: &str) -> io::Result<()> {

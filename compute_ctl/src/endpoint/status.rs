@@ -8,7 +8,7 @@ use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
 use tokio::sync::watch;
 use types::{Lsn, Term};
 use wire::compute::{State, Status, Step};
-use wire::problems::Problems;
+use wire::problems::{self, Problems};
 
 use crate::Config;
 use crate::endpoint::backpressure::Backpressure;
@@ -63,7 +63,7 @@ impl Board {
             waiting: watch::Sender::new(None),
             last_step: Mutex::new(Instant::now()),
             problems: Problems::default(),
-            cache: Arc::default(),
+            cache: Arc::new(Cache::new(config.cache_bytes.unwrap_or(u64::MAX))),
             backpressure: Arc::default(),
         }
     }
@@ -81,6 +81,8 @@ impl Board {
         status.needs_all_votes = self.waiting.borrow().as_deref() == Some(UNDECIDED);
         status.cache = (status.hydrate.as_deref() == Some("lazy")).then(|| self.cache.status());
         status.problems = self.problems.list();
+        // Without a quorum, the reason says it all.
+        status.problems.extend(self.backpressure.problem().filter(|_| status.reason.is_none()));
         status
     }
 
@@ -170,6 +172,8 @@ impl Board {
         let mut text = Vec::new();
         TextEncoder::new().encode(&registry.gather(), &mut text)?;
         let cache = status.cache.unwrap_or_default().metrics("varve_compute");
-        Ok(String::from_utf8_lossy(&text).into_owned() + &cache + &self.problems.metrics())
+        Ok(String::from_utf8_lossy(&text).into_owned()
+            + &cache
+            + &problems::metrics(&status.problems))
     }
 }

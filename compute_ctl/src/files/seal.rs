@@ -27,7 +27,7 @@ use types::{BlockNumber, FileTag, Fork, Lsn, TimelineId};
 use wire::durable_file;
 use wire::pages::Snapshot;
 
-use crate::files::data_directory::WarmFile;
+use crate::files::data_directory::{DataDirectory, WarmFile};
 use crate::files::fuse::{self, Mounted};
 
 const SEAL: &str = "seal";
@@ -77,8 +77,8 @@ pub struct Found {
     directory: Option<PathBuf>,
 }
 
-/// What a start can use of the last primary. The files that it has not used are deleted when this
-/// is dropped.
+/// What a start can use of the last primary. After [`Sealed::take_into`], the files that it has not
+/// used are deleted when this is dropped.
 pub struct Sealed {
     /// The pages of logged relations, by their paths in the data directory.
     pub logged: BTreeMap<String, WarmFile>,
@@ -86,15 +86,18 @@ pub struct Sealed {
     pub unlogged: Result<BTreeMap<String, WarmFile>, String>,
     /// The counter that goes with them.
     pub unlogged_lsn: Lsn,
-    _directory: Directory,
+    directory: Directory,
 }
 
-/// A directory that is deleted with its owner.
-struct Directory(Option<PathBuf>);
+/// The directory of a seal. Once that is taken, it is deleted with its owner.
+struct Directory {
+    path: Option<PathBuf>,
+    is_taken: bool,
+}
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        let _ = self.0.as_ref().map(fs::remove_dir_all);
+        let _ = self.path.as_ref().filter(|_| self.is_taken).map(fs::remove_dir_all);
     }
 }
 
@@ -103,15 +106,12 @@ impl Found {
     pub fn read(directory: Option<PathBuf>) -> Found {
         let bytes = directory.as_ref().and_then(|directory| fs::read(directory.join(SEAL)).ok());
         let seal = bytes
-            .context("the branch is new, or its last primary did not stop cleanly on this host")
+            .context(
+                "no primary has left them on this host: the branch is new, or its last primary \
+                 did not stop cleanly, ran elsewhere or had no FUSE",
+            )
             .and_then(|bytes| Seal::decode(&bytes).context("the seal of the last stop is damaged"));
         Found { seal, directory }
-    }
-
-    /// Its directory, if it has unlogged tables, of which there is no other copy.
-    pub fn unlogged_dir(&self) -> Option<PathBuf> {
-        let has_tables = self.seal.as_ref().is_ok_and(|seal| !seal.unlogged.is_empty());
-        self.directory.clone().filter(|_| has_tables)
     }
 
     /// Whether it probably has the slots of a log that ends at `end_lsn`. Only [`Found::slots`]
@@ -128,33 +128,51 @@ impl Found {
         seal.slots.clone().map(Bytes::from)
     }
 
-    /// Removes the seal, and takes what it describes if that is the state in `snapshot`. Blocks on
-    /// the disk, and reads all unlogged relations.
-    pub fn take(self, timeline_id: TimelineId, snapshot: &Snapshot) -> io::Result<Sealed> {
+    /// What the seal describes, if that is the state in `snapshot`. Blocks on the disk, and reads
+    /// all unlogged relations.
+    pub fn check(self, timeline_id: TimelineId, snapshot: &Snapshot) -> Sealed {
         let Found { seal, directory } = self;
-        if let Some(directory) = &directory
-            && directory.join(SEAL).exists()
-        {
-            fs::remove_file(directory.join(SEAL))?;
-            durable_file::sync_dir(directory)?;
-        }
-
         let path = directory.clone().unwrap_or_default();
-        let _directory = Directory(directory);
-        Ok(match seal.and_then(|seal| check_current(&seal, timeline_id, snapshot).map(|()| seal)) {
+        let directory = Directory { path: directory, is_taken: false };
+        match seal.and_then(|seal| check_current(&seal, timeline_id, snapshot).map(|()| seal)) {
             Ok(seal) => Sealed {
                 logged: logged(&seal, &path, snapshot),
                 unlogged: unlogged(&seal, &path, snapshot).map_err(|error| format!("{error:#}")),
                 unlogged_lsn: seal.unlogged_lsn,
-                _directory,
+                directory,
             },
             Err(error) => Sealed {
                 logged: BTreeMap::new(),
                 unlogged: Err(error.to_string()),
                 unlogged_lsn: Lsn::INVALID,
-                _directory,
+                directory,
             },
-        })
+        }
+    }
+}
+
+impl Sealed {
+    /// Its directory, if it has unlogged tables, of which there is no other copy.
+    pub fn unlogged_dir(&self) -> Option<PathBuf> {
+        let has_tables = self.unlogged.as_ref().is_ok_and(|files| !files.is_empty());
+        self.directory.path.clone().filter(|_| has_tables)
+    }
+
+    /// Removes the seal, and moves its files into `data`. Until then, a start that is given up
+    /// leaves all of it to the next one.
+    pub async fn take_into(&mut self, data: &mut DataDirectory) -> anyhow::Result<()> {
+        if let Some(dir) = self.directory.path.clone() {
+            let removing = spawn_blocking(move || match fs::remove_file(dir.join(SEAL)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed.and_then(|()| durable_file::sync_dir(&dir)),
+            });
+            removing.await?.context("cannot remove the seal of the last stop")?;
+        }
+
+        self.directory.is_taken = true;
+        data.warm_files = std::mem::take(&mut self.logged);
+        data.unlogged_files = self.unlogged.as_mut().ok().map(std::mem::take);
+        Ok(())
     }
 }
 

@@ -8,10 +8,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
+/// Longest that the program `prlimit` may take.
+const PRLIMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The titles of processes that exit, or end the whole server, if one of their writes fails.
 const AUXILIARY: [&str; 10] = [
     "checkpointer",
@@ -73,7 +76,15 @@ fn limit_as_owner(pid: i32, bytes: Option<u64>) -> bool {
     let mut command = Command::new("prlimit");
     command.args([format!("--pid={pid}"), format!("--fsize={bytes}:")]);
     command.env_clear().uid(owner.uid()).gid(owner.gid());
-    command.output().is_ok_and(|output| output.status.success())
+    let Ok(mut child) = command.stderr(Stdio::null()).spawn() else { return false };
+
+    // That user could suspend it.
+    let deadline = Instant::now() + PRLIMIT_TIMEOUT;
+    while child.try_wait().is_ok_and(|status| status.is_none()) && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let _ = child.kill();
+    child.wait().is_ok_and(|status| status.success())
 }
 
 /// Ends a session, as `pg_terminate_backend` does. A commit that waits is not acknowledged.

@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use types::DiskSpace;
 use wire::cache::disk_space;
-use wire::problems::ProblemCode;
+use wire::problems::{ProblemCode, Problems};
 
 use crate::endpoint::status::Board;
 use crate::files::fuse::reserve_len;
@@ -85,14 +85,14 @@ impl Shortage {
     }
 }
 
-/// Waits until the disk has room for a mount and for its first WAL. A start removes the seal in
-/// `seal_dir`, so one that then failed or was given up would lose the unlogged tables.
+/// Waits until the disk has room for a mount and for its first WAL. The boot record voids the seal
+/// in `seal_dir`, so a start that failed afterwards would lose the unlogged tables.
 pub async fn await_room_for_start(board: &Board, seal_dir: &Path) {
     let needed = |disk: DiskSpace| disk.reserve() + reserve_len();
     while let Some(disk) = disk_space(seal_dir).ok().filter(|disk| disk.free < needed(*disk)) {
         let message = format!(
-            "the start waits until {} MiB of the disk are free. Free space, or delete {}, which \
-             empties the unlogged tables",
+            "the start waits until {} MiB of the disk are free. Free space, or give up the \
+             unlogged tables: stop the endpoint, and delete {}",
             needed(disk) >> 20,
             seal_dir.display()
         );
@@ -120,7 +120,8 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
         }
 
         if !disk.is_left_to_wal() && !shortage.limited.is_empty() {
-            lift_limits(&std::mem::take(&mut shortage).limited, pid);
+            let limited = std::mem::take(&mut shortage).limited;
+            let _ = spawn_blocking(move || lift_limits(&limited, pid)).await;
         }
         if shortage.limited.is_empty() {
             board.problems.clear(ProblemCode::StatementsLimited, "");
@@ -143,7 +144,8 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
         let is_growing =
             shortage.since.as_ref().is_none_or(|since| sample.own_bytes > since.own_bytes);
         for action in shortage.step(sample) {
-            carry_out(board, action, segment_size);
+            let problems = board.problems.clone();
+            let _ = spawn_blocking(move || carry_out(&problems, action, segment_size)).await;
             // What a session wrote until its limit was set does not count against it.
             shortage.since = None;
         }
@@ -151,7 +153,7 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
     }
 }
 
-fn carry_out(board: &Board, action: Action, segment_size: u32) {
+fn carry_out(problems: &Problems, action: Action, segment_size: u32) {
     match action {
         Action::Limit(pid) if sessions::limit_file_size(pid, Some(segment_size.into())) => {
             let message = format!(
@@ -160,7 +162,7 @@ fn carry_out(board: &Board, action: Action, segment_size: u32) {
                  unlogged and temporary tables"
             );
             tracing::warn!("{message}");
-            board.problems.set(ProblemCode::StatementsLimited, "", message);
+            problems.set(ProblemCode::StatementsLimited, "", message);
         }
         Action::Limit(pid) | Action::Terminate(pid) => {
             tracing::warn!(pid, "the disk is nearly full: terminating the session that fills it");

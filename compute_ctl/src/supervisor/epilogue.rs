@@ -15,8 +15,8 @@
 //! # After a crash
 //! Everything is appended as one piece. If it ends before the mark, the pageserver forgets the
 //! files and keeps those of the stop before. Pages count one by one, and each is right by itself.
-//! Losing all of it is an inconvenience and loses no data, so the epilogue is abandoned when it
-//! takes too long.
+//! Losing all of it loses nothing that was committed, so the epilogue is abandoned when it takes
+//! too long.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -32,8 +32,9 @@ use pgformat::boot::shutdown_checkpoint;
 use pgformat::control::{ControlFile, DbState};
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use pgformat::wal::BlockImage;
+use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Major};
 use wire::pages::BLOCKS_PER_REQUEST_MAX;
 
@@ -55,8 +56,8 @@ const FILE_SIZE_MAX: u64 = 64 << 20;
 /// Pages in one epilogue: 64 MiB of WAL at most. Free space maps are hints; those that do not fit
 /// are rebuilt by VACUUM.
 const PAGES_MAX: usize = 8192;
-/// Timeout for asking the pageserver which pages it has already. It must ingest the last WAL first.
-const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for the pageserver's pages. It must ingest the last WAL first.
+const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pages in one record: as many as Postgres itself puts into one (`XLR_MAX_BLOCK_ID` + 1).
 const IMAGES_PER_RECORD: usize = 32;
 
@@ -73,9 +74,9 @@ pub async fn write(
     written: Vec<FileTag>,
 ) -> anyhow::Result<ControlFile> {
     let end_lsn = leader.end_lsn();
-    let (control, files, candidates) =
-        spawn_blocking(move || owner.impersonate(|| read_data_directory(&data_dir, &written)))
-            .await??;
+    let directory = data_dir.clone();
+    let (control, files) =
+        spawn_blocking(move || owner.impersonate(|| read_small_files(&directory))).await??;
     if control.state != DbState::ShutDown {
         bail!("Postgres did not stop cleanly");
     }
@@ -86,6 +87,7 @@ pub async fn write(
         );
     }
 
+    let candidates = collect_pages(data_dir, owner, control.major, written).await?;
     let changed = changed_pages(pages, candidates, end_lsn).await;
     let page_count = changed.len();
     let file_count = files.len();
@@ -163,42 +165,55 @@ fn encode(
     Ok(wal)
 }
 
-/// What [`write()`] needs from a data directory: the control file, [`KEPT_FILES`], and pages that
-/// may have changed.
-type Found = (ControlFile, Vec<(&'static str, Bytes)>, Vec<LocalPage>);
-
-fn read_data_directory(data_dir: &Path, written: &[FileTag]) -> anyhow::Result<Found> {
+/// The control file, and those of [`KEPT_FILES`] that exist.
+fn read_small_files(data_dir: &Path) -> anyhow::Result<(ControlFile, Vec<(&'static str, Bytes)>)> {
     let control = read_small(data_dir, "global/pg_control")?.context("there is no pg_control")?;
-    let control = ControlFile::decode(&control)?;
-    let major = control.major;
-
     let mut files = Vec::new();
     for path in KEPT_FILES {
         files.extend(read_small(data_dir, path)?.map(|content| (path, content)));
     }
+    Ok((ControlFile::decode(&control)?, files))
+}
 
-    let mut pages = Vec::new();
-    for file in written.iter().filter(|file| file.fork == Fork::Init) {
-        let len = pages.len();
-        read_pages(data_dir, major, *file, &mut pages)?;
-        // A fork that does not fit is left out as a whole.
-        if pages.len() > PAGES_MAX || pages.len() - len > IMAGES_PER_RECORD {
-            pages.truncate(len);
-        }
-    }
+/// The pages of the `written` files that may have changed, init forks first. Reading a page that is
+/// not local waits for the pageserver, and if that is away, the remaining files are left out.
+async fn collect_pages(
+    data_dir: PathBuf,
+    owner: Owner,
+    major: Major,
+    mut written: Vec<FileTag>,
+) -> anyhow::Result<Vec<LocalPage>> {
+    // Free space maps come last: they are only hints, and often not local as a whole.
+    written.retain(|file| matches!(file.fork, Fork::Init | Fork::Main | Fork::Fsm));
+    written.sort_by_key(|file| (file.fork != Fork::Init, file.fork == Fork::Fsm));
 
-    for file in written {
-        match file.fork {
-            Fork::Fsm | Fork::Main
-                if pages.len() < PAGES_MAX && !is_unlogged(data_dir, major, *file) =>
-            {
-                read_pages(data_dir, major, *file, &mut pages)?
+    let (sender, mut files) = mpsc::channel(64);
+    let read_all = move || {
+        for file in written {
+            let mut pages = Vec::new();
+            if file.fork == Fork::Init || !is_unlogged(&data_dir, major, file) {
+                read_pages(&data_dir, major, file, &mut pages)?;
             }
-            _ => {}
+            if sender.blocking_send((file.fork, pages)).is_err() {
+                break;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let reading = spawn_blocking(move || owner.impersonate(read_all));
+
+    let mut all = Vec::new();
+    while all.len() < PAGES_MAX {
+        match timeout(PAGESERVER_TIMEOUT, files.recv()).await {
+            // An init fork that does not fit is left out as a whole.
+            Ok(Some((Fork::Init, pages)))
+                if pages.len() > IMAGES_PER_RECORD.min(PAGES_MAX - all.len()) => {}
+            Ok(Some((_, pages))) => all.extend(pages),
+            Ok(None) => return reading.await?.map(|()| all),
+            Err(_) => break,
         }
     }
-
-    Ok((control, files, pages))
+    Ok(all)
 }
 
 /// A file that exists and is not too long.
@@ -254,7 +269,7 @@ async fn changed_pages(
     at: Lsn,
 ) -> Vec<LocalPage> {
     candidates.truncate(PAGES_MAX);
-    let deadline = Instant::now() + COMPARE_TIMEOUT;
+    let deadline = Instant::now() + PAGESERVER_TIMEOUT;
     let mut changed = Vec::new();
     let parts: Vec<&[LocalPage]> = candidates
         .chunk_by(|a, b| a.0 == b.0)

@@ -150,6 +150,9 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         status.reason = reason.map(str::to_owned);
     });
     stopping.cancel();
+    if let (Some(mount), Some(_)) = (&compute.mount, reason) {
+        mount.release_reserve();
+    }
     postmaster.stop();
 
     let storing = async {
@@ -162,12 +165,15 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         timeout(WORKING_SET_TIMEOUT, storing)
     );
     match status {
-        Ok(status) => finish(compute, leader, &started, status?).await?,
+        Ok(Ok(status)) => finish(compute, leader, &started, status).await?,
+        Ok(Err(error)) => {
+            note_unclean_stop(compute, &format!("{error:#}")).await;
+            return Err(error);
+        }
         Err(_) => {
-            tracing::warn!(
-                "postgres does not stop in {} seconds and is killed; nothing committed is lost",
-                STOP_TIMEOUT.as_secs()
-            );
+            let seconds = STOP_TIMEOUT.as_secs();
+            let why = format!("postgres did not stop in {seconds} seconds, and was killed");
+            note_unclean_stop(compute, &why).await;
         }
     }
 
@@ -281,31 +287,40 @@ async fn finish(
         }
     }
 
-    match timeout(
-        EPILOGUE_TIMEOUT,
-        epilogue::write(leader, &started.pages, data_dir, owner, written),
-    )
-    .await
-    {
+    let writing = epilogue::write(leader, &started.pages, data_dir, owner, written);
+    let sealed = match timeout(EPILOGUE_TIMEOUT, writing).await {
         Ok(Ok(control)) => seal_pages(compute, leader, &control).await,
-        Ok(Err(error)) => {
-            tracing::warn!("no epilogue, so the next start is like one after a crash: {error:#}")
-        }
-        Err(_) => {
-            tracing::warn!("no epilogue in time, so the next start is like one after a crash")
-        }
+        Ok(Err(error)) => Err(error),
+        Err(_) => Err(anyhow!("a majority of the safekeepers did not take its last WAL in time")),
+    };
+    if let Err(error) = sealed {
+        note_unclean_stop(compute, &format!("{error:#}")).await;
     }
     Ok(())
 }
 
 /// Leaves the local pages to the next start. The epilogue must be committed.
-async fn seal_pages(compute: &Compute, leader: &Leader, control: &ControlFile) {
+async fn seal_pages(
+    compute: &Compute,
+    leader: &Leader,
+    control: &ControlFile,
+) -> anyhow::Result<()> {
     let Config { seal_dir, timeline_id, .. } = &compute.config;
-    let (Some(mount), Some(dir)) = (&compute.mount, seal_dir.clone()) else { return };
+    let (Some(mount), Some(dir)) = (&compute.mount, seal_dir.clone()) else { return Ok(()) };
     let (checkpoint_lsn, end_lsn) = (leader.last_record_lsn(), leader.end_lsn());
-    let written = seal::write(dir, *timeline_id, mount, control, checkpoint_lsn, end_lsn).await;
-    if let Err(error) = written {
-        tracing::warn!("no seal, so the next start is cold and empties unlogged tables: {error:#}");
+    let writing = seal::write(dir, *timeline_id, mount, control, checkpoint_lsn, end_lsn);
+    writing.await.context("its pages could not be sealed")
+}
+
+/// Logs why a stop is not clean. If that costs unlogged tables, whoever has asked for it is told.
+async fn note_unclean_stop(compute: &Compute, why: &str) {
+    tracing::warn!(
+        "nothing committed is lost, but the next start is like one after a crash: {why}"
+    );
+    if let (Some(mount), Some(_)) = (&compute.mount, &compute.config.seal_dir)
+        && mount.has_unlogged().await
+    {
+        Notes::of(&compute.config).keep_unlogged_loss(why);
     }
 }
 

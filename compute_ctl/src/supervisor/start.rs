@@ -117,10 +117,8 @@ pub async fn start(
 
     // 3. Boot record
     let notes = Notes::of(config);
-    if let Some(seal_dir) = found.unlogged_dir() {
-        disk_guard::await_room_for_start(board, &seal_dir).await;
-    }
-    let mut sealed = take_seal(config, found, &snapshot).await?;
+    notes.forget_unlogged_loss();
+    let mut sealed = check_seal(config, board, found, &snapshot).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =
         Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
@@ -130,18 +128,15 @@ pub async fn start(
 
     // 4. Data directory
     let links = local.links(&launch.settings());
-    let mut directory = DataDirectory::from_snapshot(
+    let directory = DataDirectory::from_snapshot(
         &snapshot,
         &boot.control,
         &local.data(),
         links,
         launch.configuration(),
     )?;
-    directory.warm_files = std::mem::take(&mut sealed.logged);
-    directory.unlogged_files = sealed.unlogged.as_mut().ok().map(std::mem::take);
-    compute.mount =
-        append_and_hydrate(compute, leader, &boot, &local, directory, &pages, slots.to_keep(true)?)
-            .await?;
+    let hydration = Hydration { directory, sealed: &mut sealed, kept_slots: slots.to_keep(true)? };
+    compute.mount = append_and_hydrate(compute, leader, &boot, &local, hydration, &pages).await?;
     if slots.had_slots() {
         // Store them in this compute's term, so that an earlier compute that may still run can no
         // longer change them.
@@ -207,14 +202,19 @@ async fn get_snapshot(
     Ok((pages.get_snapshot(end_lsn, true).await?, found))
 }
 
-async fn take_seal(
+/// What this start can use of the seal. If that has unlogged tables, waits for room on the disk.
+async fn check_seal(
     config: &Config,
+    board: &Board,
     found: seal::Found,
     snapshot: &Snapshot,
 ) -> anyhow::Result<Sealed> {
     let (timeline_id, snapshot) = (config.timeline_id, snapshot.clone());
-    let taking = spawn_blocking(move || found.take(timeline_id, &snapshot));
-    taking.await?.context("cannot remove the seal of the last stop")
+    let sealed = spawn_blocking(move || found.check(timeline_id, &snapshot)).await?;
+    if let Some(seal_dir) = sealed.unlogged_dir() {
+        disk_guard::await_room_for_start(board, &seal_dir).await;
+    }
+    Ok(sealed)
 }
 
 /// Says so if unlogged tables were emptied, and deletes the sealed files that were not used.
@@ -251,16 +251,25 @@ async fn prepare_subscriptions(
     Ok(if has_detached { Some(launch.last_checkpoint_lsn().await?) } else { None })
 }
 
-/// Commits the boot record and creates the data directory. Both run concurrently, unless a replica
-/// is to hand over its pages first.
+/// What goes into the data directory.
+struct Hydration<'a> {
+    directory: DataDirectory,
+    sealed: &'a mut Sealed,
+    kept_slots: Bytes,
+}
+
+/// Commits the boot record and creates the data directory.
+///
+/// Both run concurrently, with two exceptions. A replica hands over its pages only after the boot
+/// record. And unlogged tables stay sealed until the quorum has taken it, so that a start which
+/// waits for that can be given up.
 async fn append_and_hydrate(
     Compute { config, board, .. }: &Compute,
     leader: &Leader,
     boot: &Boot,
     local: &LocalDir,
-    mut directory: DataDirectory,
+    Hydration { mut directory, sealed, kept_slots }: Hydration<'_>,
     pages: &Arc<dyn PageSource>,
-    kept_slots: Bytes,
 ) -> anyhow::Result<Option<Mounted>> {
     let appending = async {
         let end_lsn = leader.append(boot.base_lsn, boot.checkpoint.bytes.clone().into()).await?;
@@ -273,16 +282,19 @@ async fn append_and_hydrate(
     };
 
     // Only a mount can take over the pages of a standby.
-    let is_wanted = config.hydrate != Hydrate::Eager && directory.warm_files.is_empty();
-    let Some(standby) = config.standby.as_ref().filter(|_| is_wanted) else {
-        return Ok(tokio::try_join!(
-            appending,
-            hydrate(config, board, local, directory, pages, Some(kept_slots))
-        )?
-        .1);
-    };
+    let is_wanted = config.hydrate != Hydrate::Eager && sealed.logged.is_empty();
+    let standby = config.standby.as_ref().filter(|_| is_wanted);
+    if standby.is_none() && sealed.unlogged_dir().is_none() {
+        sealed.take_into(&mut directory).await?;
+        let hydrating = hydrate(config, board, local, directory, pages, Some(kept_slots));
+        return Ok(tokio::try_join!(appending, hydrating)?.1);
+    }
 
     appending.await?;
+    sealed.take_into(&mut directory).await?;
+    let Some(standby) = standby else {
+        return hydrate(config, board, local, directory, pages, Some(kept_slots)).await;
+    };
     let mut taken = handover::ask(config, standby, boot.checkpoint.lsn, boot.checkpoint.end).await;
     match &mut taken {
         Ok(taken) => directory.warm_files = std::mem::take(&mut taken.files),

@@ -254,6 +254,10 @@ fn check_fuse(cluster: &Cluster) -> Outcome {
     if cluster.settings.hydrate == "eager" {
         return Outcome::Ok("not needed: computes fetch all pages before they start".into());
     }
+    // The trial needs a folder.
+    if cluster.disk().is_ok_and(|disk| disk.is_too_full_for_postgres()) {
+        return Outcome::Note("not checked, because the disk is full".into());
+    }
     let mounted = compute_ctl::fuse_available().and_then(|()| {
         let directory = local_dirs::reachable_by_postgres(cluster, "doctor")
             .map_err(|error| format!("{error:#}"))?;

@@ -10,7 +10,7 @@ use clap::Args;
 use node::directory::cluster::{Cluster, OBJECTS_DIR};
 use node::directory::{local_dirs, mistakes};
 use node::peers::joining::PLACE_FILE;
-use node::processes::{CLUSTER, Processes};
+use node::processes::{CLUSTER, Process, Processes};
 use node::supervisor::{cluster_deletion, computes};
 use serde_json::json;
 
@@ -48,8 +48,11 @@ impl Down {
         }
 
         let processes = Processes::new(&cluster.dir);
+        let running =
+            Vec::from_iter(processes.list().into_iter().filter(|process| process.running));
         if !self.processes.is_empty() {
             stop_some(&processes, &self.processes, options.json)?;
+            warn_of_losses(&cluster, &running);
             let stopped = self.processes.iter().filter_map(|id| processes.find(id));
             stopped.for_each(|process| computes::clean_up_after(&cluster, &process));
             return Ok(());
@@ -63,6 +66,7 @@ impl Down {
         if self.delete {
             return delete(&cluster, options.json);
         }
+        warn_of_losses(&cluster, &running);
         print_stopped(&cluster.dir, options)
     }
 
@@ -87,6 +91,15 @@ impl Down {
         }
         stop_all(&processes)?;
         print_stopped(&dir, options)
+    }
+}
+
+/// Names those of the processes that were `running` whose stop has lost unlogged tables.
+fn warn_of_losses(cluster: &Cluster, running: &[Process]) {
+    for Process { record, .. } in running {
+        if let Some(message) = computes::unlogged_loss(cluster, &record.id) {
+            warn(format_args!("{}: {message}", record.id));
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use control::endpoints::Endpoint as EndpointRecord;
 use serde::Serialize;
 use serde_json::json;
-use wire::problems::Problem;
+use wire::problems::{Problem, ProblemCode};
 
 use crate::cli::{Options, Session, print, print_json, print_table, warn, word};
 
@@ -99,17 +99,18 @@ impl Endpoint {
     }
 }
 
-/// What is wrong with `endpoint`, if it runs. The start has succeeded, so a failure to find out is
-/// only a warning.
+/// What is wrong with `endpoint` if it runs, and else what its stop has lost. The command has
+/// succeeded, so a failure to find out is only a warning.
 fn problems_of(session: &Session, endpoint: &EndpointRecord) -> Vec<Problem> {
-    if endpoint.connection_string.is_none() {
-        return Vec::new();
-    }
-
-    let ask = || {
+    let ask = || -> anyhow::Result<Vec<Problem>> {
         let path = format!("/v1/endpoints/{}/problems", in_url(&endpoint.branch)?);
         session.wait(session.api.get(&path, &[("replica", endpoint.replica.to_string())]))
     };
+    if endpoint.connection_string.is_none() {
+        let is_loss = |problem: &Problem| problem.code == ProblemCode::UnloggedEmptied;
+        return ask().into_iter().flatten().filter(is_loss).collect();
+    }
+
     ask().unwrap_or_else(|error| {
         warn(format!(
             "'varve status' tells whether the start left out a setting. Asking for that failed: \

@@ -101,6 +101,10 @@ problem_codes! {
             "the object store cannot confirm that this disk is not an old copy",
             "check the object store, and restart no safekeeper meanwhile. If the store was \
              restored from a copy, start each endpoint once, then restart the safekeepers in turn";
+        QuorumBehind = "quorum-behind":
+            "Postgres writes WAL faster than the safekeepers take it, so commits wait for seconds",
+            "check their disks and the network, or slow down \
+             [bulk writes](local-disk.md#bulk-writes)";
     }
 
     "Disk and object store" {
@@ -109,7 +113,8 @@ problem_codes! {
              is free",
             "[free space](operate.md#the-disk-is-full)";
         CacheFull = "cache-full":
-            "an endpoint has more pages that cannot be evicted than its cache may hold",
+            "an endpoint, running or stopped, has more pages that cannot be evicted than its \
+             share of the budget",
             "[see what they are](local-disk.md#what-cannot-be-evicted), or raise `cache_mib`";
         StatementsLimited = "statements-limited":
             "the disk is nearly full, so the sessions that have filled it cannot write large files",
@@ -250,8 +255,8 @@ problem_codes! {
              again",
             "restart the endpoint";
         UnloggedEmptied = "unlogged-emptied":
-            "the start has emptied the unlogged tables. Only `varve endpoint start` and `restart` \
-             report this",
+            "a start has emptied the unlogged tables, or a stop has lost them. Only the command \
+             that has started or stopped the endpoint reports this",
             "fill them again; they [outlast a clean stop](local-disk.md#warm-starts) on the same \
              host";
         IndexUnusable = "index-unusable":

@@ -131,8 +131,58 @@ async fn a_statement_that_fills_the_disk_fails_and_no_other_session_notices() {
         assert!(error.as_db_error().is_some(), "{error:?}");
         filler.batch_execute("SELECT 1").await.expect("its session goes on");
         other.batch_execute("INSERT INTO t VALUES (2)").await.expect("a commit");
+        drop(filler);
         eventually("the disk has room again", || cluster.problems() == "[]");
     }
+}
+
+#[test]
+fn a_bulk_load_waits_for_a_slow_quorum_and_that_is_named() {
+    let cluster = Cluster::start(&[]);
+    let url = cluster.url("main");
+    let load = "CREATE TABLE t AS SELECT repeat('x', 1900) || generate_series(1, 70000)";
+    let safekeepers =
+        ["safekeeper-1", "safekeeper-2"].map(|id| cluster.process(id)["pid"].as_i64());
+    let signal = |signal| {
+        for pid in safekeepers {
+            // SAFETY: a plain system call on a process that this test's cluster started.
+            unsafe { libc::kill(pid.expect("a process id") as i32, signal) };
+        }
+    };
+    let address = cluster.process(MAIN)["listen_http"].as_str().expect("an address").to_owned();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let metrics = async || reqwest::get(format!("http://{address}/metrics")).await?.text().await;
+
+    std::thread::scope(|scope| {
+        let loading = scope.spawn(|| query(&url, load));
+        let (mut is_named, mut is_slowed) = (false, false);
+        while !(is_named && is_slowed) {
+            assert!(!loading.is_finished(), "named: {is_named}, slowed down: {is_slowed}");
+            signal(libc::SIGSTOP);
+            std::thread::sleep(Duration::from_millis(600));
+            let metrics = runtime.block_on(metrics());
+            signal(libc::SIGCONT);
+            std::thread::sleep(Duration::from_millis(30));
+
+            let metrics = metrics.expect("metrics");
+            is_named |= metrics.contains("quorum-behind");
+            is_slowed |= !metrics.contains("varve_compute_backpressure_milliseconds 0\n");
+        }
+    });
+    eventually("the quorum has caught up", || cluster.problems() == "[]");
+}
+
+#[test]
+fn the_budget_counts_from_the_start_and_for_stopped_endpoints() {
+    let cluster = Cluster::start(&[]);
+    cluster.limit_caches(16);
+    cluster.varve(&["endpoint", "restart"]);
+    eventually("the cache is listed", || cluster.cache_figure(MAIN, "bytes") > 0);
+    assert!(cluster.cache_figure(MAIN, "limit_bytes") <= 16 << 20);
+
+    cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT generate_series(1, 600000)");
+    cluster.varve(&["endpoint", "stop"]);
+    eventually("its tables are named", || cluster.problems().contains("is stopped, and its"));
 }
 
 #[test]

@@ -103,6 +103,32 @@ fn damaged_pages_are_fetched_and_one_damaged_file_empties_all_unlogged_tables() 
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "0");
 }
 
+/// Hazard H-S29.
+#[test]
+fn a_stop_needs_no_pageserver_and_says_what_it_has_lost_without_a_quorum() {
+    let cluster = Cluster::start(&[]);
+    for sql in [TABLE, "VACUUM t", UNLOGGED] {
+        cluster.sql("main", sql);
+    }
+    // The free space map is then written, and local only in part.
+    cluster.restart_cold();
+    for sql in [MORE_ROWS, "INSERT INTO t SELECT * FROM t LIMIT 100", "CHECKPOINT"] {
+        cluster.sql("main", sql);
+    }
+
+    cluster.varve(&["down", "pageserver"]);
+    assert_eq!(cluster.json(&["endpoint", "stop"])["problems"].to_string(), "[]");
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", THROUGH_INDEX), "5000");
+
+    cluster.varve(&["down", "safekeeper-1", "safekeeper-2"]);
+    let stopped = cluster.json(&["endpoint", "stop"]);
+    assert_eq!(stopped["problems"][0]["code"], "unlogged-emptied", "{stopped}");
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", THROUGH_INDEX), "0");
+    assert_eq!(cluster.json(&["endpoint", "stop"])["problems"].to_string(), "[]");
+}
+
 /// Hazard H-S4. The old seal is what a host finds after another one has run the endpoint.
 #[test]
 fn a_seal_counts_only_while_the_log_ends_where_it_did() {

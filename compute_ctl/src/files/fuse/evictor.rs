@@ -166,8 +166,8 @@ impl Evictor {
             return self.problems.clear(ProblemCode::CacheFull, "");
         }
         let message = format!(
-            "{} MiB of its pages cannot be evicted, and its cache may take {} MiB: they belong to \
-             unlogged or temporary tables, to an index that is being built, or to a long \
+            "{} MiB of its pages cannot be evicted, and its share of the budget is {} MiB: they \
+             belong to unlogged or temporary tables, to an index that is being built, or to a long \
              transaction. Drop those tables, or give the node more disk and raise cache_mib",
             unevictable >> 20,
             allowed >> 20

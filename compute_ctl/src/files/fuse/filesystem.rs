@@ -16,6 +16,7 @@ use fuser::{
     ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen,
     ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
 };
+use futures::future::OptionFuture;
 use pagefs::{Inode, Object, ROOT, TABLESPACES_DIRECTORY, Tree, TreeError};
 use tokio::runtime::Handle;
 
@@ -498,12 +499,9 @@ impl Filesystem for PageFs {
         let is_logged = self.file(inode).is_ok_and(|file| file.is_logged());
         let (evictor, backpressure) = (self.evictor.clone(), self.backpressure.clone());
         self.runtime.spawn(async move {
-            if let Some(delay) = delay {
-                evictor.await_room(len.into(), is_logged, delay).await;
-            }
-            if let Some(turn) = turn {
-                backpressure.wait(turn, || evictor.disk()).await;
-            }
+            let room = delay.map(|delay| evictor.await_room(len.into(), is_logged, delay));
+            let quorum = turn.map(|turn| backpressure.wait(turn, || evictor.disk()));
+            tokio::join!(OptionFuture::from(room), OptionFuture::from(quorum));
             reply.written(len);
         });
     }

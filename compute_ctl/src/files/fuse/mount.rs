@@ -13,7 +13,7 @@ use rustix::process::geteuid;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
-use types::{FileTag, Lsn};
+use types::{FileTag, Fork, Lsn};
 use wire::compute::HandedFile;
 use wire::problems::Problems;
 
@@ -227,6 +227,23 @@ impl Mounted {
     /// reserve for that.
     pub async fn space_low(&self) {
         self.store.reserve.low().await;
+    }
+
+    /// Gives that reserve to a Postgres that is being stopped for lack of space. It needs some for
+    /// its last WAL and for the seal.
+    pub fn release_reserve(&self) {
+        if let Err(error) = self.store.reserve.release() {
+            tracing::warn!("the reserved space cannot be released: {error}");
+        }
+    }
+
+    /// Whether there are unlogged relations.
+    pub async fn has_unlogged(&self) -> bool {
+        let files = self.files.clone();
+        let is_init =
+            |path: &str| pagefs::parse(path).is_some_and(|(tag, _)| tag.fork == Fork::Init);
+        let looking = move || files.read().files().iter().any(|(path, _)| is_init(path));
+        spawn_blocking(looking).await.unwrap_or(true)
     }
 
     /// Files of pages in which anything was written since the mount. All of them are known once

@@ -79,20 +79,27 @@ impl Reserve {
     pub fn write_with_reserve(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         match write() {
             Err(error) if is_full(&error) => {
-                let reserve = self.reserve.lock().take();
-                if let Some(reserve) = reserve {
+                if self.release()? {
                     tracing::error!(
                         directory = %self.directory.display(),
                         "disk full: writes continue in the reserved space, and Postgres must stop"
                     );
-                    reserve.set_len(0)?;
-                    self.is_low.send_replace(true);
                 }
                 // Another thread may just have released the reserve.
                 write()
             }
             result => result,
         }
+    }
+
+    /// Gives the reserve away. Returns whether it was still there.
+    pub fn release(&self) -> io::Result<bool> {
+        // Other writers wait for this lock, and find the space free afterwards.
+        let mut locked = self.reserve.lock();
+        let Some(reserve) = locked.take() else { return Ok(false) };
+        reserve.set_len(0)?;
+        self.is_low.send_replace(true);
+        Ok(true)
     }
 
     /// Fails once the reserve is in use: what Postgres reserves for itself must not eat it.

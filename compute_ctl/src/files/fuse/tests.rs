@@ -100,7 +100,7 @@ impl<F: PageSource + Default + 'static> Setup<F> {
             backpressure: Default::default(),
             mountpoint: dir.path().join("mount"),
             cache_dir: dir.path().join("cache"),
-            cache: Arc::default(),
+            cache: Arc::new(Cache::new(u64::MAX)),
             uid: std::os::unix::fs::MetadataExt::uid(&own),
             gid: std::os::unix::fs::MetadataExt::gid(&own),
             kept_slots: None,

@@ -11,7 +11,8 @@ use node::directory::mistakes;
 use node::processes::Process;
 use node::processes::api_client::{ApiClient, CallError};
 use node::shared::state::SharedState;
-use planner::host::restarts;
+use node::supervisor::computes;
+use planner::host::{duties, restarts};
 use serde::{Deserialize, Serialize};
 use types::{EXIT_FENCED, NodeId};
 use wire::cache::ProcessCache;
@@ -33,7 +34,7 @@ pub struct MachineStatus {
     pub caches: Vec<ProcessCache>,
     /// What is wrong there.
     pub problems: Vec<ClusterProblem>,
-    /// What the starts of its computes have to tell, and what needs no attention afterwards.
+    /// What the starts and stops of its computes have to tell. It needs no attention afterwards.
     #[serde(default)]
     pub notices: Vec<ClusterProblem>,
 }
@@ -52,6 +53,8 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     findings.add_all(CONTROL_PLANE, mistakes::find(&state.cluster));
     let mut notices = Findings::default();
     check_computes(ask_computes(state, &processes).await, &mut findings, &mut notices);
+    check_stopped_computes(state, &processes, &mut notices);
+    check_seals(state, &mut findings);
 
     if let Some(reason) = state.catalog.trouble().await {
         let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
@@ -257,6 +260,39 @@ fn check_computes(
         }
 
         findings.add_all(&id, status.problems);
+    }
+}
+
+/// Notes the endpoints that have lost their unlogged tables when they last ran, which was here.
+fn check_stopped_computes(state: &SharedState, processes: &[Process], notices: &mut Findings) {
+    let view = state.node.view();
+    let ran_here_last = |id: &str| {
+        let catalog = view.catalog.as_ref()?;
+        let branch = catalog.branch(&EndpointKind::of_process(id)?.1).ok()?;
+        duties::owner_of_seal(catalog, view.own_id, branch.timeline_id).map(drop)
+    };
+    for Process { record, .. } in processes.iter().filter(|process| !process.running) {
+        if ran_here_last(&record.id).is_some()
+            && let Some(message) = computes::unlogged_loss(&state.cluster, &record.id)
+        {
+            notices.add(&record.id, ProblemCode::UnloggedEmptied, "", message);
+        }
+    }
+}
+
+/// Reports stopped endpoints whose unlogged tables take more than the whole budget.
+fn check_seals(state: &SharedState, findings: &mut Findings) {
+    let Ok(budget) = state.cluster.budget() else { return };
+    for ProcessCache { process, running, status, .. } in state.caches.lock().iter() {
+        if !running && status.unevictable_bytes > budget.0 {
+            let message = format!(
+                "it is stopped, and its unlogged tables take {} MiB of a budget of {} MiB. Start \
+                 it and drop them, or give the node more disk and raise cache_mib",
+                status.unevictable_bytes >> 20,
+                budget.0 >> 20
+            );
+            findings.add(process, ProblemCode::CacheFull, "", message);
+        }
     }
 }
 

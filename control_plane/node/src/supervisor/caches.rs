@@ -100,15 +100,16 @@ async fn round(
         let endpoints = local_dirs::of_endpoints(&shared.cluster)?;
         caches.seals = find_seals(&endpoints, &shared.node.view(), &caches);
 
-        let shares = share_out(shared.cluster.budget()?.0, &endpoints, &mut caches)?;
+        let budget = shared.cluster.budget()?.0;
+        let shares = share_out(budget, &endpoints, &mut caches)?;
         copies.lock().share = shares.get(PAGESERVER).copied();
         // A share for a cache that was taken for empty would evict what it has, or is about to take
-        // over from a seal. The free space of the disk limits it until the next round.
+        // over from a seal. The whole budget limits it until the next round.
         let with_share = |record: ProcessRecord| {
             let status = &caches.running[&record.id];
             let is_counted =
                 status.bytes > 0 || (record.role == Role::Pageserver && status.limit_bytes > 0);
-            (if is_counted { shares[&record.id] } else { u64::MAX }, record)
+            (if is_counted { shares[&record.id] } else { budget }, record)
         };
         let shares = Vec::from_iter(records.into_iter().map(with_share));
         Ok((caches, shares))

@@ -125,6 +125,7 @@ async fn spawn_compute(
         seal_dir: (kind == EndpointKind::Primary && !branch.ephemeral)
             .then(|| local_dirs::of_seal(cluster, branch.timeline_id))
             .transpose()?,
+        cache_bytes: Some(cluster.budget()?.0),
         postgres_dir,
         postgres_user: settings.postgres_user,
         superuser: compute_ctl::Config::default_superuser(),
@@ -198,6 +199,11 @@ pub async fn await_ready(
 pub async fn stop(state: &SharedState, id: &str) -> Result<(), ApiError> {
     let (processes, id) = (state.processes.clone(), id.to_owned());
     blocking::run(move || processes.stop(&id, STOP_TIMEOUT)).await
+}
+
+/// The warning for whoever has stopped the compute `id`, if that has lost its unlogged tables.
+pub fn unlogged_loss(cluster: &Cluster, id: &str) -> Option<String> {
+    Notes::in_dir(cluster.process_dir(id)).unlogged_loss()
 }
 
 /// Ends the compute `id` at once; committed data stays. The signal comes before any write, since

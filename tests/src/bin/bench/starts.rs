@@ -80,7 +80,9 @@ pub fn requests(bench: &Bench) {
         if is_cold {
             std::fs::remove_dir_all(cluster.seal_of_main()).expect("a seal");
             std::fs::remove_dir_all(cluster.dir.join("pageserver/data/layers")).expect("copies");
-            cluster.crash("pageserver");
+            // Repeated crashes would be reported, and delay its next start.
+            cluster.varve(&["down", "pageserver"]);
+            std::fs::remove_file(cluster.dir.join("run/pageserver.stopped")).expect("a mark");
             eventually("the pageserver is back", || cluster.problems() == "[]");
         }
 

@@ -320,7 +320,7 @@ async fn stock_postgres_runs_on_a_mount() {
         backpressure: Default::default(),
         mountpoint: mountpoint.clone(),
         cache_dir: dir.path().join("cache"),
-        cache: Arc::default(),
+        cache: Arc::new(Cache::new(u64::MAX)),
         uid: owner.uid,
         gid: owner.gid,
         kept_slots: None,
