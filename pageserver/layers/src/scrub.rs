@@ -67,7 +67,7 @@ impl Scrubber {
                 Origin::Branch { ancestor, .. } => Some(ancestor),
                 Origin::Root { .. } => None,
             },
-            start_lsn: content.head.base.lsn(),
+            start_lsn: content.head.origin.lsn(),
             attributes: content.attributes,
         }))
     }

@@ -231,6 +231,9 @@ async fn a_slow_child_inherits_no_page_of_a_dropped_file() {
 
     until("it has inherited", || child.ancestor().is_none()).await;
     assert!(child.versions(&[(page(0), Lsn::INVALID)], end).await.unwrap()[0].is_empty());
+
+    let inventory = site.storage.scrubber().inventory(child.id()).await.unwrap().unwrap();
+    assert_eq!(inventory.start_lsn, end, "a scrub expects no WAL from before the branch point");
 }
 
 /// A database that changes without growing. Prints the figures of `docs/performance.md`.
