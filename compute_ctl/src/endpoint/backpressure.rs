@@ -100,12 +100,13 @@ impl State {
 }
 
 impl Backpressure {
-    /// Postgres has flushed its WAL up to `lsn`.
+    /// Postgres has flushed its WAL up to `lsn`. That falls if the last record proves incomplete.
     pub fn note_flushed(&self, lsn: Lsn) {
         let (mut state, now) = (self.0.lock(), Instant::now());
         state.flush_lsn = lsn;
+        state.marks.retain(|(flushed, _)| *flushed <= lsn);
         let is_due = state.marks.back().is_none_or(|(_, at)| now >= *at + MARK_INTERVAL);
-        if is_due && state.marks.len() < MARKS_MAX {
+        if is_due && state.lag() > 0 && state.marks.len() < MARKS_MAX {
             state.marks.push_back((lsn, now));
         }
     }
@@ -130,7 +131,6 @@ impl Backpressure {
     pub fn problem(&self) -> Option<Problem> {
         let state = self.0.lock();
         let waited = state.marks.front()?.1.elapsed();
-        // A record that Postgres has flushed in part waits for its rest, and not for the quorum.
         (waited >= WAIT_MAX && state.lag() >= FLOW_BYTES).then(|| Problem {
             code: ProblemCode::QuorumBehind.as_str().into(),
             subject: String::new(),
@@ -227,7 +227,9 @@ mod tests {
 
         sleep(WAIT_MAX).await;
         assert!(backpressure.problem().unwrap().message.contains("is 30 MiB ahead"));
-        backpressure.note_committed(Lsn(130 * MIB - 8192));
+        backpressure.note_committed(Lsn(110 * MIB));
+        backpressure.note_flushed(Lsn(110 * MIB));
+        sleep(WAIT_MAX).await;
         assert_eq!(backpressure.problem(), None);
     }
 

@@ -25,6 +25,8 @@ pub struct Board {
     proposer: Mutex<Option<(watch::Receiver<Term>, watch::Receiver<Lsn>)>>,
     /// Why there is no quorum, while there is none. The proposer writes it.
     pub waiting: watch::Sender<Option<String>>,
+    /// Whether the proposer has connected to Postgres.
+    pub has_connected: watch::Sender<bool>,
     /// When the last part of the start ended.
     last_step: Mutex<Instant>,
     /// What needs an operator's attention.
@@ -61,6 +63,7 @@ impl Board {
             status: watch::Sender::new(status),
             proposer: Mutex::new(None),
             waiting: watch::Sender::new(None),
+            has_connected: watch::Sender::new(false),
             last_step: Mutex::new(Instant::now()),
             problems: Problems::default(),
             cache: Arc::new(Cache::new(config.cache_bytes.unwrap_or(u64::MAX))),

@@ -71,6 +71,11 @@ pub async fn write(
     Ok(storing.await??)
 }
 
+/// Whether `dir` has a seal.
+pub fn exists(dir: &Path) -> bool {
+    dir.join(SEAL).exists()
+}
+
 /// The seal that a start has found, before it is compared with the branch.
 pub struct Found {
     seal: anyhow::Result<Seal>,

@@ -95,6 +95,8 @@ pub struct Config {
     pub problems: Problems,
     /// Is told how far Postgres and the quorum have come.
     pub backpressure: Arc<Backpressure>,
+    /// Becomes `true` with the first connection to Postgres.
+    pub has_connected: watch::Sender<bool>,
 }
 
 /// Why WAL cannot be written.

@@ -78,6 +78,7 @@ pub struct Standby {
     background: Background,
     problems: Problems,
     backpressure: Arc<Backpressure>,
+    has_connected: watch::Sender<bool>,
     spill_dir: PathBuf,
     /// The newest WAL, with the end of the log.
     window: Window,
@@ -105,6 +106,7 @@ impl Standby {
             background,
             problems: config.problems.clone(),
             backpressure: config.backpressure.clone(),
+            has_connected: config.has_connected.clone(),
             spill_dir: config.spill_dir.clone(),
             window: Window::new(Lsn::INVALID, Spill::new(config.spill_dir.clone())),
             commit_lsn: Lsn::INVALID,
@@ -195,6 +197,7 @@ impl Standby {
         match outcome {
             Ok(source) => {
                 self.problems.clear(ProblemCode::PostgresStream, "");
+                self.has_connected.send_replace(true);
                 stream.source = Some(source);
                 stream.repeats = REPEATS;
                 stream.feedback = None;
@@ -230,8 +233,11 @@ impl Standby {
         let stream = self.stream.as_mut()?;
         match message.and_then(|message| message.map(FromSender::decode).transpose()) {
             Ok(Some(FromSender::Wal { start, end_lsn, wal })) => {
-                self.backpressure.note_flushed(end_lsn);
-                return self.on_wal(start, wal);
+                let has_all = start.0 + wal.len() as u64 >= end_lsn.0;
+                let new_end = self.on_wal(start, wal);
+                // A record that Postgres has flushed in part does not wait for the quorum.
+                self.backpressure.note_flushed(if has_all { self.window.end() } else { end_lsn });
+                return new_end;
             }
             Ok(Some(FromSender::Keepalive { reply, .. })) => {
                 if reply {

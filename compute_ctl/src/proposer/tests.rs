@@ -261,6 +261,7 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
         time_limit: Some(Duration::from_secs(20)),
         spill_dir: std::env::temp_dir(),
         backpressure: Default::default(),
+        has_connected: Default::default(),
         waiting: None,
         problems: Problems::default(),
     };

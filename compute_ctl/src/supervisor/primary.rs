@@ -4,6 +4,7 @@
 use std::future::pending;
 use std::pin::{Pin, pin};
 use std::process::ExitStatus;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
@@ -38,6 +39,10 @@ use crate::supervisor::epilogue;
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time allowed for each part of the epilogue, which is not worth a longer wait.
 const EPILOGUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed, once a stop is requested, for a start that has unlogged tables to complete.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for the proposer's first connection to a Postgres that is to be stopped.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for a crashing Postgres to exit after its connection was lost.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for storing the working set at a stop.
@@ -81,18 +86,41 @@ async fn elect(config: &Config, board: &Board) -> anyhow::Result<Leader> {
         waiting: Some(board.waiting.clone()),
         problems: board.problems.clone(),
         backpressure: board.backpressure.clone(),
+        has_connected: board.has_connected.clone(),
     };
     Ok(proposer::elect(config).await?)
+}
+
+/// Starts Postgres, unless a stop is requested first. No client has used it then, so there is
+/// nothing to stop cleanly, except that only a clean stop keeps unlogged tables.
+async fn start_unless_stopped(
+    compute: &mut Compute,
+    leader: &Leader,
+    local: LocalDir,
+) -> anyhow::Result<Option<Started>> {
+    let (stop, has_unlogged) = (compute.stop.clone(), AtomicBool::new(false));
+    let giving_up = async {
+        stop.cancelled().await;
+        if has_unlogged.load(Relaxed) {
+            sleep(START_TIMEOUT).await;
+        }
+    };
+    let outcome = tokio::select! {
+        started = start(compute, leader, local, &has_unlogged) => started.map(Some),
+        () = giving_up => Ok(None),
+    };
+
+    let is_sealed = || compute.config.seal_dir.as_deref().is_some_and(seal::exists);
+    if !matches!(outcome, Ok(Some(_))) && has_unlogged.load(Relaxed) && !is_sealed() {
+        Notes::of(&compute.config).keep_unlogged_loss("its start was not completed");
+    }
+    outcome
 }
 
 /// Starts Postgres, and returns when it has ended.
 async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyhow::Result<()> {
     let stop = compute.stop.clone();
-    let started = tokio::select! {
-        started = start(compute, leader, local) => started?,
-        // No client has used Postgres yet: there is nothing to stop cleanly.
-        () = stop.cancelled() => return Ok(()),
-    };
+    let Some(started) = start_unless_stopped(compute, leader, local).await? else { return Ok(()) };
 
     let (compute, postmaster) = (&*compute, compute.postmaster());
     let stopping = CancellationToken::new();
@@ -144,11 +172,34 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         }
     };
 
+    stop_cleanly(compute, leader, &started, streaming, &stopping, &mut working_set, reason).await
+}
+
+/// Stops Postgres, whose WAL `streaming` reads. If there is a `reason`, that is the error.
+async fn stop_cleanly(
+    compute: &Compute,
+    leader: &Leader,
+    started: &Started,
+    mut streaming: Pin<&mut impl Future<Output = Result<Lsn, ProposerError>>>,
+    stopping: &CancellationToken,
+    working_set: &mut WorkingSet,
+    reason: Option<&'static str>,
+) -> anyhow::Result<()> {
     tracing::info!(reason, "stopping postgres");
     compute.board.update(|status| {
         status.state = State::Stopping;
         status.reason = reason.map(str::to_owned);
     });
+
+    // A Postgres that is stopping accepts no connection, and its last WAL would not be read.
+    let mut has_connected = compute.board.has_connected.subscribe();
+    tokio::select! {
+        biased;
+        _ = timeout(CONNECT_TIMEOUT, has_connected.wait_for(|has| *has)) => {}
+        outcome = &mut streaming => bail!("the WAL stream from postgres ended: {outcome:?}"),
+    }
+
+    let postmaster = compute.postmaster();
     stopping.cancel();
     if let (Some(mount), Some(_)) = (&compute.mount, reason) {
         mount.release_reserve();
@@ -157,7 +208,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
 
     let storing = async {
         if let Some(mount) = compute.mount.as_ref().filter(|_| !compute.config.ephemeral) {
-            working_set::store(mount, &started.page_client, &mut working_set).await;
+            working_set::store(mount, &started.page_client, working_set).await;
         }
     };
     let (status, _) = tokio::join!(
@@ -165,7 +216,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         timeout(WORKING_SET_TIMEOUT, storing)
     );
     match status {
-        Ok(Ok(status)) => finish(compute, leader, &started, status).await?,
+        Ok(Ok(status)) => finish(compute, leader, started, status).await?,
         Ok(Err(error)) => {
             note_unclean_stop(compute, &format!("{error:#}")).await;
             return Err(error);

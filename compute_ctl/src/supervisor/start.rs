@@ -18,6 +18,7 @@
 //! The election comes before this (`primary`). The management API shows how long each part took.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
@@ -79,10 +80,12 @@ pub struct Started {
 }
 
 /// Runs all steps of the start. `leader` has won the election, and `local` is empty.
+/// `has_unlogged` is set before unlogged tables are taken from a seal.
 pub async fn start(
     compute: &mut Compute,
     leader: &Leader,
     local: LocalDir,
+    has_unlogged: &AtomicBool,
 ) -> anyhow::Result<Started> {
     let (config, board) = (&compute.config, &*compute.board);
 
@@ -119,6 +122,7 @@ pub async fn start(
     let notes = Notes::of(config);
     notes.forget_unlogged_loss();
     let mut sealed = check_seal(config, board, found, &snapshot).await?;
+    has_unlogged.store(sealed.unlogged_dir().is_some(), Relaxed);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =
         Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;

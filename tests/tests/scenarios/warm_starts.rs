@@ -129,6 +129,24 @@ fn a_stop_needs_no_pageserver_and_says_what_it_has_lost_without_a_quorum() {
     assert_eq!(cluster.json(&["endpoint", "stop"])["problems"].to_string(), "[]");
 }
 
+#[test]
+fn a_stop_during_a_start_keeps_the_unlogged_tables() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
+    let seal = cluster.seal_of_main().join("seal");
+    cluster.varve(&["endpoint", "stop"]);
+
+    std::thread::scope(|scope| {
+        let starting = scope.spawn(|| cluster.output(&["endpoint", "start"]));
+        while seal.exists() && !starting.is_finished() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        cluster.varve(&["down", MAIN]);
+    });
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "1");
+}
+
 /// Hazard H-S4. The old seal is what a host finds after another one has run the endpoint.
 #[test]
 fn a_seal_counts_only_while_the_log_ends_where_it_did() {
