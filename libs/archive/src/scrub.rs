@@ -57,7 +57,7 @@ impl Archive {
             }
             Ok(()) | Err(ArchiveError::Expired { .. }) => Verdict::Intact,
             Err(error) if error.is_not_found() => {
-                Verdict::Damaged("it is missing; the name of its object begins with this".into())
+                Verdict::Damaged("it is missing: no object has a name that begins so".into())
             }
             Err(ArchiveError::Damaged { what, .. }) => Verdict::Damaged(what),
             Err(error @ ArchiveError::Differs { .. }) => Verdict::Damaged(error.to_string()),

@@ -184,6 +184,11 @@ impl Layer {
         self.damaged_parts().values().cloned().collect()
     }
 
+    /// Forgets that damage, because all of the object has been read intact.
+    pub fn forget_damage(&self) {
+        self.damaged_parts().clear();
+    }
+
     /// Remembers whether the object store could return the part at `offset`, which holds `span`.
     /// Damage can go away: an operator may replace the object with a good copy.
     fn note_outcome(&self, offset: u64, span: Span, error: Option<&StorageError>) {

@@ -25,7 +25,7 @@ use crate::manifest::sequence::{self, ManifestSequence};
 use crate::manifest::stored::Manifest;
 use crate::manifest::{Content, Origin, rules};
 use crate::timeline::Timeline;
-use crate::{Materialize, Scrubber, StorageConfig, StorageError};
+use crate::{Materialize, Scrubber, StorageConfig, StorageError, StoredLayer};
 
 /// How often memory is shared out again and timelines are checked for old unwritten changes.
 const TICK: Duration = Duration::from_secs(1);
@@ -130,6 +130,12 @@ impl Storage {
             .into_iter()
             .filter_map(|name| name.parse().ok())
             .collect())
+    }
+
+    /// Forgets the damage that reads have met in a layer which a scrub has since found intact.
+    pub fn forget_damage(&self, layer: &StoredLayer) {
+        let Some(timeline) = self.open_one(layer.timeline) else { return };
+        timeline.files().layers.get(&layer.meta.name).inspect(|layer| layer.forget_damage());
     }
 
     /// What checks and repairs the objects of all timelines.

@@ -273,7 +273,7 @@ impl Monitor {
             found.push(Symptom { code: ProblemCode::IngestWaiting, tolerance: TIMEOUT, message });
         } else if ingest_lags {
             let why = observation.copy_progress.map_or_else(
-                || "it is busy: it needs more CPU, or fewer writes".to_owned(),
+                || "It waits for the object store, or needs more CPU or fewer writes".to_owned(),
                 |CopyProgress { pages_done, pages_total, .. }| {
                     format!(
                         "the files of a database are being copied, {pages_done} of {pages_total} \

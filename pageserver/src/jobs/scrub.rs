@@ -24,6 +24,8 @@ use crate::timelines::Timelines;
 
 /// The delay between two checks for work.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
+/// A scrub at full speed stands still if it checks no object for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a running scrub saves its progress.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often damaged objects are read again, which may have been restored or have expired, and
@@ -64,7 +66,22 @@ pub async fn run(timelines: Arc<Timelines>, catalog: Option<CatalogChecks>) {
             job.report();
             sleep(backoff.next_delay().max(STEP_INTERVAL)).await;
         };
-        tokio::select! { biased; () = context.scrub.has_begun.notified() => {}, () = work => {} }
+        tokio::select! {
+            biased;
+            () = context.scrub.has_begun.notified() => {}
+            () = work => {}
+            () = watch_for_stall(progress) => {}
+        }
+    }
+}
+
+/// Tells the operator who waits for a scrub when it stands still. A store that hangs gives no error
+/// for minutes. Never returns.
+async fn watch_for_stall(progress: &Mutex<Progress>) {
+    loop {
+        let objects = progress.lock().scrub.objects;
+        sleep(STALL_TIMEOUT).await;
+        progress.lock().note_stall(objects);
     }
 }
 

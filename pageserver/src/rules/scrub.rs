@@ -57,6 +57,15 @@ impl Progress {
         self.position = position;
     }
 
+    /// Notes trouble if a scrub at full speed is still at the `objects` of a while ago.
+    pub fn note_stall(&mut self, objects: u64) {
+        let scrub = &mut self.scrub;
+        if scrub.is_running && scrub.is_requested && scrub.objects == objects {
+            let why = "it waits for the object store, or repairs a layer from the archived WAL";
+            scrub.trouble.get_or_insert_with(|| why.into());
+        }
+    }
+
     /// Replaces what is known about an object.
     pub fn note(&mut self, (timeline_id, object): &Position, verdict: Verdict) {
         self.scrub.damaged.retain(|damage| damage.object != *object);
@@ -81,7 +90,8 @@ impl Progress {
     }
 
     /// Ends the running scrub. `now` is in seconds since 1970.
-    pub const fn finish(&mut self, age: u64, now: u64) {
+    pub fn finish(&mut self, age: u64, now: u64) {
+        self.scrub.trouble = None;
         self.scrub.is_running = false;
         self.scrub.total_bytes = self.scrub.bytes;
         self.scrub.finished_at = Some(now);
@@ -141,6 +151,18 @@ mod tests {
         }
         let objects = progress.scrub.damaged.iter().map(|damage| damage.object.as_str());
         assert_eq!(Vec::from_iter(objects), ["manifests/7"]);
+    }
+
+    #[test]
+    fn a_requested_scrub_that_stands_still_has_trouble_until_it_advances() {
+        let mut progress = Progress::default();
+        progress.begin(true);
+        progress.note_stall(0);
+        assert!(progress.scrub.trouble.is_some());
+
+        progress.advance(at("a"), Checked { bytes: 1, verdict: Verdict::Intact });
+        progress.note_stall(0);
+        assert_eq!(progress.scrub.trouble, None);
     }
 
     #[test]

@@ -414,7 +414,7 @@ mod tests {
             decode(text.replace("host1", "host2").as_bytes())
                 .unwrap_err()
                 .to_string()
-                .contains("damaged")
+                .contains("does not match its checksum")
         );
         assert!(
             decode(format!("3{}", &text[1..]).as_bytes())

@@ -177,7 +177,13 @@ impl Objects {
                 Ok(Checked { verdict: Verdict::Repaired(what), ..checked })
             }
             Item::Broken(what) => Ok(Checked { bytes: 0, verdict: Verdict::Damaged(what.clone()) }),
-            Item::Layer(layer) => Ok(context.storage.scrubber().scrub(layer).await?),
+            Item::Layer(layer) => {
+                let checked = context.storage.scrubber().scrub(layer).await?;
+                if !matches!(checked.verdict, Verdict::Damaged(_)) {
+                    context.storage.forget_damage(layer);
+                }
+                Ok(checked)
+            }
             Item::Segment(segment) => Ok(context.archive.scrub(*segment).await?),
         }
     }
