@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use harness::{Cluster, Disk, Hosts, SlowStore, disk_bytes, eventually, in_own_network};
+use serde_json::Value;
 
 const MAIN: &str = "endpoint-main";
 /// About 10 MB.
@@ -229,12 +230,35 @@ fn a_stopped_endpoint_returns_to_its_seal_under_a_new_name_and_a_drain_flushes_f
         hosts.varve(home % 3 + 1, &["branch", "rename", "dev", "test"]);
         assert_eq!(sql("test", "TABLE u"), "1");
 
+        let safekeepers = |signal| {
+            for host in 1..=2 {
+                let record =
+                    std::fs::read(hosts.dir(host).join(format!("run/safekeeper-{host}.json")));
+                let record: Value = serde_json::from_slice(&record.expect("a file")).expect("JSON");
+                // SAFETY: a plain system call on a process that this test's cluster started.
+                unsafe { libc::kill(record["pid"].as_i64().expect("a process id") as i32, signal) };
+            }
+        };
+        safekeepers(libc::SIGSTOP);
+        let stopped = hosts.varve(1, &["endpoint", "stop", "test", "--json"]);
+        safekeepers(libc::SIGCONT);
+        assert!(stopped.contains("unlogged-emptied"), "{stopped}");
+
         sql("main", TABLE);
         let drained = hosts.host_of("pageserver");
         let name = format!("n{drained}");
         hosts.varve(1, &["node", "drain", &name]);
         assert!(hosts.log(drained).contains("the pageserver has flushed"));
         assert_eq!(sql("main", "SELECT count(*) FROM t"), "30000");
+        hosts.varve(1, &["node", "resume", &name]);
+
+        sql("main", "CREATE UNLOGGED TABLE u AS SELECT 2");
+        let name = format!("n{}", hosts.host_of(MAIN));
+        hosts.varve(1, &["endpoint", "stop"]);
+        hosts.varve(1, &["node", "drain", &name]);
+        eventually("all know of the drain", || hosts.varve(1, &["status"]).contains("drained"));
+        hosts.varve(1, &["node", "resume", &name]);
+        assert_eq!(sql("main", "TABLE u"), "2");
     });
 }
 

@@ -14,6 +14,7 @@ use catalog::MAIN;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
+use catalog::roster::NodeState;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
 use node::supervisor::computes;
@@ -91,6 +92,12 @@ async fn place_if_needed(
     has_stopped_it: bool,
 ) -> Result<Branch, ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    // The node that has its unlogged tables may have been resumed a moment ago.
+    let roster = &state.node.roster;
+    let is_drained = |id| roster.get().node(id).is_some_and(|node| node.state != NodeState::Active);
+    if branch.placement(kind).last_node_id.is_some_and(is_drained) {
+        let _ = roster.refresh().await;
+    }
     state.update_view().await;
     let (view, placement, id) = (state.node.view(), branch.placement(kind), kind.process_id(name));
 

@@ -53,7 +53,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     findings.add_all(CONTROL_PLANE, mistakes::find(&state.cluster));
     let mut notices = Findings::default();
     check_computes(ask_computes(state, &processes).await, &mut findings, &mut notices);
-    check_stopped_computes(state, &processes, &mut notices);
+    check_stopped_computes(state, &mut notices);
     check_seals(state, &mut findings);
 
     if let Some(reason) = state.catalog.trouble().await {
@@ -264,18 +264,22 @@ fn check_computes(
 }
 
 /// Notes the endpoints that have lost their unlogged tables when they last ran, which was here.
-fn check_stopped_computes(state: &SharedState, processes: &[Process], notices: &mut Findings) {
+fn check_stopped_computes(state: &SharedState, notices: &mut Findings) {
     let view = state.node.view();
     let ran_here_last = |id: &str| {
         let catalog = view.catalog.as_ref()?;
         let branch = catalog.branch(&EndpointKind::of_process(id)?.1).ok()?;
         duties::owner_of_seal(catalog, view.own_id, branch.timeline_id).map(drop)
     };
-    for Process { record, .. } in processes.iter().filter(|process| !process.running) {
-        if ran_here_last(&record.id).is_some()
-            && let Some(message) = computes::unlogged_loss(&state.cluster, &record.id)
+
+    // Among several nodes a stopped endpoint soon has no record, but its directory stays.
+    let entries = std::fs::read_dir(&state.cluster.dir).into_iter().flatten().flatten();
+    for id in entries.filter_map(|entry| entry.file_name().into_string().ok()) {
+        if ran_here_last(&id).is_some()
+            && let Some(message) = computes::unlogged_loss(&state.cluster, &id)
+            && !state.processes.is_running(&id)
         {
-            notices.add(&record.id, ProblemCode::UnloggedEmptied, "", message);
+            notices.add(&id, ProblemCode::UnloggedEmptied, "", message);
         }
     }
 }
