@@ -177,8 +177,14 @@ fn the_budget_counts_from_the_start_and_for_stopped_endpoints() {
     let cluster = Cluster::start(&[]);
     cluster.limit_caches(16);
     cluster.varve(&["endpoint", "restart"]);
-    eventually("the cache is listed", || cluster.cache_figure(MAIN, "bytes") > 0);
-    assert!(cluster.cache_figure(MAIN, "limit_bytes") <= 16 << 20);
+    // Status may still show the last compute.
+    let address = cluster.process(MAIN)["listen_http"].as_str().expect("an address").to_owned();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let metrics = async { reqwest::get(format!("http://{address}/metrics")).await?.text().await };
+    let metrics = runtime.block_on(metrics).expect("metrics");
+    let limit =
+        metrics.lines().find_map(|line| line.strip_prefix("varve_compute_cache_limit_bytes "));
+    assert!(limit.expect("a limit").parse::<u64>().expect("a number") <= 16 << 20, "{metrics}");
 
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT generate_series(1, 600000)");
     cluster.varve(&["endpoint", "stop"]);
