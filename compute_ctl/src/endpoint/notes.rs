@@ -71,7 +71,7 @@ impl Notes {
         self.remove(INHERITED_SUBSCRIPTIONS);
     }
 
-    /// The warning for whoever has stopped the endpoint, if that has lost its unlogged tables.
+    /// The warning to print if the last stop has lost the unlogged tables.
     pub fn unlogged_loss(&self) -> Option<String> {
         let why = self.read(UNLOGGED_LOSS)?;
         Some(format!(

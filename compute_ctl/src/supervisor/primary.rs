@@ -363,7 +363,7 @@ async fn seal_pages(
     writing.await.context("its pages could not be sealed")
 }
 
-/// Logs why a stop is not clean. If that costs unlogged tables, whoever has asked for it is told.
+/// Logs why a stop is not clean. If that costs unlogged tables, leaves a note for the command.
 async fn note_unclean_stop(compute: &Compute, why: &str) {
     tracing::warn!(
         "nothing committed is lost, but the next start is like one after a crash: {why}"

@@ -201,7 +201,7 @@ pub async fn stop(state: &SharedState, id: &str) -> Result<(), ApiError> {
     blocking::run(move || processes.stop(&id, STOP_TIMEOUT)).await
 }
 
-/// The warning for whoever has stopped the compute `id`, if that has lost its unlogged tables.
+/// The warning to print if the last stop of the compute `id` has lost its unlogged tables.
 pub fn unlogged_loss(cluster: &Cluster, id: &str) -> Option<String> {
     Notes::in_dir(cluster.process_dir(id)).unlogged_loss()
 }
