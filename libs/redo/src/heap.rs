@@ -116,6 +116,7 @@ pub fn add_tuple(
     let tuple = &mut page[range.clone()];
     tuple.put_u32(XMIN, xmin)?;
     tuple.put_u32(XMAX, xmax)?;
+    tuple.put_u32(COMMAND_ID, 0)?;
     tuple.put(CTID, &tid(block, number))?;
     tuple.put_u16(INFOMASK2, header.infomask2)?;
     tuple.put_u16(INFOMASK, header.infomask & !COMBOCID)?;

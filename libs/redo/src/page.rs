@@ -218,8 +218,8 @@ pub fn item_mut(page: &mut Page, number: usize) -> Result<&mut [u8], Fault> {
     Ok(&mut page[range])
 }
 
-/// Makes room for an item of `size` bytes as number `number`, and says where its bytes go. They are
-/// zero, as is the padding after them.
+/// Makes room for an item of `size` bytes as number `number`, and says where its bytes go. The
+/// caller must write all of them. The padding after them is zero.
 pub fn reserve_item(
     page: &mut Page,
     number: usize,
@@ -255,7 +255,9 @@ pub fn reserve_item(
 
     set_header(page, LOWER, lower);
     set_header(page, UPPER, upper);
-    page[upper..bounds.upper].fill(0);
+    if let Some(padded) = page[upper..bounds.upper].last_chunk_mut::<8>() {
+        *padded = [0; 8];
+    }
     set_item_id(page, number, ItemId { offset: upper, state: ItemState::Normal, length: size })?;
     Ok(upper..upper + size)
 }
