@@ -40,8 +40,8 @@ const DEADLINE_UNREACHABLE: Duration = Duration::from_secs(5);
 /// Delay before the first retry. It doubles up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_millis(5);
 const DELAY_MAX: Duration = Duration::from_secs(1);
-/// Two, so that a large answer on one does not hold up a single page on the other.
-const CONNECTIONS: usize = 2;
+/// A question for more pages than this is one of a scan or a prefetch.
+const FEW_PAGES: usize = 4;
 
 /// Why there are no pages.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -126,11 +126,14 @@ pub trait PageSource: Send + Sync {
 /// A pageserver client that retries, over a small pool of connections. Dropping it closes them.
 pub struct PageClient {
     pageserver: Arc<Destination>,
-    connections: Vec<Connection>,
+    /// For all but scans, so that a single page never waits behind a large answer.
+    foreground: Connection,
+    /// Scans take these in turn. The pageserver answers each connection on one core at a time.
+    scans: [Connection; 2],
     /// For comparisons and working sets. No query waits behind those, and a pageserver of an
     /// earlier version ends a connection on which it gets them. Opened when it is first needed.
     background: OnceLock<Connection>,
-    /// Counts questions, which take the connections in turn.
+    /// Counts the questions of scans.
     next: AtomicUsize,
 }
 
@@ -155,10 +158,11 @@ impl PageClient {
     }
 
     fn start(pageserver: Arc<Destination>) -> Arc<PageClient> {
-        let connections = (0..CONNECTIONS).map(|_| Connection::start(pageserver.clone())).collect();
+        let connect = || Connection::start(pageserver.clone());
         Arc::new(PageClient {
+            foreground: connect(),
+            scans: [connect(), connect()],
             pageserver,
-            connections,
             background: OnceLock::new(),
             next: AtomicUsize::new(0),
         })
@@ -202,9 +206,11 @@ impl PageClient {
             | Question::WorkingSet => {
                 self.background.get_or_init(|| Connection::start(self.pageserver.clone()))
             }
+            Question::Pages { blocks, .. } if blocks.len() > FEW_PAGES => {
+                &self.scans[self.next.fetch_add(1, Ordering::Relaxed) % self.scans.len()]
+            }
             Question::Pages { .. } | Question::Snapshot { .. } | Question::KeepSlots(_) => {
-                &self.connections
-                    [self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()]
+                &self.foreground
             }
         }
     }

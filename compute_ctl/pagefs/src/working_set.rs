@@ -51,8 +51,10 @@ impl WorkingSet {
         new * 10 > all
     }
 
-    /// The requests that fetch its first `bytes`: each names a segment and blocks within that. The
-    /// order is that of the files, in which the pageserver reads fastest.
+    /// The requests that fetch its first `bytes`: each names a segment and blocks within that.
+    ///
+    /// Each file is fetched in its order, in which the pageserver reads fastest. Files with few
+    /// blocks come first: a page of an index spares more misses than one of its table.
     pub fn requests(&self, bytes: u64) -> Vec<(Segment, Vec<BlockNumber>)> {
         let mut left = Some(bytes);
         let fitting = self.0.iter().take_while(|(_, _, halves)| {
@@ -61,7 +63,12 @@ impl WorkingSet {
         });
 
         let mut chunks: Vec<_> = fitting.collect();
-        chunks.sort_unstable();
+        let mut sizes = BTreeMap::<FileTag, u64>::new();
+        for ((file, _), _, halves) in &chunks {
+            *sizes.entry(*file).or_default() += chunk::bytes_in(*halves);
+        }
+        chunks.sort_by_cached_key(|(segment, number, _)| (sizes[&segment.0], *segment, *number));
+
         let blocks = |(file, number, halves): &(Segment, ChunkNumber, Halves)| {
             (*file, chunk::blocks(*number, *halves).collect())
         };
@@ -113,5 +120,14 @@ mod tests {
 
         let beyond = WorkingSet::new(vec![(FILE, (u32::MAX, 0b11, 0))]);
         assert_eq!(WorkingSet::decode(&beyond.encode()), Err(Damaged));
+    }
+
+    #[test]
+    fn an_index_is_fetched_before_its_table() {
+        let index = (FileTag { rel: FILE.0.rel + 1, ..FILE.0 }, 0);
+        let chunks = vec![(FILE, (0, 0b11, 9)), (index, (0, 0b11, 5)), (FILE, (1, 0b11, 7))];
+
+        let requests = WorkingSet::new(chunks).requests(u64::MAX);
+        assert_eq!(requests, [(index, vec![0]), (FILE, vec![0]), (FILE, vec![32])]);
     }
 }

@@ -1,9 +1,9 @@
-//! Settings of our TCP connections, so that a broken network is noticed and repaired soon.
+//! Settings of our connections, above all so that a broken network is noticed and repaired soon.
 
 use std::io;
 use std::os::fd::AsRawFd;
 
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 
 /// `TCP_RTO_MAX_MS` (linux/tcp.h), since Linux 6.15.
 const TCP_RTO_MAX_MS: libc::c_int = 44;
@@ -51,6 +51,12 @@ pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
 /// Every kernel has Reno; if it is not allowed, things are only slower.
 pub fn send_unpaced(stream: &impl AsRawFd) {
     let _ = set(stream, libc::IPPROTO_TCP, libc::TCP_CONGESTION, *b"reno");
+}
+
+/// Lets a Unix socket take `bytes` before its writer has to wait for the reader. Unlike TCP, it
+/// does not grow its buffer by itself. The kernel may allow less, and then things are only slower.
+pub fn set_send_buffer(stream: &UnixStream, bytes: libc::c_int) {
+    let _ = set(stream, libc::SOL_SOCKET, libc::SO_SNDBUF, bytes);
 }
 
 fn set<T>(

@@ -27,6 +27,9 @@ const NOT_ALLOWED: &str = "42501";
 /// SQLSTATE `object_not_in_prerequisite_state`.
 const FAILED: &str = "55000";
 
+/// Room for the answer to one read of a table scan, so that the next is built while it is received.
+const SEND_BUFFER_BYTES: i32 = 1 << 20;
+
 /// Accepts connections until the process stops.
 pub async fn serve(timelines: Arc<Timelines>, mut listener: Listener) {
     let context = timelines.context.clone();
@@ -72,6 +75,9 @@ fn parse(query: &str) -> Option<Command> {
 }
 
 async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(), WireError> {
+    if let Socket::Right(unix) = &accepted.socket {
+        wire::tcp::set_send_buffer(unix, SEND_BUFFER_BYTES);
+    }
     let Some((mut server, startup)) = Server::log_in(accepted, &timelines.context.verifier).await?
     else {
         return Ok(());

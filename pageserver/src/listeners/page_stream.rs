@@ -52,7 +52,8 @@ const WAITING_MAX: usize = 1024;
 /// compute sends one set at a time.
 const WAITING_WITH_FILES_MAX: usize = 4;
 /// Answers wait in memory until the peer takes them; above this, nothing new is read from it.
-const UNSENT_BYTES_MAX: usize = 16 << 20;
+/// Pages that are built far ahead would leave the processor's cache before they are sent.
+const UNSENT_BYTES_MAX: usize = 128 << 10;
 
 /// Pages that one connection may have in memory, from their lookup until they are sent: 64 MiB.
 /// Work beyond that waits and holds nothing.
