@@ -1,0 +1,112 @@
+//! Routes to the state of the whole cluster: its status, its space and its scrub.
+
+use axum::extract::State;
+use serde::Deserialize;
+use types::NodeId;
+use utoipa::IntoParams;
+use wire::http::{Admin, ApiError, ErrorBody, ErrorCode, Json, Path, Query};
+use wire::scrub::Scrub;
+
+use super::{Answer, Shared, to_the_end};
+use crate::branches::space::{self, BranchSpace};
+use crate::startup::up;
+use crate::status::machine_status::{self, MachineStatus};
+use crate::status::{self, ClusterStatus};
+
+/// How the status is collected. Unknown parameters are ignored, for compatibility.
+#[derive(Deserialize, IntoParams)]
+pub struct StatusQuery {
+    /// Make a request to the object store first, and wait up to 10 seconds for it.
+    #[serde(default)]
+    check_store: bool,
+}
+
+/// Which machine is meant. Unknown parameters are ignored, for compatibility.
+#[derive(Deserialize, IntoParams)]
+pub struct MachineQuery {
+    /// That of this node, and not the one that answers.
+    node_id: Option<u32>,
+}
+
+/// Everything that runs, and how far each timeline has come.
+#[utoipa::path(
+    get,
+    path = "/v1/status",
+    params(StatusQuery),
+    responses((status = 200, body = ClusterStatus), (status = 401, body = ErrorBody))
+)]
+pub async fn status(
+    _: Admin,
+    State(state): Shared,
+    Query(query): Query<StatusQuery>,
+) -> Answer<ClusterStatus> {
+    if query.check_store {
+        return status::collect_with_store(&state).await.map(Json);
+    }
+    status::collect(&state).await.map(Json)
+}
+
+/// What runs on one machine, and what is wrong there.
+#[utoipa::path(
+    get,
+    path = "/v1/machine",
+    params(MachineQuery),
+    responses((status = 200, body = MachineStatus), (status = 404, body = ErrorBody))
+)]
+pub async fn machine(
+    _: Admin,
+    State(state): Shared,
+    Query(query): Query<MachineQuery>,
+) -> Answer<MachineStatus> {
+    let id = query.node_id.map_or(state.node.id(), NodeId);
+    if id != state.node.id() && !state.node.view().can_call(id) {
+        let message = format!("this node cannot reach a node {id}: 'varve node list' shows all");
+        return Err(ApiError::not_found(ErrorCode::NodeNotFound, message));
+    }
+    Ok(Json(machine_status::collect_of(&state, id).await))
+}
+
+/// Starts what is not running and finishes what was interrupted.
+#[utoipa::path(
+    post,
+    path = "/v1/up",
+    responses((status = 200, body = ClusterStatus), (status = 503, body = ErrorBody))
+)]
+pub async fn up(_: Admin, State(state): Shared) -> Answer<ClusterStatus> {
+    let shared = state.clone();
+    to_the_end(async move { up::up(&shared).await }).await?;
+    status::collect(&state).await.map(Json)
+}
+
+/// What a branch holds in the object store, followed by its deleted ancestors.
+#[utoipa::path(
+    get,
+    path = "/v1/branches/{name}/space",
+    params(("name" = String, Path)),
+    responses((status = 200, body = Vec<BranchSpace>))
+)]
+pub async fn branch_space(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+) -> Answer<Vec<BranchSpace>> {
+    space::collect(&state, Some(&name)).await.map(Json)
+}
+
+/// What each branch holds in the object store, deleted parents included. Wakes all of them.
+#[utoipa::path(get, path = "/v1/space", responses((status = 200, body = Vec<BranchSpace>)))]
+pub async fn cluster_space(_: Admin, State(state): Shared) -> Answer<Vec<BranchSpace>> {
+    space::collect(&state, None).await.map(Json)
+}
+
+/// The newest scrub, and all damage that is known in the object store.
+#[utoipa::path(get, path = "/v1/scrub", responses((status = 200, body = Scrub)))]
+pub async fn get_scrub(_: Admin, State(state): Shared) -> Answer<Scrub> {
+    state.storage.scrub().await.map(Json)
+}
+
+/// Begins a scrub at full speed, unless such a scrub is under way. Does not wait for its end.
+#[utoipa::path(post, path = "/v1/scrub", responses((status = 200, body = Scrub)))]
+pub async fn begin_scrub(_: Admin, State(state): Shared) -> Answer<Scrub> {
+    state.storage.begin_scrub().await.map(Json)
+}

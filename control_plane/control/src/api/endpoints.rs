@@ -1,0 +1,183 @@
+//! Routes that start and stop endpoints, and set Postgres's settings.
+
+use axum::extract::State;
+use catalog::roles::EndpointKind;
+use serde::Deserialize;
+use utoipa::IntoParams;
+use wire::http::{Admin, ErrorBody, Json, Path, Query};
+use wire::problems::Problem;
+
+use super::{Answer, Shared, to_the_end};
+use crate::endpoints::config::{self, ConfigChanged, SetConfig, Setting};
+use crate::endpoints::{self, Endpoint};
+use crate::status::machine_status;
+
+/// One of a branch's computes.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+pub struct EndpointQuery {
+    /// The read replica instead of the one that writes.
+    #[serde(default)]
+    replica: bool,
+    /// The read replica, as a standby. From a start with this flag until a stop with it, a new
+    /// primary starts where the replica runs, and takes over its pages.
+    #[serde(default)]
+    standby: bool,
+}
+
+impl EndpointQuery {
+    fn kind(&self) -> EndpointKind {
+        if self.replica || self.standby { EndpointKind::Replica } else { EndpointKind::Primary }
+    }
+}
+
+/// Whose settings are listed.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigQuery {
+    /// Only those that count for this branch.
+    branch: Option<String>,
+}
+
+/// The compute of each branch, and those read replicas that were ever started.
+#[utoipa::path(get, path = "/v1/endpoints", responses((status = 200, body = Vec<Endpoint>)))]
+pub async fn list_endpoints(_: Admin, State(state): Shared) -> Answer<Vec<Endpoint>> {
+    let mut endpoints = Vec::new();
+    for branch in state.catalog.get().await?.live_branches() {
+        endpoints.push(endpoints::describe(&state, branch, EndpointKind::Primary));
+        if branch.port_of(EndpointKind::Replica) != 0 {
+            endpoints.push(endpoints::describe(&state, branch, EndpointKind::Replica));
+        }
+    }
+    Ok(Json(endpoints))
+}
+
+/// Starts a branch's compute if needed; answers once it accepts connections.
+#[utoipa::path(
+    post,
+    path = "/v1/endpoints/{branch}/start",
+    params(("branch" = String, Path), EndpointQuery),
+    responses(
+        (status = 200, body = Endpoint),
+        (status = 404, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
+pub async fn start_endpoint(
+    _: Admin,
+    State(state): Shared,
+    Path(branch): Path<String>,
+    Query(query): Query<EndpointQuery>,
+) -> Answer<Endpoint> {
+    let start = async move {
+        if query.standby {
+            endpoints::set_standby(&state, &branch, true).await?;
+        }
+        endpoints::start(&state, &branch, query.kind()).await
+    };
+    to_the_end(start).await.map(Json)
+}
+
+/// Stops a branch's compute cleanly.
+#[utoipa::path(
+    post,
+    path = "/v1/endpoints/{branch}/stop",
+    params(("branch" = String, Path), EndpointQuery),
+    responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody))
+)]
+pub async fn stop_endpoint(
+    _: Admin,
+    State(state): Shared,
+    Path(branch): Path<String>,
+    Query(query): Query<EndpointQuery>,
+) -> Answer<Endpoint> {
+    let stop = async move {
+        if query.standby {
+            endpoints::set_standby(&state, &branch, false).await?;
+        }
+        endpoints::stop(&state, &branch, query.kind()).await
+    };
+    to_the_end(stop).await.map(Json)
+}
+
+/// Stops a branch's compute cleanly and starts it again. If something that a start needs is
+/// missing, the compute keeps running.
+#[utoipa::path(
+    post,
+    path = "/v1/endpoints/{branch}/restart",
+    params(("branch" = String, Path), EndpointQuery),
+    responses(
+        (status = 200, body = Endpoint),
+        (status = 404, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
+pub async fn restart_endpoint(
+    _: Admin,
+    State(state): Shared,
+    Path(branch): Path<String>,
+    Query(query): Query<EndpointQuery>,
+) -> Answer<Endpoint> {
+    to_the_end(async move { endpoints::restart(&state, &branch, query.kind()).await })
+        .await
+        .map(Json)
+}
+
+/// What is wrong with a branch's compute, for example a setting that its start left out.
+#[utoipa::path(
+    get,
+    path = "/v1/endpoints/{branch}/problems",
+    params(("branch" = String, Path), EndpointQuery),
+    responses((status = 200, body = Vec<Problem>), (status = 404, body = ErrorBody))
+)]
+pub async fn endpoint_problems(
+    _: Admin,
+    State(state): Shared,
+    Path(branch): Path<String>,
+    Query(query): Query<EndpointQuery>,
+) -> Answer<Vec<Problem>> {
+    state.catalog.get().await?.branch(&branch)?;
+    let id = query.kind().process_id(&branch);
+
+    // Among nodes, a process is called "ID on NODE".
+    let status = machine_status::collect_all(&state).await;
+    let all = status.problems.into_iter().chain(status.notices);
+    let own = all.filter(|found| found.process.split(' ').next() == Some(id.as_str()));
+    Ok(Json(own.map(|found| found.problem).collect()))
+}
+
+/// Postgres's settings that are set for the cluster and for branches. Those in a host's files and
+/// by `ALTER SYSTEM` are not listed.
+#[utoipa::path(
+    get,
+    path = "/v1/config",
+    params(ConfigQuery),
+    responses((status = 200, body = Vec<Setting>), (status = 404, body = ErrorBody))
+)]
+pub async fn list_config(
+    _: Admin,
+    State(state): Shared,
+    Query(query): Query<ConfigQuery>,
+) -> Answer<Vec<Setting>> {
+    config::list(&state, query.branch.as_deref()).await.map(Json)
+}
+
+/// Sets or removes one of Postgres's settings. Endpoints take it at their next start.
+#[utoipa::path(
+    put,
+    path = "/v1/config",
+    request_body = SetConfig,
+    responses(
+        (status = 200, body = ConfigChanged),
+        (status = 400, body = ErrorBody),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+pub async fn set_config(
+    _: Admin,
+    State(state): Shared,
+    Json(change): Json<SetConfig>,
+) -> Answer<ConfigChanged> {
+    to_the_end(async move { config::set(&state, &change).await }).await.map(Json)
+}

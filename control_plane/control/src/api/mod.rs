@@ -1,0 +1,149 @@
+//! The control plane's management API.
+
+mod branches;
+mod cluster;
+mod endpoints;
+mod history;
+mod safekeepers;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{FromRef, State};
+use axum::routing::{get, post, put};
+use node::shared::state::SharedState;
+use utoipa::OpenApi;
+use wire::auth::Verifier;
+use wire::http::{ApiError, Conventions, ErrorBody, Json, common_routes, with_errors};
+
+pub use self::history::BranchLsn;
+use crate::status;
+
+#[derive(Clone)]
+struct AppState {
+    shared: Arc<SharedState>,
+    verifier: Verifier,
+}
+
+impl FromRef<AppState> for Arc<SharedState> {
+    fn from_ref(app: &AppState) -> Arc<SharedState> {
+        app.shared.clone()
+    }
+}
+
+impl FromRef<AppState> for Verifier {
+    fn from_ref(app: &AppState) -> Verifier {
+        app.verifier.clone()
+    }
+}
+
+/// What handlers take to work on the cluster.
+type Shared = State<Arc<SharedState>>;
+
+type Answer<T> = Result<Json<T>, ApiError>;
+
+/// Carries `work` through even if the client that asked for it goes away in the middle.
+async fn to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
+}
+
+#[derive(OpenApi)]
+#[openapi(
+    info(
+        title = "Varve control plane",
+        description = "Branches, endpoints and the state of a cluster. Every call needs a token: \
+                       `Authorization: Bearer ...`."
+    ),
+    paths(
+        cluster::status,
+        cluster::machine,
+        cluster::up,
+        branches::list_branches,
+        branches::create_branch,
+        branches::delete_branch,
+        branches::get_branch,
+        branches::restore_branch,
+        branches::reset_branch,
+        branches::rename_branch,
+        branches::set_expiry,
+        branches::renew_branch,
+        history::branch_history,
+        history::set_branch_history,
+        cluster::branch_space,
+        cluster::cluster_space,
+        cluster::get_scrub,
+        cluster::begin_scrub,
+        history::cluster_history,
+        history::set_cluster_history,
+        history::branch_lsn,
+        history::branch_page,
+        endpoints::list_endpoints,
+        endpoints::start_endpoint,
+        endpoints::stop_endpoint,
+        endpoints::restart_endpoint,
+        endpoints::endpoint_problems,
+        endpoints::list_config,
+        endpoints::set_config,
+        safekeepers::list_safekeepers,
+        safekeepers::add_safekeeper,
+        safekeepers::remove_safekeeper,
+        safekeepers::replace_safekeeper,
+        safekeepers::recover_safekeepers
+    ),
+    components(schemas(ErrorBody)),
+    modifiers(&Conventions)
+)]
+struct ApiDoc;
+
+/// The API's description, as `docs/openapi/control-plane.json` has it.
+pub fn openapi() -> String {
+    ApiDoc::openapi()
+        .to_pretty_json()
+        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+}
+
+/// The API of a running control plane.
+pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
+    let verifier = shared.cluster.verifier()?;
+    let routes = common_routes(openapi, metrics)
+        .route("/v1/status", get(cluster::status))
+        .route("/v1/machine", get(cluster::machine))
+        .route("/v1/up", post(cluster::up))
+        .route("/v1/branches", get(branches::list_branches).post(branches::create_branch))
+        .route("/v1/branches/{name}", get(branches::get_branch).delete(branches::delete_branch))
+        .route("/v1/branches/{name}/restore", post(branches::restore_branch))
+        .route("/v1/branches/{name}/reset", post(branches::reset_branch))
+        .route("/v1/branches/{name}/rename", post(branches::rename_branch))
+        .route("/v1/branches/{name}/expiry", put(branches::set_expiry))
+        .route("/v1/branches/{name}/renew", post(branches::renew_branch))
+        .route(
+            "/v1/branches/{name}/history",
+            get(history::branch_history).put(history::set_branch_history),
+        )
+        .route("/v1/branches/{name}/space", get(cluster::branch_space))
+        .route("/v1/space", get(cluster::cluster_space))
+        .route("/v1/scrub", get(cluster::get_scrub).post(cluster::begin_scrub))
+        .route("/v1/history", get(history::cluster_history).put(history::set_cluster_history))
+        .route("/v1/branches/{name}/lsn", get(history::branch_lsn))
+        .route("/v1/branches/{name}/page", get(history::branch_page))
+        .route("/v1/endpoints", get(endpoints::list_endpoints))
+        .route("/v1/endpoints/{branch}/start", post(endpoints::start_endpoint))
+        .route("/v1/endpoints/{branch}/stop", post(endpoints::stop_endpoint))
+        .route("/v1/endpoints/{branch}/restart", post(endpoints::restart_endpoint))
+        .route("/v1/endpoints/{branch}/problems", get(endpoints::endpoint_problems))
+        .route("/v1/config", get(endpoints::list_config).put(endpoints::set_config))
+        .route(
+            "/v1/safekeepers",
+            get(safekeepers::list_safekeepers).post(safekeepers::add_safekeeper),
+        )
+        .route("/v1/safekeepers/recover", post(safekeepers::recover_safekeepers))
+        .route("/v1/safekeepers/{node_id}", axum::routing::delete(safekeepers::remove_safekeeper))
+        .route("/v1/safekeepers/{node_id}/replace", post(safekeepers::replace_safekeeper));
+    Ok(with_errors(routes).with_state(AppState { shared, verifier }))
+}
+
+async fn metrics(app: AppState) -> Result<String, ApiError> {
+    status::metrics(&app.shared).await
+}
