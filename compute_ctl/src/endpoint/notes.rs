@@ -13,7 +13,8 @@ const EARLY_CRASHES: &str = "early-crashes";
 /// Exists from before a start disables the subscriptions that came with the branch, until that is
 /// committed.
 const INHERITED_SUBSCRIPTIONS: &str = "inherited-subscriptions";
-/// Says why the last stop has lost the unlogged tables.
+/// Exists while there are unlogged tables that no seal has. Once the compute has ended they are
+/// lost, and it says why.
 const UNLOGGED_LOSS: &str = "unlogged-loss";
 
 /// The notes of one endpoint, stored in this directory. Without a directory there are no notes.
@@ -71,7 +72,7 @@ impl Notes {
         self.remove(INHERITED_SUBSCRIPTIONS);
     }
 
-    /// The warning to print if the last stop has lost the unlogged tables.
+    /// The warning to print if the last compute, which must have ended, has lost unlogged tables.
     pub fn unlogged_loss(&self) -> Option<String> {
         let why = self.read(UNLOGGED_LOSS)?;
         Some(format!(
@@ -79,14 +80,14 @@ impl Notes {
         ))
     }
 
-    /// Records that this stop loses the unlogged tables, and why.
+    /// Records why the unlogged tables are lost if this compute ends now.
     pub fn keep_unlogged_loss(&self, why: &str) {
         if let Err(error) = self.write(UNLOGGED_LOSS, why) {
             tracing::warn!("cannot record that the unlogged tables are lost: {error}");
         }
     }
 
-    /// Forgets that, because the endpoint starts again.
+    /// Forgets that: they are sealed or dropped, or the endpoint starts again.
     pub fn forget_unlogged_loss(&self) {
         self.remove(UNLOGGED_LOSS);
     }

@@ -133,6 +133,13 @@ impl Found {
         seal.slots.clone().map(Bytes::from)
     }
 
+    /// Its directory, if it has unlogged tables and describes the state in `snapshot`.
+    pub fn unlogged_dir(&self, timeline_id: TimelineId, snapshot: &Snapshot) -> Option<&Path> {
+        let seal = self.seal.as_ref().ok().filter(|seal| !seal.unlogged.is_empty())?;
+        check_current(seal, timeline_id, snapshot).ok()?;
+        self.directory.as_deref()
+    }
+
     /// What the seal describes, if that is the state in `snapshot`. Blocks on the disk, and reads
     /// all unlogged relations.
     pub fn check(self, timeline_id: TimelineId, snapshot: &Snapshot) -> Sealed {
@@ -157,10 +164,9 @@ impl Found {
 }
 
 impl Sealed {
-    /// Its directory, if it has unlogged tables, of which there is no other copy.
-    pub fn unlogged_dir(&self) -> Option<PathBuf> {
-        let has_tables = self.unlogged.as_ref().is_ok_and(|files| !files.is_empty());
-        self.directory.path.clone().filter(|_| has_tables)
+    /// Whether it has unlogged tables, of which there is no other copy.
+    pub fn has_unlogged(&self) -> bool {
+        self.unlogged.as_ref().is_ok_and(|files| !files.is_empty())
     }
 
     /// Removes the seal, and moves its files into `data`. Until then, a start that is given up

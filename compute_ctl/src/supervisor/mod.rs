@@ -22,6 +22,7 @@ mod primary;
 mod replica;
 mod report;
 mod start;
+mod unlogged;
 mod working_set;
 
 use std::sync::Arc;

@@ -21,6 +21,7 @@ use wire::nodes::Nodes;
 use super::compute::Compute;
 use super::outcome::Fenced;
 use super::start::{Started, start};
+use super::unlogged::{self, note_unclean_stop};
 use super::{disk_guard, lease, report, working_set};
 use crate::Config;
 use crate::configuration::locale;
@@ -196,7 +197,11 @@ async fn stop_cleanly(
     tokio::select! {
         biased;
         _ = timeout(CONNECT_TIMEOUT, has_connected.wait_for(|has| *has)) => {}
-        outcome = &mut streaming => bail!("the WAL stream from postgres ended: {outcome:?}"),
+        outcome = &mut streaming => {
+            let why = format!("the WAL stream from postgres ended: {outcome:?}");
+            note_unclean_stop(compute, &why).await;
+            bail!(why);
+        }
     }
 
     let postmaster = compute.postmaster();
@@ -241,6 +246,7 @@ async fn accompany(
     tokio::select! {
         () = announce_ready(compute, leader, started) => {}
         () = compute.count_pages() => {}
+        () = unlogged::keep_noting(compute) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}
         () = compute.guard_slots(&started.socket, &started.role) => {}
@@ -344,8 +350,9 @@ async fn finish(
         Ok(Err(error)) => Err(error),
         Err(_) => Err(anyhow!("a majority of the safekeepers did not take its last WAL in time")),
     };
-    if let Err(error) = sealed {
-        note_unclean_stop(compute, &format!("{error:#}")).await;
+    match sealed {
+        Ok(()) => Notes::of(&compute.config).forget_unlogged_loss(),
+        Err(error) => note_unclean_stop(compute, &format!("{error:#}")).await,
     }
     Ok(())
 }
@@ -361,18 +368,6 @@ async fn seal_pages(
     let (checkpoint_lsn, end_lsn) = (leader.last_record_lsn(), leader.end_lsn());
     let writing = seal::write(dir, *timeline_id, mount, control, checkpoint_lsn, end_lsn);
     writing.await.context("its pages could not be sealed")
-}
-
-/// Logs why a stop is not clean. If that costs unlogged tables, leaves a note for the command.
-async fn note_unclean_stop(compute: &Compute, why: &str) {
-    tracing::warn!(
-        "nothing committed is lost, but the next start is like one after a crash: {why}"
-    );
-    if let (Some(mount), Some(_)) = (&compute.mount, &compute.config.seal_dir)
-        && mount.has_unlogged().await
-    {
-        Notes::of(&compute.config).keep_unlogged_loss(why);
-    }
 }
 
 /// Fetches the stored working set, and then stores this primary's, until the future is dropped.

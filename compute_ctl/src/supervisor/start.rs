@@ -122,7 +122,7 @@ pub async fn start(
     let notes = Notes::of(config);
     notes.forget_unlogged_loss();
     let mut sealed = check_seal(config, board, found, &snapshot).await?;
-    has_unlogged.store(sealed.unlogged_dir().is_some(), Relaxed);
+    has_unlogged.store(sealed.has_unlogged(), Relaxed);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =
         Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
@@ -206,7 +206,8 @@ async fn get_snapshot(
     Ok((pages.get_snapshot(end_lsn, true).await?, found))
 }
 
-/// What this start can use of the seal. If that has unlogged tables, waits for room on the disk.
+/// What this start can use of the seal. If that has unlogged tables, first waits for room on the
+/// disk: an operator who makes room may delete some of its files.
 async fn check_seal(
     config: &Config,
     board: &Board,
@@ -214,11 +215,10 @@ async fn check_seal(
     snapshot: &Snapshot,
 ) -> anyhow::Result<Sealed> {
     let (timeline_id, snapshot) = (config.timeline_id, snapshot.clone());
-    let sealed = spawn_blocking(move || found.check(timeline_id, &snapshot)).await?;
-    if let Some(seal_dir) = sealed.unlogged_dir() {
-        disk_guard::await_room_for_start(board, &seal_dir).await;
+    if let Some(seal_dir) = found.unlogged_dir(timeline_id, &snapshot) {
+        disk_guard::await_room_for_start(board, seal_dir).await;
     }
-    Ok(sealed)
+    Ok(spawn_blocking(move || found.check(timeline_id, &snapshot)).await?)
 }
 
 /// Says so if unlogged tables were emptied, and deletes the sealed files that were not used.
@@ -288,7 +288,7 @@ async fn append_and_hydrate(
     // Only a mount can take over the pages of a standby.
     let is_wanted = config.hydrate != Hydrate::Eager && sealed.logged.is_empty();
     let standby = config.standby.as_ref().filter(|_| is_wanted);
-    if standby.is_none() && sealed.unlogged_dir().is_none() {
+    if standby.is_none() && !sealed.has_unlogged() {
         sealed.take_into(&mut directory).await?;
         let hydrating = hydrate(config, board, local, directory, pages, Some(kept_slots));
         return Ok(tokio::try_join!(appending, hydrating)?.1);

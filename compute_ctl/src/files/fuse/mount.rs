@@ -237,6 +237,11 @@ impl Mounted {
         }
     }
 
+    /// As [`Mounted::has_unlogged`], at no cost. One that was dropped counts until a checkpoint.
+    pub fn may_have_unlogged(&self) -> bool {
+        self.store.init_forks.load(std::sync::atomic::Ordering::Relaxed) > 0
+    }
+
     /// Whether there are unlogged relations.
     pub async fn has_unlogged(&self) -> bool {
         let files = self.files.clone();

@@ -40,6 +40,10 @@ pub struct Origin {
 }
 
 impl Origin {
+    fn is_init_fork(self) -> bool {
+        self.file.fork == Fork::Init
+    }
+
     /// The pageserver's numbers for these blocks of the segment.
     fn numbers(self, blocks: &[BlockNumber]) -> Vec<BlockNumber> {
         blocks.iter().map(|block| self.segment * BLOCKS_PER_SEGMENT + block).collect()
@@ -79,6 +83,10 @@ impl MountedFile {
     /// A file with these `contents`, of which nothing is on local disk yet.
     pub fn new(store: &Arc<Store>, origin: Option<Origin>, contents: Contents) -> Arc<MountedFile> {
         store.cache.resize(0, contents.disk_bytes());
+        if origin.is_some_and(Origin::is_init_fork) {
+            store.init_forks.fetch_add(1, Ordering::Relaxed);
+        }
+
         Arc::new(MountedFile {
             origin,
             is_unlogged: AtomicBool::new(false),
@@ -367,6 +375,9 @@ impl MountedFile {
 impl Drop for MountedFile {
     fn drop(&mut self) {
         self.store.cache.resize(self.contents.get_mut().disk_bytes(), 0);
+        if self.origin.is_some_and(Origin::is_init_fork) {
+            self.store.init_forks.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 

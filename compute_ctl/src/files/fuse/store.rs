@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use types::{BlockNumber, FileTag, Lsn};
@@ -22,6 +22,8 @@ pub struct Store {
     pub cache: Arc<Cache>,
     /// Lets writes succeed on a full disk.
     pub reserve: Reserve,
+    /// How many files are init forks, or began as their copies. Only unlogged relations have them.
+    pub init_forks: AtomicUsize,
     pages: Arc<dyn PageSource>,
     /// Files have their remote bytes as of this LSN, unless those were evicted later.
     base_lsn: Lsn,
@@ -41,7 +43,8 @@ impl Store {
         let files = LocalFiles::new(directory.clone(), open_max)?;
         let reserve = Reserve::new(&directory)?;
         cache.update_limit(reserve.disk()?);
-        Ok(Store { files, cache, reserve, pages, base_lsn, pages_fetched: AtomicU64::new(0) })
+        let (init_forks, pages_fetched) = Default::default();
+        Ok(Store { files, cache, reserve, init_forks, pages, base_lsn, pages_fetched })
     }
 
     /// Asks the pageserver for pages that have all changes up to `lsn`.
