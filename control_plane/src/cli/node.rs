@@ -1,12 +1,14 @@
 //! `varve node`: runs one host's node, and changes which nodes there are. It needs only the object
 //! store for that.
 
+use std::collections::BTreeMap;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NewNode, NodeRole, NodeState};
 use catalog::roster::{NodeEntry, Roster};
@@ -50,12 +52,14 @@ enum Change {
     List(Store),
     /// Move endpoints and the pageserver away from a node, before work on its host. Its safekeeper
     /// stays a member.
+    ///
+    /// Each move ends the sessions of its endpoint, and empties its unlogged tables.
     Drain(Named),
     /// Let a drained node take endpoints and the pageserver again.
     Resume(Named),
     /// Move endpoints, one at a time, until all nodes run about the same number.
     ///
-    /// Each move ends the sessions of its endpoint.
+    /// Each move ends the sessions of its endpoint, and empties its unlogged tables.
     Rebalance(Store),
     /// Go on without a node, dead or alive. Its keys and tokens are invalid afterwards.
     Remove(Named),
@@ -153,6 +157,8 @@ pub fn tell_own_node(options: &Options) {
 
 async fn rebalance(store: &Store, options: &Options) -> anyhow::Result<()> {
     let store = store.open(options).await?;
+    let catalog = CatalogStore::unread(store.bucket().clone(), store.get().tenant_id, None);
+    let before = primaries(&catalog).await;
     let begin = |roster: &mut Roster| {
         roster.is_rebalancing = true;
         Ok(())
@@ -162,10 +168,34 @@ async fn rebalance(store: &Store, options: &Options) -> anyhow::Result<()> {
 
     let left = "the endpoints are not spread evenly yet";
     await_nodes(async || Ok(store.refresh().await?.is_rebalancing.then(|| left.into()))).await?;
+
+    let moved = warn_of_moves(before, primaries(&catalog).await);
     if options.json {
-        return print_json(&serde_json::json!({ "rebalanced": true }));
+        return print_json(&serde_json::json!({ "rebalanced": true, "moved": moved }));
     }
     print("The endpoints are spread evenly: 'varve endpoint list' shows where they run.")
+}
+
+/// The nodes of all primaries that are placed, by the names of their branches. A catalog that
+/// cannot be read has none.
+async fn primaries(catalog: &CatalogStore) -> BTreeMap<String, NodeId> {
+    let _ = catalog.catch_up().await;
+    let Ok(catalog) = catalog.get().await else { return BTreeMap::new() };
+    let placed = |branch: &Branch| Some((branch.name.clone(), branch.placement.node_id?));
+    catalog.branches.watched().filter_map(placed).collect()
+}
+
+/// Names the branches whose [`primaries`] are on other nodes now, and returns them.
+fn warn_of_moves(before: BTreeMap<String, NodeId>, now: BTreeMap<String, NodeId>) -> Vec<String> {
+    let has_moved = |(name, id): &(String, NodeId)| now.get(name).is_some_and(|new| new != id);
+    let moved = Vec::from_iter(before.into_iter().filter(has_moved).map(|(name, _)| name));
+    if !moved.is_empty() {
+        warn(format_args!(
+            "the endpoints of these branches have moved, which empties their unlogged tables: {}",
+            moved.join(", ")
+        ));
+    }
+    moved
 }
 
 /// Polls until `left` reports no remaining work, and shows the remaining work meanwhile.
@@ -315,9 +345,9 @@ impl Named {
     async fn set(self, state: NodeState, options: &Options) -> anyhow::Result<()> {
         let name = &self.name;
         let store = self.store.open(options).await?;
-        let id = store.update(|roster| roster.set_state(name, state)).await?;
-
         let catalog = CatalogStore::unread(store.bucket().clone(), store.get().tenant_id, None);
+        let before = primaries(&catalog).await;
+        let id = store.update(|roster| roster.set_state(name, state)).await?;
 
         let outcome = match state {
             NodeState::Active => "takes endpoints and the pageserver again",
@@ -338,9 +368,11 @@ impl Named {
             }
         };
 
+        let moved = warn_of_moves(before, primaries(&catalog).await);
         if options.json {
             return print_json(&serde_json::json!({
                 "name": name,
+                "moved": moved,
                 "node": store.get().node(id).map(NodeInfo::of),
             }));
         }

@@ -31,6 +31,8 @@ use wire::http::{ApiError, ErrorCode};
 const TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a start waits for the last nodes to open the endpoint's port.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a start waits for the newest roster. After that it goes by the one that it has.
+const ROSTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The poll interval while the view does not change.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How many ports a new endpoint tries, if other programs have them on other hosts.
@@ -96,7 +98,7 @@ async fn place_if_needed(
     let roster = &state.node.roster;
     let is_drained = |id| roster.get().node(id).is_some_and(|node| node.state != NodeState::Active);
     if branch.placement(kind).last_node_id.is_some_and(is_drained) {
-        let _ = roster.refresh().await;
+        let _ = timeout(ROSTER_TIMEOUT, roster.refresh()).await;
     }
     state.update_view().await;
     let (view, placement, id) = (state.node.view(), branch.placement(kind), kind.process_id(name));

@@ -106,6 +106,11 @@ pub fn check_nodes(view: &View, history: &History, findings: &mut Findings) -> V
         }
     }
 
+    if view.catalog.is_some() && !view.has_majority() {
+        let message = "this node reaches no majority of the safekeepers, so nothing can be \
+                       committed through it: start the nodes that are down, or repair the network";
+        findings.add("nodes", ProblemCode::NoQuorum, "", message);
+    }
     if view.controller().is_none() {
         let message = "no node with the role control can reach both a majority and the object \
                        store: nothing is moved until one can";
