@@ -116,8 +116,10 @@ impl Job<'_> {
     async fn scrub(&mut self) -> anyhow::Result<()> {
         let context = self.context;
         let Progress { scrub, position, .. } = self.progress.lock().clone();
-        if scrub.total_bytes == 0 {
-            let sizes = context.bucket.sizes(&format!("{}/", context.tenant_id)).await?;
+        // The estimate only serves to show progress, and one damaged file can make it fail.
+        if scrub.total_bytes == 0
+            && let Ok(sizes) = context.bucket.sizes(&format!("{}/", context.tenant_id)).await
+        {
             self.progress.lock().scrub.total_bytes = sizes.iter().map(|(_, bytes)| bytes).sum();
         }
 
@@ -236,5 +238,28 @@ fn log((_, object): &Position, verdict: &Verdict) {
         Verdict::Intact => {}
         Verdict::Repaired(what) => tracing::warn!(object, "repaired damage: {what}"),
         Verdict::Damaged(what) => tracing::error!(object, "damaged: {what}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_scrub_is_named_once_it_stands_still_and_not_while_it_advances() {
+        let progress = Mutex::new(Progress::default());
+        progress.lock().begin(true);
+        let mut watching = std::pin::pin!(watch_for_stall(&progress));
+
+        for _ in 0..10 {
+            timeout(STALL_TIMEOUT * 3 / 4, &mut watching).await.unwrap_err();
+            progress.lock().scrub.objects += 1;
+        }
+        assert_eq!(progress.lock().scrub.trouble, None);
+
+        timeout(STALL_TIMEOUT * 3, watching).await.unwrap_err();
+        assert!(progress.lock().scrub.trouble.is_some());
     }
 }

@@ -383,7 +383,13 @@ async fn answer_late(
 
     timeline.check_readable()?;
     timeline.check_term(term, &context.safekeepers).await?;
-    timeline.wait_for(interval.not_modified_since()).await?;
+    match timeline.wait_for(interval.not_modified_since()).await {
+        // A start should fail with the reason. A running query waits, since a repair may come.
+        Err(error) if body == RequestBody::GetSnapshot && timeline.is_held_up_by_damage() => {
+            return Err(ReadError::unreadable(error.message));
+        }
+        waited => waited?,
+    }
 
     let memory = reserve(
         page_memory,

@@ -406,6 +406,11 @@ impl Timeline {
         Ok(lsn)
     }
 
+    /// Whether ingest fails while a layer is known to be damaged. Waiting rarely ends that.
+    pub fn is_held_up_by_damage(&self) -> bool {
+        self.receiver_status().trouble.is_some() && !self.store.stats().damage.is_empty()
+    }
+
     fn has_not_come(&self, lsn: Lsn) -> ReadError {
         let copying = self.copy_progress().map(|progress| {
             format!(

@@ -111,6 +111,7 @@ fn a_layer_is_made_again_from_the_archived_wal() {
         let up = cluster.output(&["up"]);
         let complaint = String::from_utf8_lossy(&up.stderr);
         assert!(up.status.success() || complaint.contains("varve scrub"), "{complaint}");
+        assert!(!complaint.contains("does not answer"), "it waited for its timeout: {complaint}");
         let printed = cluster.varve(&["scrub"]);
         assert!(printed.contains("0 damaged, 1 repaired"), "{printed}");
         cluster.varve(&["endpoint", "start"]);
@@ -127,4 +128,11 @@ fn a_layer_is_made_again_from_the_archived_wal() {
     flip_a_bit(imported.last().expect("a layer"));
     let printed = String::from_utf8_lossy(&cluster.output(&["scrub"]).stdout).into_owned();
     assert!(printed.contains("may be older than the retained WAL"), "{printed}");
+
+    // A file system with checksums answers with an error. So does a link to itself.
+    let layer = imported.last().expect("a layer");
+    std::fs::remove_file(layer).expect("a layer");
+    std::os::unix::fs::symlink(layer, layer).expect("a link");
+    let printed = String::from_utf8_lossy(&cluster.output(&["scrub"]).stdout).into_owned();
+    assert!(printed.contains("it cannot be read"), "{printed}");
 }

@@ -85,6 +85,22 @@ async fn each_of_1000_flipped_bytes_is_found_and_none_is_served() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn damage_that_a_read_has_met_is_reported_until_it_is_forgotten() {
+    let (site, timeline, layers) = filled().await;
+    let (_, bucket) = site.die(timeline);
+    layers.iter().for_each(|layer| flip(&bucket, &layer.key, 7, 1));
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path(), &bucket).await;
+    let timeline = storage.open_timeline(id(1)).await.unwrap();
+
+    try_read(&timeline, 0, END).await.unwrap_err();
+    layers.iter().for_each(|layer| flip(&bucket, &layer.key, 7, 1));
+    assert!(!timeline.stats().damage.is_empty());
+    layers.iter().for_each(|layer| storage.forget_damage(layer));
+    assert!(timeline.stats().damage.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_intact_local_copy_repairs_a_damaged_or_missing_layer() {
     let (site, _timeline, layers) = filled().await;
     let (layer, stored) = (&layers[0], site.bucket.objects.lock().clone());
