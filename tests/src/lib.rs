@@ -331,6 +331,11 @@ impl Cluster {
         process.cloned().unwrap_or_else(|| panic!("no process {id} in {status:#}"))
     }
 
+    /// The metrics of a running process.
+    pub fn metrics(&self, id: &str) -> String {
+        metrics_of(&self.process(id))
+    }
+
     /// The id of a branch's timeline.
     pub fn timeline_of(&self, branch: &str) -> String {
         let all = self.json(&["branch", "list"]);
@@ -549,4 +554,20 @@ fn run_tool(name: &str, arguments: &[&str], user: Option<u32>) -> String {
     log.rewind().and_then(|()| log.read_to_string(&mut text)).expect("its output");
     assert!(status.success(), "{name} {arguments:?} failed with {status}:\n{text}");
     text
+}
+
+/// The metrics of a `process` of `varve status`. It may be called inside a runtime.
+pub fn metrics_of(process: &Value) -> String {
+    let url = format!("http://{}/metrics", process["listen_http"].as_str().expect("an address"));
+    let fetch = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.expect("a runtime").block_on(async { reqwest::get(url).await?.text().await })
+    };
+    std::thread::spawn(fetch).join().expect("a thread").expect("metrics")
+}
+
+/// The value of the metric `name`, which includes its labels.
+pub fn metric(metrics: &str, name: &str) -> u64 {
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no {name} in {metrics}"))
 }

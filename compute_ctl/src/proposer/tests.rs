@@ -596,6 +596,23 @@ async fn a_torn_stream_from_postgres_goes_on() {
     until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal == wal)).await;
 }
 
+/// Postgres flushes whole pages, and may keep the rest of a record to itself for long.
+#[tokio::test]
+async fn a_record_that_is_flushed_in_part_does_not_count_as_waiting_for_the_quorum() {
+    let (_safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
+    let backpressure = config.backpressure.clone();
+    let leader = elect(config).await.unwrap();
+    let (mut wal, prev) = records(START, Lsn(8), 1, "a commit");
+    let committed = Lsn(START.0 + wal.len() as u64);
+    wal.extend(records(committed, prev, 1, &"x".repeat(4 << 20)).0);
+
+    let postgres = fake_postgres(START, wal, vec![End::Torn(3 << 20)]).await;
+    let streaming =
+        leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new());
+    tokio::time::timeout(std::time::Duration::from_secs(4), streaming).await.unwrap_err();
+    assert_eq!((*leader.commit_lsn().borrow(), backpressure.problem()), (committed, None));
+}
+
 /// A record commits only as a whole, so it must get through whatever the limit on uncommitted WAL,
 /// both from Postgres and from one member to another.
 #[tokio::test]

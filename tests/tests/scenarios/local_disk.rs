@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use harness::{Cluster, Disk, Hosts, eventually, in_own_network, postgres_tool, query};
+use harness::{
+    Cluster, Disk, Hosts, eventually, in_own_network, metric, metrics_of, postgres_tool, query,
+};
 use tokio_postgres::Client;
 
 const MAIN: &str = "endpoint-main";
@@ -131,6 +133,7 @@ async fn a_statement_that_fills_the_disk_fails_and_no_other_session_notices() {
         assert!(error.as_db_error().is_some(), "{error:?}");
         filler.batch_execute("SELECT 1").await.expect("its session goes on");
         other.batch_execute("INSERT INTO t VALUES (2)").await.expect("a commit");
+        eventually("the limit is lifted", || !cluster.metrics(MAIN).contains("statements-limited"));
         drop(filler);
         eventually("the disk has room again", || cluster.problems() == "[]");
     }
@@ -149,9 +152,8 @@ fn a_bulk_load_waits_for_a_slow_quorum_and_that_is_named() {
             unsafe { libc::kill(pid.expect("a process id") as i32, signal) };
         }
     };
-    let address = cluster.process(MAIN)["listen_http"].as_str().expect("an address").to_owned();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let metrics = async || reqwest::get(format!("http://{address}/metrics")).await?.text().await;
+    // `varve status` would wait for the stopped safekeepers.
+    let endpoint = cluster.process(MAIN);
 
     std::thread::scope(|scope| {
         let loading = scope.spawn(|| query(&url, load));
@@ -160,13 +162,12 @@ fn a_bulk_load_waits_for_a_slow_quorum_and_that_is_named() {
             assert!(!loading.is_finished(), "named: {is_named}, slowed down: {is_slowed}");
             signal(libc::SIGSTOP);
             std::thread::sleep(Duration::from_millis(600));
-            let metrics = runtime.block_on(metrics());
+            let metrics = metrics_of(&endpoint);
             signal(libc::SIGCONT);
             std::thread::sleep(Duration::from_millis(30));
 
-            let metrics = metrics.expect("metrics");
             is_named |= metrics.contains("quorum-behind");
-            is_slowed |= !metrics.contains("varve_compute_backpressure_milliseconds 0\n");
+            is_slowed |= metric(&metrics, "varve_compute_backpressure_milliseconds") > 0;
         }
     });
     eventually("the quorum has caught up", || cluster.problems() == "[]");
@@ -177,14 +178,10 @@ fn the_budget_counts_from_the_start_and_for_stopped_endpoints() {
     let cluster = Cluster::start(&[]);
     cluster.limit_caches(16);
     cluster.varve(&["endpoint", "restart"]);
-    // Status may still show the last compute.
-    let address = cluster.process(MAIN)["listen_http"].as_str().expect("an address").to_owned();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let metrics = async { reqwest::get(format!("http://{address}/metrics")).await?.text().await };
-    let metrics = runtime.block_on(metrics).expect("metrics");
-    let limit =
-        metrics.lines().find_map(|line| line.strip_prefix("varve_compute_cache_limit_bytes "));
-    assert!(limit.expect("a limit").parse::<u64>().expect("a number") <= 16 << 20, "{metrics}");
+    // The node's first share may not have arrived yet, so the configuration has one.
+    let config = std::fs::read_to_string(cluster.dir.join(MAIN).join("config.toml"));
+    assert!(config.expect("a file").contains(&format!("cache_bytes = {}\n", 16 << 20)));
+    assert!(metric(&cluster.metrics(MAIN), "varve_compute_cache_limit_bytes") <= 16 << 20);
 
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT generate_series(1, 600000)");
     cluster.varve(&["endpoint", "stop"]);

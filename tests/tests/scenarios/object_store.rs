@@ -3,26 +3,20 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::{Cluster, Hosts, TIMEOUT, eventually, in_own_network};
+use harness::{Cluster, Hosts, TIMEOUT, eventually, in_own_network, metric, metrics_of};
 use serde_json::Value;
 
 /// The requests of these `kinds` that all processes with this `role` have made, by their metrics.
-async fn requests(status: &Value, role: &str, kinds: &[&str]) -> u64 {
+fn requests(status: &Value, role: &str, kinds: &[&str]) -> u64 {
     let processes = status["processes"].as_array().expect("processes").iter();
     let mut counts = Vec::new();
     for process in processes.filter(|process| {
         process["id"].as_str().expect("an id").starts_with(role) && process["running"] == true
     }) {
-        let url =
-            format!("http://{}/metrics", process["listen_http"].as_str().expect("an address"));
-        let metrics = reqwest::get(url).await.expect("an answer").text().await.expect("metrics");
+        let metrics = metrics_of(process);
         for kind in kinds {
-            let name = format!("varve_object_store_requests_total{{kind=\"{kind}\"}} ");
-            let count = metrics
-                .lines()
-                .find_map(|line| line.strip_prefix(&name))
-                .expect("a count of requests");
-            counts.push(count.parse::<u64>().expect("a number"));
+            let name = format!("varve_object_store_requests_total{{kind=\"{kind}\"}}");
+            counts.push(metric(&metrics, &name));
         }
     }
 
@@ -64,10 +58,10 @@ async fn a_further_piece_of_wal_needs_no_listing() {
     commit_a_piece();
     let status = cluster.json(&["status"]);
     let started = Instant::now();
-    let before = requests(&status, "safekeeper", &["list"]).await;
+    let before = requests(&status, "safekeeper", &["list"]);
     commit_a_piece();
     commit_a_piece();
-    let listings = requests(&status, "safekeeper", &["list"]).await - before;
+    let listings = requests(&status, "safekeeper", &["list"]) - before;
 
     // Each minute there are three registrations, and two members check whether the first has done
     // its work. A listing for each piece would make it 14.
@@ -176,9 +170,9 @@ fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
         // One poll a second would exceed the limit.
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let before = requests(&status, "control-plane", ALL).await;
+            let before = requests(&status, "control-plane", ALL);
             tokio::time::sleep(Duration::from_secs(8)).await;
-            let made = requests(&status, "control-plane", ALL).await - before;
+            let made = requests(&status, "control-plane", ALL) - before;
             if made <= 4 {
                 break;
             }

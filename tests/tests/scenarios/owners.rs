@@ -50,14 +50,7 @@ async fn an_owner_cannot_lock_a_branch() {
     cluster.varve(&["branch", "create", "child"]);
     cluster.varve(&["endpoint", "start", "--branch", "child"]);
 
-    let address =
-        cluster.process("endpoint-main")["listen_http"].as_str().expect("an address").to_owned();
-    let metrics = reqwest::get(format!("http://{address}/metrics"))
-        .await
-        .expect("an answer")
-        .text()
-        .await
-        .expect("metrics");
+    let metrics = cluster.metrics("endpoint-main");
     for name in ["wal_level", "shared_buffers", "shared_preload_libraries"] {
         let said = format!("varve_problem{{code=\"setting-left-out\",subject=\"{name}\"}} 1");
         assert!(metrics.contains(&said), "{name} is left out and said: {metrics}");

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use harness::{Cluster, Disk, Hosts, SlowStore, disk_bytes, eventually, in_own_network};
+use harness::{Cluster, Disk, Hosts, SlowStore, disk_bytes, eventually, in_own_network, metric};
 use serde_json::Value;
 
 const MAIN: &str = "endpoint-main";
@@ -40,21 +40,15 @@ fn start_empties(cluster: &Cluster) -> bool {
     cluster.json(&["endpoint", "start"])["problems"].to_string().contains("unlogged-emptied")
 }
 
-async fn pages_fetched(cluster: &Cluster, id: &str) -> u64 {
+fn pages_fetched(cluster: &Cluster) -> u64 {
     // The figure is published each second.
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    let url = format!(
-        "http://{}/metrics",
-        cluster.process(id)["listen_http"].as_str().expect("an address")
-    );
-    let metrics = reqwest::get(url).await.expect("an answer").text().await.expect("metrics");
-    let count = metrics.lines().find_map(|line| line.strip_prefix("varve_compute_pages_fetched "));
-    count.and_then(|count| count.parse().ok()).expect("a count")
+    std::thread::sleep(Duration::from_millis(1500));
+    metric(&cluster.metrics(MAIN), "varve_compute_pages_fetched")
 }
 
 /// Hazards H-S4 and H-S29.
-#[tokio::test]
-async fn a_clean_stop_keeps_pages_and_unlogged_tables_and_nothing_else() {
+#[test]
+fn a_clean_stop_keeps_pages_and_unlogged_tables_and_nothing_else() {
     let cluster = Cluster::start(&[]);
     for sql in [TABLE, UNLOGGED, MORE_ROWS] {
         cluster.sql("main", sql);
@@ -65,7 +59,7 @@ async fn a_clean_stop_keeps_pages_and_unlogged_tables_and_nothing_else() {
     assert!(!local.exists() || disk_bytes(&local) < 1 << 20, "no reserve and no WAL");
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", DIGEST), digest);
-    let fetched = pages_fetched(&cluster, MAIN).await;
+    let fetched = pages_fetched(&cluster);
     assert!(fetched < 600, "{fetched} pages were fetched, and the table has 1300");
     assert_eq!(cluster.cache_figure(MAIN, "evicted_bytes"), 0);
 
@@ -77,6 +71,7 @@ async fn a_clean_stop_keeps_pages_and_unlogged_tables_and_nothing_else() {
     assert_eq!(cluster.sql("main", "SELECT max(id) FROM u"), "10000");
 
     cluster.kill(MAIN);
+    assert_eq!(cluster.json(&["endpoint", "stop"])["problems"][0]["code"], "unlogged-emptied");
     assert!(start_empties(&cluster));
     assert_eq!(cluster.sql("main", THROUGH_INDEX), "0");
     assert_eq!(cluster.problems(), "[]");
@@ -259,6 +254,10 @@ fn a_stopped_endpoint_returns_to_its_seal_under_a_new_name_and_a_drain_flushes_f
         eventually("all know of the drain", || hosts.varve(1, &["status"]).contains("drained"));
         hosts.varve(1, &["node", "resume", &name]);
         assert_eq!(sql("main", "TABLE u"), "2");
+
+        let drained = hosts.varve(1, &["node", "drain", &name, "--json"]);
+        let drained: Value = serde_json::from_str(&drained).expect("JSON");
+        assert!(drained["moved"].as_array().expect("branches").contains(&"main".into()));
     });
 }
 
