@@ -126,14 +126,15 @@ pub trait PageSource: Send + Sync {
 /// A pageserver client that retries, over a small pool of connections. Dropping it closes them.
 pub struct PageClient {
     pageserver: Arc<Destination>,
-    /// For all but scans, so that a single page never waits behind a large answer.
-    foreground: Connection,
-    /// Scans take these in turn. The pageserver answers each connection on one core at a time.
-    scans: [Connection; 2],
+    /// For [`FEW_PAGES`], so that those do not wait behind a scan. The pageserver answers each
+    /// connection on one core at a time, and on a small machine one gathers larger batches.
+    foreground: Vec<Connection>,
+    /// For scans, snapshots and replication slots.
+    bulk: [Connection; 2],
     /// For comparisons and working sets. No query waits behind those, and a pageserver of an
     /// earlier version ends a connection on which it gets them. Opened when it is first needed.
     background: OnceLock<Connection>,
-    /// Counts the questions of scans.
+    /// Counts questions, which take the connections of their kind in turn.
     next: AtomicUsize,
 }
 
@@ -159,9 +160,10 @@ impl PageClient {
 
     fn start(pageserver: Arc<Destination>) -> Arc<PageClient> {
         let connect = || Connection::start(pageserver.clone());
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Arc::new(PageClient {
-            foreground: connect(),
-            scans: [connect(), connect()],
+            foreground: (0..(cores / 2).clamp(1, 2)).map(|_| connect()).collect(),
+            bulk: [connect(), connect()],
             pageserver,
             background: OnceLock::new(),
             next: AtomicUsize::new(0),
@@ -206,13 +208,17 @@ impl PageClient {
             | Question::WorkingSet => {
                 self.background.get_or_init(|| Connection::start(self.pageserver.clone()))
             }
-            Question::Pages { blocks, .. } if blocks.len() > FEW_PAGES => {
-                &self.scans[self.next.fetch_add(1, Ordering::Relaxed) % self.scans.len()]
+            Question::Pages { blocks, .. } if blocks.len() <= FEW_PAGES => {
+                self.next_of(&self.foreground)
             }
             Question::Pages { .. } | Question::Snapshot { .. } | Question::KeepSlots(_) => {
-                &self.foreground
+                self.next_of(&self.bulk)
             }
         }
+    }
+
+    fn next_of<'a>(&self, connections: &'a [Connection]) -> &'a Connection {
+        &connections[self.next.fetch_add(1, Ordering::Relaxed) % connections.len()]
     }
 
     /// Asks the pageserver to retain the WAL from `lsn` on, for replication slots whose files it
