@@ -80,6 +80,11 @@ impl Notes {
         ))
     }
 
+    /// Removes the note that the last compute has left, and returns its reason.
+    pub fn take_unlogged_loss(&self) -> Option<String> {
+        self.read(UNLOGGED_LOSS).inspect(|_| self.forget_unlogged_loss())
+    }
+
     /// Records why the unlogged tables are lost if this compute ends now.
     pub fn keep_unlogged_loss(&self, why: &str) {
         if let Err(error) = self.write(UNLOGGED_LOSS, why) {
@@ -87,7 +92,7 @@ impl Notes {
         }
     }
 
-    /// Forgets that: they are sealed or dropped, or the endpoint starts again.
+    /// Forgets that: they are sealed or dropped.
     pub fn forget_unlogged_loss(&self) {
         self.remove(UNLOGGED_LOSS);
     }

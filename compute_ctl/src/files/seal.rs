@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! SEAL_DIR/seal         says what the files are, and where the log ended
+//! SEAL_DIR/next         the same, with the boot record of a start as the end of the log
 //! SEAL_DIR/logged/N     pages of logged relations; the node deletes them to make room
 //! SEAL_DIR/unlogged/N   the files of unlogged relations
 //! ```
@@ -11,6 +12,10 @@
 //! The seal is written last, and a directory without one is deleted. Files of logged relations are
 //! not synced, and a block that a power cut has damaged fails its checksum and is fetched. A start
 //! removes the seal durably before it uses any file, so no file is ever taken twice.
+//!
+//! A start that ends before that may or may not have got its boot record into the log. If there are
+//! unlogged tables, it therefore writes `next` first. The next start makes that the seal if the log
+//! ends there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,10 +32,12 @@ use types::{BlockNumber, FileTag, Fork, Lsn, TimelineId};
 use wire::durable_file;
 use wire::pages::Snapshot;
 
+use crate::files::boot::Boot;
 use crate::files::data_directory::{DataDirectory, WarmFile};
 use crate::files::fuse::{self, Mounted};
 
 const SEAL: &str = "seal";
+const NEXT: &str = "next";
 /// The directory in a seal's whose files may be deleted at any time, at the cost of speed.
 pub const LOGGED: &str = "logged";
 /// The directory in a seal's that holds unlogged tables.
@@ -71,9 +78,25 @@ pub async fn write(
     Ok(storing.await??)
 }
 
-/// Whether `dir` has a seal.
-pub fn exists(dir: &Path) -> bool {
-    dir.join(SEAL).exists()
+/// Reads the file `name` of a seal's `directory`.
+fn read(directory: Option<&Path>, name: &str) -> anyhow::Result<Seal> {
+    let bytes = directory.and_then(|directory| fs::read(directory.join(name)).ok()).context(
+        "no primary has left them on this host: the branch is new, or its last primary did not \
+         stop cleanly, ran elsewhere or had no FUSE",
+    )?;
+    Seal::decode(&bytes).context("the seal of the last stop is damaged")
+}
+
+/// Durably removes both descriptions of the files in `directory`.
+fn remove(directory: &Path) -> io::Result<()> {
+    let mut has_removed = false;
+    for name in [NEXT, SEAL] {
+        match fs::remove_file(directory.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => has_removed = removed.map(|()| true)?,
+        }
+    }
+    if has_removed { durable_file::sync_dir(directory) } else { Ok(()) }
 }
 
 /// The seal that a start has found, before it is compared with the branch.
@@ -91,6 +114,7 @@ pub struct Sealed {
     pub unlogged: Result<BTreeMap<String, WarmFile>, String>,
     /// The counter that goes with them.
     pub unlogged_lsn: Lsn,
+    seal: Option<Seal>,
     directory: Directory,
 }
 
@@ -107,16 +131,15 @@ impl Drop for Directory {
 }
 
 impl Found {
-    /// Reads the seal in `directory`. Blocks on the disk.
-    pub fn read(directory: Option<PathBuf>) -> Found {
-        let bytes = directory.as_ref().and_then(|directory| fs::read(directory.join(SEAL)).ok());
-        let seal = bytes
-            .context(
-                "no primary has left them on this host: the branch is new, or its last primary \
-                 did not stop cleanly, ran elsewhere or had no FUSE",
-            )
-            .and_then(|bytes| Seal::decode(&bytes).context("the seal of the last stop is damaged"));
-        Found { seal, directory }
+    /// Reads the seal in `directory`, for a log that ends at `end_lsn`. Blocks on the disk.
+    pub fn read(directory: Option<PathBuf>, end_lsn: Lsn) -> Found {
+        if let Some(dir) = &directory
+            && read(Some(dir), NEXT).is_ok_and(|next| next.end_lsn == end_lsn)
+        {
+            // The directory is synced before this start appends to the log.
+            let _ = fs::rename(dir.join(NEXT), dir.join(SEAL));
+        }
+        Found { seal: read(directory.as_deref(), SEAL), directory }
     }
 
     /// Whether it probably has the slots of a log that ends at `end_lsn`. Only [`Found::slots`]
@@ -151,12 +174,14 @@ impl Found {
                 logged: logged(&seal, &path, snapshot),
                 unlogged: unlogged(&seal, &path, snapshot).map_err(|error| format!("{error:#}")),
                 unlogged_lsn: seal.unlogged_lsn,
+                seal: Some(seal),
                 directory,
             },
             Err(error) => Sealed {
                 logged: BTreeMap::new(),
                 unlogged: Err(error.to_string()),
                 unlogged_lsn: Lsn::INVALID,
+                seal: None,
                 directory,
             },
         }
@@ -169,14 +194,27 @@ impl Sealed {
         self.unlogged.as_ref().is_ok_and(|files| !files.is_empty())
     }
 
+    /// Keeps the unlogged tables valid for a log that ends with the record of `boot`. That changes
+    /// no page, and no Postgres runs before [`Sealed::take_into`].
+    pub async fn extend_to(&mut self, boot: &Boot) -> anyhow::Result<()> {
+        let seal = self.seal.take().filter(|_| self.has_unlogged());
+        let (Some(seal), Some(dir)) = (seal, self.directory.path.clone()) else { return Ok(()) };
+        let next = Seal {
+            end_lsn: boot.checkpoint.end,
+            checkpoint_lsn: boot.checkpoint.lsn,
+            checkpoint_time: boot.control.check_point.time,
+            ..seal
+        };
+
+        let writing = spawn_blocking(move || durable_file::replace(&dir, NEXT, &next.encode()));
+        writing.await?.context("cannot extend the seal of the last stop")
+    }
+
     /// Removes the seal, and moves its files into `data`. Until then, a start that is given up
     /// leaves all of it to the next one.
     pub async fn take_into(&mut self, data: &mut DataDirectory) -> anyhow::Result<()> {
         if let Some(dir) = self.directory.path.clone() {
-            let removing = spawn_blocking(move || match fs::remove_file(dir.join(SEAL)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                removed => removed.and_then(|()| durable_file::sync_dir(&dir)),
-            });
+            let removing = spawn_blocking(move || remove(&dir));
             removing.await?.context("cannot remove the seal of the last stop")?;
         }
 

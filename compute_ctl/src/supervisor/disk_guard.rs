@@ -85,8 +85,8 @@ impl Shortage {
     }
 }
 
-/// Waits until the disk has room for a mount and for its first WAL. The boot record voids the seal
-/// in `seal_dir`, so a start that failed afterwards would lose the unlogged tables.
+/// Waits until the disk has room for a mount and for its first WAL. A start that failed after it
+/// had taken the files in `seal_dir` would lose the unlogged tables.
 pub async fn await_room_for_start(board: &Board, seal_dir: &Path) {
     let needed = |disk: DiskSpace| disk.reserve() + reserve_len();
     while let Some(disk) = disk_space(seal_dir).ok().filter(|disk| disk.free < needed(*disk)) {

@@ -106,16 +106,10 @@ async fn start_unless_stopped(
             sleep(START_TIMEOUT).await;
         }
     };
-    let outcome = tokio::select! {
+    tokio::select! {
         started = start(compute, leader, local, &has_unlogged) => started.map(Some),
         () = giving_up => Ok(None),
-    };
-
-    let is_sealed = || compute.config.seal_dir.as_deref().is_some_and(seal::exists);
-    if !matches!(outcome, Ok(Some(_))) && has_unlogged.load(Relaxed) && !is_sealed() {
-        Notes::of(&compute.config).keep_unlogged_loss("its start was not completed");
     }
-    outcome
 }
 
 /// Starts Postgres, and returns when it has ended.

@@ -120,8 +120,10 @@ pub async fn start(
 
     // 3. Boot record
     let notes = Notes::of(config);
-    notes.forget_unlogged_loss();
     let mut sealed = check_seal(config, board, found, &snapshot).await?;
+    if let (Some(why), Err(reason)) = (notes.take_unlogged_loss(), &mut sealed.unlogged) {
+        *reason = format!("its last stop on this host was not clean: {why}");
+    }
     has_unlogged.store(sealed.has_unlogged(), Relaxed);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =
@@ -196,7 +198,7 @@ async fn get_snapshot(
     end_lsn: Lsn,
 ) -> anyhow::Result<(Snapshot, seal::Found)> {
     let seal_dir = config.seal_dir.clone();
-    let found = spawn_blocking(move || seal::Found::read(seal_dir)).await?;
+    let found = spawn_blocking(move || seal::Found::read(seal_dir, end_lsn)).await?;
     if found.may_have_slots(end_lsn) {
         let snapshot = pages.get_snapshot(end_lsn, false).await?;
         if let Some(slots) = found.slots(config.timeline_id, &snapshot) {
@@ -294,7 +296,11 @@ async fn append_and_hydrate(
         return Ok(tokio::try_join!(appending, hydrating)?.1);
     }
 
+    sealed.extend_to(boot).await?;
     appending.await?;
+    if sealed.has_unlogged() {
+        Notes::of(config).keep_unlogged_loss("its start was not completed");
+    }
     sealed.take_into(&mut directory).await?;
     let Some(standby) = standby else {
         return hydrate(config, board, local, directory, pages, Some(kept_slots)).await;

@@ -6,7 +6,6 @@
 use std::future::pending;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::compute::Compute;
@@ -29,14 +28,12 @@ pub async fn keep_noting(compute: &Compute) {
         if mount.may_have_unlogged() != is_noted {
             is_noted = !is_noted;
             let notes = Notes::of(&compute.config);
-            let writing = spawn_blocking(move || {
-                if is_noted {
-                    notes.keep_unlogged_loss("postgres has crashed, or had to be ended at once");
-                } else {
-                    notes.forget_unlogged_loss();
-                }
-            });
-            let _ = writing.await;
+            // Not on another thread: a write that outlasted this future could follow the seal.
+            if is_noted {
+                notes.keep_unlogged_loss("postgres has crashed, or had to be ended at once");
+            } else {
+                notes.forget_unlogged_loss();
+            }
         }
         sleep(INTERVAL).await;
     }
