@@ -76,7 +76,8 @@ fn check_segment(
     // somewhere in its middle.
     let offset = position.checked_sub(segment.start()).filter(|offset| *offset <= wal.len() as u64);
     let offset = offset.ok_or_else(|| {
-        segment.damaged(format!("the segment that holds {position} is missing before it"))
+        let number = position.0 / u64::from(segment.size);
+        Segment { number, ..segment }.damaged(format!("it is missing from {position} on"))
     })?;
 
     decoder

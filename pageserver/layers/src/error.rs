@@ -3,6 +3,9 @@
 use bucket::BucketError;
 use types::{Lsn, TimelineId};
 
+/// What every message about [`StorageError::Corrupt`] contains, also where it is only quoted.
+pub const DAMAGED: &str = "stored data is damaged";
+
 /// Why storage did not do what it was asked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
@@ -34,7 +37,7 @@ pub enum StorageError {
         reason: String,
     },
     /// Stored bytes are not what was written. Only this read fails; nothing is guessed.
-    #[error("stored data is damaged: {0}")]
+    #[error("{DAMAGED}: {0}")]
     Corrupt(String),
     /// A transient failure: retry.
     #[error("storage is not available: {0}")]

@@ -51,7 +51,7 @@ mod storage;
 pub use compaction::replace::Loss;
 pub use config::StorageConfig;
 pub use copies::{CopyStats, CopyUse};
-pub use error::StorageError;
+pub use error::{DAMAGED, StorageError};
 pub use manifest::Origin;
 pub use materialize::{Materialize, Meaning};
 pub use scrub::{Inventory, Scrubber, StoredLayer};

@@ -13,8 +13,8 @@ use bucket::checked::Verdict;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-use wire::problems::ProblemCode;
-use wire::scrub::Damage;
+use wire::problems::{ProblemCode, Problems};
+use wire::scrub::{Damage, Scrub};
 
 pub use self::objects::CatalogChecks;
 use self::objects::Objects;
@@ -70,18 +70,31 @@ pub async fn run(timelines: Arc<Timelines>, catalog: Option<CatalogChecks>) {
             biased;
             () = context.scrub.has_begun.notified() => {}
             () = work => {}
-            () = watch_for_stall(progress) => {}
+            () = watch_for_stall(progress, &context.problems) => {}
         }
     }
 }
 
 /// Tells the operator who waits for a scrub when it stands still. A store that hangs gives no error
 /// for minutes. Never returns.
-async fn watch_for_stall(progress: &Mutex<Progress>) {
+async fn watch_for_stall(progress: &Mutex<Progress>, problems: &Problems) {
     loop {
         let objects = progress.lock().scrub.objects;
         sleep(STALL_TIMEOUT).await;
-        progress.lock().note_stall(objects);
+
+        let mut progress = progress.lock();
+        progress.note_stall(objects);
+        report_trouble(&progress.scrub, problems);
+    }
+}
+
+fn report_trouble(scrub: &Scrub, problems: &Problems) {
+    match &scrub.trouble {
+        Some(trouble) => {
+            let message = format!("the scrub does not advance, and keeps trying: {trouble}");
+            problems.set(ProblemCode::ScrubWaiting, "", message);
+        }
+        None => problems.clear(ProblemCode::ScrubWaiting, ""),
     }
 }
 
@@ -222,14 +235,7 @@ impl Job<'_> {
             problems.clear(ProblemCode::ObjectDamaged, subject);
         }
         self.reported = by_subject.into_keys().collect();
-
-        match &scrub.trouble {
-            Some(trouble) => {
-                let message = format!("the scrub does not advance, and keeps trying: {trouble}");
-                problems.set(ProblemCode::ScrubWaiting, "", message);
-            }
-            None => problems.clear(ProblemCode::ScrubWaiting, ""),
-        }
+        report_trouble(scrub, problems);
     }
 }
 
@@ -249,17 +255,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_scrub_is_named_once_it_stands_still_and_not_while_it_advances() {
-        let progress = Mutex::new(Progress::default());
+        let (progress, problems) = (Mutex::new(Progress::default()), Problems::default());
         progress.lock().begin(true);
-        let mut watching = std::pin::pin!(watch_for_stall(&progress));
+        let mut watching = std::pin::pin!(watch_for_stall(&progress, &problems));
 
         for _ in 0..10 {
             timeout(STALL_TIMEOUT * 3 / 4, &mut watching).await.unwrap_err();
             progress.lock().scrub.objects += 1;
         }
-        assert_eq!(progress.lock().scrub.trouble, None);
+        assert_eq!(problems.list(), []);
 
         timeout(STALL_TIMEOUT * 3, watching).await.unwrap_err();
-        assert!(progress.lock().scrub.trouble.is_some());
+        assert_eq!(problems.list()[0].code, ProblemCode::ScrubWaiting);
     }
 }

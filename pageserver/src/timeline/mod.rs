@@ -406,9 +406,9 @@ impl Timeline {
         Ok(lsn)
     }
 
-    /// Whether ingest fails while a layer is known to be damaged. Waiting rarely ends that.
+    /// Whether ingest has last failed at a damaged layer. Waiting rarely ends that.
     pub fn is_held_up_by_damage(&self) -> bool {
-        self.receiver_status().trouble.is_some() && !self.store.stats().damage.is_empty()
+        self.receiver_status().trouble.is_some_and(|trouble| trouble.contains(layers::DAMAGED))
     }
 
     fn has_not_come(&self, lsn: Lsn) -> ReadError {

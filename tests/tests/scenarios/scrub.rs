@@ -129,6 +129,14 @@ fn a_layer_is_made_again_from_the_archived_wal() {
     let printed = String::from_utf8_lossy(&cluster.output(&["scrub"]).stdout).into_owned();
     assert!(printed.contains("may be older than the retained WAL"), "{printed}");
 
+    let manifests = find(&cluster.dir.join("objects"), "/manifests/").expect("a manifest");
+    let manifests = std::fs::read_dir(manifests.parent().expect("a folder")).expect("manifests");
+    let newest = manifests.flatten().map(|entry| entry.path()).min().expect("a manifest");
+    flip_a_bit(&newest);
+    let printed = String::from_utf8_lossy(&cluster.output(&["scrub"]).stdout).into_owned();
+    assert!(printed.contains("/layers/") && printed.contains("cannot be checked"), "{printed}");
+    flip_a_bit(&newest);
+
     // A file system with checksums answers with an error. So does a link to itself.
     let layer = imported.last().expect("a layer");
     std::fs::remove_file(layer).expect("a layer");

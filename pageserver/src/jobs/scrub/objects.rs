@@ -97,7 +97,7 @@ impl Objects {
     async fn of_timeline(&self, id: TimelineId) -> anyhow::Result<Items> {
         let (context, mut items) = (&*self.context, Items::new());
         let keys = self.keys(&manifests(id)).await?;
-        items.extend(keys.map(|key| (key, Item::Object(Scrubber::check_manifest))));
+        items.extend(keys.map(|key| (key, Item::Object(check_manifest))));
         let keys = self.keys(&format!("slots/{id}")).await?;
         items.extend(keys.map(|key| (key, Item::Object(kept_files::check_slots))));
         let keys = self.keys(&format!("working-sets/{id}")).await?;
@@ -197,7 +197,12 @@ impl Objects {
     /// still damaged is made again from the WAL, if that is possible.
     pub async fn check_again(&self, (id, key): &Position) -> anyhow::Result<Verdict> {
         let items = self.list(*id).await?;
-        let Some(item) = items.get(key) else { return Ok(Verdict::Intact) };
+        let Some(item) = items.get(key) else {
+            let is_unknown = id.is_some_and(|id| items.contains_key(&self.prefix(&manifests(id))));
+            let what = "it was damaged, and cannot be checked until the manifests are intact";
+            return Ok(if is_unknown { Verdict::Damaged(what.into()) } else { Verdict::Intact });
+        };
+
         Ok(match (self.check(key, item).await?.verdict, item) {
             (Verdict::Damaged(what), Item::Layer(layer)) => match self.repair_from_wal(layer).await
             {
@@ -225,6 +230,12 @@ impl Objects {
 
 fn manifests(id: TimelineId) -> String {
     format!("timelines/{id}/manifests")
+}
+
+fn check_manifest(bytes: &[u8]) -> Result<(), String> {
+    Scrubber::check_manifest(bytes).map_err(|what| {
+        format!("{what}; if it is the newest, the timeline's layers and WAL cannot be checked")
+    })
 }
 
 fn check_working_set(bytes: &[u8]) -> Result<(), String> {
