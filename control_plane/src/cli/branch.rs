@@ -25,9 +25,9 @@ use crate::cli::moment::{self, At, Expires};
 use crate::cli::{Options, Session, confirm, print, print_json, print_table, space, warn};
 
 /// The end of the questions before a restore and a reset.
-const KEEP_AS_HINT: &str = "The branch also loses its replication slots, and passwords and ALTER \
-                            SYSTEM go back to what they were. With --keep-as NAME, its present \
-                            state stays as another branch.";
+const KEEP_AS_HINT: &str = "The branch also loses its replication slots and the rows of unlogged \
+                            tables, and passwords and ALTER SYSTEM go back to what they were. \
+                            With --keep-as NAME, its present state stays as another branch.";
 
 /// Subcommands of `varve branch`.
 #[derive(Subcommand)]

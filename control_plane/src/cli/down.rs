@@ -48,13 +48,11 @@ impl Down {
         }
 
         let processes = Processes::new(&cluster.dir);
-        let running =
-            Vec::from_iter(processes.list().into_iter().filter(|process| process.running));
         if !self.processes.is_empty() {
             stop_some(&processes, &self.processes, options.json)?;
-            warn_of_losses(&cluster, &running);
-            let stopped = self.processes.iter().filter_map(|id| processes.find(id));
-            stopped.for_each(|process| computes::clean_up_after(&cluster, &process));
+            let stopped = Vec::from_iter(self.processes.iter().filter_map(|id| processes.find(id)));
+            warn_of_losses(&cluster, &stopped);
+            stopped.iter().for_each(|process| computes::clean_up_after(&cluster, process));
             return Ok(());
         }
         stop_all(&processes)?;
@@ -66,7 +64,7 @@ impl Down {
         if self.delete {
             return delete(&cluster, options.json);
         }
-        warn_of_losses(&cluster, &running);
+        warn_of_losses(&cluster, &processes.list());
         print_stopped(&cluster.dir, options)
     }
 
@@ -94,9 +92,9 @@ impl Down {
     }
 }
 
-/// Names those of the processes that were `running` whose stop has lost unlogged tables.
-fn warn_of_losses(cluster: &Cluster, running: &[Process]) {
-    for Process { record, .. } in running {
+/// Names those of the `processes` that have ended, and have lost unlogged tables.
+fn warn_of_losses(cluster: &Cluster, processes: &[Process]) {
+    for Process { record, .. } in processes.iter().filter(|process| !process.running) {
         if let Some(message) = computes::unlogged_loss(cluster, &record.id) {
             warn(format_args!("{}: {message}", record.id));
         }

@@ -76,6 +76,9 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         }
     }
 
+    for notice in &status.notices {
+        print(format_args!("\nNote on {}: {}", notice.process, notice.problem.message))?;
+    }
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {problem}")))
 }
 

@@ -376,9 +376,9 @@ async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
 
     // The connection string would otherwise have another port, or fail, for no visible reason.
     let machine: MachineStatus = session.api.get("/v1/machine", &[]).await.unwrap_or_default();
-    for found in
-        machine.problems.iter().filter(|found| found.problem.code == ProblemCode::PortTaken)
-    {
+    let ports =
+        machine.problems.iter().filter(|found| found.problem.code == ProblemCode::PortTaken);
+    for found in ports.chain(&machine.notices) {
         warn(format_args!("{}: {}", found.process, found.problem.message));
     }
     Ok(main)

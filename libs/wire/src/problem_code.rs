@@ -255,8 +255,8 @@ problem_codes! {
              again",
             "restart the endpoint";
         UnloggedEmptied = "unlogged-emptied":
-            "a start has emptied the unlogged tables, or a stop has lost them. Only the command \
-             that has started or stopped the endpoint reports this",
+            "a start has emptied the unlogged tables, or a stop has lost them. This is \
+             listed among the notices, and not among the problems",
             "fill them again; they [outlast a clean stop](local-disk.md#warm-starts) on the same \
              host";
         IndexUnusable = "index-unusable":

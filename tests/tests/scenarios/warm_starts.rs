@@ -1,5 +1,6 @@
 //! What a start takes over from the last compute: sealed pages, unlogged tables, the working set.
 
+use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::Command;
@@ -77,6 +78,29 @@ fn a_clean_stop_keeps_pages_and_unlogged_tables_and_nothing_else() {
     assert_eq!(cluster.problems(), "[]");
 }
 
+#[test]
+fn commands_name_unlogged_tables_that_are_lost_and_no_others() {
+    let cluster = Cluster::start(&[]);
+    let names_them = |arguments: &[&str]| {
+        let output = cluster.output(arguments);
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains("unlogged")
+    };
+    let await_note = || {
+        eventually("it is noted", || cluster.dir.join(MAIN).join("unlogged-loss").exists());
+    };
+    cluster.sql("main", UNLOGGED);
+    await_note();
+    for arguments in [&["down", "safekeeper-3"][..], &["status"], &["down"], &["up"]] {
+        assert!(!names_them(arguments), "{arguments:?}");
+    }
+
+    cluster.crash(MAIN);
+    eventually("status names them", || cluster.varve(&["status"]).contains("has emptied all"));
+    await_note();
+    cluster.kill(MAIN);
+    assert!(names_them(&["down"]) && names_them(&["up"]));
+}
+
 /// Hazard H-S29.
 #[test]
 fn damaged_pages_are_fetched_and_one_damaged_file_empties_all_unlogged_tables() {
@@ -138,6 +162,41 @@ fn a_stop_during_a_start_keeps_the_unlogged_tables() {
             std::thread::sleep(Duration::from_millis(1));
         }
         cluster.varve(&["down", MAIN]);
+    });
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "1");
+}
+
+#[test]
+fn a_start_that_is_given_up_after_its_boot_record_keeps_the_unlogged_tables() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
+    let (seal, pid) = (cluster.seal_of_main(), |id| cluster.process(id)["pid"].as_i64());
+    let safekeepers = ["safekeeper-1", "safekeeper-2"].map(pid);
+    let signal = |signal| {
+        for pid in safekeepers {
+            // SAFETY: a plain system call on a process that this test's cluster started.
+            unsafe { libc::kill(pid.expect("a process id") as i32, signal) };
+        }
+    };
+    cluster.varve(&["endpoint", "stop"]);
+
+    // After its election, the start reads this pipe as its seal, and so waits for the test.
+    let bytes = std::fs::read(seal.join("seal")).expect("a seal");
+    std::fs::remove_file(seal.join("seal")).expect("a seal");
+    assert!(Command::new("mkfifo").arg(seal.join("seal")).status().expect("mkfifo").success());
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.output(&["endpoint", "start"]));
+        let mut pipe = std::fs::File::create(seal.join("seal")).expect("a reader");
+        std::fs::remove_file(seal.join("seal")).expect("a pipe");
+        std::fs::write(seal.join("seal"), &bytes).expect("a seal");
+        signal(libc::SIGSTOP);
+        pipe.write_all(&bytes).expect("a reader");
+        drop(pipe);
+
+        eventually("the boot record is on its way", || seal.join("next").exists());
+        cluster.varve(&["down", MAIN]);
+        signal(libc::SIGCONT);
     });
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "1");

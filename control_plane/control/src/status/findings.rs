@@ -74,6 +74,7 @@ impl Findings {
 
             let index = *indexes.entry(text.clone()).or_insert(texts.len());
             match texts.get_mut(index) {
+                Some((_, processes)) if processes.last() == Some(&process.as_str()) => {}
                 Some((_, processes)) => processes.push(process),
                 None => texts.push((text, vec![process])),
             }
@@ -99,7 +100,7 @@ mod tests {
     #[test]
     fn people_read_names_and_each_thing_once() {
         let mut findings = Findings::default();
-        for node in ["safekeeper-1", "safekeeper-2"] {
+        for node in ["safekeeper-1", "safekeeper-1", "safekeeper-2"] {
             findings.add(node, ProblemCode::Waiting, "abc", "no room");
         }
         findings.add("pageserver", ProblemCode::Waiting, "", "it lags");

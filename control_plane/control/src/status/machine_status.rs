@@ -287,8 +287,10 @@ fn check_stopped_computes(state: &SharedState, notices: &mut Findings) {
 /// Reports stopped endpoints whose unlogged tables take more than the whole budget.
 fn check_seals(state: &SharedState, findings: &mut Findings) {
     let Ok(budget) = state.cluster.budget() else { return };
-    for ProcessCache { process, running, status, .. } in state.caches.lock().iter() {
-        if !running && status.unevictable_bytes > budget.0 {
+    let caches = state.caches.lock().clone();
+    for ProcessCache { process, running, status, .. } in &caches {
+        // The list may be a second old.
+        if !running && status.unevictable_bytes > budget.0 && !state.processes.is_running(process) {
             let message = format!(
                 "it is stopped, and its unlogged tables take {} MiB of a budget of {} MiB. Start \
                  it and drop them, or give the node more disk and raise cache_mib",

@@ -65,6 +65,9 @@ pub struct ClusterStatus {
     /// `store-away` stands for all of these.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outage_details: Vec<ClusterProblem>,
+    /// What the last start or stop of an endpoint has to tell. It needs no attention afterwards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<ClusterProblem>,
 }
 
 /// A branch's history as the storage roles see it.
@@ -159,7 +162,7 @@ async fn collect_with(
         catalog.as_ref()?;
         Some(tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report()))
     };
-    let (MachineStatus { processes, caches, problems, .. }, storage) =
+    let (MachineStatus { processes, caches, problems, notices }, storage) =
         tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
 
@@ -204,6 +207,7 @@ async fn collect_with(
         problems: findings.in_words(&branches),
         problem_details: findings.0,
         outage_details,
+        notices,
         nodes,
         plan,
         processes,

@@ -106,7 +106,11 @@ pub fn log_tail(log: &Path) -> String {
 
     let text = String::from_utf8_lossy(&end);
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
+    let (before, last) = lines.split_at(lines.len().saturating_sub(TAIL_LINES));
+
+    // After a PANIC, Postgres and the compute log so much that the cause would be cut off.
+    let panic = before.iter().rev().take(TAIL_LINES).find(|line| line.contains(" PANIC: "));
+    Vec::from_iter(panic.into_iter().chain(last).copied()).join("\n")
 }
 
 #[cfg(test)]
@@ -123,6 +127,16 @@ mod tests {
         std::fs::write(&log, format!("WARN waiting error={sentence}\nERROR another reason"))
             .unwrap();
         assert!(start_failure(log.path()).ends_with("another reason"));
+    }
+
+    #[test]
+    fn the_end_of_a_log_includes_a_recent_panic() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        for (later_lines, is_shown) in [(0, true), (TAIL_LINES + 3, true), (100, false)] {
+            let text = format!("[7] PANIC:  no space\n{}", "LOG\n".repeat(later_lines));
+            std::fs::write(&log, text).unwrap();
+            assert_eq!(log_tail(log.path()).matches("no space").count(), usize::from(is_shown));
+        }
     }
 
     #[test]
