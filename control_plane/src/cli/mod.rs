@@ -28,7 +28,7 @@ pub mod up;
 mod waiting;
 
 use std::fmt::Display;
-use std::io::{ErrorKind, IsTerminal as _, Write as _};
+use std::io::{ErrorKind, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -158,13 +158,10 @@ impl Session {
         self.runtime.block_on(work)
     }
 
-    /// Waits for a call of the API. If that takes long, a person at a terminal is told what is
-    /// wrong in the cluster.
+    /// Waits for a call of the API. If that takes long, standard error tells what is wrong in the
+    /// cluster.
     pub fn wait<T>(&self, call: impl Future<Output = Result<T, CallError>>) -> anyhow::Result<T> {
-        if std::io::stderr().is_terminal() {
-            return Ok(self.block_on(waiting::with_reports(&self.api, |line| warn(line), call))?);
-        }
-        Ok(self.block_on(call)?)
+        Ok(self.block_on(waiting::with_reports(&self.api, |line| warn(line), call))?)
     }
 }
 

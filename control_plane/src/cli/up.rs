@@ -134,7 +134,6 @@ impl Up {
         spinner.set_message("starting the safekeepers and the pageserver");
         let mut session = self.start_control_plane(cluster)?;
 
-        // Also without a terminal: a start that hangs in CI should leave its reason in the log.
         let report = |line: &str| spinner.suspend(|| warn(line));
         let status: ClusterStatus = session.block_on(waiting::with_reports(
             &session.api,
