@@ -101,7 +101,7 @@ pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option
     };
     let consequence = match decide(failures, now) {
         _ if is_running && recent.len() < FREQUENT => return None,
-        _ if is_running => "it runs again now".to_owned(),
+        _ if is_running => "its process has been started again".to_owned(),
         Decision::Start => "it is being started again".to_owned(),
         Decision::Wait(delay) => format!("it is started again in {} s", delay.as_secs() + 1),
         Decision::Leave => "another compute has taken over its branch. If no other compute should \
@@ -195,7 +195,7 @@ mod tests {
         );
 
         failures.push(failure(2, 3, Some(1)));
-        assert!(problem(true, &failures, at(4)).unwrap().contains("runs again"));
+        assert!(problem(true, &failures, at(4)).unwrap().contains("been started again"));
         assert_eq!(problem(true, &failures, at(5000)), None);
 
         forget_old(&mut failures, at(5000));
