@@ -130,7 +130,8 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
         let lost = others(&hosts, last);
         lost.iter().for_each(|host| hosts.kill(*host));
         eventually("a host without a majority ends its sessions", || session.is_closed());
-        assert!(hosts.status(last)["problems"].to_string().contains("no majority"));
+        let problems = hosts.status(last)["problems"].to_string();
+        assert!(problems.contains("this node reaches no majority"), "{problems}");
 
         hosts.boot(lost[0]);
         goes_on(&hosts, &ledger).await;

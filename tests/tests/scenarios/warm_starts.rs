@@ -6,10 +6,21 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use harness::{Cluster, Disk, Hosts, SlowStore, disk_bytes, eventually, in_own_network, metric};
+use harness::{
+    Cluster, Disk, Hosts, SlowStore, disk_bytes, eventually, in_own_network, metric, metrics_of,
+};
 use serde_json::Value;
 
 const MAIN: &str = "endpoint-main";
+
+/// Leaves less of the cluster's disk free than a mount sets aside. Returns the file that fills it.
+fn fill_disk(cluster: &Cluster) -> PathBuf {
+    let filler = cluster.dir.with_file_name("filler");
+    let bytes = wire::cache::disk_space(&cluster.dir).expect("a disk").free - (40 << 20);
+    let filled = Command::new("fallocate").arg(format!("-l{bytes}")).arg(&filler).status();
+    assert!(filled.expect("fallocate").success());
+    filler
+}
 /// About 10 MB.
 const TABLE: &str =
     "CREATE TABLE t AS SELECT i, repeat(md5(i::text), 10) FROM generate_series(1, 30000) i";
@@ -180,6 +191,10 @@ fn a_start_that_is_given_up_after_its_boot_record_keeps_the_unlogged_tables() {
         }
     };
     cluster.varve(&["endpoint", "stop"]);
+    let flush_lsn =
+        format!("varve_safekeeper_flush_lsn{{timeline_id=\"{}\"}}", cluster.timeline_of("main"));
+    let processes = ["safekeeper-1", "safekeeper-3"].map(|id| cluster.process(id));
+    let end_of = |index: usize| metric(&metrics_of(&processes[index]), &flush_lsn);
 
     // After its election, the start reads this pipe as its seal, and so waits for the test.
     let bytes = std::fs::read(seal.join("seal")).expect("a seal");
@@ -190,13 +205,15 @@ fn a_start_that_is_given_up_after_its_boot_record_keeps_the_unlogged_tables() {
         let mut pipe = std::fs::File::create(seal.join("seal")).expect("a reader");
         std::fs::remove_file(seal.join("seal")).expect("a pipe");
         std::fs::write(seal.join("seal"), &bytes).expect("a seal");
+        let sealed_end = end_of(0);
         signal(libc::SIGSTOP);
         pipe.write_all(&bytes).expect("a reader");
         drop(pipe);
 
-        eventually("the boot record is on its way", || seal.join("next").exists());
+        eventually("one safekeeper has the boot record", || end_of(1) > sealed_end);
         cluster.varve(&["down", MAIN]);
         signal(libc::SIGCONT);
+        eventually("a majority has the boot record", || end_of(0) > sealed_end);
     });
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "1");
@@ -329,11 +346,7 @@ fn a_start_on_a_full_disk_waits_and_keeps_the_unlogged_tables() {
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
     cluster.varve(&["endpoint", "stop"]);
 
-    let filler = cluster.dir.with_file_name("filler");
-    let bytes = wire::cache::disk_space(&cluster.dir).expect("a disk").free - (40 << 20);
-    let filled = Command::new("fallocate").arg(format!("-l{bytes}")).arg(&filler).status();
-    assert!(filled.expect("fallocate").success());
-
+    let filler = fill_disk(&cluster);
     std::thread::scope(|scope| {
         scope.spawn(|| cluster.output(&["endpoint", "start"]));
         eventually("the wait is named", || cluster.problems().contains("the start waits until"));
@@ -342,4 +355,21 @@ fn a_start_on_a_full_disk_waits_and_keeps_the_unlogged_tables() {
     });
     assert!(!start_empties(&cluster));
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "1");
+}
+
+#[test]
+fn a_start_on_a_full_disk_fails_at_once_if_nothing_can_be_lost() {
+    let store = tempfile::tempdir().expect("a directory");
+    let store = store.path().display().to_string();
+    let cluster =
+        Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
+    cluster.varve(&["endpoint", "stop"]);
+
+    let filler = fill_disk(&cluster);
+    let (_, message) = cluster.refused(&["endpoint", "start"]);
+    assert!(message.contains("the disk is too full to start"), "{message}");
+
+    std::fs::remove_file(&filler).expect("a file");
+    cluster.varve(&["endpoint", "start"]);
+    assert_eq!(cluster.sql("main", "SELECT 1"), "1");
 }
