@@ -59,9 +59,7 @@ struct ApiDoc;
 
 /// The API's description, as JSON.
 pub fn openapi() -> String {
-    ApiDoc::openapi()
-        .to_pretty_json()
-        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+    wire::http::description::<ApiDoc>()
 }
 
 /// Serves the API until dropped.

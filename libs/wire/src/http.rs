@@ -179,6 +179,13 @@ pub fn with_errors<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Route
     router.fallback(no_path).method_not_allowed_fallback(no_method)
 }
 
+/// The OpenAPI description of `Api`, as JSON.
+pub fn description<Api: utoipa::OpenApi>() -> String {
+    Api::openapi()
+        .to_pretty_json()
+        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+}
+
 /// The routes that every management API has: `/healthz`, `/metrics` for a [`Monitor`], and its own
 /// description.
 pub fn common_routes<S, M, F>(description: fn() -> String, metrics: M) -> Router<S>

@@ -125,9 +125,7 @@ struct ApiDoc;
 
 /// The API's description, as `docs/openapi/pageserver.json` has it.
 pub fn openapi() -> String {
-    ApiDoc::openapi()
-        .to_pretty_json()
-        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+    wire::http::description::<ApiDoc>()
 }
 
 /// The API for `timelines`.

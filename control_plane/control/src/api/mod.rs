@@ -99,9 +99,7 @@ struct ApiDoc;
 
 /// The API's description, as `docs/openapi/control-plane.json` has it.
 pub fn openapi() -> String {
-    ApiDoc::openapi()
-        .to_pretty_json()
-        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+    wire::http::description::<ApiDoc>()
 }
 
 /// The API of a running control plane.
