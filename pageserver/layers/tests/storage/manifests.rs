@@ -162,9 +162,11 @@ async fn start(bucket: &Arc<FaultyBucket>, times: usize) {
 async fn starts_leave_no_manifests_behind() {
     let (site, timeline) = Site::new().await;
     let (_dir, bucket) = site.die(timeline);
-    for times in [100, 200] {
-        start(&bucket, times).await;
-        assert!(manifests(&bucket).len() <= 30, "{} manifests", manifests(&bucket).len());
+    // A snapshot is followed by 8 KiB of edits, which are about 35 here. Their number varies with
+    // the digits of their nonces, so every start is checked.
+    for _ in 0..300 {
+        start(&bucket, 1).await;
+        assert!(manifests(&bucket).len() <= 45, "{} manifests", manifests(&bucket).len());
     }
 }
 
