@@ -74,15 +74,15 @@ impl Notes {
 
     /// The warning to print if the last compute, which must have ended, has lost unlogged tables.
     pub fn unlogged_loss(&self) -> Option<String> {
-        let why = self.read(UNLOGGED_LOSS)?;
+        let why = self.unlogged_loss_reason()?;
         Some(format!(
             "its stop was not clean, so its next start empties all unlogged tables: {why}"
         ))
     }
 
-    /// Removes the note that the last compute has left, and returns its reason.
-    pub fn take_unlogged_loss(&self) -> Option<String> {
-        self.read(UNLOGGED_LOSS).inspect(|_| self.forget_unlogged_loss())
+    /// The reason in that warning.
+    pub fn unlogged_loss_reason(&self) -> Option<String> {
+        self.read(UNLOGGED_LOSS)
     }
 
     /// Records why the unlogged tables are lost if this compute ends now.

@@ -29,7 +29,7 @@ use types::{Fork, Lsn};
 use wire::pages::Snapshot;
 
 use super::compute::Compute;
-use super::{disk_guard, inherited, report};
+use super::{disk_guard, inherited, report, unlogged};
 use crate::configuration::access::Socket;
 use crate::configuration::command_line::allows_logical_slots;
 use crate::configuration::settings::{self, AUTO_CONF};
@@ -121,9 +121,7 @@ pub async fn start(
     // 3. Boot record
     let notes = Notes::of(config);
     let mut sealed = check_seal(config, board, found, &snapshot).await?;
-    if let (Some(why), Err(reason)) = (notes.take_unlogged_loss(), &mut sealed.unlogged) {
-        *reason = format!("its last stop on this host was not clean: {why}");
-    }
+    unlogged::explain_loss(&notes, &mut sealed);
     has_unlogged.store(sealed.has_unlogged(), Relaxed);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =

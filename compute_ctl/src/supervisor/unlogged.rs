@@ -1,9 +1,9 @@
 //! Keeps the note from which commands learn that a stop has lost unlogged tables.
 //!
 //! A compute that is killed cannot say so. The note is therefore written as soon as there are such
-//! tables, and removed once they are sealed. A stop that fails only adds its reason.
+//! tables, and removed once they are sealed. A stop that fails only adds its reason. The next start
+//! leaves the note until Postgres runs, since that start may fail or be given up.
 
-use std::future::pending;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::compute::Compute;
 use crate::endpoint::notes::Notes;
 use crate::files::fuse::Mounted;
+use crate::files::seal::Sealed;
 
 /// The interval between two checks for unlogged tables.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -20,16 +21,27 @@ fn sealing_mount(compute: &Compute) -> Option<&Mounted> {
     compute.mount.as_ref().filter(|_| compute.config.seal_dir.is_some())
 }
 
+/// Gives a start that has no unlogged tables to take over the reason from the note.
+pub fn explain_loss(notes: &Notes, sealed: &mut Sealed) {
+    match (notes.unlogged_loss_reason(), &mut sealed.unlogged) {
+        (Some(why), Err(reason)) => {
+            *reason = format!("its last stop on this host was not clean: {why}");
+        }
+        // A compute died between its seal and the removal of the note, or the other way round.
+        (Some(_), Ok(_)) => notes.forget_unlogged_loss(),
+        (None, _) => {}
+    }
+}
+
 /// Writes or removes the note whenever that is due, until the future is dropped.
 pub async fn keep_noting(compute: &Compute) {
-    let Some(mount) = sealing_mount(compute) else { return pending().await };
-    let mut is_noted = false;
+    let mut is_noted = None;
     loop {
-        if mount.may_have_unlogged() != is_noted {
-            is_noted = !is_noted;
+        let is_due = sealing_mount(compute).is_some_and(Mounted::may_have_unlogged);
+        if is_noted.replace(is_due) != Some(is_due) {
             let notes = Notes::of(&compute.config);
             // Not on another thread: a write that outlasted this future could follow the seal.
-            if is_noted {
+            if is_due {
                 notes.keep_unlogged_loss("postgres has crashed, or had to be ended at once");
             } else {
                 notes.forget_unlogged_loss();

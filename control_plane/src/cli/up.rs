@@ -131,6 +131,7 @@ impl Up {
             cluster.set_history(seconds)?;
         }
 
+        let processes_before = Processes::new(&cluster.dir).list();
         spinner.set_message("starting the safekeepers and the pageserver");
         let mut session = self.start_control_plane(cluster)?;
 
@@ -170,7 +171,7 @@ impl Up {
         let main = session.block_on(waiting::with_reports(
             &session.api,
             report,
-            start_endpoints(&session),
+            start_endpoints(&session, &processes_before),
         ))?;
         spinner.finish_and_clear();
         let _ = std::fs::remove_file(options.dir.join(MOVING_FILE));
@@ -353,7 +354,10 @@ fn restart_with_address(cluster: &Cluster, address: &str) -> anyhow::Result<Sess
 
 /// Starts `main`, and whatever else ran before 'varve down'. Only `main` must succeed; what is
 /// wrong with another one stays a problem of the cluster.
-async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
+async fn start_endpoints(
+    session: &Session,
+    processes_before: &[Process],
+) -> anyhow::Result<Endpoint> {
     let start = async |branch: &str, replica: bool| {
         let path = format!("/v1/endpoints/{}/start?replica={replica}", branch_name::encode(branch));
         session.api.post::<Endpoint>(&path, &()).await
@@ -377,7 +381,11 @@ async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
     let machine: MachineStatus = session.api.get("/v1/machine", &[]).await.unwrap_or_default();
     let ports =
         machine.problems.iter().filter(|found| found.problem.code == ProblemCode::PortTaken);
-    for found in ports.chain(&machine.notices) {
+    // What an earlier start had to tell would sound like news.
+    let ran_before =
+        |id: &str| processes_before.iter().any(|old| old.running && old.record.id == id);
+    let notices = machine.notices.iter().filter(|found| !ran_before(&found.process));
+    for found in ports.chain(notices) {
         warn(format_args!("{}: {}", found.process, found.problem.message));
     }
     Ok(main)

@@ -107,6 +107,7 @@ fn commands_name_unlogged_tables_that_are_lost_and_no_others() {
 
     cluster.crash(MAIN);
     eventually("status names them", || cluster.varve(&["status"]).contains("has emptied all"));
+    assert!(!names_them(&["up"]), "it has started nothing");
     await_note();
     cluster.kill(MAIN);
     assert!(names_them(&["down"]) && names_them(&["up"]));
