@@ -136,6 +136,11 @@ impl Job<'_> {
             self.progress.lock().scrub.total_bytes = sizes.iter().map(|(_, bytes)| bytes).sum();
         }
 
+        // A finding that no longer holds would keep that of its folder from being noted.
+        if !scrub.damaged.is_empty() {
+            self.recheck().await?;
+        }
+
         let timelines = context.storage.timelines().await?;
         let owners: BTreeSet<_> = timelines.into_iter().map(Some).chain([None]).collect();
         let mut saved_at = Instant::now();

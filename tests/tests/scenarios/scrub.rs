@@ -137,6 +137,13 @@ fn a_layer_is_made_again_from_the_archived_wal() {
     assert!(printed.contains("/layers/") && printed.contains("cannot be checked"), "{printed}");
     flip_a_bit(&newest);
 
+    let manifests = newest.parent().expect("a folder");
+    let hidden = cluster.dir.join("hidden");
+    std::fs::rename(manifests, &hidden).expect("manifests");
+    let printed = String::from_utf8_lossy(&cluster.output(&["scrub"]).stdout).into_owned();
+    assert!(printed.contains("/layers/") && printed.contains("all missing"), "{printed}");
+    std::fs::rename(hidden, manifests).expect("manifests");
+
     // A file system with checksums answers with an error. So does a link to itself.
     let layer = imported.last().expect("a layer");
     std::fs::remove_file(layer).expect("a layer");

@@ -198,9 +198,13 @@ impl Objects {
     pub async fn check_again(&self, (id, key): &Position) -> anyhow::Result<Verdict> {
         let items = self.list(*id).await?;
         let Some(item) = items.get(key) else {
-            let is_unknown = id.is_some_and(|id| items.contains_key(&self.prefix(&manifests(id))));
-            let what = "it was damaged, and cannot be checked until the manifests are intact";
-            return Ok(if is_unknown { Verdict::Damaged(what.into()) } else { Verdict::Intact });
+            return Ok(match self.hidden_by(*id, key, &items).await? {
+                Some(what) => Verdict::Damaged(format!(
+                    "it was found damaged earlier. Restore {what} first, without which it cannot \
+                     be checked"
+                )),
+                None => Verdict::Intact,
+            });
         };
 
         Ok(match (self.check(key, item).await?.verdict, item) {
@@ -213,6 +217,31 @@ impl Objects {
             },
             (verdict, _) => verdict,
         })
+    }
+
+    /// What keeps an object that is not among its owner's `items` from being listed. `None` means
+    /// that it is no longer needed.
+    async fn hidden_by(
+        &self,
+        id: Option<TimelineId>,
+        key: &str,
+        items: &Items,
+    ) -> anyhow::Result<Option<&'static str>> {
+        let Some(id) = id else {
+            // A listing that has failed has only its own finding.
+            let has_failed = items.keys().eq([&self.prefix("catalog")]);
+            return Ok(has_failed.then_some("the catalog"));
+        };
+
+        let layers = self.prefix(&format!("timelines/{id}/layers"));
+        if !key.starts_with(&layers) && !key.starts_with(&self.prefix(&format!("wal/{id}"))) {
+            return Ok(None);
+        }
+        // Of a timeline that was deleted long ago, neither manifests nor layers are left.
+        let is_hidden = items.contains_key(&self.prefix(&manifests(id)))
+            || (self.if_lost(id).await?.is_some()
+                && !self.context.bucket.list(&layers, 1).await?.is_empty());
+        Ok(is_hidden.then_some("the timeline's manifests"))
     }
 
     async fn check_object(&self, key: &str, check: Check) -> anyhow::Result<Checked> {
