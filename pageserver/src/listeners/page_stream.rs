@@ -48,8 +48,8 @@ const BATCHES_MAX: usize = PAGES_MAX / BATCH_PAGES_MAX;
 /// Requests of one connection that wait for something; more are told to come back. Four times what
 /// a compute keeps outstanding.
 const WAITING_MAX: usize = 1024;
-/// While this many requests wait, files of replication slots are refused: they can be large, and a
-/// compute sends one set at a time.
+/// Those of them that bring files to keep. These can be large, and a compute sends one set at a
+/// time.
 const WAITING_WITH_FILES_MAX: usize = 4;
 /// Answers wait in memory until the peer takes them; above this, nothing new is read from it.
 /// Pages that are built far ahead would leave the processor's cache before they are sent.
@@ -92,6 +92,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         running: FuturesUnordered::new(),
         batches: 0,
         waiting: 0,
+        waiting_with_files: 0,
     };
 
     loop {
@@ -208,7 +209,15 @@ type PageMemory = Option<OwnedSemaphorePermit>;
 enum Finished {
     Batch(Vec<Answer>, PageMemory),
     /// A request that had to wait for something.
-    Single(Answer, PageMemory),
+    Single {
+        answer: Answer,
+        memory: PageMemory,
+        has_files: bool,
+    },
+}
+
+const fn has_files(body: &RequestBody) -> bool {
+    matches!(body, RequestBody::KeepSlots(_) | RequestBody::KeepWorkingSet(_))
 }
 
 /// What one connection is doing.
@@ -230,6 +239,8 @@ struct Session {
     batches: usize,
     /// How many of `running` are single requests.
     waiting: usize,
+    /// How many of those bring files.
+    waiting_with_files: usize,
 }
 
 impl Session {
@@ -239,9 +250,10 @@ impl Session {
                 self.batches -= 1;
                 (responses, memory)
             }
-            Finished::Single(response, memory) => {
+            Finished::Single { answer, memory, has_files } => {
                 self.waiting -= 1;
-                (vec![response], memory)
+                self.waiting_with_files -= usize::from(has_files);
+                (vec![answer], memory)
             }
         };
         self.unsent.push(memory);
@@ -300,12 +312,12 @@ impl Session {
     /// Refuses a request that may have to wait if too many of this connection do already, or if it
     /// may not keep files.
     fn check_waiting(&self, term: Term, body: &RequestBody) -> Result<(), ReadError> {
-        let is_with_files =
-            matches!(body, RequestBody::KeepSlots(_) | RequestBody::KeepWorkingSet(_));
-        if is_with_files && (!self.can_write || term == Term(0)) {
+        if has_files(body) && (!self.can_write || term == Term(0)) {
             return Err(ReadError::invalid("only the timeline's compute may have files kept"));
         }
-        if self.waiting >= if is_with_files { WAITING_WITH_FILES_MAX } else { WAITING_MAX } {
+        if self.waiting >= WAITING_MAX
+            || (has_files(body) && self.waiting_with_files >= WAITING_WITH_FILES_MAX)
+        {
             return Err(ReadError::busy("too many requests of this connection wait"));
         }
         Ok(())
@@ -319,7 +331,9 @@ impl Session {
         body: RequestBody,
         lease: Arc<Lease>,
     ) {
+        let has_files = has_files(&body);
         self.waiting += 1;
+        self.waiting_with_files += usize::from(has_files);
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
@@ -329,8 +343,8 @@ impl Session {
             let _lease = lease;
             let request = LateRequest { id, term, interval, body, early_slots };
             let answer = answer_late(&context, &timeline, request, page_memory).await;
-            let (response, memory) = answer.unwrap_or_else(|error| (refusal(id, error), None));
-            Finished::Single(response, memory)
+            let (answer, memory) = answer.unwrap_or_else(|error| (refusal(id, error), None));
+            Finished::Single { answer, memory, has_files }
         }));
     }
 
@@ -366,6 +380,7 @@ async fn answer_late(
     let without_pages = |body| Ok((Answer::Other(Response { id, body }), None));
     match body {
         RequestBody::KeepSlots(files) => {
+            let _turn = timeline.keeping_slots.lock().await;
             timeline.check_term(term, &context.safekeepers).await?;
             context.replication_slots.keep(timeline.id, term, files).await?;
             return without_pages(ResponseBody::Kept);

@@ -154,6 +154,9 @@ pub struct Timeline {
     /// The end of the WAL that a reader most recently started to wait for. While that is not
     /// ingested, the receiver asks its safekeeper to hurry.
     pub awaited_lsn: watch::Sender<Lsn>,
+    /// Sets of replication slots are stored in the order of their arrival. Otherwise one that its
+    /// compute has given up could still replace the next.
+    pub keeping_slots: tokio::sync::Mutex<()>,
     /// Whether the receiver is to receive WAL. Otherwise it has no connection.
     pub following: watch::Sender<bool>,
     /// Held by the receiver for as long as it may store something.
@@ -203,6 +206,7 @@ impl Timeline {
             closing,
             wal_wanted: Notify::new(),
             awaited_lsn: watch::Sender::new(Lsn::INVALID),
+            keeping_slots: tokio::sync::Mutex::default(),
             following: watch::Sender::new(false),
             receiving: tokio::sync::Mutex::default(),
             leases: Leases::default(),
