@@ -128,14 +128,29 @@ pub struct PageClient {
     pageserver: Arc<Destination>,
     /// For [`FEW_PAGES`], so that those do not wait behind a scan. The pageserver answers each
     /// connection on one core at a time, and on a small machine one gathers larger batches.
-    foreground: Vec<Connection>,
+    foreground: Pool,
     /// For scans, snapshots and replication slots.
-    bulk: [Connection; 2],
+    bulk: Pool,
     /// For comparisons and working sets. No query waits behind those, and a pageserver of an
     /// earlier version ends a connection on which it gets them. Opened when it is first needed.
     background: OnceLock<Connection>,
-    /// Counts questions, which take the connections of their kind in turn.
-    next: AtomicUsize,
+}
+
+/// Connections that questions take in turn.
+struct Pool {
+    connections: Vec<Connection>,
+    questions: AtomicUsize,
+}
+
+impl Pool {
+    fn start(pageserver: &Arc<Destination>, count: usize) -> Pool {
+        let connections = (0..count).map(|_| Connection::start(pageserver.clone())).collect();
+        Pool { connections, questions: AtomicUsize::new(0) }
+    }
+
+    fn next(&self) -> &Connection {
+        &self.connections[self.questions.fetch_add(1, Ordering::Relaxed) % self.connections.len()]
+    }
 }
 
 impl PageClient {
@@ -147,7 +162,7 @@ impl PageClient {
         commit_lsn: watch::Receiver<Lsn>,
         problems: Problems,
     ) -> Arc<PageClient> {
-        let address = config.sockets().address(&config.pageserver.listen_pg);
+        let address = config.sockets().role_address(&config.pageserver.listen_pg);
         PageClient::start(Destination::new(
             address,
             config.token_file.clone(),
@@ -159,14 +174,12 @@ impl PageClient {
     }
 
     fn start(pageserver: Arc<Destination>) -> Arc<PageClient> {
-        let connect = || Connection::start(pageserver.clone());
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Arc::new(PageClient {
-            foreground: (0..(cores / 2).clamp(1, 2)).map(|_| connect()).collect(),
-            bulk: [connect(), connect()],
+            foreground: Pool::start(&pageserver, (cores / 2).clamp(1, 2)),
+            bulk: Pool::start(&pageserver, 2),
             pageserver,
             background: OnceLock::new(),
-            next: AtomicUsize::new(0),
         })
     }
 
@@ -208,17 +221,11 @@ impl PageClient {
             | Question::WorkingSet => {
                 self.background.get_or_init(|| Connection::start(self.pageserver.clone()))
             }
-            Question::Pages { blocks, .. } if blocks.len() <= FEW_PAGES => {
-                self.next_of(&self.foreground)
-            }
+            Question::Pages { blocks, .. } if blocks.len() <= FEW_PAGES => self.foreground.next(),
             Question::Pages { .. } | Question::Snapshot { .. } | Question::KeepSlots(_) => {
-                self.next_of(&self.bulk)
+                self.bulk.next()
             }
         }
-    }
-
-    fn next_of<'a>(&self, connections: &'a [Connection]) -> &'a Connection {
-        &connections[self.next.fetch_add(1, Ordering::Relaxed) % connections.len()]
     }
 
     /// Asks the pageserver to retain the WAL from `lsn` on, for replication slots whose files it

@@ -47,6 +47,7 @@ mod listeners;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
+use wire::direct::Side;
 use wire::listener::Listener;
 
 pub use config::{Config, LAYERS_DIR, Limits};
@@ -69,7 +70,8 @@ pub async fn run(
     catalog: Option<CatalogChecks>,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
-    let pg = Listener::bind(&config.listen_pg, &config.sockets()).await?;
+    let pg =
+        Listener::bind_with(&config.listen_pg, &config.sockets(), Some(Side::Handover)).await?;
     let http = Listener::bind(&config.listen_http, &config.sockets()).await?;
     let Some(context) =
         shutdown.run_until_cancelled(Context::open(config, shutdown.clone())).await.transpose()?

@@ -28,6 +28,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio_util::sync::CancellationToken;
 use wire::auth::Verifier;
+use wire::direct::Side;
 use wire::listener::Listener;
 
 use jobs::peers::Peers;
@@ -55,7 +56,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         .context("auth_public_key is not a public key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
 
-    let pg = Listener::bind(&config.listen_pg, &config.sockets()).await?;
+    let pg =
+        Listener::bind_with(&config.listen_pg, &config.sockets(), Some(Side::Handover)).await?;
     let http = Listener::bind(&config.listen_http, &config.sockets()).await?;
     if let Some(url) = &config.object_store {
         bucket::format::check_if_reachable(url, &config.tenant_id.to_string()).await?;

@@ -136,7 +136,7 @@ impl Link {
         ];
 
         let client = Client::connect(
-            &credentials.sockets.address(address),
+            &credentials.sockets.role_address(address),
             &parameters,
             &wire::auth::read_token(&credentials.token_file)?,
         )
@@ -187,7 +187,7 @@ impl Link {
         self.is_held_back && self.queue.len() == 1 && self.queue.iter().all(is_small)
     }
 
-    /// Copies queued messages to the socket's buffer until about [`PART_BYTES`] wait there.
+    /// Gives queued messages to the writer until about [`PART_BYTES`] wait there.
     fn fill_buffer(&mut self) -> io::Result<()> {
         while self.writer.queued() < PART_BYTES
             && !self.holds_back()
@@ -210,10 +210,7 @@ impl Link {
                 Some(request) => ToSafekeeper::Request { request, wal: Bytes::new() },
                 None => ToSafekeeper::Part(Bytes::new()),
             };
-            self.writer.put(b'd', |out| {
-                message.encode(out);
-                part.iter().for_each(|bytes| out.extend_from_slice(bytes));
-            });
+            self.writer.put_with_tail(b'd', |out| message.encode(out), part);
 
             if wal.is_empty() {
                 self.queue.pop_front();

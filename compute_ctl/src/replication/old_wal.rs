@@ -169,7 +169,8 @@ impl OldWal {
             [("user", "compute"), ("replication", "true"), ("options", options.as_str())];
         let connect = async {
             let client =
-                Client::connect(&self.sockets.address(address), &parameters, &self.token).await?;
+                Client::connect(&self.sockets.role_address(address), &parameters, &self.token)
+                    .await?;
             client.copy_both(&format!("START_REPLICATION PHYSICAL {from}")).await
         };
 

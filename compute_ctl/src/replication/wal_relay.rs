@@ -147,8 +147,9 @@ impl Safekeepers {
     /// Sends Postgres's start-up packet and the token. The safekeeper's answer to that is left for
     /// Postgres to read.
     async fn log_in(&self, address: &str, startup: &[u8]) -> anyhow::Result<Box<dyn Stream>> {
-        let mut safekeeper = self.sockets.address(address).connect().await?;
+        let mut safekeeper = self.sockets.role_address(address).connect().await?;
         safekeeper.write_all(startup).await?;
+        safekeeper.flush().await?;
         let mut request = [0; PASSWORD_REQUEST.len()];
         safekeeper.read_exact(&mut request).await?;
         ensure!(&request == PASSWORD_REQUEST, "it asks for no token");
@@ -157,6 +158,7 @@ impl Safekeepers {
             .with_context(|| format!("cannot read {}", self.token_file.display()))?;
         let len = u32::try_from(token.len() + 5)?.to_be_bytes();
         safekeeper.write_all(&[b"p", &len[..], token.as_bytes(), b"\0"].concat()).await?;
+        safekeeper.flush().await?;
         Ok(safekeeper)
     }
 }

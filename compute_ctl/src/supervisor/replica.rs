@@ -334,7 +334,7 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
                 ("application_name", config.endpoint_id.as_str()),
             ];
             let mut client = Client::connect(
-                &config.sockets().address(&safekeeper.listen_pg),
+                &config.sockets().role_address(&safekeeper.listen_pg),
                 &parameters,
                 token,
             )

@@ -1,82 +1,92 @@
 //! Carries connections to services on other hosts. It knows names of services, and nothing of what
 //! is said to them.
 //!
-//! Roles connect only within their machine. For a service that may be elsewhere, they connect to a
-//! socket of their own node:
+//! Programs connect only within their machine. For a service that may be elsewhere, they connect to
+//! a port or a socket of their own node:
 //!
 //! ```text
-//! compute ─► Unix socket for "safekeeper-2" ──► TLS ─► the other node's port ─► its safekeeper
-//!            Relay::forward                            Relay::accept_peers
+//! psql ─► port 5432 ──────► TLS ─► the other node's port ─► its Postgres
+//!         Relay::forward           Relay::accept_peers
 //! ```
-//! A connection lasts as long as its [`Route`]. So when a host is lost or a service moves, all its
-//! clients are disconnected at once, and connect again to the same socket (hazard H-N19).
+//! For WAL and pages the nodes only make the connection, and pass it to the roles
+//! ([`wire::direct`]).
+//!
+//! A connection of either kind lasts as long as its [`Route`]. So when a host is lost or a service
+//! moves, all its clients are disconnected at once, and connect again to the same socket (hazard
+//! H-N19).
 //!
 //! # Between two nodes
 //! TLS 1.3, in which both sides show a raw public key (RFC 7250) that the other one must know. Then
-//! the caller sends the name of a service and a line feed, and the other node answers `+` and
-//! relays, or closes the connection.
+//! the caller sends the name of a service and a line feed. The other node answers `+` and relays,
+//! or closes the connection.
+//!
+//! A caller asks for a direct connection by ALPN, which earlier versions ignore. The answer may then
+//! be `>` and the key of the role. That ends the nodes' TLS without a further byte: the next one on
+//! the connection is the calling role's.
 
+mod incoming;
 mod routes;
-mod tls;
 
 use std::io;
-use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional_with_sizes};
-use tokio::net::{TcpListener, TcpStream, UnixListener};
-use tokio::runtime::Handle;
+use tokio::net::{TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_rustls::server::TlsStream;
 use wire::client::{Stream, connect_unix};
-use wire::listener::{Listener, Socket};
+use wire::direct;
+use wire::listener::{self, Accepted, Listener};
+use wire::socket::{Socket, Transport};
 use wire::tcp::make_relayed;
+use wire::tls::TlsStream;
 
+pub use incoming::{Handler, OwnServices};
 pub use routes::{Peer, Route, Routes, Target};
-pub use tls::{Identity, PublicKey};
+pub use wire::tls::{Identity, PublicKey};
 
 /// Longest that connecting to another node may take, and that a caller may take to show its key and
 /// name a service.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of callers whose key is not known yet. Further callers wait in the kernel's
-/// queue, so that unauthenticated clients take no more than about 10 MB.
-const HANDSHAKES_MAX: usize = 256;
 /// Connections of one port: more than any Postgres takes, and few enough to leave descriptors for
 /// the other ports.
 const CLIENTS_MAX: usize = 10_000;
 /// Clients of one port that are connected to their service at the same time. A burst of them then
 /// takes neither all of a core for TLS, nor all the room for handshakes on the other node.
 const OPENINGS_MAX: usize = 8;
-/// Longest name of a service.
-const NAME_LEN_MAX: usize = 255;
 /// What is copied in one go in each direction: two records of TLS.
 const BUFFER_BYTES: usize = 32 << 10;
 /// The delay before a service that did not take a connection is tried again. A listener that ran
 /// out of file descriptors waits as long.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-const ACCEPTED: u8 = b'+';
+/// The answers to the name of a service.
+const RELAYED: u8 = b'+';
+const DIRECT: u8 = b'>';
+/// What a caller offers by ALPN to ask for a direct connection.
+const DIRECT_PROTOCOL: &[u8] = b"varve-direct";
 
 /// A connection to a service, wherever that is.
 pub type Connection = Box<dyn Stream>;
 
-/// Serves a connection that is for the node itself. It gets the name of the service, and the
-/// caller's key.
-pub type Handler =
-    Arc<dyn Fn(&str, &PublicKey, Connection) -> BoxFuture<'static, ()> + Send + Sync>;
+/// A connection that a service has accepted.
+enum Opened {
+    /// Its bytes have to be copied.
+    Relayed(Connection),
+    /// It can be passed to a role, and leads to this host.
+    Local(UnixStream),
+    /// It can be passed to a role, and leads to a role with this key on another host.
+    Remote(TcpStream, PublicKey),
+}
 
-/// The services of the node itself.
-#[derive(Clone)]
-pub struct OwnServices {
-    /// Their names.
-    pub names: &'static [&'static str],
-    /// Where their connections are served. No relayed connection can delay them there.
-    pub runtime: Handle,
-    /// What serves them.
-    pub handler: Handler,
+/// How many connections a node has made for its roles' WAL and pages.
+#[derive(Debug, Default)]
+pub struct RoleConnections {
+    /// Those that it has passed to the role.
+    pub direct: AtomicU64,
+    /// Those that it relays, because the other side is of an earlier version.
+    pub relayed: AtomicU64,
 }
 
 /// One node's end of all connections between hosts. Clones share everything.
@@ -85,6 +95,8 @@ pub struct Relay {
     identity: Arc<Identity>,
     routes: watch::Sender<Routes>,
     unknown_callers: Arc<AtomicU64>,
+    /// For metrics.
+    pub role_connections: Arc<RoleConnections>,
 }
 
 impl Relay {
@@ -94,6 +106,7 @@ impl Relay {
             identity: Arc::new(identity),
             routes: watch::Sender::default(),
             unknown_callers: Arc::default(),
+            role_connections: Arc::default(),
         }
     }
 
@@ -120,13 +133,29 @@ impl Relay {
 
     /// Connects to a service of another node, whatever the routes say.
     pub async fn call(&self, peer: &Peer, service: &str) -> io::Result<Connection> {
+        match self.call_with(peer, service, None).await? {
+            Opened::Relayed(connection) => Ok(connection),
+            _ => Err(io::Error::other("it offers a direct connection, which was not asked for")),
+        }
+    }
+
+    async fn call_with(
+        &self,
+        peer: &Peer,
+        service: &str,
+        protocol: Option<&[u8]>,
+    ) -> io::Result<Opened> {
         let calling = async {
-            let mut stream =
-                self.identity.connect(connect_tcp(&peer.address).await?, peer.key.clone()).await?;
+            let tcp = connect_tcp(&peer.address).await?;
+            let mut stream = self.identity.connect(tcp, peer.key.clone(), protocol).await?;
             stream.write_all(format!("{service}\n").as_bytes()).await?;
             stream.flush().await?;
             match stream.read_u8().await? {
-                ACCEPTED => Ok(Box::new(stream) as Connection),
+                RELAYED => Ok(Opened::Relayed(Box::new(stream))),
+                DIRECT if protocol.is_some() => {
+                    let key = direct::read_key(&mut stream).await?;
+                    Ok(Opened::Remote(without_tls(stream), key))
+                }
                 other => Err(io::Error::other(format!("it answers '{}'", other.escape_ascii()))),
             }
         };
@@ -134,11 +163,14 @@ impl Relay {
         timeout(HANDSHAKE_TIMEOUT, calling).await?
     }
 
-    async fn open(&self, service: &str, target: &Target) -> io::Result<Connection> {
+    async fn open(&self, service: &str, target: &Target, is_direct: bool) -> io::Result<Opened> {
         match target {
-            Target::Tcp(address) => Ok(Box::new(connect_tcp(address).await?)),
-            Target::Unix(path) => Ok(Box::new(connect_unix(path).await?)),
-            Target::Remote(peer) => self.call(peer, service).await,
+            Target::Tcp(address) => Ok(Opened::Relayed(Box::new(connect_tcp(address).await?))),
+            Target::Unix(path) if is_direct => Ok(Opened::Local(connect_unix(path).await?)),
+            Target::Unix(path) => Ok(Opened::Relayed(Box::new(connect_unix(path).await?))),
+            Target::Remote(peer) => {
+                self.call_with(peer, service, is_direct.then_some(DIRECT_PROTOCOL)).await
+            }
         }
     }
 
@@ -175,11 +207,12 @@ impl Relay {
         // The semaphore is never closed.
         while let Ok(turn) = clients.clone().acquire_owned().await {
             // Logging in is the service's business.
-            let client = listener.accept().await.socket;
+            let Accepted { socket, peer, .. } = listener.accept().await;
+            let client = Client { socket, is_direct: matches!(peer, listener::Peer::Direct) };
             let (relay, service, openings) = (self.clone(), service.clone(), openings.clone());
             tokio::spawn(async move {
-                if openings.is_none() || has_spoken(&client, time_limit).await {
-                    relay.carry(Box::new(client), service, time_limit, openings).await;
+                if openings.is_none() || has_spoken(&client.socket, time_limit).await {
+                    relay.carry(client, service, time_limit, openings).await;
                 }
                 drop(turn);
             });
@@ -194,7 +227,8 @@ impl Relay {
         time_limit: Duration,
     ) {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(self.clone().carry(Box::new(client), service.clone(), time_limit, None));
+            let client = Client { socket: Transport::Unix(client).into(), is_direct: false };
+            tokio::spawn(self.clone().carry(client, service.clone(), time_limit, None));
         }
     }
 
@@ -202,7 +236,7 @@ impl Relay {
     /// accepted the connection, so a retry repeats no byte.
     async fn carry(
         self,
-        client: Connection,
+        client: Client,
         service: String,
         time_limit: Duration,
         openings: Option<Arc<Semaphore>>,
@@ -218,7 +252,7 @@ impl Relay {
                         Some(openings) => timeout_at(deadline, openings.acquire()).await?.ok(),
                         None => None,
                     };
-                    self.open(&name, &route.target).await
+                    self.open(&name, &route.target, client.is_direct).await
                 };
                 let opened = tokio::select! {
                     opened = opening => opened,
@@ -227,7 +261,9 @@ impl Relay {
 
                 match opened {
                     Ok(server) => {
-                        return copy_until(client, server, self.as_long_as(is_current)).await;
+                        // This fails for a client that has left.
+                        let _ = self.join(client, server, self.as_long_as(is_current)).await;
+                        return;
                     }
                     Err(error) => tracing::debug!(service, %error, "not reached"),
                 }
@@ -242,124 +278,67 @@ impl Relay {
         }
     }
 
-    /// Accepts the connections of other nodes, for as long as the task runs.
-    pub async fn accept_peers(self, listener: TcpListener, own: OwnServices) {
-        let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-
-        // The semaphore is never closed.
-        while let Ok(turn) = handshakes.clone().acquire_owned().await {
-            let stream = accept(&listener).await;
-            let (relay, own) = (self.clone(), own.clone());
-            tokio::spawn(async move {
-                let greeted = timeout(HANDSHAKE_TIMEOUT, relay.greet(stream)).await;
-                drop(turn);
-
-                let served = match greeted.map_err(io::Error::from).flatten() {
-                    Ok((caller, key, service)) if own.names.contains(&service.as_str()) => {
-                        own.runtime.spawn(relay.serve_own(caller, key, service, own.handler));
-                        Ok(())
-                    }
-                    Ok((caller, key, service)) => {
-                        relay.serve(Box::new(caller), &key, &service).await
-                    }
-                    Err(error) => Err(error),
-                };
-                if let Err(error) = served {
-                    tracing::debug!(%error, "a caller was rejected");
-                }
-            });
-        }
-    }
-
-    /// Returns the connection of a trusted caller, its key, and the service that it asks for.
-    async fn greet(
+    /// Connects `client` to `server` until one of them leaves, or `end` comes.
+    async fn join(
         &self,
-        stream: TcpStream,
-    ) -> io::Result<(TlsStream<TcpStream>, PublicKey, String)> {
-        let trusted = self.routes.borrow().trusted.clone();
-        let accepted = self.identity.accept(stream, trusted).await;
-        if accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
-            self.unknown_callers.fetch_add(1, Ordering::Relaxed);
-        }
-
-        let (mut stream, key) = accepted?;
-
-        let mut name = Vec::new();
-        while name.len() <= NAME_LEN_MAX {
-            match stream.read_u8().await? {
-                b'\n' => {
-                    return Ok((stream, key, String::from_utf8_lossy(&name).into_owned()));
-                }
-                byte => name.push(byte),
+        Client { mut socket, is_direct }: Client,
+        server: Opened,
+        end: impl Future<Output = ()>,
+    ) -> io::Result<()> {
+        let role = match (server, &mut socket.transport) {
+            (Opened::Local(server), Transport::Unix(role)) => {
+                direct::pass_local(role, server).await?;
+                role
             }
-        }
-
-        Err(io::Error::other("no service has so long a name"))
-    }
-
-    async fn serve_own(
-        self,
-        mut caller: TlsStream<TcpStream>,
-        key: PublicKey,
-        service: String,
-        handler: Handler,
-    ) -> io::Result<()> {
-        // A socket is polled by the runtime that has made it, so make it again in this one.
-        let (socket, _) = caller.get_mut();
-        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
-
-        let mut caller: Connection = Box::new(caller);
-        confirm(&mut caller).await?;
-        tokio::select! {
-            () = handler(&service, &key, caller) => Ok(()),
-            () = self.as_long_as(|routes| routes.trusted.contains(&key)) => Ok(()),
-        }
-    }
-
-    async fn serve(
-        &self,
-        mut caller: Connection,
-        key: &PublicKey,
-        service: &str,
-    ) -> io::Result<()> {
-        // Never forward to a third node: two nodes that disagree about a service would send its
-        // callers in a circle.
-        let route = self
-            .routes
-            .borrow()
-            .services
-            .get(service)
-            .filter(|route| !matches!(route.target, Target::Remote(_)))
-            .cloned();
-        let route = route.ok_or_else(|| io::Error::other(format!("'{service}' is not here")))?;
-
-        let is_wanted = |routes: &Routes| {
-            routes.services.get(service) == Some(&route)
-                && routes.trusted.contains(key)
-                && !routes.lost.contains(key)
+            (Opened::Remote(server, key), Transport::Unix(role)) => {
+                direct::pass_remote(role, server, Some(&key)).await?;
+                role
+            }
+            (Opened::Relayed(server), _) => {
+                if is_direct {
+                    self.role_connections.relayed.fetch_add(1, Ordering::Relaxed);
+                    direct::announce_relay(&mut socket).await?;
+                }
+                copy_until(Box::new(socket), server, end).await;
+                return Ok(());
+            }
+            _ => unreachable!("direct connections are asked for at a Unix socket"),
         };
-        // Check before confirming. A caller that is refused holds its client and tries again,
-        // whereas confirming and then closing would give that client an error.
-        if !is_wanted(&self.routes.borrow()) {
-            return Err(io::Error::other("the caller is still marked unreachable"));
-        }
 
-        let server = self.open(service, &route.target).await?;
-        confirm(&mut caller).await?;
-        copy_until(caller, server, self.as_long_as(is_wanted)).await;
+        self.role_connections.direct.fetch_add(1, Ordering::Relaxed);
+        hold_until(role, end).await;
         Ok(())
+    }
+}
+
+/// A program on this host, or a client of a port, that wants a service.
+struct Client {
+    socket: Socket,
+    /// It is a role that asks for a direct connection.
+    is_direct: bool,
+}
+
+/// Waits until a `role` has closed the connection that it was passed, or `end` comes. The role
+/// shuts that connection down when this one is closed.
+async fn hold_until(role: &mut UnixStream, end: impl Future<Output = ()>) {
+    tokio::select! {
+        _ = role.read_u8() => {}
+        () = end => {}
+    }
+}
+
+/// The connection below TLS. Neither side may have sent more than the other one has read.
+fn without_tls(stream: TlsStream<TcpStream>) -> TcpStream {
+    match stream {
+        TlsStream::Client(stream) => stream.into_inner().0,
+        TlsStream::Server(stream) => stream.into_inner().0,
     }
 }
 
 /// Whether a client sends something within `time_limit`.
 async fn has_spoken(client: &Socket, time_limit: Duration) -> bool {
-    let Socket::Left(client) = client else { return true };
+    let Transport::Tcp(client) = &client.transport else { return true };
     matches!(timeout(time_limit, client.peek(&mut [0])).await, Ok(Ok(1..)))
-}
-
-async fn confirm(caller: &mut Connection) -> io::Result<()> {
-    caller.write_u8(ACCEPTED).await?;
-    caller.flush().await
 }
 
 /// Copies in both directions until both are at their end, one fails, or `end` comes. Each side
@@ -375,15 +354,4 @@ async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     make_relayed(&stream)?;
     Ok(stream)
-}
-
-async fn accept(listener: &TcpListener) -> TcpStream {
-    loop {
-        match listener.accept().await.and_then(|(stream, _)| make_relayed(&stream).map(|()| stream))
-        {
-            Ok(stream) => return stream,
-            Err(error) => tracing::warn!(%error, "cannot accept a connection"),
-        }
-        sleep(RETRY_DELAY).await;
-    }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use crate::tls::PublicKey;
+use wire::tls::PublicKey;
 
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,12 +1,20 @@
 //! Relays on loopback, with a service that repeats what it hears.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use relay::{Identity, OwnServices, Peer, Relay, Route, Routes, Target};
+use relay::{Identity, OwnServices, Peer, Relay, RoleConnections, Route, Routes, Target};
+use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
+use types::TenantId;
+use wire::auth::{Issuer, Scope};
+use wire::client::{Address, Client, CopyReader, CopyWriter};
+use wire::direct::{self, Reached, Side};
+use wire::frame::WireError;
 use wire::listener::Listener;
+use wire::server::{ClientMessage, Server};
 use wire::sockets::Sockets;
 
 const SERVICE: &str = "echo";
@@ -193,4 +201,180 @@ async fn a_silent_client_costs_the_service_no_connection() {
     let (mut first, _) = service.accept().await.expect("a client");
     let heard = tokio::time::timeout(Duration::from_secs(20), first.read_u8()).await;
     assert_eq!(heard.expect("the first connection is the speaker's").ok(), Some(7));
+}
+
+/// A role that repeats each message from a plain thread, as a safekeeper answers its proposer.
+struct Role {
+    target: Target,
+    token: String,
+    _sockets: TempDir,
+}
+
+/// `side` is `None` for a role of a version without direct connections.
+async fn start_role(side: Option<Side>) -> Role {
+    let dir = tempfile::tempdir().expect("a folder");
+    let sockets = Sockets::new(Some(dir.path().into()));
+    let mut listener = Listener::bind_with("127.0.0.1:0", &sockets, side).await.expect("a port");
+    let target = Target::Unix(sockets.file(listener.address()).expect("a socket file"));
+
+    let (issuer, tenant_id) = (Issuer::generate(), TenantId([1; 16]));
+    let verifier = issuer.verifier(tenant_id);
+    let serve = async move |accepted| -> Result<(), WireError> {
+        let Some((mut server, _)) = Server::log_in(accepted, &verifier).await? else {
+            return Ok(());
+        };
+        server.next().await?;
+        let (mut reader, mut writer) = server.copy_both_blocking().await?;
+        std::thread::spawn(move || {
+            while let Ok(Some(ClientMessage::CopyData(body))) = reader.wait() {
+                writer.put(|out| out.extend_from_slice(&body));
+                if writer.flush().is_err() {
+                    break;
+                }
+            }
+        });
+        Ok(())
+    };
+    tokio::spawn(async move {
+        loop {
+            // A client that is refused learns of it by its connection.
+            let _ = serve(listener.accept().await).await;
+        }
+    });
+
+    let token = issuer.issue("test", Scope::Admin, tenant_id, None, 600);
+    Role { target, token, _sockets: dir }
+}
+
+/// The address at which roles ask `relay` for the service, and the folder of its sockets.
+async fn port_for_roles(relay: &Relay) -> (Address, TempDir) {
+    let dir = tempfile::tempdir().expect("a folder");
+    let sockets = Sockets::new(Some(dir.path().into()));
+    let listener =
+        Listener::bind_with("127.0.0.1:0", &sockets, Some(Side::Route)).await.expect("a port");
+    assert!(sockets.leads_to_node(listener.address()));
+    let address = sockets.role_address(listener.address());
+    tokio::spawn(relay.clone().forward(listener, SERVICE.into(), Duration::ZERO));
+    (address, dir)
+}
+
+async fn log_in(address: &Address, token: &str) -> Result<(CopyReader, CopyWriter), WireError> {
+    Client::connect(address, &[("user", "test")], token).await?.copy_both("ECHO").await
+}
+
+/// A node with `role`, which `caller` has a route to; and its routes.
+async fn other_node_with(role: &Role, caller: &Relay) -> (Relay, Routes) {
+    let (server, routes, peer) = server_for(caller).await;
+    let routes = Routes { trusted: routes.trusted, ..routes_to(role.target.clone().into()) };
+    server.set_routes(routes.clone());
+    caller.set_routes(routes_to(Target::Remote(peer).into()));
+    (server, routes)
+}
+
+/// Messages of all sizes come back, however they are cut into reads and TLS records.
+async fn assert_echoes((reader, writer): &mut (CopyReader, CopyWriter)) {
+    let lens = [0, 1, 16 << 10, 3, 100_000, 3_000_000, 5, 5, 5];
+    let messages = lens.map(|len| Vec::from_iter((0..len).map(|index| (index % 251) as u8)));
+    messages.iter().for_each(|message| writer.copy_data(message));
+
+    let hearing = async {
+        for message in &messages {
+            assert!(reader.next().await.expect("an answer").is_some_and(|body| body == *message));
+        }
+    };
+    tokio::join!(writer.flush(), hearing).0.expect("all is sent");
+}
+
+#[tokio::test]
+async fn roles_get_a_direct_connection_unless_one_is_of_an_earlier_version() {
+    for (side, is_remote, expected) in [
+        (Some(Side::Handover), true, [1, 0]),
+        (Some(Side::Handover), false, [1, 0]),
+        (None, true, [0, 1]),
+        (None, false, [1, 0]),
+    ] {
+        let (caller, role) = (new_relay(), start_role(side).await);
+        caller.set_routes(routes_to(role.target.clone().into()));
+        if is_remote {
+            other_node_with(&role, &caller).await;
+        }
+        let (address, _sockets) = port_for_roles(&caller).await;
+
+        assert_echoes(&mut log_in(&address, &role.token).await.unwrap()).await;
+
+        let RoleConnections { direct, relayed } = &*caller.role_connections;
+        let counts = [direct, relayed].map(|count| count.load(Ordering::Relaxed));
+        assert_eq!(counts, expected, "{side:?}, remote: {is_remote}");
+
+        // A role of an earlier version calls the usual socket.
+        let Address::Role(usual) = address else { panic!("{address}") };
+        assert_echoes(&mut log_in(&Address::Unix(usual), &role.token).await.unwrap()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_direct_connection_needs_a_trusted_node_and_a_token() {
+    let (caller, role) = (new_relay(), start_role(Some(Side::Handover)).await);
+    let (server, routes) = other_node_with(&role, &caller).await;
+    let (address, _sockets) = port_for_roles(&caller).await;
+
+    let refused = log_in(&address, "no token").await.map(drop);
+    assert!(matches!(refused, Err(WireError::Server { .. })), "{refused:?}");
+
+    server.set_routes(Routes { trusted: [].into(), ..routes });
+    let refused = log_in(&address, &role.token).await.map(drop).unwrap_err();
+    assert!(refused.to_string().contains("this node does not reach it"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_role_with_another_key_than_the_node_has_named_gets_no_token() {
+    let role = start_role(Some(Side::Handover)).await;
+    let Target::Unix(usual) = &role.target else { panic!("{:?}", role.target) };
+    let dir = tempfile::tempdir().unwrap();
+    let node = UnixListener::bind(dir.path().join("port.route")).unwrap();
+
+    // Does the work of both nodes.
+    let passing = async {
+        let (mut caller, _) = node.accept().await.unwrap();
+        let Reached::Direct(mut called) = Side::Handover.reach(usual).await.unwrap() else {
+            panic!("the role takes direct connections");
+        };
+        direct::read_key(&mut called).await.unwrap();
+
+        let (listener, address) = listen().await;
+        let one_end = TcpStream::connect(address).await.unwrap();
+        direct::pass_remote(&mut called, listener.accept().await.unwrap().0, None).await.unwrap();
+        direct::pass_remote(&mut caller, one_end, Some(new_relay().public_key())).await.unwrap();
+        (caller, called)
+    };
+
+    let address = Address::Role(dir.path().join("port"));
+    let (refused, _open) = tokio::join!(log_in(&address, &role.token), passing);
+    let refused = refused.map(drop).unwrap_err();
+    assert!(refused.to_string().contains("certificate"), "{refused}");
+}
+
+/// Hazards H-N14 and H-N19.
+#[tokio::test]
+async fn a_direct_connection_ends_with_its_route_or_with_the_trust_in_its_caller() {
+    for case in 0..5 {
+        let (caller, role) = (new_relay(), start_role(Some(Side::Handover)).await);
+        let (server, routes) = other_node_with(&role, &caller).await;
+        if case == 4 {
+            caller.set_routes(routes_to(role.target.clone().into()));
+        }
+        let (address, _sockets) = port_for_roles(&caller).await;
+        let mut connection = log_in(&address, &role.token).await.unwrap();
+        assert_echoes(&mut connection).await;
+
+        match case {
+            0 => server.set_routes(Routes { trusted: [].into(), ..routes }),
+            1 => server.set_routes(Routes { lost: routes.trusted.clone(), ..routes }),
+            2 => server.set_routes(Routes { services: [].into(), ..routes }),
+            _ => caller.set_routes(Routes::default()),
+        }
+
+        let read = tokio::time::timeout(Duration::from_secs(20), connection.0.next()).await;
+        assert!(read.is_ok_and(|read| read.is_err()), "case {case}");
+    }
 }

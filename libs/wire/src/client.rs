@@ -12,7 +12,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
 use tokio::net::{TcpStream, UnixStream};
 
+use crate::direct;
 use crate::frame::{Message, MessageReader, MessageWriter, WireError, take_string};
+use crate::socket::Transport;
 use crate::tcp::make_responsive;
 
 /// Where a server listens.
@@ -22,25 +24,33 @@ pub enum Address {
     Tcp(String),
     /// The socket file itself, for example `/run/x/.s.PGSQL.5432`.
     Unix(PathBuf),
+    /// The socket file of a role, or of a node that may give a [direct connection](crate::direct)
+    /// to it.
+    Role(PathBuf),
 }
 
 impl Address {
     /// A new connection, on which nothing has been sent yet.
     pub async fn connect(&self) -> io::Result<Box<dyn Stream>> {
-        match self {
+        let connected = match self {
             Address::Tcp(address) => {
                 let stream = TcpStream::connect(address).await?;
                 make_responsive(&stream)?;
-                Ok(Box::new(stream))
+                return Ok(Box::new(stream));
             }
+            Address::Unix(path) => {
+                connect_unix(path).await.map(|unix| Transport::Unix(unix).into())
+            }
+            Address::Role(path) => direct::connect(path).await,
+        };
+
+        match connected {
             // A server removes its socket file when it exits, so treat a missing file as a closed
             // port.
-            Address::Unix(path) => match connect_unix(path).await {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
-                }
-                connected => Ok(Box::new(connected?)),
-            },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
+            }
+            connected => Ok(Box::new(connected?)),
         }
     }
 }
@@ -49,7 +59,7 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Address::Tcp(address) => f.write_str(address),
-            Address::Unix(path) => write!(f, "{}", path.display()),
+            Address::Unix(path) | Address::Role(path) => write!(f, "{}", path.display()),
         }
     }
 }

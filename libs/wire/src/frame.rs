@@ -11,6 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// Longest message body that is accepted. A WAL chunk has 128 KiB and a batch of pages at most 16
 /// MiB. Only a base snapshot needs more.
 pub const MESSAGE_LEN_MAX: usize = 256 << 20;
+/// A message's type and length.
+const HEADER_LEN: usize = 5;
 /// Bytes that are read at once, unless a message needs more.
 const READ_SIZE: usize = 64 << 10;
 /// Room to reserve beyond the missing bytes. A read that fills the buffer is followed by another
@@ -58,6 +60,25 @@ pub struct Message {
     pub body: Bytes,
 }
 
+/// The bytes that the first message in `buffer` takes, once its header is there.
+pub(crate) fn frame_len(buffer: &[u8], len_max: usize) -> Result<Option<usize>, WireError> {
+    let Some([tag, len @ ..]) = buffer.first_chunk::<HEADER_LEN>() else { return Ok(None) };
+    let len = u32::from_be_bytes(*len) as usize;
+    if !(4..=len_max).contains(&len) {
+        let message = format!("message '{}' of {len} bytes", tag.escape_ascii());
+        return Err(WireError::Protocol(message));
+    }
+    Ok(Some(1 + len))
+}
+
+/// Takes the first message off `buffer`. `len` is its [`frame_len`].
+pub(crate) fn take_message(buffer: &mut BytesMut, len: usize) -> Message {
+    let mut frame = buffer.split_to(len);
+    let tag = frame[0];
+    frame.advance(HEADER_LEN);
+    Message { tag, body: frame.freeze() }
+}
+
 /// Reads messages from one direction of a connection.
 #[derive(Debug)]
 pub struct MessageReader<R> {
@@ -67,10 +88,6 @@ pub struct MessageReader<R> {
 }
 
 impl<R> MessageReader<R> {
-    pub(crate) fn from_parts(stream: R, buffer: BytesMut) -> Self {
-        MessageReader { stream, buffer, len_max: MESSAGE_LEN_MAX }
-    }
-
     pub(crate) fn into_parts(self) -> (R, BytesMut) {
         (self.stream, self.buffer)
     }
@@ -129,25 +146,15 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     /// The next message; `None` if the peer closed the connection between two messages.
     /// Cancel-safe: a dropped call loses nothing.
     pub async fn next(&mut self) -> Result<Option<Message>, WireError> {
-        if !self.fill(5).await? {
-            return Ok(None);
+        loop {
+            let len = frame_len(&self.buffer, self.len_max)?;
+            if let Some(len) = len.filter(|len| *len <= self.buffer.len()) {
+                return Ok(Some(take_message(&mut self.buffer, len)));
+            }
+            if !self.fill(len.unwrap_or(HEADER_LEN)).await? {
+                return Ok(None);
+            }
         }
-
-        let len =
-            u32::from_be_bytes([self.buffer[1], self.buffer[2], self.buffer[3], self.buffer[4]])
-                as usize;
-        if !(4..=self.len_max).contains(&len) {
-            return Err(WireError::protocol(format!(
-                "message '{}' of {len} bytes",
-                self.buffer[0].escape_ascii()
-            )));
-        }
-
-        self.fill(1 + len).await?;
-        let mut frame = self.buffer.split_to(1 + len);
-        let tag = frame[0];
-        frame.advance(5);
-        Ok(Some(Message { tag, body: frame.freeze() }))
     }
 
     /// The untyped first packet of a connection, without its length.
@@ -179,26 +186,22 @@ pub struct MessageWriter<W> {
     /// The sum of their lengths.
     pieces_len: usize,
     buffer: BytesMut,
+    /// The stream has taken everything, and may still hold some of it back, as TLS does.
+    is_flushing: bool,
 }
 
 impl<W> MessageWriter<W> {
-    pub(crate) fn from_parts(stream: W, buffer: BytesMut) -> Self {
-        MessageWriter { stream, pieces: VecDeque::new(), pieces_len: 0, buffer }
-    }
-
-    pub(crate) fn into_parts(self) -> (W, BytesMut) {
-        if self.pieces.is_empty() {
-            return (self.stream, self.buffer);
-        }
-        let unsent = self.pieces.iter().flatten().chain(&self.buffer).collect();
-        (self.stream, unsent)
+    /// The stream. What is queued is dropped.
+    pub(crate) fn into_stream(self) -> W {
+        self.stream
     }
 }
 
 impl<W: AsyncWrite + Unpin> MessageWriter<W> {
     /// Writes to `stream`.
     pub fn new(stream: W) -> Self {
-        MessageWriter::from_parts(stream, BytesMut::with_capacity(16 << 10))
+        let buffer = BytesMut::with_capacity(16 << 10);
+        MessageWriter { stream, pieces: VecDeque::new(), pieces_len: 0, buffer, is_flushing: false }
     }
 
     /// Queues a message whose body `fill` writes.
@@ -229,9 +232,9 @@ impl<W: AsyncWrite + Unpin> MessageWriter<W> {
         self.buffer.put_slice(bytes);
     }
 
-    /// Bytes queued and not sent yet.
+    /// Bytes queued and not sent yet. It is zero only if no flush is needed.
     pub fn queued(&self) -> usize {
-        self.pieces_len + self.buffer.len()
+        (self.pieces_len + self.buffer.len()).max(self.is_flushing.into())
     }
 
     /// Sends what is queued. If the call is dropped in the middle, the rest goes out with the next
@@ -257,7 +260,11 @@ impl<W: AsyncWrite + Unpin> MessageWriter<W> {
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
-        self.stream.flush().await
+
+        self.is_flushing = true;
+        self.stream.flush().await?;
+        self.is_flushing = false;
+        Ok(())
     }
 }
 

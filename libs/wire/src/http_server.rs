@@ -43,7 +43,7 @@ pub async fn serve(mut listener: Listener, router: Router, shutdown: Cancellatio
 }
 
 async fn serve_connection(
-    Accepted { socket, peer, login }: Accepted,
+    Accepted { socket, peer, login, .. }: Accepted,
     router: Router,
     shutdown: CancellationToken,
 ) {

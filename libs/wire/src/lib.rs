@@ -7,9 +7,11 @@
 //! Every length that arrives is checked against a limit before anything is allocated for it.
 
 pub mod auth;
+pub mod blocking;
 pub mod cache;
 pub mod client;
 pub mod compute;
+pub mod direct;
 pub mod durable_file;
 mod error_code;
 pub mod frame;
@@ -27,6 +29,8 @@ pub mod replication;
 pub mod safekeeper;
 pub mod scrub;
 pub mod server;
+pub mod socket;
 pub mod sockets;
 pub mod tcp;
 pub mod text_file;
+pub mod tls;

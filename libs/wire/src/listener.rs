@@ -18,13 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
+use crate::direct::Side;
+use crate::socket::{Socket, Transport};
 use crate::sockets::{ShortPath, Sockets};
 use crate::tcp::{make_relayed, make_responsive};
+use crate::tls::Identity;
 
 /// Connections without a token that a port or a socket keeps. A role has two of each, and may have
 /// only 1024 file descriptors.
@@ -36,30 +38,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay between two checks that the socket file is still there.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An accepted connection.
-pub type Socket = Either<TcpStream, UnixStream>;
-
-/// A [`Socket`] on its way from one tokio runtime to another.
-pub struct DetachedSocket(Either<std::net::TcpStream, std::os::unix::net::UnixStream>);
-
-impl DetachedSocket {
-    /// Takes `socket` out of its runtime.
-    pub fn new(socket: Socket) -> io::Result<DetachedSocket> {
-        Ok(DetachedSocket(match socket {
-            Either::Left(tcp) => Either::Left(tcp.into_std()?),
-            Either::Right(unix) => Either::Right(unix.into_std()?),
-        }))
-    }
-
-    /// Puts it into the current runtime.
-    pub fn attach(self) -> io::Result<Socket> {
-        Ok(match self.0 {
-            Either::Left(tcp) => Either::Left(TcpStream::from_std(tcp)?),
-            Either::Right(unix) => Either::Right(UnixStream::from_std(unix)?),
-        })
-    }
-}
-
 /// Where a connection comes from.
 #[derive(Clone, Copy, Debug)]
 pub enum Peer {
@@ -67,6 +45,8 @@ pub enum Peer {
     Tcp(SocketAddr),
     /// Through the Unix socket.
     Unix,
+    /// Through the socket for [direct connections](crate::direct).
+    Direct,
 }
 
 impl Peer {
@@ -75,6 +55,7 @@ impl Peer {
         match self {
             Peer::Tcp(address) => address.ip().is_loopback(),
             Peer::Unix => true,
+            Peer::Direct => false,
         }
     }
 }
@@ -84,6 +65,7 @@ impl std::fmt::Display for Peer {
         match self {
             Peer::Tcp(address) => address.fmt(f),
             Peer::Unix => f.write_str("[local]"),
+            Peer::Direct => f.write_str("[another host]"),
         }
     }
 }
@@ -96,6 +78,8 @@ pub struct Accepted {
     pub peer: Peer,
     /// Its slot among the connections that have shown no token yet.
     pub login: Login,
+    /// The role's key, if `socket` leads to its node, which is about to pass the real connection.
+    pub(crate) identity: Option<Arc<Identity>>,
 }
 
 /// The connections of one port or socket that have shown no token yet, oldest first.
@@ -217,6 +201,10 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
 pub struct Listener {
     /// Before `tcp`, so that the file is deleted while no other process can have the port.
     unix: Option<SocketFile>,
+    /// The socket for [direct connections](crate::direct).
+    direct: Option<SocketFile>,
+    /// The key of a role that accepts them.
+    identity: Option<Arc<Identity>>,
     tcp: TcpListener,
     address: String,
     configure: fn(&TcpStream) -> io::Result<()>,
@@ -230,6 +218,15 @@ impl Listener {
     /// Listens at `address`, which is `host:port`, and in `sockets`. With port 0 the kernel chooses
     /// one.
     pub async fn bind(address: &str, sockets: &Sockets) -> io::Result<Listener> {
+        Listener::bind_with(address, sockets, None).await
+    }
+
+    /// As [`Listener::bind`], and with a socket for one `side` of direct connections, if given.
+    pub async fn bind_with(
+        address: &str,
+        sockets: &Sockets,
+        side: Option<Side>,
+    ) -> io::Result<Listener> {
         let named = |location: &dyn std::fmt::Display, error: io::Error| {
             io::Error::new(error.kind(), format!("cannot listen on {location}: {error}"))
         };
@@ -240,12 +237,20 @@ impl Listener {
         } else {
             address.to_owned()
         };
-        let unix = sockets.file(&address).map(|path| {
+        let bind_file = |path: PathBuf| {
             SocketFile::bind(path.clone()).map_err(|error| named(&path.display(), error))
-        });
+        };
+        let new_identity = || Identity::from_secret(&Identity::new_secret()?).map(Arc::new);
+
+        // The order matters to `Side::reach`.
+        let usual = sockets.file(&address);
+        let direct = side.zip(usual.as_ref()).map(|(side, usual)| bind_file(side.file(usual)));
+        let unix = usual.map(bind_file);
 
         Ok(Listener {
             unix: unix.transpose()?,
+            direct: direct.transpose()?,
+            identity: (side == Some(Side::Handover)).then(new_identity).transpose()?,
             tcp,
             address,
             configure: make_responsive,
@@ -273,10 +278,12 @@ impl Listener {
         loop {
             let accepted = tokio::select! {
                 accepted = self.accept_tcp() => accepted,
-                accepted = self.accept_unix() => accepted,
+                accepted = self.accept_unix(self.unix.as_ref(), Peer::Unix) => accepted,
+                accepted = self.accept_unix(self.direct.as_ref(), Peer::Direct) => accepted,
                 () = sleep_until(self.next_check), if self.unix.is_some() => {
                     self.next_check = Instant::now() + SOCKET_CHECK_INTERVAL;
-                    self.unix.iter_mut().for_each(SocketFile::restore_if_deleted);
+                    let files = self.direct.iter_mut().chain(&mut self.unix);
+                    files.for_each(SocketFile::restore_if_deleted);
                     continue;
                 }
             };
@@ -284,12 +291,12 @@ impl Listener {
             match accepted {
                 Ok((socket, peer)) => {
                     self.accepted += 1;
-                    let logins = if matches!(peer, Peer::Unix) {
-                        &self.unix_logins
-                    } else {
-                        &self.tcp_logins
+                    let (logins, identity) = match peer {
+                        Peer::Tcp(_) => (&self.tcp_logins, None),
+                        Peer::Unix => (&self.unix_logins, None),
+                        Peer::Direct => (&self.unix_logins, self.identity.clone()),
                     };
-                    return Accepted { socket, peer, login: logins.add(self.accepted) };
+                    return Accepted { socket, peer, login: logins.add(self.accepted), identity };
                 }
                 Err(error) => {
                     tracing::warn!("cannot accept a connection at {}: {error}", self.address);
@@ -305,15 +312,19 @@ impl Listener {
             let (stream, peer) = self.tcp.accept().await?;
             // This fails for a client that has left already.
             if (self.configure)(&stream).is_ok() {
-                return Ok((Either::Left(stream), Peer::Tcp(peer)));
+                return Ok((Transport::Tcp(stream).into(), Peer::Tcp(peer)));
             }
         }
     }
 
-    async fn accept_unix(&self) -> io::Result<(Socket, Peer)> {
-        let Some(unix) = &self.unix else { return std::future::pending().await };
+    async fn accept_unix(
+        &self,
+        file: Option<&SocketFile>,
+        peer: Peer,
+    ) -> io::Result<(Socket, Peer)> {
+        let Some(file) = file else { return std::future::pending().await };
         self.unix_logins.room().await;
-        Ok((Either::Right(unix.listener.accept().await?.0), Peer::Unix))
+        Ok((Transport::Unix(file.listener.accept().await?.0).into(), peer))
     }
 }
 

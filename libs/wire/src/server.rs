@@ -4,16 +4,19 @@
 //! The password is a token (see [`crate::auth`]). Encryption requests are declined with `N`, as
 //! Postgres without certificates does.
 
+use std::io;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
 use tokio::time::timeout;
 use types::TimelineId;
 
 use crate::auth::{AuthError, Claims, Verifier};
 use crate::frame::{Message, MessageReader, MessageWriter, WireError, take_string};
-use crate::listener::{Accepted, Socket};
+use crate::listener::Accepted;
+use crate::socket::{Socket, Transport};
+use crate::{blocking, direct};
 
 const PROTOCOL_3: u32 = 3 << 16;
 const SSL_REQUEST: u32 = 80_877_103;
@@ -106,7 +109,7 @@ pub struct Server<S> {
 pub struct CopyReader<S>(MessageReader<ReadHalf<S>>);
 
 /// What a client's message says.
-fn decode(message: Message) -> Result<ClientMessage, WireError> {
+pub(crate) fn decode(message: Message) -> Result<ClientMessage, WireError> {
     let mut body = message.body;
     match message.tag {
         b'Q' => Ok(ClientMessage::Query(take_string(&mut body)?)),
@@ -121,21 +124,6 @@ fn decode(message: Message) -> Result<ClientMessage, WireError> {
     }
 }
 
-/// What a connection has read ahead, and has not sent yet.
-pub struct Buffered {
-    unread: BytesMut,
-    unsent: BytesMut,
-}
-
-impl<S: Unpin> Server<S> {
-    /// Takes the connection apart, so that its stream can move to another runtime.
-    pub fn into_parts(self) -> (S, Buffered) {
-        let (reader, unread) = self.reader.into_parts();
-        let (writer, unsent) = self.writer.into_parts();
-        (reader.unsplit(writer), Buffered { unread, unsent })
-    }
-}
-
 impl Server<Socket> {
     /// [`Server::accept`] for a connection of a [`Listener`](crate::listener::Listener). The
     /// listener may evict a connection that has not logged in yet, to make room for a newer one.
@@ -143,13 +131,33 @@ impl Server<Socket> {
         accepted: Accepted,
         verifier: &Verifier,
     ) -> Result<Option<(Server<Socket>, Startup)>, WireError> {
-        let outcome =
-            accepted.login.unless_evicted(Server::accept(accepted.socket, verifier)).await;
+        let Accepted { socket, login, identity, .. } = accepted;
+        let logging_in = async {
+            let socket = match (socket, identity) {
+                (Socket { transport: Transport::Unix(node), .. }, Some(identity)) => {
+                    let accepting = direct::accept(node, &identity);
+                    timeout(AUTHENTICATION_TIMEOUT, accepting).await.map_err(io::Error::from)??
+                }
+                (socket, _) => socket,
+            };
+            Server::accept(socket, verifier).await
+        };
+
+        let outcome = login.unless_evicted(logging_in).await;
         outcome.unwrap_or_else(|| {
             Err(WireError::protocol(
                 "no token yet, and too many other clients are waiting to log in",
             ))
         })
+    }
+
+    /// As [`Server::copy_both`], for a thread without a runtime.
+    pub async fn copy_both_blocking(
+        self,
+    ) -> Result<(blocking::Reader, blocking::Writer), WireError> {
+        let (CopyReader(reader), writer) = self.copy_both().await?;
+        let (reader, unread) = reader.into_parts();
+        Ok(blocking::split(reader.unsplit(writer.into_stream()), unread)?)
     }
 }
 
@@ -192,15 +200,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                     timeout(AUTHENTICATION_TIMEOUT, server.fatal(code, &error.to_string())).await;
                 Err(error)
             }
-        }
-    }
-
-    /// Puts together again what [`Server::into_parts`] took apart.
-    pub fn from_parts(stream: S, buffered: Buffered) -> Server<S> {
-        let (reader, writer) = tokio::io::split(stream);
-        Server {
-            reader: MessageReader::from_parts(reader, buffered.unread),
-            writer: MessageWriter::from_parts(writer, buffered.unsent),
         }
     }
 

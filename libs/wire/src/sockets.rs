@@ -21,6 +21,7 @@ use std::sync::LazyLock;
 use reqwest::{Method, RequestBuilder, Response};
 
 use crate::client::{Address, connect_unix};
+use crate::direct::Side;
 
 /// Builds all requests, and sends those that go over TCP.
 static HTTP: LazyLock<reqwest::Client> =
@@ -64,6 +65,20 @@ impl Sockets {
         let mut wildcards =
             ["0.0.0.0", "[::]"].into_iter().filter_map(|host| self.file(&format!("{host}:{port}")));
         Address::Unix(wildcards.find(|file| file.exists()).unwrap_or(exact))
+    }
+
+    /// As [`Sockets::address`], for WAL and pages: the connection is [direct](crate::direct) if
+    /// the listener is a node that stands in for a role.
+    pub fn role_address(&self, address: &str) -> Address {
+        match self.address(address) {
+            Address::Unix(file) => Address::Role(file),
+            other => other,
+        }
+    }
+
+    /// Whether the listener at `address` is a node that stands in for a role.
+    pub fn leads_to_node(&self, address: &str) -> bool {
+        self.file(address).is_some_and(|file| Side::Route.file(&file).exists())
     }
 
     /// Sends a [`request`] to the listener at `address`, and returns the beginning of the answer.

@@ -18,11 +18,7 @@ const UNACKNOWLEDGED_MAX: libc::c_int = 30_000;
 /// commits would wait for up to ten more. A host that vanishes silently is noticed half a minute
 /// after something was sent to it.
 pub fn make_responsive(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    if stream.peer_addr()?.ip().is_loopback() {
-        send_unpaced(stream);
-    }
-
+    send_at_once(stream)?;
     set(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX)?;
     // Older kernels do not know this option, and keep their default.
     let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_DELAY_MAX);
@@ -34,7 +30,7 @@ pub fn make_responsive(stream: &TcpStream) -> io::Result<()> {
 /// about two minutes. Postgres's own probes end at the relay: without ours, a lost client would
 /// keep its locks.
 pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+    send_at_once(stream)?;
     set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
     for (option, value) in
         [(libc::TCP_KEEPIDLE, 60), (libc::TCP_KEEPINTVL, 10), (libc::TCP_KEEPCNT, 6)]
@@ -44,6 +40,13 @@ pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
 
     let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_DELAY_MAX);
     Ok(())
+}
+
+fn send_at_once(stream: &TcpStream) -> io::Result<()> {
+    if stream.peer_addr()?.ip().is_loopback() {
+        send_unpaced(stream);
+    }
+    stream.set_nodelay(true)
 }
 
 /// For a connection within one machine, which has no congestion to control. Where BBR is the

@@ -22,10 +22,12 @@ use tokio::time::{Instant, timeout};
 use types::{Backoff, Lsn, NodeId};
 use wire::client::{CopyReader, CopyWriter};
 use wire::frame::WireError;
+use wire::nodes::Node;
 use wire::replication::{FromSender, StandbyStatus};
 
 use crate::error::ReadError;
 use crate::ingest::ingester::{Failure, Ingester};
+use crate::rules::source::{self, Offer};
 use crate::shared::context::Context;
 use crate::shared::safekeepers::{ANSWER_TIMEOUT, AskError, Candidate};
 use crate::timeline::resume_point::ResumePoint;
@@ -38,6 +40,8 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 /// A stream that has brought no WAL for this long may come from a safekeeper that has lost its
 /// leader: then a waiting reader ends it.
 const QUIET_AFTER: Duration = Duration::from_millis(400);
+/// While WAL comes from another host, the safekeeper on this one is asked this often.
+const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 /// Most WAL that is ingested at a time: what a safekeeper sends in a few milliseconds. More only
 /// delays readers.
 const BATCH_BYTES_MAX: usize = 2 << 20;
@@ -177,18 +181,18 @@ async fn receive(
         ingester: Some(ingester),
         acknowledged: Default::default(),
     };
-    stream.follow().await
+    stream.follow(local_safekeeper_returns(context, timeline, &node)).await
 }
 
-/// The safekeeper that has the most committed WAL, and at least all that was ingested. Among equals
-/// it is not the one to `avoid`.
+/// The best safekeeper that has at least all that was ingested. The last stream has failed with the
+/// one to `avoid`.
 async fn choose_safekeeper(
     context: &Context,
     timeline: &Timeline,
     from: Lsn,
     avoid: Option<NodeId>,
 ) -> Result<Candidate, StreamEnd> {
-    let mut best: Option<Candidate> = None;
+    let mut candidates: Vec<Candidate> = Vec::new();
     let mut troubles: Vec<String> = Vec::new();
 
     // Different timelines prefer different safekeepers, so that the work is spread.
@@ -198,19 +202,12 @@ async fn choose_safekeeper(
 
     for answer in answers {
         match answer {
-            Ok(Candidate { node, status, .. }) if status.commit_lsn < from => {
+            Ok(candidate) => {
                 troubles.push(format!(
                     "safekeeper {} has committed WAL only up to {}",
-                    node.node_id, status.commit_lsn
+                    candidate.node.node_id, candidate.status.commit_lsn
                 ));
-            }
-            Ok(candidate) => {
-                let rank = |candidate: &Candidate| {
-                    (candidate.status.commit_lsn, Some(candidate.node.node_id) != avoid)
-                };
-                if best.as_ref().is_none_or(|best| rank(&candidate) > rank(best)) {
-                    best = Some(candidate);
-                }
+                candidates.push(candidate);
             }
             Err((node, AskError::NoTimeline)) => {
                 troubles.push(format!("safekeeper {} does not have the timeline", node.node_id))
@@ -218,7 +215,32 @@ async fn choose_safekeeper(
             Err((node, error)) => troubles.push(format!("safekeeper {}: {error}", node.node_id)),
         }
     }
-    best.ok_or_else(|| StreamEnd::retry(troubles.join("; ")))
+
+    let offer = |candidate: &Candidate| Offer {
+        commit_lsn: candidate.status.commit_lsn,
+        is_local: context.safekeepers.is_local(&candidate.node),
+        has_failed: Some(candidate.node.node_id) == avoid,
+    };
+    match source::choose(&candidates.iter().map(offer).collect::<Vec<_>>(), from) {
+        Some(index) => Ok(candidates.swap_remove(index)),
+        None => Err(StreamEnd::retry(troubles.join("; "))),
+    }
+}
+
+/// Returns when the safekeeper on this host has caught up with a stream from `source`, which is on
+/// another one.
+async fn local_safekeeper_returns(context: &Context, timeline: &Timeline, source: &Node) {
+    let safekeepers = &context.safekeepers;
+    if safekeepers.is_local(source) {
+        return std::future::pending().await;
+    }
+    loop {
+        tokio::time::sleep(RETURN_INTERVAL).await;
+        let ingest_lsn = timeline.ingest_lsn();
+        if safekeepers.local_commit_lsn(timeline.id).await.is_some_and(|lsn| lsn >= ingest_lsn) {
+            return;
+        }
+    }
 }
 
 /// A connection over which a safekeeper sends WAL.
@@ -244,7 +266,9 @@ struct Batch {
 }
 
 impl WalStream<'_> {
-    async fn follow(&mut self) -> Result<(), StreamEnd> {
+    /// Ingests until the stream ends, or until there is a `better` one.
+    async fn follow(&mut self, better: impl Future<Output = ()>) -> Result<(), StreamEnd> {
+        let mut better = std::pin::pin!(better);
         let mut last_wal_at = Instant::now();
         let mut awaited_lsn = self.timeline.awaited_lsn.subscribe();
         loop {
@@ -258,6 +282,7 @@ impl WalStream<'_> {
                     })??
                 }
                 () = following_becomes(self.timeline, false) => return Ok(()),
+                () = &mut better => return Ok(()),
                 Ok(()) = awaited_lsn.changed() => {
                     self.acknowledge(true).await?;
                     continue;

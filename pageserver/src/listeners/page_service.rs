@@ -11,8 +11,9 @@ use tokio_util::task::AbortOnDropHandle;
 use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use wire::auth::Claims;
 use wire::frame::WireError;
-use wire::listener::{Accepted, Listener, Socket};
+use wire::listener::{Accepted, Listener};
 use wire::server::{ClientMessage, ColumnType, Server};
+use wire::socket::{Socket, Transport};
 
 use crate::error::ReadError;
 use crate::listeners::page_stream::{self, EarlySlots};
@@ -75,7 +76,7 @@ fn parse(query: &str) -> Option<Command> {
 }
 
 async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(), WireError> {
-    if let Socket::Right(unix) = &accepted.socket {
+    if let Transport::Unix(unix) = &accepted.socket.transport {
         wire::tcp::set_send_buffer(unix, SEND_BUFFER_BYTES);
     }
     let Some((mut server, startup)) = Server::log_in(accepted, &timelines.context.verifier).await?

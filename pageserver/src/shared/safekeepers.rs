@@ -127,6 +127,21 @@ impl Safekeepers {
         .await
     }
 
+    /// Whether a safekeeper runs on this host.
+    pub fn is_local(&self, node: &Node) -> bool {
+        !self.sockets.leads_to_node(&node.listen_pg)
+    }
+
+    /// The highest commit LSN that safekeepers on this host know, if one answers.
+    pub async fn local_commit_lsn(&self, id: TimelineId) -> Option<Lsn> {
+        let local = self.nodes.all().into_iter().filter(|node| self.is_local(node));
+        let answers = join_all(local.map(async |node| {
+            let candidate = timeout(ANSWER_TIMEOUT, self.ask(&node, id)).await.ok()?.ok()?;
+            Some(candidate.status.commit_lsn)
+        }));
+        answers.await.into_iter().flatten().max()
+    }
+
     /// The highest commit LSN that safekeepers know, zero if none has the timeline; `None` unless
     /// a majority of them answers.
     pub async fn commit_lsn_of_most(&self, id: TimelineId) -> Option<Lsn> {
@@ -150,7 +165,8 @@ impl Safekeepers {
         ];
 
         let mut client =
-            Client::connect(&self.sockets.address(&node.listen_pg), &parameters, &token).await?;
+            Client::connect(&self.sockets.role_address(&node.listen_pg), &parameters, &token)
+                .await?;
         match client.query("TIMELINE_STATUS").await {
             Ok(rows) => {
                 Ok(Candidate { node: node.clone(), status: WalStatus::decode(&rows)?, client })

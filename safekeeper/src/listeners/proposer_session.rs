@@ -1,28 +1,29 @@
 //! One proposer's connection: takes WAL and votes from a compute, and answers when they are on
 //! disk.
 //!
-//! Each connection has a thread of its own, with its own tokio runtime for its own socket. So a
-//! commit passes through no other thread, and a thread that waits for the disk keeps no other
-//! connection waiting.
+//! Each connection has a plain thread of its own, which waits in `recv`. So a commit passes through
+//! no other thread, and a thread that waits for the disk keeps no other connection waiting. What the
+//! proposer must hear although it has not asked is sent by a task beside that thread.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consensus::{Event, Refusal, Reply, Request, Standing};
-use futures::FutureExt as _;
-use tokio::io::WriteHalf;
-use tokio::runtime::{Builder, Handle};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
+use tokio::task::spawn_blocking;
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use types::{Generation, Lsn, Term};
-use wire::frame::{MessageWriter, WireError};
-use wire::listener::{DetachedSocket, Socket};
+use wire::blocking::{Reader, Writer};
+use wire::frame::WireError;
 use wire::proposer::{
     FEEDBACK_PARAMETER, FromSafekeeper, STANDING_PARAMETER, ToSafekeeper, WAL_PART_LEN_MAX,
 };
-use wire::server::{ClientMessage, CopyReader, Server, Startup};
+use wire::server::{ClientMessage, Server, Startup};
+use wire::socket::Socket;
 
 use crate::timeline::{Stopped, Timeline, wal_len};
 
@@ -51,15 +52,15 @@ struct Group {
     requests: Vec<(Request, Bytes)>,
     /// After those, a part of [`Session::partial`].
     part: Option<Bytes>,
+    /// The proposer has ended the stream after them.
+    is_last: bool,
 }
 
+/// The state of a connection. It stays locked from a step of the state machine until the answers
+/// are sent, so that they leave in the order in which they were given.
 struct Session {
     timeline: Arc<Timeline>,
-    /// The safekeeper's main runtime, for reading old WAL that may have to come from the object
-    /// store.
-    main_runtime: Handle,
-    reader: CopyReader<Socket>,
-    writer: MessageWriter<WriteHalf<Socket>>,
+    writer: Writer,
     partial: Option<PartialAppend>,
     /// When the last answer was sent.
     answered_at: Instant,
@@ -71,6 +72,14 @@ struct Session {
     knows_standing: bool,
     /// Whether the proposer understands the feedback of standbys.
     knows_feedback: bool,
+    _tracked: TaskTrackerToken,
+}
+
+/// What the proposer has not asked for.
+enum News {
+    /// The timeline has another term, or its quorum another generation.
+    Leadership,
+    Message(FromSafekeeper),
 }
 
 fn stopped(stopped: Stopped) -> WireError {
@@ -85,132 +94,139 @@ pub async fn serve(
     sessions: &TaskTracker,
     startup: &Startup,
 ) -> Result<(), WireError> {
-    let knows_standing = startup.parameter(STANDING_PARAMETER).is_some();
-    let knows_feedback = startup.parameter(FEEDBACK_PARAMETER).is_some();
+    let (reader, writer) = server.copy_both_blocking().await?;
+    let _close_when_dropped = reader.closer();
+    let mut leadership = timeline.leadership();
+    let session = Arc::new(Mutex::new(Session {
+        timeline: timeline.clone(),
+        writer,
+        partial: None,
+        answered_at: Instant::now(),
+        term: Term(0),
+        generation: leadership.borrow_and_update().1,
+        knows_standing: startup.parameter(STANDING_PARAMETER).is_some(),
+        knows_feedback: startup.parameter(FEEDBACK_PARAMETER).is_some(),
+        _tracked: sessions.token(),
+    }));
+    in_background(&session, Session::greet).await?;
+    let mut ended = start_thread(session.clone(), reader)?;
 
-    // A tokio socket belongs to one runtime. Detached, it can move to the new thread's runtime.
-    let (stream, buffered) = server.into_parts();
-    let stream = DetachedSocket::new(stream)?;
+    let mut replicas = timeline.readers.replicas();
+    if !replicas.borrow().is_empty() {
+        replicas.mark_changed();
+    }
+    let mut feedbacks = timeline.readers.feedbacks();
+    feedbacks.mark_changed();
 
-    let main_runtime = Handle::current();
-    let session_token = sessions.token();
-    let stop = CancellationToken::new();
-    let _stop_when_dropped = stop.clone().drop_guard();
+    loop {
+        // The senders live as long as the timeline.
+        let news = tokio::select! {
+            outcome = &mut ended => return outcome.unwrap_or_else(|_| Err(defect())),
+            _ = leadership.changed() => News::Leadership,
+            _ = replicas.changed() => {
+                let all = replicas.borrow_and_update().values().cloned().collect();
+                News::Message(FromSafekeeper::Replicas(all))
+            }
+            _ = feedbacks.changed() => {
+                let all = feedbacks.borrow_and_update().at(tokio::time::Instant::now());
+                News::Message(FromSafekeeper::Feedback(all))
+            }
+        };
+        in_background(&session, |session| session.tell(news)).await?;
+    }
+}
+
+fn defect() -> WireError {
+    WireError::Protocol("its thread failed: this is a defect, please report it".into())
+}
+
+/// Does `work` on a thread that may wait for the disk and for the proposer.
+async fn in_background(
+    session: &Arc<Mutex<Session>>,
+    work: impl FnOnce(&mut Session) -> Result<(), WireError> + Send + 'static,
+) -> Result<(), WireError> {
+    let session = session.clone();
+    spawn_blocking(move || work(&mut session.lock())).await.unwrap_or_else(|_| Err(defect()))
+}
+
+/// Starts the thread that answers requests. The receiver gets the reason for which it has ended.
+fn start_thread(
+    session: Arc<Mutex<Session>>,
+    mut reader: Reader,
+) -> std::io::Result<oneshot::Receiver<Result<(), WireError>>> {
+    let runtime = Handle::current();
     let (outcome_sender, outcome) = oneshot::channel();
+    let mut answer_all = move |session: &Mutex<Session>| {
+        while let Some(first) = reader.wait()? {
+            if !session.lock().answer(first, &mut reader)? {
+                break;
+            }
+        }
+        Ok(())
+    };
 
     std::thread::Builder::new().name("proposer".into()).spawn(move || {
-        let serve = async {
-            let (reader, writer) =
-                Server::from_parts(stream.attach()?, buffered).copy_both().await?;
-            let mut session = Session {
-                timeline: timeline.clone(),
-                main_runtime,
-                reader,
-                writer,
-                partial: None,
-                answered_at: Instant::now(),
-                term: Term(0),
-                generation: Generation::default(),
-                knows_standing,
-                knows_feedback,
-            };
+        // Old WAL may have to come from the object store.
+        let _entered = runtime.enter();
+        let outcome = answer_all(&session);
 
-            let outcome = tokio::select! {
-                outcome = session.run() => outcome,
-                () = stop.cancelled() => Ok(()),
-            };
-
-            // A proposer that only fetched WAL for another member was no leader. A real leader may
-            // be connected, and its files must stay open.
-            if session.term > Term(0) {
-                timeline.go_idle();
-            }
-            outcome
-        };
-
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let outcome = runtime.map_err(WireError::Io).and_then(|runtime| runtime.block_on(serve));
-        drop(session_token);
+        // A proposer that only fetched WAL for another member was no leader. A real leader may be
+        // connected, and its files must stay open.
+        let session = session.lock();
+        if session.term > Term(0) {
+            session.timeline.go_idle();
+        }
         // If the future was dropped, the receiver is gone.
         let _ = outcome_sender.send(outcome);
     })?;
-
-    outcome.await.unwrap_or_else(|_| {
-        Err(WireError::Protocol("its thread failed: this is a defect, please report it".into()))
-    })
+    Ok(outcome)
 }
 
 impl Session {
-    async fn run(&mut self) -> Result<(), WireError> {
-        let member = self.timeline.published().peer_state.member;
+    fn greet(&mut self) -> Result<(), WireError> {
         self.send(&FromSafekeeper::Hello {
-            member,
+            member: self.timeline.published().peer_state.member,
             wal_segment_size: self.timeline.identity.wal_segment_size,
         });
-        let mut replies = self.timeline.step(Event::Connected).map_err(stopped)?;
+        let replies = self.timeline.step(Event::Connected).map_err(stopped)?;
+        self.send_replies(replies);
+        Ok(self.writer.flush()?)
+    }
 
-        let mut published = self.timeline.subscribe();
-        self.generation = published.borrow().peer_state.generation;
-        let mut replicas = self.timeline.readers.replicas();
-        if !replicas.borrow().is_empty() {
-            replicas.mark_changed();
+    /// Carries out `first` and what has arrived behind it. Returns whether more may come.
+    fn answer(&mut self, first: ClientMessage, reader: &mut Reader) -> Result<bool, WireError> {
+        let Group { requests, part, is_last } = self.gather(first, reader)?;
+        if !requests.is_empty() {
+            let replies = self.timeline.handle(requests).map_err(stopped)?;
+            self.send_replies(replies);
         }
-        let mut feedbacks = self.timeline.readers.feedbacks();
-        feedbacks.mark_changed();
-
-        loop {
-            if feedbacks.has_changed().unwrap_or(false) {
-                let all = feedbacks.borrow_and_update().at(tokio::time::Instant::now());
-                if self.knows_feedback && !all.is_empty() {
-                    self.send(&FromSafekeeper::Feedback(all));
-                }
-            }
-            if replicas.has_changed().unwrap_or(false) {
-                let all = replicas.borrow_and_update().values().cloned().collect();
-                self.send(&FromSafekeeper::Replicas(all));
-            }
-
-            self.send_replies(std::mem::take(&mut replies));
-            self.writer.flush().await?;
-            self.timeline.wake_subscribers();
-
-            let first = tokio::select! {
-                biased;
-                message = self.reader.next() => message?,
-                Ok(()) = replicas.changed() => {
-                    replicas.mark_changed();
-                    continue;
-                }
-                Ok(()) = feedbacks.changed() => {
-                    feedbacks.mark_changed();
-                    continue;
-                }
-                changed = published.changed() => {
-                    if changed.is_err() {
-                        return Ok(());
-                    }
-                    let (term, generation) = {
-                        let published = published.borrow_and_update();
-                        (published.term, published.peer_state.generation)
-                    };
-                    replies = self.unasked_replies(term, generation)?;
-                    continue;
-                }
-            };
-
-            let Some(Group { requests, part }) = self.gather(first).await? else { return Ok(()) };
-            if !requests.is_empty() {
-                replies = self.timeline.handle(requests).map_err(stopped)?;
-            }
-            if let Some(wal) = part {
-                replies.extend(self.take_part(wal).map_err(stopped)?);
-            }
+        if let Some(wal) = part {
+            let replies = self.take_part(wal).map_err(stopped)?;
+            self.send_replies(replies);
         }
+
+        let sent = self.writer.flush();
+        self.timeline.wake_subscribers();
+        Ok(sent.map(|()| !is_last)?)
+    }
+
+    fn tell(&mut self, news: News) -> Result<(), WireError> {
+        match news {
+            News::Leadership => {
+                let (term, generation) = *self.timeline.leadership().borrow();
+                let replies = self.unasked_replies(term, generation)?;
+                self.send_replies(replies);
+            }
+            News::Message(FromSafekeeper::Feedback(all))
+                if all.is_empty() || !self.knows_feedback => {}
+            News::Message(message) => self.send(&message),
+        }
+        Ok(self.writer.flush()?)
     }
 
     /// Puts a message into the buffer, which the next flush sends.
     fn send(&mut self, message: &FromSafekeeper) {
-        self.writer.put(b'd', |out| message.encode(out));
+        self.writer.put(|out| message.encode(out));
     }
 
     fn send_replies(&mut self, replies: Vec<Reply>) {
@@ -249,25 +265,20 @@ impl Session {
         Ok(vec![])
     }
 
-    /// The requests in `first` and in everything that has already arrived after it; `None` if the
-    /// proposer is gone.
-    async fn gather(&mut self, first: Option<ClientMessage>) -> Result<Option<Group>, WireError> {
+    /// The requests in `first` and in everything that has already arrived after it.
+    fn gather(&mut self, first: ClientMessage, reader: &mut Reader) -> Result<Group, WireError> {
         let mut group = Group::default();
         let mut group_bytes = 0;
         let mut message = first;
 
         loop {
             let body = match message {
-                Some(ClientMessage::CopyData(body)) => body,
-                Some(ClientMessage::Query(_)) => {
+                ClientMessage::CopyData(body) => body,
+                ClientMessage::Query(_) => {
                     return Err(WireError::Protocol("a query during START_PROPOSER".into()));
                 }
-                // What came before the end of the connection is still carried out.
-                None
-                | Some(
-                    ClientMessage::CopyDone | ClientMessage::CopyFail(_) | ClientMessage::Terminate,
-                ) => {
-                    return Ok((!group.requests.is_empty()).then_some(group));
+                ClientMessage::CopyDone | ClientMessage::CopyFail(_) | ClientMessage::Terminate => {
+                    return Ok(Group { is_last: true, ..group });
                 }
             };
 
@@ -287,27 +298,25 @@ impl Session {
                         self.partial =
                             Some(PartialAppend { next_lsn: *from, request, is_refused: false });
                         group.part = Some(wal);
-                        return Ok(Some(group));
+                        return Ok(group);
                     }
                     group_bytes += wal.len();
                     group.requests.push((request, wal));
                 }
                 (ToSafekeeper::Part(wal), Some(_)) => {
                     group.part = Some(wal);
-                    return Ok(Some(group));
+                    return Ok(group);
                 }
-                (ToSafekeeper::Read { term, from, len }, None) => {
-                    self.send_wal(term, from, len).await?
-                }
+                (ToSafekeeper::Read { term, from, len }, None) => self.send_wal(term, from, len)?,
                 _ => return Err(WireError::Protocol("a part of WAL where none belongs".into())),
             }
 
             if group.requests.len() >= GROUP_LEN_MAX || group_bytes >= GROUP_BYTES_MAX {
-                return Ok(Some(group));
+                return Ok(group);
             }
-            message = match self.reader.next().now_or_never() {
-                Some(next) => next?,
-                None => return Ok(Some(group)),
+            message = match reader.arrived()? {
+                Some(next) => next,
+                None => return Ok(group),
             };
         }
     }
@@ -357,7 +366,7 @@ impl Session {
 
     /// Gives WAL to the leader of `term`, for a member that lacks it. While that term is the
     /// highest promised, the log here cannot change under it.
-    async fn send_wal(&mut self, term: Term, from: Lsn, len: u32) -> Result<(), WireError> {
+    fn send_wal(&mut self, term: Term, from: Lsn, len: u32) -> Result<(), WireError> {
         let start_lsn = self.timeline.identity.start_lsn;
         let flush_lsn = self.timeline.published().peer_state.flush_lsn;
         let len = (len as usize).min(flush_lsn.bytes_since(from) as usize).min(WAL_PART_LEN_MAX);
@@ -367,12 +376,7 @@ impl Session {
             )));
         }
 
-        let timeline = self.timeline.clone();
-        let read = self
-            .main_runtime
-            .spawn_blocking(move || timeline.read_for_leader(term, from, len))
-            .await;
-        match read.map_err(std::io::Error::other)?? {
+        match self.timeline.read_for_leader(term, from, len)? {
             Some(wal) => self.send(&FromSafekeeper::Wal { from, wal }),
             None => self.send(&FromSafekeeper::Reply(Reply::Refused(Refusal::StaleTerm {
                 term: self.timeline.published().term,

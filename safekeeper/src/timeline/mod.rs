@@ -24,7 +24,7 @@ use consensus::{
     TermStart,
 };
 use tokio::sync::watch;
-use types::{Lsn, Term, TimelineId};
+use types::{Generation, Lsn, Term, TimelineId};
 use wire::safekeeper::TimelineState;
 
 use crate::context::Context;
@@ -94,6 +94,8 @@ pub struct Timeline {
     /// Changes only under the lock of `acceptor`.
     is_stopped: AtomicBool,
     published: watch::Sender<Published>,
+    /// The term and the generation in `published`, for those that no commit should wake.
+    leadership: watch::Sender<(Term, Generation)>,
     /// Whether something has changed that subscribers wait for, and they have not been woken yet.
     must_wake_subscribers: AtomicBool,
     /// Whether a leader has shown its history and sent nothing since. The leader may be looking for
@@ -134,6 +136,7 @@ impl Timeline {
             resting_lsn: *resting_lsn,
             trouble: None,
         };
+        let published = Published::of(acceptor.acceptor());
         Ok(Timeline {
             id,
             identity: identity.clone(),
@@ -141,7 +144,8 @@ impl Timeline {
             context: context.clone(),
             local_wal: acceptor.local_wal().clone(),
             archived: parking_lot::Mutex::new(archived),
-            published: watch::Sender::new(Published::of(acceptor.acceptor())),
+            leadership: watch::Sender::new((published.term, published.peer_state.generation)),
+            published: watch::Sender::new(published),
             acceptor: Mutex::new(acceptor),
             is_stopped: AtomicBool::new(false),
             must_wake_subscribers: AtomicBool::new(false),
@@ -242,6 +246,9 @@ impl Timeline {
             }
             false
         });
+
+        let leadership = (saved.term, peer_state.generation);
+        self.leadership.send_if_modified(|old| std::mem::replace(old, leadership) != leadership);
     }
 
     /// Wakes subscribers if something has changed that they wait for. This is separate from
@@ -255,6 +262,11 @@ impl Timeline {
     /// What others may know. The receiver is woken by a new term, leader, generation or commit.
     pub fn subscribe(&self) -> watch::Receiver<Published> {
         self.published.subscribe()
+    }
+
+    /// The highest term promised and the quorum's generation, now and whenever one changes.
+    pub fn leadership(&self) -> watch::Receiver<(Term, Generation)> {
+        self.leadership.subscribe()
     }
 
     /// What others may know now.

@@ -7,6 +7,7 @@ pub mod plan;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::sync::atomic::Ordering;
 
 use std::time::Instant;
 
@@ -277,6 +278,14 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
     }
 
     if !status.nodes.is_empty() {
+        text += "# HELP varve_role_connections_total Connections for WAL and pages that this node \
+                 has made for its roles\n# TYPE varve_role_connections_total counter\n";
+        let connections = &state.node.relay.role_connections;
+        for (path, count) in [("direct", &connections.direct), ("relayed", &connections.relayed)] {
+            let count = count.load(Ordering::Relaxed);
+            let _ = writeln!(text, "varve_role_connections_total{{path=\"{path}\"}} {count}");
+        }
+
         text += "# HELP varve_node_ready 1 while a node is reachable and ready\n# TYPE \
                  varve_node_ready gauge\n";
     }

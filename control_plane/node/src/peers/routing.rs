@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use types::NodeId;
 use wire::client::Address;
+use wire::direct::Side;
 use wire::listener::Listener;
 use wire::problems::ProblemCode;
 use wire::sockets::Sockets;
@@ -45,7 +46,7 @@ fn routes(state: &SharedState, view: &View) -> Routes {
     let sockets = state.cluster.sockets();
     let listener = |address: &str| match sockets.address(address) {
         Address::Tcp(address) => Target::Tcp(address),
-        Address::Unix(path) => Target::Unix(path),
+        Address::Unix(path) | Address::Role(path) => Target::Unix(path),
     };
 
     let mut routes = Routes::default();
@@ -118,7 +119,7 @@ fn other_safekeepers(view: &View) -> impl Iterator<Item = (NodeId, NodeId)> {
 /// Who calls a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Callers {
-    /// Varve's own programs. They send tokens, so the port has a Unix socket too.
+    /// Varve's own programs. They send tokens, so the port has Unix sockets too.
     Roles,
     /// Stock standbys.
     Standbys,
@@ -333,12 +334,12 @@ impl Routing {
     }
 
     async fn open_port(&mut self, port: &Port) -> std::io::Result<()> {
-        let sockets = if port.callers == Callers::Roles {
-            self.state.cluster.sockets()
+        let listener = if port.callers == Callers::Roles {
+            let sockets = self.state.cluster.sockets();
+            Listener::bind_with(&port.address, &sockets, Some(Side::Route)).await?
         } else {
-            Sockets::default()
+            Listener::bind(&port.address, &Sockets::default()).await?
         };
-        let listener = Listener::bind(&port.address, &sockets).await?;
         let address = listener.address().to_owned();
 
         let (relay, service) = (self.state.node.relay.clone(), port.service.clone());

@@ -1,33 +1,47 @@
-//! TLS between nodes that know each other's keys: no authority, no names and no dates, so nothing
-//! expires.
+//! TLS 1.3 between processes that know each other's raw public keys (RFC 7250): no authority, no
+//! names and no dates, so nothing expires.
+//!
+//! Two nodes both show a key. Of two roles only the one that is called does, and the caller then
+//! shows its token.
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, LazyLock};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::signature::Ed25519KeyPair;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
 use tokio_rustls::rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use tokio_rustls::rustls::crypto::{self, CryptoProvider, verify_tls13_signature_with_raw_key};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::AlwaysResolvesServerRawPublicKeys;
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::server::{AlwaysResolvesServerRawPublicKeys, NoClientAuth};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
 };
-use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// What others know a node by: its SubjectPublicKeyInfo in base64.
+pub use tokio_rustls::TlsStream;
+
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum key exchange, but is built anyway for S3; the other \
+              provider takes minutes"
+)]
+static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    LazyLock::new(|| Arc::new(crypto::ring::default_provider()));
+
+/// What others know a node or a role by: its SubjectPublicKeyInfo in base64.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct PublicKey(String);
+pub struct PublicKey(pub(crate) String);
 
 impl PublicKey {
     fn of(der: &[u8]) -> PublicKey {
@@ -35,11 +49,10 @@ impl PublicKey {
     }
 }
 
-/// A node's own key.
+/// The own key of a node or a role.
 pub struct Identity {
     key: Arc<CertifiedKey>,
     public_key: PublicKey,
-    provider: Arc<CryptoProvider>,
 }
 
 impl Identity {
@@ -54,91 +67,110 @@ impl Identity {
 
     /// The identity with this secret key.
     pub fn from_secret(text: &str) -> io::Result<Identity> {
-        #[expect(
-            deprecated,
-            reason = "ring lacks post-quantum key exchange, but is built anyway for S3; the other \
-                      provider takes minutes"
-        )]
-        let provider = Arc::new(crypto::ring::default_provider());
         let der = PrivatePkcs8KeyDer::from(BASE64.decode(text.trim()).map_err(io::Error::other)?);
-        let key = provider.key_provider.load_private_key(der.into()).map_err(io::Error::other)?;
+        let key = PROVIDER.key_provider.load_private_key(der.into()).map_err(io::Error::other)?;
         let public =
             key.public_key().ok_or_else(|| io::Error::other("it has no public half"))?.to_vec();
 
         Ok(Identity {
             public_key: PublicKey::of(&public),
             key: Arc::new(CertifiedKey::new(vec![public.into()], key)),
-            provider,
         })
     }
 
-    /// What others know this node by.
+    /// What others know this process by.
     pub fn public_key(&self) -> &PublicKey {
         &self.public_key
     }
 
-    fn pins(&self, keys: BTreeSet<PublicKey>) -> Arc<Pins> {
-        Arc::new(Pins { keys, provider: self.provider.clone() })
-    }
-
-    /// Begins TLS with a node that must have `key`.
-    pub(crate) async fn connect(
+    /// Begins TLS with a node that must have `key`, and offers it a `protocol` by ALPN.
+    pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        stream: TcpStream,
+        stream: S,
         key: PublicKey,
-    ) -> io::Result<client::TlsStream<TcpStream>> {
-        let builder = ClientConfig::builder_with_provider(self.provider.clone())
-            .with_protocol_versions(&[&TLS13]);
-        let builder = builder
-            .map_err(io::Error::other)?
-            .dangerous()
-            .with_custom_certificate_verifier(self.pins([key].into()));
-        let mut config = builder.with_client_cert_resolver(Arc::new(
-            AlwaysResolvesClientRawPublicKeys::new(self.key.clone()),
-        ));
-        config.resumption = Resumption::disabled();
-
-        let name = ServerName::from(stream.peer_addr()?.ip());
-        TlsConnector::from(Arc::new(config)).connect(name, stream).await
+        protocol: Option<&[u8]>,
+    ) -> io::Result<TlsStream<S>> {
+        let mut config = client_config(key)?;
+        config.client_auth_cert_resolver =
+            Arc::new(AlwaysResolvesClientRawPublicKeys::new(self.key.clone()));
+        config.alpn_protocols.extend(protocol.map(<[u8]>::to_vec));
+        connect_with(config, stream).await
     }
 
-    /// Begins TLS with a caller that must have one of the `trusted` keys, and says which.
-    pub(crate) async fn accept(
+    /// Begins TLS with a caller that must have one of the `trusted` keys, and says which. If the
+    /// caller offers `protocol` by ALPN, that is chosen.
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        stream: TcpStream,
+        stream: S,
         trusted: BTreeSet<PublicKey>,
-    ) -> io::Result<(server::TlsStream<TcpStream>, PublicKey)> {
-        let builder = ServerConfig::builder_with_provider(self.provider.clone())
-            .with_protocol_versions(&[&TLS13]);
-        let builder =
-            builder.map_err(io::Error::other)?.with_client_cert_verifier(self.pins(trusted));
-        let mut config = builder
-            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(self.key.clone())));
-        config.send_tls13_tickets = 0;
+        protocol: &[u8],
+    ) -> io::Result<(TlsStream<S>, PublicKey)> {
+        let mut config = self.server_config(Arc::new(Pins(trusted)))?;
+        config.alpn_protocols.push(protocol.to_vec());
 
         let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
-        let key = stream
-            .get_ref()
-            .1
-            .peer_certificates()
-            .and_then(<[_]>::first)
-            .map(|der| PublicKey::of(der));
-        Ok((stream, key.ok_or_else(|| io::Error::other("the caller has shown no key"))?))
+        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let key = PublicKey::of(shown.ok_or_else(|| io::Error::other("the caller shows no key"))?);
+        Ok((stream.into(), key))
     }
+
+    /// Begins TLS with a caller that shows no key.
+    pub(crate) async fn accept_anonymous<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+    ) -> io::Result<TlsStream<S>> {
+        let config = self.server_config(Arc::new(NoClientAuth))?;
+        Ok(TlsAcceptor::from(Arc::new(config)).accept(stream).await?.into())
+    }
+
+    fn server_config(&self, callers: Arc<dyn ClientCertVerifier>) -> io::Result<ServerConfig> {
+        let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
+            .with_protocol_versions(&[&TLS13])
+            .map_err(io::Error::other)?
+            .with_client_cert_verifier(callers)
+            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(self.key.clone())));
+        config.send_tls13_tickets = 0;
+        Ok(config)
+    }
+}
+
+/// Begins TLS with a role that must have `key`, and shows it none.
+pub(crate) async fn connect_anonymously<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    key: PublicKey,
+) -> io::Result<TlsStream<S>> {
+    connect_with(client_config(key)?, stream).await
+}
+
+fn client_config(key: PublicKey) -> io::Result<ClientConfig> {
+    let mut config = ClientConfig::builder_with_provider(PROVIDER.clone())
+        .with_protocol_versions(&[&TLS13])
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Pins([key].into())))
+        .with_no_client_auth();
+    config.resumption = Resumption::disabled();
+    Ok(config)
+}
+
+async fn connect_with<S: AsyncRead + AsyncWrite + Unpin>(
+    config: ClientConfig,
+    stream: S,
+) -> io::Result<TlsStream<S>> {
+    // An address as the name is neither sent nor checked.
+    let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
+    Ok(TlsConnector::from(Arc::new(config)).connect(name, stream).await?.into())
 }
 
 /// Accepts a peer that proves that it holds one of these keys.
 #[derive(Debug)]
-struct Pins {
-    keys: BTreeSet<PublicKey>,
-    provider: Arc<CryptoProvider>,
-}
+struct Pins(BTreeSet<PublicKey>);
 
 type Signed = Result<HandshakeSignatureValid, Error>;
 
 impl Pins {
     fn check_key(&self, key: &CertificateDer<'_>) -> Result<(), Error> {
-        if self.keys.contains(&PublicKey::of(key)) {
+        if self.0.contains(&PublicKey::of(key)) {
             Ok(())
         } else {
             Err(Error::General("its key is not the registered one".into()))
@@ -155,7 +187,7 @@ impl Pins {
             message,
             &key.as_ref().into(),
             signature,
-            &self.provider.signature_verification_algorithms,
+            &PROVIDER.signature_verification_algorithms,
         )
     }
 }
