@@ -20,6 +20,7 @@ use wire::problems::{ProblemCode, Problems};
 use wire::proposer::FromSafekeeper;
 
 use super::background::{Background, Report};
+use super::gathering::Gathering;
 use super::postgres::StreamRequest;
 use super::safekeepers::{SILENCE_MAX, Safekeepers};
 use super::standby::{FromPostgres, Standby};
@@ -125,6 +126,7 @@ pub struct Driver {
     background: Background,
     safekeepers: Safekeepers,
     standby: Standby,
+    gathering: Gathering,
     outlets: Outlets,
     /// The configuration's channel, which gets the same values as `outlets.waiting`.
     waiting: Option<watch::Sender<Option<String>>>,
@@ -153,6 +155,7 @@ impl Driver {
             reports,
             safekeepers: Safekeepers::new(config.safekeepers.clone(), background.clone()),
             standby: Standby::new(&config, background.clone(), outlets.log_end.clone()),
+            gathering: Gathering::default(),
             background,
             outlets,
             waiting: config.waiting,
@@ -246,6 +249,8 @@ impl Driver {
                 }
                 Effect::Fetch { node_id, from } => match self.standby.window().portion_end(from) {
                     Some(to) => {
+                        // The window also has the WAL that is being gathered.
+                        let to = to.min(self.core.end_lsn());
                         effects.extend(self.core.step(Event::Fetched { node_id, from, to }))
                     }
                     None => self.fetch(node_id, from),
@@ -255,7 +260,12 @@ impl Driver {
                     self.background.compare(self.core.term());
                 }
                 Effect::Won { end_lsn } => self.standby.begin(end_lsn),
-                Effect::Committed(lsn) => self.on_committed(lsn),
+                Effect::Committed(lsn) => {
+                    self.on_committed(lsn);
+                    if let Some(end_lsn) = self.gathering.on_committed(lsn, Instant::now()) {
+                        effects.extend(self.core.step(Event::Extended(end_lsn)));
+                    }
+                }
                 Effect::Superseded(term) if self.core.phase() == Phase::Waiting => {
                     tracing::info!("term {term} belongs to another compute: trying a higher one");
                     self.campaign_at = Instant::now()
@@ -313,10 +323,11 @@ impl Driver {
         self.on_extended(new_end)
     }
 
-    /// Tells the state machine that the log now ends at `new_end`, if it has grown. The state
-    /// machine then has the WAL sent to the safekeepers.
+    /// The log now ends at `new_end`, if it has grown. Once the state machine is told of that, it
+    /// has the WAL sent to the safekeepers.
     fn on_extended(&mut self, new_end: Option<Lsn>) -> Result<(), ProposerError> {
-        new_end.map_or(Ok(()), |new_end| self.step(Event::Extended(new_end)))
+        let due = new_end.and_then(|new_end| self.gathering.on_extended(new_end, Instant::now()));
+        due.map_or(Ok(()), |end_lsn| self.step(Event::Extended(end_lsn)))
     }
 
     fn on_committed(&mut self, lsn: Lsn) {

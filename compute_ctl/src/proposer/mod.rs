@@ -39,6 +39,7 @@
 mod background;
 mod driver;
 mod feedback;
+mod gathering;
 mod leader;
 mod link;
 mod postgres;
