@@ -172,7 +172,7 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     if objections.iter().all(works)
         && view.reports.get(&origin).is_some_and(|report| report.reaches_store)
     {
-        placer.note_move(Some(origin), Some(target));
+        placer.note_move(subject, target);
         return plan.act(
             assign(view, subject, Some(origin), None),
             &id,
@@ -188,7 +188,7 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
         return plan.wait(ObstacleKind::Delay, &id, what, why_not);
     }
 
-    placer.note_move(Some(origin), Some(target));
+    placer.note_move(subject, target);
     plan.act(assign(view, subject, Some(origin), Some(target)), &id, what, why);
 }
 
@@ -219,7 +219,7 @@ fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
             NO_NODE.replace("other ", ""),
         );
     };
-    placer.note_move(None, Some(target));
+    placer.note_move(subject, target);
     let what = format!("start {id} on {}", view.roster.name_of(target));
     plan.act(
         assign(view, subject, None, Some(target)),

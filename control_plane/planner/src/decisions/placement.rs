@@ -112,8 +112,10 @@ pub struct Placer<'a> {
     pub history: &'a History,
     /// The same.
     pub now: Now,
-    /// How many endpoints and pageservers each node has.
+    /// How many endpoints each node has.
     loads: BTreeMap<NodeId, usize>,
+    /// The node that has the pageserver after the plan.
+    pageserver: Option<NodeId>,
     /// The plan moves the pageserver, so it does not matter any more who reaches its present node.
     pub is_pageserver_moving: bool,
 }
@@ -121,26 +123,30 @@ pub struct Placer<'a> {
 impl<'a> Placer<'a> {
     /// Begins with the loads that the catalog and the roster give.
     pub fn new(view: &'a View, history: &'a History, now: Now) -> Placer<'a> {
-        let mut placer =
-            Placer { view, history, now, loads: BTreeMap::new(), is_pageserver_moving: false };
-        placer.note_move(None, view.roster.pageserver);
+        let mut loads = BTreeMap::new();
         for (branch, kind) in view.wanted_endpoints() {
-            placer.note_move(None, branch.placement(kind).node_id);
+            if let Some(id) = branch.placement(kind).node_id {
+                *loads.entry(id).or_default() += 1;
+            }
         }
-        placer
+        let pageserver = view.roster.pageserver;
+        Placer { view, history, now, loads, pageserver, is_pageserver_moving: false }
     }
 
-    /// Counts a move, so that the next choice goes by the loads after it.
-    pub fn note_move(&mut self, origin: Option<NodeId>, target: Option<NodeId>) {
-        if let Some(load) = origin.and_then(|id| self.loads.get_mut(&id)) {
+    /// Notes that `subject` goes to `target`, so that the next choice goes by the state after that.
+    pub fn note_move(&mut self, subject: Subject<'_>, target: NodeId) {
+        if matches!(subject, Subject::Pageserver) {
+            self.pageserver = Some(target);
+            return;
+        }
+
+        if let Some(load) = self.node_of(subject).and_then(|id| self.loads.get_mut(&id)) {
             *load -= 1;
         }
-        if let Some(id) = target {
-            *self.loads.entry(id).or_default() += 1;
-        }
+        *self.loads.entry(target).or_default() += 1;
     }
 
-    /// How many endpoints and pageservers a node has.
+    /// How many endpoints a node has.
     pub fn load(&self, id: NodeId) -> usize {
         self.loads.get(&id).copied().unwrap_or_default()
     }
@@ -177,8 +183,9 @@ impl<'a> Placer<'a> {
     /// The best node for `subject`, and the gravest objection to it. That may be its present node.
     /// Among equals, the fewest [`Placer::drawbacks`] count first. Then a primary goes to its
     /// standby, and any other endpoint away from the branch's other one. Then comes a node that all
-    /// others reach, then the least load, and then the last node, since the first is in control: a
-    /// lost host then takes less with it.
+    /// others reach, and then the least load. An endpoint comes to such a node with an empty cache,
+    /// so the pageserver's is preferred next. The last node wins what is left, since the first is
+    /// in control: a lost host then takes less with it.
     pub fn choose(&self, subject: Subject<'_>) -> Option<(NodeId, Option<Objection>)> {
         self.choose_except(subject, None)
     }
@@ -214,11 +221,12 @@ impl<'a> Placer<'a> {
             let id = node.node_id;
             let objection = self.objections(subject, id).into_iter().max();
             let failed_at = self.history.failed_at(subject.work(), id, self.now);
-            let load = self.load(id) - usize::from(present == Some(id));
-            let is_out_of_reach =
-                matches!(subject, Subject::Endpoint(..)) && self.is_out_of_reach(id);
+            let is_endpoint = matches!(subject, Subject::Endpoint(..));
+            let load = self.load(id) - usize::from(is_endpoint && present == Some(id));
+            let is_out_of_reach = is_endpoint && self.is_out_of_reach(id);
             let company = (Some(id) != standby, Some(id) == sibling, is_out_of_reach);
-            (objection, failed_at, self.drawbacks(subject, id), company, load, Reverse(id))
+            let cost = (load, is_endpoint && Some(id) != self.pageserver);
+            (objection, failed_at, self.drawbacks(subject, id), company, cost, Reverse(id))
         };
         let candidates =
             self.candidates(subject).into_iter().filter(|node| Some(node.node_id) != excluded);
@@ -521,6 +529,25 @@ mod tests {
         let chosen = Placer::new(&seen, &history, NOW)
             .choose(Subject::Endpoint(&test, EndpointKind::Primary));
         assert_eq!(chosen, Some((NodeId(2), None)));
+    }
+
+    #[test]
+    fn a_cold_endpoint_goes_to_the_pageserver_unless_another_node_has_less_to_run() {
+        let (mut seen, history) = (views(3, &[]).remove(0), History::default());
+        Arc::make_mut(&mut seen.roster).pageserver = Some(NodeId(2));
+        let test = catalog().branch("test").unwrap().clone();
+        let subject = Subject::Endpoint(&test, EndpointKind::Primary);
+        let mut placer = Placer::new(&seen, &history, NOW);
+
+        let chosen = [(); 4].map(|()| {
+            let (id, _) = placer.choose(subject).unwrap();
+            placer.note_move(subject, id);
+            id.0
+        });
+        assert_eq!(chosen, [2, 3, 1, 2]);
+
+        placer.note_move(Subject::Pageserver, NodeId(1));
+        assert_eq!(placer.choose(subject), Some((NodeId(1), None)), "it follows a move");
     }
 
     #[test]
