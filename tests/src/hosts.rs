@@ -9,11 +9,13 @@ use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Output};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bucket::testing::Weed;
 use serde_json::Value;
 
+use crate::delay::Delay;
 use crate::namespaces::{Namespace, run_network_tool};
 use crate::{Cluster, TIMEOUT, eventually, lock_machine, postgres_dir, varve_binary};
 
@@ -39,9 +41,11 @@ pub struct Hosts {
     pub object_store: String,
     /// The password that `varve init` printed.
     pub password: String,
-    /// Absent if all hosts are addresses on loopback, with a folder as their object store.
+    /// Absent if a folder is the object store.
     weed: Option<Weed>,
-    namespaces: BTreeMap<usize, Namespace>,
+    /// Otherwise all hosts are addresses on loopback.
+    has_network: bool,
+    namespaces: BTreeMap<usize, Arc<Namespace>>,
     running: BTreeMap<usize, Child>,
     has_own_disks: bool,
     scratch: tempfile::TempDir,
@@ -62,8 +66,22 @@ impl Hosts {
         hosts.install(count)
     }
 
+    /// As [`Hosts::start`], with a folder as the object store. An S3 server would take processor
+    /// time from the hosts.
+    pub fn start_with_folder(count: usize) -> Hosts {
+        Hosts::with_bridge().install(count)
+    }
+
     async fn in_network() -> Hosts {
-        let lock = lock_machine();
+        let mut hosts = Hosts::with_bridge();
+        hosts.weed = Some(Weed::start_at(OUTSIDE).await);
+        hosts.object_store = "s3://varve/hosts".into();
+        hosts
+    }
+
+    fn with_bridge() -> Hosts {
+        let mut hosts = Hosts::without_nodes();
+        hosts.has_network = true;
         run_network_tool(&[
             "ip",
             "link",
@@ -78,8 +96,7 @@ impl Hosts {
         .expect("a bridge");
         run_network_tool(&["ip", "address", "add", &format!("{OUTSIDE}/24"), "dev", "lan"])
             .expect("an address");
-
-        Hosts::new(Some(Weed::start_at(OUTSIDE).await), lock)
+        hosts
     }
 
     /// As [`Hosts::start`], with nodes at 127.0.0.2 and so on, and a folder as their object store.
@@ -90,26 +107,20 @@ impl Hosts {
 
     /// Addresses on loopback and a folder, with no cluster yet.
     pub fn without_nodes() -> Hosts {
-        Hosts::new(None, lock_machine())
-    }
-
-    fn new(weed: Option<Weed>, lock: File) -> Hosts {
+        let lock = lock_machine();
         let scratch =
             tempfile::Builder::new().prefix("varve-test-").tempdir().expect("a directory");
         // Postgres's own user must be able to pass.
         std::fs::set_permissions(scratch.path(), std::fs::Permissions::from_mode(0o755))
             .expect("permissions");
 
-        let object_store = if weed.is_some() {
-            "s3://varve/hosts".into()
-        } else {
-            scratch.path().join("bucket").display().to_string()
-        };
+        let object_store = scratch.path().join("bucket").display().to_string();
         let (password, namespaces, running) = Default::default();
         Hosts {
             object_store,
             password,
-            weed,
+            weed: None,
+            has_network: false,
             namespaces,
             running,
             has_own_disks: false,
@@ -177,8 +188,9 @@ impl Hosts {
         }
 
         let address = self.address(host);
-        if self.weed.is_some() {
-            self.namespaces.insert(host, Namespace::plug_in(&format!("cable{host}"), &address));
+        if self.has_network {
+            let namespace = Namespace::plug_in(&format!("cable{host}"), &address);
+            self.namespaces.insert(host, Arc::new(namespace));
         }
 
         let mut command = self.command(
@@ -199,11 +211,20 @@ impl Hosts {
 
     /// The IP address of a host.
     pub fn address(&self, host: usize) -> String {
-        if self.weed.is_some() {
-            format!("10.74.0.{host}")
-        } else {
-            format!("127.0.0.{}", host + 1)
-        }
+        if self.has_network { format!("10.74.0.{host}") } else { format!("127.0.0.{}", host + 1) }
+    }
+
+    /// The network of a host.
+    pub fn network(&self, host: usize) -> Arc<Namespace> {
+        self.namespaces[&host].clone()
+    }
+
+    /// Adds `round_trip` to each round trip between two hosts, until the result is dropped.
+    pub fn delay(&self, round_trip: Duration) -> Delay {
+        let hosts = self.namespaces.iter().map(|(host, namespace)| {
+            (self.address(*host).parse().expect("an IPv4 address"), &**namespace)
+        });
+        Delay::start(&hosts.collect::<Vec<_>>(), round_trip)
     }
 
     /// The folder of a host's node.
@@ -296,6 +317,25 @@ impl Hosts {
         found.unwrap_or_default()
     }
 
+    /// Moves the pageserver and all running endpoints away from a host, which may get new work.
+    pub fn move_work_off(&self, host: usize) {
+        for verb in ["drain", "resume"] {
+            self.varve(host, &["node", verb, &format!("n{host}")]);
+        }
+    }
+
+    /// Makes the endpoint of `main` and the pageserver run on different hosts.
+    pub fn separate_from_pageserver(&self) {
+        let host = self.host_of("endpoint-main");
+        if self.host_of("pageserver") == host {
+            // A stopped endpoint starts where it ran last.
+            self.varve(host, &["endpoint", "stop"]);
+            self.move_work_off(host);
+            self.varve(host, &["endpoint", "start"]);
+        }
+        assert_ne!(self.host_of("endpoint-main"), self.host_of("pageserver"));
+    }
+
     /// Waits until all running nodes are ready.
     pub fn await_ready(&self) {
         let deadline = Instant::now() + 2 * TIMEOUT;
@@ -358,7 +398,7 @@ impl Hosts {
     }
 
     fn set_cable(&self, host: usize, state: &str) {
-        if self.weed.is_some() {
+        if self.has_network {
             run_network_tool(&["ip", "link", "set", &format!("cable{host}"), state])
                 .expect("a cable");
         }

@@ -5,6 +5,7 @@
 //! prints the end of every log. Clusters exist one at a time on a machine ([`Cluster::start`] waits
 //! for a lock), since each needs the whole machine.
 
+mod delay;
 mod disk;
 mod hosts;
 mod ledger;
@@ -24,11 +25,12 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio_postgres::{Client, NoTls};
 
+pub use delay::Delay;
 pub use disk::{Disk, disk_bytes};
 pub use hosts::{FrozenDisk, Hosts};
 pub use ledger::Ledger;
 pub use line::line;
-pub use namespaces::{in_own_network, isolate, run_network_tool};
+pub use namespaces::{Namespace, in_own_network, isolate, run_network_tool};
 pub use slow_store::SlowStore;
 
 /// How long a test waits for something that should happen soon.

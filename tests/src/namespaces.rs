@@ -85,6 +85,18 @@ impl Namespace {
         };
     }
 
+    /// Does `work` on a thread in this network. The programs that it starts stay there.
+    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let entering = || {
+            // SAFETY: a plain system call on a descriptor that `self` owns.
+            let outcome = unsafe { libc::setns(self.0.as_raw_fd(), libc::CLONE_NEWNET) };
+            assert_eq!(outcome, 0, "{}", std::io::Error::last_os_error());
+            work()
+        };
+        let outcome = std::thread::scope(|scope| scope.spawn(entering).join());
+        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
     /// Runs `ip` or `nft` there.
     pub fn run(&self, arguments: &[&str]) {
         let mut command = Command::new(arguments[0]);

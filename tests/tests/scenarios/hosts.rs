@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use harness::{Cluster, Hosts, Ledger, TIMEOUT, eventually, in_own_network, manual_page, query};
+use harness::{
+    Cluster, Hosts, Ledger, TIMEOUT, eventually, in_own_network, manual_page, metric, metrics_of,
+    query,
+};
 use serde_json::Value;
 use types::Lsn;
 
@@ -73,9 +76,10 @@ fn psql_waits_for_a_failover_and_names_a_cut_link() {
 fn a_branch_that_is_made_during_a_cut_gets_to_the_safekeeper_behind_it() {
     in_own_network(async {
         let hosts = Hosts::start(3).await;
+        // The first node is in control. It gets the pageserver if the others are slow to start.
+        hosts.move_work_off(1);
         let pages = hosts.host_of("pageserver");
         let behind = if pages == 3 { 2 } else { 3 };
-        assert_ne!(pages, 1, "the first node is in control, and has nothing else");
         hosts.cut(1, &[behind]);
         eventually("the cut is known", || {
             hosts.status(pages)["problems"].to_string().contains("reach")
@@ -87,6 +91,41 @@ fn a_branch_that_is_made_during_a_cut_gets_to_the_safekeeper_behind_it() {
         eventually("the safekeeper behind the cut has both branches", || {
             std::fs::read_dir(&timelines).is_ok_and(|entries| entries.count() == 2)
         });
+    });
+}
+
+#[test]
+fn wal_and_pages_pass_through_no_node() {
+    in_own_network(async {
+        let hosts = Hosts::start(3).await;
+        sql(&hosts, 1, &[], "CREATE TABLE t AS SELECT 7 AS n");
+        hosts.separate_from_pageserver();
+        let serving = hosts.host_of("endpoint-main");
+        let pages = hosts.host_of("pageserver");
+        eventually("the pageserver reads WAL from the safekeeper on its own host", || {
+            hosts.status(pages)["timelines"][0]["pageserver"]["safekeeper"] == pages
+        });
+
+        // The other hosts' roles run on for the two seconds after which they count as lost.
+        let session = Cluster::connect(&hosts.url(serving)).await.expect("a connection");
+        let signal_others = |signal| {
+            others(&hosts, serving).into_iter().for_each(|host| hosts.signal_node(host, signal));
+        };
+        signal_others(libc::SIGSTOP);
+        let reads_and_commits = "INSERT INTO t SELECT count(*) FROM pg_ts_dict";
+        let done = tokio::time::timeout(TIMEOUT, session.batch_execute(reads_and_commits)).await;
+        signal_others(libc::SIGCONT);
+        done.expect("nothing waits for a node").expect("a commit");
+
+        let status = hosts.status(serving);
+        let processes = status["processes"].as_array().expect("processes");
+        let own = format!("n{serving}");
+        let node =
+            processes.iter().find(|one| one["role"] == "control-plane" && one["node"] == own);
+        let metrics = hosts.network(serving).within(|| metrics_of(node.expect("its node")));
+        let count =
+            |path| metric(&metrics, &format!("varve_role_connections_total{{path={path}}}"));
+        assert!(count("\"direct\"") >= 3 && count("\"relayed\"") == 0, "{metrics}");
     });
 }
 
@@ -180,9 +219,9 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
         }
 
         // The endpoint's host and the pageserver's host both reach a majority, but not each other.
+        hosts.separate_from_pageserver();
         let serving = hosts.host_of("endpoint-main");
         let pages = hosts.host_of("pageserver");
-        assert_ne!(serving, pages, "the endpoint has moved to the host with the least load");
         hosts.cut(serving, &[pages]);
         let third = 6 - serving - pages;
         eventually("the endpoint moves", || {

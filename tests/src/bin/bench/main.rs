@@ -6,14 +6,17 @@
 //! more detail, and run only if they are named.
 
 mod api;
+mod cpu;
 mod floor;
 mod growth;
 mod in_process;
 mod node;
 mod pageserver;
 mod pgbench;
+mod pgbouncer;
 mod profile;
 mod reads;
+mod replicated;
 mod safekeeper;
 mod servers;
 mod starts;
@@ -33,7 +36,7 @@ use table::Bench;
 
 #[derive(Parser)]
 struct Arguments {
-    /// Only these parts. Without any: those up to `branching`, which make up the table.
+    /// Only these parts. Without any: those up to `distant`, which make up the tables.
     parts: Vec<Part>,
     /// Run everything for an instant, to show that it still works.
     #[arg(long)]
@@ -65,10 +68,8 @@ enum Part {
     Commit,
     /// Commits of one INSERT each, from 1 to 64 clients.
     Insert,
-    /// pgbench's own transaction.
-    Tpcb,
-    /// Reading what the compute has already.
-    Warm,
+    /// pgbench on one machine, beside stock Postgres with two standbys.
+    Machine,
     /// The pageserver's answers, without a compute.
     Getpage,
     /// The pageserver catching up with WAL.
@@ -83,6 +84,10 @@ enum Part {
     Requests,
     /// Making a branch.
     Branching,
+    /// The same as `machine` on three nodes; needs root.
+    Nodes,
+    /// The same with a millisecond between the hosts.
+    Distant,
     /// Appending WAL, without Postgres.
     Safekeeper,
     /// A safekeeper getting the WAL that it missed.
@@ -122,8 +127,7 @@ const TINY: Size =
 fn main() {
     let Arguments { mut parts, tiny, rounds, restores, profile } = Arguments::parse();
     if parts.is_empty() {
-        parts
-            .extend(Part::value_variants().iter().filter(|part| tiny || **part <= Part::Branching));
+        parts.extend(Part::value_variants().iter().filter(|part| tiny || **part <= Part::Distant));
     }
     parts.sort_unstable();
 
@@ -152,8 +156,7 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
     match part {
         Part::Commit => writes::commit(bench, Servers::any(servers)),
         Part::Insert => writes::insert(bench, Servers::any(servers)),
-        Part::Tpcb => writes::tpcb(bench, Servers::loaded(servers, size.scale)),
-        Part::Warm => reads::warm(bench, Servers::loaded(servers, size.scale)),
+        Part::Machine => replicated::one_machine(bench, Servers::loaded(servers, size.scale)),
         Part::Getpage => pageserver::get_pages(bench, Servers::loaded(servers, size.scale)),
         Part::Ingest => pageserver::ingest(bench, Servers::loaded(servers, size.scale)),
         Part::Load => *servers = Some(writes::load(bench, large_scale)),
@@ -161,6 +164,8 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Start => starts::endpoints(bench),
         Part::Requests => starts::requests(bench),
         Part::Branching => starts::branches(bench),
+        Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),
+        Part::Distant => replicated::three_nodes(bench, Duration::from_millis(1)),
         Part::Safekeeper => {
             in_process::run(size);
             bench.block_on(safekeeper::run(size));

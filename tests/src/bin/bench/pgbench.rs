@@ -1,9 +1,12 @@
 //! Postgres's own benchmark program.
 
+use std::time::Duration;
+
 use harness::postgres_tool;
 
+use crate::cpu;
 use crate::servers::Servers;
-use crate::table::{Bench, Goal, Work};
+use crate::table::{Bench, Goal, Run, Work};
 
 /// Rows of `pgbench_accounts` for each unit of scale.
 pub const ACCOUNTS: usize = 100_000;
@@ -25,12 +28,30 @@ pub struct Script<'a> {
 /// Adds a row for each number of clients in `goals`, with the ratio to aim for.
 pub fn compare(bench: &Bench, servers: &Servers, script: &Script<'_>, goals: &[(u32, f64)]) {
     for &(clients, ratio) in goals {
-        let name =
-            format!("{}, {clients} client{}", script.name, if clients == 1 { "" } else { "s" });
+        let name = with_clients(script.name, clients);
         let work = Work { name, unit: "tps", peer: script.peer, goal: Goal::RatioAtLeast(ratio) };
         let run = |url| bench.measure(|| rate(url, bench.size.seconds, clients, script.arguments));
         bench.compare(work, |_| run(&servers.url), |_| run(&servers.stock.url));
     }
+}
+
+/// The name of a row.
+pub fn with_clients(name: &str, clients: u32) -> String {
+    format!("{name}, {clients} client{}", if clients == 1 { "" } else { "s" })
+}
+
+/// As [`rate`], with the time that all CPUs work for a transaction. That is taken in the middle of
+/// the run, when all clients have logged in.
+pub fn rate_and_cost(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> Run {
+    let tenth = Duration::from_secs(seconds.into()) / 10;
+    std::thread::scope(|scope| {
+        let sampling = scope.spawn(|| {
+            std::thread::sleep(2 * tenth);
+            cpu::busy_during(7 * tenth)
+        });
+        let rate = rate(url, seconds, clients, arguments);
+        Run { rate, cpu_microseconds: sampling.join().expect("a thread") * 1e6 / rate }
+    })
 }
 
 /// Transactions a second, without the time to connect.

@@ -5,24 +5,15 @@ use std::time::Instant;
 use harness::{Cluster, query};
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::pgbench::{self, Script};
+use crate::pgbench;
 use crate::servers::Servers;
 use crate::table::{Bench, Goal, Work};
 use crate::{median, microseconds};
 
 const SCAN: &str = "SELECT sum(abalance) FROM pgbench_accounts";
 /// Reads the table and its index.
-const READ_ALL: &str = "SELECT sum(abalance) FROM pgbench_accounts; SET enable_seqscan = off; \
+pub const READ_ALL: &str = "SELECT sum(abalance) FROM pgbench_accounts; SET enable_seqscan = off; \
                         SELECT count(aid) FROM pgbench_accounts";
-
-/// Lookups in a table that is larger than Postgres's buffers, and all in the kernel's cache.
-pub fn warm(bench: &Bench, servers: &Servers) {
-    for url in servers.urls() {
-        query(url, SCAN);
-    }
-    let script = Script { name: "warm select-only", arguments: &["-S"], peer: "stock" };
-    pgbench::compare(bench, servers, &script, &[(1, 0.97), (4, 0.97)]);
-}
 
 /// What Varve's endpoint has on its disk at the start of a run.
 #[derive(Clone, Copy)]

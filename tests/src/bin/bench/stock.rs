@@ -5,12 +5,14 @@ use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use harness::{as_postgres, query};
+use harness::{Namespace, as_postgres, query};
 
 /// A primary, perhaps with standbys. All of it ends and disappears when this is dropped.
 pub struct Stock {
     pub url: String,
-    port: u16,
+    /// Where the primary listens, besides loopback.
+    pub host: String,
+    pub port: u16,
     /// The data directories of the running servers, the primary's first.
     servers: Vec<PathBuf>,
     dir: tempfile::TempDir,
@@ -19,6 +21,12 @@ pub struct Stock {
 impl Stock {
     /// One server that syncs each commit.
     pub fn start() -> Stock {
+        Stock::start_at("127.0.0.1")
+    }
+
+    /// The same at an address of this thread's network, which must be the benchmark's own unless it
+    /// is loopback: the server trusts all clients.
+    pub fn start_at(host: &str) -> Stock {
         let dir = tempfile::Builder::new().prefix("varve-stock-").tempdir().expect("a directory");
         std::os::unix::fs::chown(dir.path(), harness::postgres_user(), None)
             .expect("Postgres's directory");
@@ -41,16 +49,24 @@ impl Stock {
             ],
         );
 
-        let settings = format!(
-            "port = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\n"
+        let append = |name: &str, text: &str| {
+            let file = std::fs::OpenOptions::new().append(true).open(primary.join(name));
+            file.and_then(|mut file| file.write_all(text.as_bytes())).expect("settings");
+        };
+        let addresses =
+            if host == "127.0.0.1" { host.to_owned() } else { format!("127.0.0.1, {host}") };
+        append(
+            "postgresql.conf",
+            &format!(
+                "port = {port}\nlisten_addresses = '{addresses}'\nunix_socket_directories = ''\n"
+            ),
         );
-        let configuration =
-            std::fs::OpenOptions::new().append(true).open(primary.join("postgresql.conf"));
-        configuration.and_then(|mut file| file.write_all(settings.as_bytes())).expect("settings");
+        append("pg_hba.conf", "host all all samenet trust\nhost replication all samenet trust\n");
 
         pg_ctl(&primary, &["start"]);
         Stock {
-            url: format!("postgresql://postgres@127.0.0.1:{port}/postgres"),
+            url: format!("postgresql://postgres@{host}:{port}/postgres"),
+            host: host.to_owned(),
             port,
             servers: vec![primary],
             dir,
@@ -58,17 +74,20 @@ impl Stock {
     }
 
     /// Adds two standbys, of which one must have each commit on disk: two copies of three, as in
-    /// Varve.
-    pub fn add_standbys(&mut self) {
-        for name in ["a", "b"] {
+    /// Varve. Each runs in its `network`, or else in this thread's.
+    pub fn add_standbys(&mut self, networks: [Option<&Namespace>; 2]) {
+        for (name, network) in ["a", "b"].into_iter().zip(networks) {
             let standby = self.dir.path().join(name);
-            let source =
-                format!("host=127.0.0.1 port={} user=postgres application_name={name}", self.port);
+            let Stock { host, port, .. } = self;
+            let source = format!("host={host} port={port} user=postgres application_name={name}");
             as_postgres(
                 "pg_basebackup",
                 &["-R", "-c", "fast", "-d", &source, "-D", &standby.to_string_lossy()],
             );
-            pg_ctl(&standby, &["-o", &format!("-p {}", harness::free_port()), "start"]);
+
+            let options = format!("-h 127.0.0.1 -p {}", harness::free_port());
+            let start = || pg_ctl(&standby, &["-o", &options, "start"]);
+            network.map_or_else(start, |network| network.within(start));
             self.servers.push(standby);
         }
 

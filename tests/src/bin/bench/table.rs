@@ -3,17 +3,12 @@
 
 use std::cell::RefCell;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
 
 use crate::Size;
+use crate::cpu::wait_until_quiet;
 use crate::profile::Recording;
-
-/// The machine counts as quiet when it has used at most one tick of CPU time, 10 ms, in this time.
-const QUIET: Duration = Duration::from_millis(150);
-/// Longest wait for the machine to become quiet.
-const QUIET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What Varve aims for.
 #[derive(Clone, Copy)]
@@ -26,6 +21,8 @@ pub enum Goal {
     RatioAtMost(f64),
     /// Its figure, divided by the peer's, is at least this.
     RatioAtLeast(f64),
+    /// It takes no more CPU time for a transaction than the peer.
+    NoMoreCpu,
     /// It has none: the figure is only stated.
     None,
 }
@@ -40,6 +37,15 @@ pub struct Work {
     pub goal: Goal,
 }
 
+/// What one run of transactions shows.
+#[derive(Clone, Copy)]
+pub struct Run {
+    /// Transactions a second.
+    pub rate: f64,
+    /// The time that all CPUs together work for one of them, the client's included.
+    pub cpu_microseconds: f64,
+}
+
 /// Takes figures, and keeps them for the table.
 pub struct Bench {
     pub size: Size,
@@ -50,13 +56,16 @@ pub struct Bench {
     /// Names what is being measured.
     title: RefCell<String>,
     rows: RefCell<Vec<String>>,
+    /// The lines of the tables with CPU times.
+    cpu_tables: RefCell<Vec<String>>,
 }
 
 impl Bench {
     pub fn new(size: Size, profiles: Option<PathBuf>) -> Bench {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        Bench { size, runtime, profiles, title: RefCell::default(), rows: RefCell::default() }
+        let (title, rows, cpu_tables) = Default::default();
+        Bench { size, runtime, profiles, title, rows, cpu_tables }
     }
 
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
@@ -68,20 +77,52 @@ impl Bench {
     pub fn compare(
         &self,
         work: Work,
-        mut varve: impl FnMut(usize) -> f64,
-        mut peer: impl FnMut(usize) -> f64,
+        varve: impl FnMut(usize) -> f64,
+        peer: impl FnMut(usize) -> f64,
     ) {
+        let row = row(&work, &self.alternate(&work, varve, peer), None);
+        eprintln!("{row}");
+        self.rows.borrow_mut().push(row);
+    }
+
+    /// Begins a table for the rows of [`Bench::compare_runs`].
+    pub fn begin_cpu_table(&self, title: &str) {
+        eprintln!("{title}");
+        self.cpu_tables.borrow_mut().push(format!(
+            "\n{title}\n\n| work | Varve | beside it | | ratio | CPU µs, Varve | CPU µs beside it | \
+             goal | |\n|---|---|---|---|---|---|---|---|---|"
+        ));
+    }
+
+    /// As [`Bench::compare`], with the CPU time of a transaction.
+    pub fn compare_runs(
+        &self,
+        work: Work,
+        varve: impl FnMut(usize) -> Run,
+        peer: impl FnMut(usize) -> Run,
+    ) {
+        let runs = self.alternate(&work, varve, peer);
+        let pairs = |figure: fn(&Run) -> f64| -> Vec<(f64, f64)> {
+            runs.iter().map(|(ours, peer)| (figure(ours), figure(peer))).collect()
+        };
+        let row = row(&work, &pairs(|run| run.rate), Some(&pairs(|run| run.cpu_microseconds)));
+        eprintln!("{row}");
+        self.cpu_tables.borrow_mut().push(row);
+    }
+
+    fn alternate<T>(
+        &self,
+        work: &Work,
+        mut varve: impl FnMut(usize) -> T,
+        mut peer: impl FnMut(usize) -> T,
+    ) -> Vec<(T, T)> {
         let round = |number| {
             self.title.replace(format!("{}: Varve", work.name));
             let ours = varve(number);
             self.title.replace(format!("{}: {}", work.name, work.peer));
             (ours, peer(number))
         };
-
-        let figures: Vec<(f64, f64)> = (0..self.size.rounds).map(round).collect();
-        let row = row(&work, &figures);
-        eprintln!("{row}");
-        self.rows.borrow_mut().push(row);
+        (0..self.size.rounds).map(round).collect()
     }
 
     /// Adds a row for a figure that has no peer.
@@ -123,23 +164,21 @@ impl Bench {
 
     /// Prints all rows, in Markdown.
     pub fn print(&self) {
-        let rows = self.rows.borrow();
-        if !rows.is_empty() {
-            println!(
-                "\nMedians of {} alternating runs, with the lowest and the highest.\n",
-                self.size.rounds
-            );
-            println!(
-                "| work | Varve | beside it | | ratio | goal | \
-                 |\n|---|---|---|---|---|---|---|\n{}",
-                rows.join("\n")
-            );
+        let (rows, cpu_tables) = (self.rows.borrow(), self.cpu_tables.borrow());
+        if !rows.is_empty() || !cpu_tables.is_empty() {
+            let rounds = self.size.rounds;
+            println!("\nMedians of {rounds} alternating runs, with the lowest and the highest.");
         }
+        if !rows.is_empty() {
+            println!("\n| work | Varve | beside it | | ratio | goal | |");
+            println!("|---|---|---|---|---|---|---|");
+        }
+        rows.iter().chain(&*cpu_tables).for_each(|line| println!("{line}"));
     }
 }
 
-/// `figures` are Varve's and the peer's of each round.
-fn row(work: &Work, figures: &[(f64, f64)]) -> String {
+/// `figures` are Varve's and the peer's of each round, and so are the `cpu_times`.
+fn row(work: &Work, figures: &[(f64, f64)], cpu_times: Option<&[(f64, f64)]>) -> String {
     let ours = Spread::of(figures.iter().map(|(ours, _)| *ours));
     let peer = Spread::of(figures.iter().map(|(_, peer)| *peer));
     let ratio = Spread::of(figures.iter().map(|(ours, peer)| ours / peer));
@@ -149,6 +188,10 @@ fn row(work: &Work, figures: &[(f64, f64)]) -> String {
         Goal::AtLeast(limit) => (format!("≥ {}", number(limit)), ours.median >= limit),
         Goal::RatioAtMost(limit) => (format!("ratio ≤ {limit}"), ratio.median <= limit),
         Goal::RatioAtLeast(limit) => (format!("ratio ≥ {limit}"), ratio.median >= limit),
+        Goal::NoMoreCpu => {
+            let ratios = cpu_times.into_iter().flatten().map(|(ours, peer)| ours / peer);
+            ("no more CPU".to_owned(), Spread::of(ratios).median <= 1.0)
+        }
         Goal::None => (String::new(), true),
     };
 
@@ -161,7 +204,12 @@ fn row(work: &Work, figures: &[(f64, f64)]) -> String {
         "" => "| |".to_owned(),
         name => format!("{name} | {peer} | {ratio}"),
     };
-    format!("| {}, {} | {ours} | {beside} | {goal} | {verdict} |", work.name, work.unit)
+    let cpu = cpu_times.map_or(String::new(), |times| {
+        let ours = Spread::of(times.iter().map(|(ours, _)| *ours));
+        let peer = Spread::of(times.iter().map(|(_, peer)| *peer));
+        format!(" {} | {} |", number(ours.median), number(peer.median))
+    });
+    format!("| {}, {} | {ours} | {beside} |{cpu} {goal} | {verdict} |", work.name, work.unit)
 }
 
 struct Spread {
@@ -196,31 +244,4 @@ fn number(value: f64) -> String {
         ..10_000.0 => format!("{value:.0}"),
         _ => format!("{:.0}", (value / 100.0).round() * 100.0),
     }
-}
-
-fn wait_until_quiet() {
-    let deadline = Instant::now() + QUIET_TIMEOUT;
-    loop {
-        let before = busy_ticks();
-        std::thread::sleep(QUIET);
-        if busy_ticks() <= before + 1 {
-            return;
-        }
-        if Instant::now() > deadline {
-            return eprintln!(
-                "The machine does not get quiet: the next figure may be worse than it should be."
-            );
-        }
-    }
-}
-
-/// Time of all CPUs in which they worked or waited for a disk.
-fn busy_ticks() -> u64 {
-    const IDLE: usize = 3;
-    let stat = std::fs::read_to_string("/proc/stat").expect("the kernel's statistics");
-    let columns = stat.split_whitespace().skip(1).take(7).enumerate();
-    columns
-        .filter(|(column, _)| *column != IDLE)
-        .filter_map(|(_, ticks)| ticks.parse::<u64>().ok())
-        .sum()
 }

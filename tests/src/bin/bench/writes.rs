@@ -11,8 +11,8 @@ use crate::servers::Servers;
 use crate::table::{Bench, Goal, Work};
 use crate::{median, microseconds};
 
-const TABLE: &str = "CREATE TABLE IF NOT EXISTS commits (a int)";
-const INSERT: &str = "INSERT INTO commits VALUES (1)";
+pub const TABLE: &str = "CREATE TABLE IF NOT EXISTS commits (a int)";
+pub const INSERT: &str = "INSERT INTO commits VALUES (1)";
 
 /// The median time of the smallest transaction.
 pub fn commit(bench: &Bench, servers: &Servers) {
@@ -58,14 +58,6 @@ pub fn insert(bench: &Bench, servers: &Servers) {
         peer: "stock, no standby",
     };
     pgbench::compare(bench, servers, &script, &[(1, 0.6), (4, 0.75), (16, 0.8), (64, 0.9)]);
-}
-
-/// pgbench's own transaction, against a server that is as durable.
-pub fn tpcb(bench: &Bench, servers: &mut Servers) {
-    servers.stock.add_standbys();
-    let script = Script { name: "TPC-B", arguments: &[], peer: "stock, `ANY 1` of two standbys" };
-    pgbench::compare(bench, servers, &script, &[(1, 1.3), (4, 1.3), (16, 1.3)]);
-    servers.stock.remove_standbys();
 }
 
 /// `pgbench -i`, into new servers each time. Returns the last ones.

@@ -58,11 +58,12 @@ async fn time_failovers(tries: usize, standby: bool) {
     for number in 0..tries {
         ledger.progress(100).await;
 
-        // At least every other time the pageserver is lost with the endpoint.
-        let endpoint = hosts.host_of("endpoint-main");
+        // Every other time the pageserver is lost with the endpoint.
+        let with_pageserver = number % 2 == 1;
         let pageserver = hosts.host_of("pageserver");
-        let with_pageserver = number % 2 == 1 || endpoint == pageserver;
-        if with_pageserver && endpoint != pageserver {
+        if !with_pageserver {
+            hosts.separate_from_pageserver();
+        } else if hosts.host_of("endpoint-main") != pageserver {
             gather(&hosts, pageserver).await;
         }
 
