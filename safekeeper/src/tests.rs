@@ -345,6 +345,39 @@ async fn promises_and_wal_survive_a_restart() {
     assert_eq!(refused, Reply::Refused(Refusal::StaleTerm { term: Term(3) }));
 }
 
+#[test]
+fn proposers_that_do_not_read_keep_no_other_waiting() {
+    const SHARED_THREADS: usize = 8;
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.max_blocking_threads(SHARED_THREADS).enable_all().build().unwrap();
+    runtime.block_on(async {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.nodes[0];
+        let vote = |term| Request::Vote { generation: GENERATION, term: Term(term) };
+        let (mut leader, _) = Proposer::connect(node, 1).await;
+        leader.ask(vote(1), &[]).await;
+        leader.lead().await;
+        leader.append(START, &records(&[1 << 20]).0, START).await;
+
+        // Each asks for more WAL than its socket takes.
+        let mut deaf = Vec::new();
+        for _ in 0..2 * SHARED_THREADS {
+            let (mut proposer, _) = Proposer::connect(node, 1).await;
+            let read = ToSafekeeper::Read { term: Term(1), from: START, len: 1 << 20 };
+            (0..12).for_each(|_| proposer.writer.put(b'd', |out| read.encode(out)));
+            proposer.writer.flush().await.unwrap();
+            proposer.receive().await;
+            deaf.push(proposer);
+        }
+
+        // A new term is news for all of them.
+        for term in 2..5 {
+            let (mut next, _) = Proposer::connect(node, term).await;
+            assert!(matches!(next.ask(vote(term), &[]).await, Reply::Vote { .. }));
+        }
+    });
+}
+
 /// A member that missed a change of the quorum gets its timeline from `varve up`, in the new
 /// generation (hazard H-D16).
 #[tokio::test(flavor = "multi_thread")]

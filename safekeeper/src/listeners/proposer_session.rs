@@ -2,8 +2,9 @@
 //! disk.
 //!
 //! Each connection has a plain thread of its own, which waits in `recv`. So a commit passes through
-//! no other thread, and a thread that waits for the disk keeps no other connection waiting. What the
-//! proposer must hear although it has not asked is sent by a task beside that thread.
+//! no other thread. A second thread sends what the proposer must hear although it has not asked.
+//! Neither belongs to a shared pool, so a slow disk or a proposer that does not read keeps no other
+//! connection waiting.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use consensus::{Event, Refusal, Reply, Request, Standing};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use types::{Generation, Lsn, Term};
@@ -94,23 +95,78 @@ pub async fn serve(
     sessions: &TaskTracker,
     startup: &Startup,
 ) -> Result<(), WireError> {
-    let (reader, writer) = server.copy_both_blocking().await?;
+    let (mut reader, writer) = server.copy_both_blocking().await?;
     let _close_when_dropped = reader.closer();
-    let mut leadership = timeline.leadership();
+    let (_, generation) = *timeline.leadership().borrow();
     let session = Arc::new(Mutex::new(Session {
-        timeline: timeline.clone(),
+        timeline,
+        generation,
         writer,
         partial: None,
         answered_at: Instant::now(),
         term: Term(0),
-        generation: leadership.borrow_and_update().1,
         knows_standing: startup.parameter(STANDING_PARAMETER).is_some(),
         knows_feedback: startup.parameter(FEEDBACK_PARAMETER).is_some(),
         _tracked: sessions.token(),
     }));
-    in_background(&session, Session::greet).await?;
-    let mut ended = start_thread(session.clone(), reader)?;
+    in_thread("proposer", &session, |session| session.lock().greet()).await?;
 
+    let ended = CancellationToken::new();
+    let _end_when_dropped = ended.clone().drop_guard();
+    let answers = in_thread("proposer", &session, move |session| answer_all(session, &mut reader));
+    let news = in_thread("proposer-news", &session, move |session| tell_all(session, &ended));
+    tokio::select! {
+        outcome = answers => outcome,
+        outcome = news => outcome,
+    }
+}
+
+/// Does `work` on a new thread, which may wait for the disk and for the proposer.
+async fn in_thread(
+    name: &str,
+    session: &Arc<Mutex<Session>>,
+    work: impl FnOnce(&Mutex<Session>) -> Result<(), WireError> + Send + 'static,
+) -> Result<(), WireError> {
+    let (runtime, session) = (Handle::current(), session.clone());
+    let (outcome_sender, outcome) = oneshot::channel();
+    std::thread::Builder::new().name(name.into()).spawn(move || {
+        // Old WAL may have to come from the object store.
+        let _entered = runtime.enter();
+        // If the future was dropped, the receiver is gone.
+        let _ = outcome_sender.send(work(&session));
+    })?;
+
+    outcome.await.unwrap_or_else(|_| {
+        Err(WireError::Protocol("its thread failed: this is a defect, please report it".into()))
+    })
+}
+
+/// Answers requests until the proposer leaves.
+fn answer_all(session: &Mutex<Session>, reader: &mut Reader) -> Result<(), WireError> {
+    let mut answering = || {
+        while let Some(first) = reader.wait()? {
+            if !session.lock().answer(first, reader)? {
+                break;
+            }
+        }
+        Ok(())
+    };
+    let outcome = answering();
+
+    // A proposer that only fetched WAL for another member was no leader. A real leader may be
+    // connected, and its files must stay open.
+    let session = session.lock();
+    if session.term > Term(0) {
+        session.timeline.go_idle();
+    }
+    outcome
+}
+
+/// Sends the timeline's news until the session has `ended`.
+fn tell_all(session: &Mutex<Session>, ended: &CancellationToken) -> Result<(), WireError> {
+    let timeline = session.lock().timeline.clone();
+    let mut leadership = timeline.leadership();
+    leadership.mark_changed();
     let mut replicas = timeline.readers.replicas();
     if !replicas.borrow().is_empty() {
         replicas.mark_changed();
@@ -118,10 +174,9 @@ pub async fn serve(
     let mut feedbacks = timeline.readers.feedbacks();
     feedbacks.mark_changed();
 
-    loop {
-        // The senders live as long as the timeline.
-        let news = tokio::select! {
-            outcome = &mut ended => return outcome.unwrap_or_else(|_| Err(defect())),
+    // The senders live as long as the timeline.
+    let mut next = async || {
+        tokio::select! {
             _ = leadership.changed() => News::Leadership,
             _ = replicas.changed() => {
                 let all = replicas.borrow_and_update().values().cloned().collect();
@@ -131,55 +186,12 @@ pub async fn serve(
                 let all = feedbacks.borrow_and_update().at(tokio::time::Instant::now());
                 News::Message(FromSafekeeper::Feedback(all))
             }
-        };
-        in_background(&session, |session| session.tell(news)).await?;
-    }
-}
-
-fn defect() -> WireError {
-    WireError::Protocol("its thread failed: this is a defect, please report it".into())
-}
-
-/// Does `work` on a thread that may wait for the disk and for the proposer.
-async fn in_background(
-    session: &Arc<Mutex<Session>>,
-    work: impl FnOnce(&mut Session) -> Result<(), WireError> + Send + 'static,
-) -> Result<(), WireError> {
-    let session = session.clone();
-    spawn_blocking(move || work(&mut session.lock())).await.unwrap_or_else(|_| Err(defect()))
-}
-
-/// Starts the thread that answers requests. The receiver gets the reason for which it has ended.
-fn start_thread(
-    session: Arc<Mutex<Session>>,
-    mut reader: Reader,
-) -> std::io::Result<oneshot::Receiver<Result<(), WireError>>> {
-    let runtime = Handle::current();
-    let (outcome_sender, outcome) = oneshot::channel();
-    let mut answer_all = move |session: &Mutex<Session>| {
-        while let Some(first) = reader.wait()? {
-            if !session.lock().answer(first, &mut reader)? {
-                break;
-            }
         }
-        Ok(())
     };
-
-    std::thread::Builder::new().name("proposer".into()).spawn(move || {
-        // Old WAL may have to come from the object store.
-        let _entered = runtime.enter();
-        let outcome = answer_all(&session);
-
-        // A proposer that only fetched WAL for another member was no leader. A real leader may be
-        // connected, and its files must stay open.
-        let session = session.lock();
-        if session.term > Term(0) {
-            session.timeline.go_idle();
-        }
-        // If the future was dropped, the receiver is gone.
-        let _ = outcome_sender.send(outcome);
-    })?;
-    Ok(outcome)
+    while let Some(news) = Handle::current().block_on(ended.run_until_cancelled(next())) {
+        session.lock().tell(news)?;
+    }
+    Ok(())
 }
 
 impl Session {
