@@ -27,7 +27,7 @@ use wire::replication::{FromSender, StandbyStatus};
 
 use crate::error::ReadError;
 use crate::ingest::ingester::{Failure, Ingester};
-use crate::rules::source::{self, Offer};
+use crate::rules::source::{self, Leave, Offer};
 use crate::shared::context::Context;
 use crate::shared::safekeepers::{ANSWER_TIMEOUT, AskError, Candidate};
 use crate::timeline::resume_point::ResumePoint;
@@ -40,8 +40,8 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 /// A stream that has brought no WAL for this long may come from a safekeeper that has lost its
 /// leader: then a waiting reader ends it.
 const QUIET_AFTER: Duration = Duration::from_millis(400);
-/// While WAL comes from another host, the safekeeper on this one is asked this often.
-const RETURN_INTERVAL: Duration = Duration::from_secs(10);
+/// The safekeepers are compared this often while another one may be better than the stream's.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
 /// Most WAL that is ingested at a time: what a safekeeper sends in a few milliseconds. More only
 /// delays readers.
 const BATCH_BYTES_MAX: usize = 2 << 20;
@@ -181,7 +181,7 @@ async fn receive(
         ingester: Some(ingester),
         acknowledged: Default::default(),
     };
-    stream.follow(local_safekeeper_returns(context, timeline, &node)).await
+    stream.follow(another_is_better(context, timeline, &node)).await
 }
 
 /// The best safekeeper that has at least all that was ingested. The last stream has failed with the
@@ -216,29 +216,50 @@ async fn choose_safekeeper(
         }
     }
 
-    let offer = |candidate: &Candidate| Offer {
-        commit_lsn: candidate.status.commit_lsn,
-        is_local: context.safekeepers.is_local(&candidate.node),
-        has_failed: Some(candidate.node.node_id) == avoid,
-    };
-    match source::choose(&candidates.iter().map(offer).collect::<Vec<_>>(), from) {
+    match source::choose(&offers(context, &candidates, avoid), from) {
         Some(index) => Ok(candidates.swap_remove(index)),
         None => Err(StreamEnd::retry(troubles.join("; "))),
     }
 }
 
-/// Returns when the safekeeper on this host has caught up with a stream from `source`, which is on
-/// another one.
-async fn local_safekeeper_returns(context: &Context, timeline: &Timeline, source: &Node) {
-    let safekeepers = &context.safekeepers;
-    if safekeepers.is_local(source) {
-        return std::future::pending().await;
-    }
+fn offers(context: &Context, candidates: &[Candidate], failed: Option<NodeId>) -> Vec<Offer> {
+    let offer = |Candidate { node, status, .. }: &Candidate| Offer {
+        commit_lsn: status.commit_lsn,
+        is_local: context.safekeepers.is_local(node),
+        has_failed: Some(node.node_id) == failed,
+    };
+    candidates.iter().map(offer).collect()
+}
+
+/// Returns how the stream from `current` ends, once it should be left. The safekeepers are only
+/// asked while a reader waits, or while one on this host is not being used.
+async fn another_is_better(
+    context: &Context,
+    timeline: &Timeline,
+    current: &Node,
+) -> Result<(), StreamEnd> {
+    let (safekeepers, node_id) = (&context.safekeepers, current.node_id);
     loop {
-        tokio::time::sleep(RETURN_INTERVAL).await;
-        let ingest_lsn = timeline.ingest_lsn();
-        if safekeepers.local_commit_lsn(timeline.id).await.is_some_and(|lsn| lsn >= ingest_lsn) {
-            return;
+        let overdue = *timeline.awaited_lsn.borrow();
+        tokio::time::sleep(COMPARISON_INTERVAL).await;
+        let from = timeline.ingest_lsn();
+        if from >= overdue && (safekeepers.is_local(current) || !safekeepers.has_local()) {
+            continue;
+        }
+
+        let answers = Vec::from_iter(safekeepers.ask_all(timeline.id).await.into_iter().flatten());
+        let index = answers.iter().position(|answer| answer.node.node_id == node_id);
+        let offers = offers(context, &answers, None);
+        match index.and_then(|index| source::leave(&offers, index, from, overdue)) {
+            Some(Leave::ItLags) => {
+                let message = format!("safekeeper {node_id} lags behind the others");
+                return Err(StreamEnd::Retry { safekeeper: Some(node_id), message });
+            }
+            Some(Leave::ForLocal) => {
+                tracing::info!(timeline = %timeline.id, "changing to the safekeeper on this host");
+                return Ok(());
+            }
+            None => {}
         }
     }
 }
@@ -267,7 +288,10 @@ struct Batch {
 
 impl WalStream<'_> {
     /// Ingests until the stream ends, or until there is a `better` one.
-    async fn follow(&mut self, better: impl Future<Output = ()>) -> Result<(), StreamEnd> {
+    async fn follow(
+        &mut self,
+        better: impl Future<Output = Result<(), StreamEnd>>,
+    ) -> Result<(), StreamEnd> {
         let mut better = std::pin::pin!(better);
         let mut last_wal_at = Instant::now();
         let mut awaited_lsn = self.timeline.awaited_lsn.subscribe();
@@ -282,7 +306,7 @@ impl WalStream<'_> {
                     })??
                 }
                 () = following_becomes(self.timeline, false) => return Ok(()),
-                () = &mut better => return Ok(()),
+                end = &mut better => return end,
                 Ok(()) = awaited_lsn.changed() => {
                     self.acknowledge(true).await?;
                     continue;

@@ -33,9 +33,51 @@ pub fn choose(offers: &[Offer], from: Lsn) -> Option<usize> {
     offers.iter().enumerate().max_by_key(rank).map(|(index, _)| index)
 }
 
+/// Why a stream is ended that still works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leave {
+    /// Its safekeeper lacks WAL that a reader has waited for, and that another one has.
+    ItLags,
+    /// It comes from another host, and the safekeeper on this one would be chosen now.
+    ForLocal,
+}
+
+/// Whether to end the stream from the offer at `current`, which has come as far as `from`. That
+/// drops a record which has arrived in part, so it needs a reason that the next choice follows. A
+/// reader has waited for `overdue` for seconds.
+pub fn leave(offers: &[Offer], current: usize, from: Lsn, overdue: Lsn) -> Option<Leave> {
+    let current = offers[current];
+    let has_overdue = |offer: &Offer| offer.commit_lsn >= overdue;
+    if !has_overdue(&current) && offers.iter().any(has_overdue) {
+        return Some(Leave::ItLags);
+    }
+
+    let best = offers[choose(offers, from)?];
+    (best.is_local && !current.is_local && has_overdue(&best)).then_some(Leave::ForLocal)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stream_is_left_only_for_a_better_one() {
+        const LOCAL: usize = 0;
+        const REMOTE: usize = 1;
+        let left = |current, local, remote, overdue| {
+            let offer = |lsn, is_local| Offer { commit_lsn: Lsn(lsn), is_local, has_failed: false };
+            leave(&[offer(local, true), offer(remote, false)], current, Lsn(100), Lsn(overdue))
+        };
+
+        assert_eq!(left(REMOTE, 150, 200, 0), Some(Leave::ForLocal));
+        assert_eq!(left(REMOTE, 100, 200, 0), None, "it is stuck before the next record");
+        assert_eq!(left(REMOTE, 150, 200 + LAG_MAX, 0), None);
+        assert_eq!(left(REMOTE, 150, 200, 200), None, "it would be left again");
+
+        assert_eq!(left(LOCAL, 150, 200, 200), Some(Leave::ItLags));
+        assert_eq!(left(LOCAL, 150, 200, 150), None, "ingest is what lags");
+        assert_eq!(left(LOCAL, 150, 200, 300), None, "none has that WAL");
+    }
 
     #[test]
     fn the_local_safekeeper_is_chosen_while_it_keeps_up() {

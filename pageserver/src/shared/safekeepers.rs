@@ -132,14 +132,9 @@ impl Safekeepers {
         !self.sockets.leads_to_node(&node.listen_pg)
     }
 
-    /// The highest commit LSN that safekeepers on this host know, if one answers.
-    pub async fn local_commit_lsn(&self, id: TimelineId) -> Option<Lsn> {
-        let local = self.nodes.all().into_iter().filter(|node| self.is_local(node));
-        let answers = join_all(local.map(async |node| {
-            let candidate = timeout(ANSWER_TIMEOUT, self.ask(&node, id)).await.ok()?.ok()?;
-            Some(candidate.status.commit_lsn)
-        }));
-        answers.await.into_iter().flatten().max()
+    /// Whether any does.
+    pub fn has_local(&self) -> bool {
+        self.nodes.all().iter().any(|node| self.is_local(node))
     }
 
     /// The highest commit LSN that safekeepers know, zero if none has the timeline; `None` unless
