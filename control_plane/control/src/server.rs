@@ -38,7 +38,7 @@ pub async fn serve(state: Arc<SharedState>, shutdown: CancellationToken) -> anyh
 
 async fn keep_deleting_stale(sockets: &Sockets) {
     loop {
-        if let Err(error) = sockets.delete_stale().await {
+        if let Err(error) = sockets.delete_stale() {
             tracing::warn!("sockets of processes that have ended are not deleted: {error}");
         }
         tokio::time::sleep(STALE_SOCKETS_INTERVAL).await;

@@ -351,7 +351,7 @@ async fn a_role_with_another_key_than_the_node_has_named_gets_no_token() {
     let address = Address::Role(dir.path().join("port"));
     let (refused, _open) = tokio::join!(log_in(&address, &role.token), passing);
     let refused = refused.map(drop).unwrap_err();
-    assert!(refused.to_string().contains("certificate"), "{refused}");
+    assert!(refused.to_string().contains("its key is not the registered one"), "{refused}");
 }
 
 /// Hazards H-N14 and H-N19.

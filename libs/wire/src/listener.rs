@@ -389,7 +389,9 @@ mod tests {
         .unwrap();
 
         drop(bind_unix(&dir.join("127.0.0.1:1")).unwrap());
-        sockets.delete_stale().await.unwrap();
+        sockets.delete_stale().unwrap();
+        let called = tokio::time::timeout(RETRY_INTERVAL, listener.accept()).await;
+        assert!(called.is_err(), "the listener is not disturbed");
         let left: Vec<_> =
             std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, [address.as_str()]);

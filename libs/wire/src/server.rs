@@ -136,7 +136,16 @@ impl Server<Socket> {
             let socket = match (socket, identity) {
                 (Socket { transport: Transport::Unix(node), .. }, Some(identity)) => {
                     let accepting = direct::accept(node, &identity);
-                    timeout(AUTHENTICATION_TIMEOUT, accepting).await.map_err(io::Error::from)??
+                    match timeout(AUTHENTICATION_TIMEOUT, accepting)
+                        .await
+                        .map_err(io::Error::from)?
+                    {
+                        // The caller has left meanwhile.
+                        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                            return Ok(None);
+                        }
+                        socket => socket?,
+                    }
                 }
                 (socket, _) => socket,
             };

@@ -15,12 +15,13 @@ use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use reqwest::{Method, RequestBuilder, Response};
 
-use crate::client::{Address, connect_unix};
+use crate::client::Address;
 use crate::direct::Side;
 
 /// Builds all requests, and sends those that go over TCP.
@@ -96,14 +97,14 @@ impl Sockets {
 
     /// Deletes the sockets that killed processes have left. If this deletes the socket of a
     /// listener that has just started, the listener creates it again.
-    pub async fn delete_stale(&self) -> io::Result<()> {
+    pub fn delete_stale(&self) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         for entry in std::fs::read_dir(dir)? {
             let file = entry?.path();
-            if connect_unix(&file)
-                .await
-                .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-            {
+            // A real connection would make a node call another host. A listener refuses a socket of
+            // the wrong type with another error, and never hears of it.
+            let probed = UnixDatagram::unbound()?.connect(ShortPath::to(&file)?.path());
+            if probed.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
                 std::fs::remove_file(&file)?;
             }
         }
