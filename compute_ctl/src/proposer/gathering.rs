@@ -24,10 +24,12 @@ const NEAR_FOR: Duration = Duration::from_secs(1);
 /// The WAL that was given to the safekeepers, and the WAL that waits.
 #[derive(Debug, Default)]
 pub struct Gathering {
-    /// The end of the newest append, and when it was sent, until it is committed.
-    under_way: Option<(Lsn, Instant)>,
+    /// The end of the newest append, until it is committed.
+    under_way: Option<Lsn>,
     /// The end of the WAL that waits for that.
     gathered: Option<Lsn>,
+    /// The end of one append whose time is being taken, and when it was sent.
+    timed: Option<(Lsn, Instant)>,
     near_until: Option<Instant>,
 }
 
@@ -37,22 +39,27 @@ impl Gathering {
         let waits = self.near_until.is_some_and(|until| now < until)
             && self
                 .under_way
-                .is_some_and(|(sent_lsn, _)| end_lsn.bytes_since(sent_lsn) < GATHERED_BYTES_MAX);
+                .is_some_and(|sent_lsn| end_lsn.bytes_since(sent_lsn) < GATHERED_BYTES_MAX);
         self.gathered = Some(end_lsn);
         if waits { None } else { self.release(now) }
     }
 
     /// A majority has the log up to `commit_lsn`. Returns up to where it is to be sent now.
     pub fn on_committed(&mut self, commit_lsn: Lsn, now: Instant) -> Option<Lsn> {
-        let (_, sent_at) = self.under_way.take_if(|(sent_lsn, _)| *sent_lsn <= commit_lsn)?;
-        if now < sent_at + NEAR {
+        let timed = self.timed.take_if(|(end_lsn, _)| *end_lsn <= commit_lsn);
+        if timed.is_some_and(|(_, sent_at)| now < sent_at + NEAR) {
             self.near_until = Some(now + NEAR_FOR);
         }
+
+        self.under_way.take_if(|sent_lsn| *sent_lsn <= commit_lsn)?;
         self.release(now)
     }
 
     fn release(&mut self, now: Instant) -> Option<Lsn> {
-        self.gathered.take().inspect(|end_lsn| self.under_way = Some((*end_lsn, now)))
+        let end_lsn = self.gathered.take()?;
+        self.under_way = Some(end_lsn);
+        self.timed.get_or_insert((end_lsn, now));
+        Some(end_lsn)
     }
 }
 

@@ -8,6 +8,7 @@ use consensus::{
     Acceptor, Change, Configuration, Effect, Event, History, Member, Reply, Request, Saved,
     Standing, TermStart, WriteId,
 };
+use futures::StreamExt as _;
 use parking_lot::Mutex;
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use tokio::io::AsyncReadExt as _;
@@ -440,6 +441,49 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
             assert!(other.memory.lock().wal == all);
         }
     }
+}
+
+#[tokio::test]
+async fn a_member_catches_up_while_commits_are_gathered() {
+    let (mut all, mut prev) = records(START, Lsn(8), 40_000, "more than one portion of it");
+    let (safekeepers, config) = quorum(&[(1, &all), (1, &all), (1, &[])]).await;
+    let in_this_thread = |driver: driver::Driver| {
+        tokio::spawn(driver.run());
+        Ok(())
+    };
+    let leader = leader::elect_with(config, in_this_thread).await.unwrap();
+
+    // With this clock the quorum is near, however slow the machine is.
+    tokio::time::pause();
+    let clock = tokio::spawn(async {
+        loop {
+            tokio::time::advance(Duration::from_micros(1)).await;
+        }
+    });
+
+    let has = |member: usize| safekeepers[member].memory.lock().wal.len();
+    let mut commits = futures::stream::FuturesOrdered::new();
+    let (inherited, mut count) = (all.len(), 0);
+    while has(2) <= inherited || count < 400 {
+        let at = Lsn(START.0 + all.len() as u64);
+        let (wal, start) = records(at, prev, 1, "one of several commits at once");
+        (prev, count) = (start, count + 1);
+        all.extend_from_slice(&wal);
+        commits.push_back(leader.append(at, wal.into()));
+        if commits.len() == 8 {
+            commits.next().await.unwrap().unwrap();
+        }
+    }
+    while let Some(committed) = commits.next().await {
+        committed.unwrap();
+    }
+
+    clock.abort();
+    let _ = clock.await;
+    tokio::time::resume();
+    until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal == all)).await;
+    let requests = safekeepers[0].memory.lock().requests;
+    assert!(requests < count / 2, "{requests} requests for {count} commits");
 }
 
 #[tokio::test]
