@@ -14,11 +14,17 @@ use std::time::{Duration, Instant};
 
 use crate::namespaces::Namespace;
 
+const TUN: &str = "/dev/net/tun";
 const DEVICE: &str = "far";
 /// As large as the packets that a network card is given to split.
 const PACKET_BYTES_MAX: usize = 65_000;
 /// Longest that the thread takes to notice that it is not needed any more.
 const STOP_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Whether this machine has what a [`Delay`] needs. A container may not.
+pub fn can_delay() -> bool {
+    File::options().read(true).write(true).open(TUN).is_ok()
+}
 
 /// Delays all packets between some hosts until it is dropped. Their devices and routes go with it.
 pub struct Delay {
@@ -59,7 +65,7 @@ impl Drop for Delay {
 fn open_tun() -> File {
     let mut options = File::options();
     options.read(true).write(true).custom_flags(libc::O_NONBLOCK);
-    let tun = options.open("/dev/net/tun").expect("a kernel with TUN devices");
+    let tun = options.open(TUN).expect("a kernel with TUN devices");
 
     // A `struct ifreq`: the name in 16 bytes, and then the flags.
     let mut request = [0; size_of::<libc::ifreq>()];

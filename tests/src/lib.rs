@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio_postgres::{Client, NoTls};
 
-pub use delay::Delay;
+pub use delay::{Delay, can_delay};
 pub use disk::{Disk, disk_bytes};
 pub use hosts::{FrozenDisk, Hosts};
 pub use ledger::Ledger;

@@ -111,21 +111,26 @@ fn wal_and_pages_pass_through_no_node() {
         let signal_others = |signal| {
             others(&hosts, serving).into_iter().for_each(|host| hosts.signal_node(host, signal));
         };
+        let metric_of = |id: &str, name: &str| {
+            let status = hosts.status(serving);
+            let mut processes = status["processes"].as_array().into_iter().flatten();
+            let own = processes.find(|one| one["id"] == id && one["node"] == format!("n{serving}"));
+            metric(&hosts.network(serving).within(|| metrics_of(own.expect("a process"))), name)
+        };
+        let fetched = || metric_of("endpoint-main", "varve_compute_pages_fetched");
+        let before = fetched();
+
         signal_others(libc::SIGSTOP);
         let reads_and_commits = "INSERT INTO t SELECT count(*) FROM pg_ts_dict";
         let done = tokio::time::timeout(TIMEOUT, session.batch_execute(reads_and_commits)).await;
         signal_others(libc::SIGCONT);
         done.expect("nothing waits for a node").expect("a commit");
+        eventually("pages were fetched for it", || fetched() > before);
 
-        let status = hosts.status(serving);
-        let processes = status["processes"].as_array().expect("processes");
-        let own = format!("n{serving}");
-        let node =
-            processes.iter().find(|one| one["role"] == "control-plane" && one["node"] == own);
-        let metrics = hosts.network(serving).within(|| metrics_of(node.expect("its node")));
-        let count =
-            |path| metric(&metrics, &format!("varve_role_connections_total{{path={path}}}"));
-        assert!(count("\"direct\"") >= 3 && count("\"relayed\"") == 0, "{metrics}");
+        let [direct, relayed] = ["direct", "relayed"].map(|path| {
+            metric_of("control-plane", &format!("varve_role_connections_total{{path=\"{path}\"}}"))
+        });
+        assert!(direct >= 3 && relayed == 0, "{direct} direct, {relayed} relayed");
     });
 }
 

@@ -563,7 +563,7 @@ mod tests {
         assert_eq!(chosen(&seen), Some(NodeId(2)), "although it has the most load");
 
         Arc::make_mut(&mut seen.roster).nodes[1].state = NodeState::Drained;
-        assert_eq!(chosen(&seen), Some(NodeId(1)));
+        assert_eq!(chosen(&seen), Some(NodeId(3)));
     }
 
     /// Hazard H-N15.

@@ -165,6 +165,9 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Requests => starts::requests(bench),
         Part::Branching => starts::branches(bench),
         Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),
+        Part::Distant if !harness::can_delay() => {
+            eprintln!("NOT RUN: a delay between hosts needs /dev/net/tun.");
+        }
         Part::Distant => replicated::three_nodes(bench, Duration::from_millis(1)),
         Part::Safekeeper => {
             in_process::run(size);
