@@ -46,6 +46,7 @@ mod listeners;
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use wire::direct::Side;
 use wire::listener::Listener;
@@ -65,7 +66,17 @@ use timelines::Timelines;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a pageserver until `shutdown` is cancelled. Its scrub makes the `catalog` checks, too.
-pub async fn run(
+///
+/// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+pub fn run(
+    config: Config,
+    catalog: Option<CatalogChecks>,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(serve(config, catalog, shutdown))
+}
+
+async fn serve(
     config: Config,
     catalog: Option<CatalogChecks>,
     shutdown: CancellationToken,

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use wire::auth::Verifier;
 use wire::direct::Side;
@@ -51,7 +52,13 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a safekeeper until `shutdown`. Connections are accepted once every timeline has been
 /// checked.
-pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
+///
+/// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(serve(config, shutdown))
+}
+
+async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id)
         .context("auth_public_key is not a public key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());

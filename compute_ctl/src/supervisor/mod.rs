@@ -28,6 +28,7 @@ mod working_set;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
+use futures::future::LocalBoxFuture;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wire::auth::Verifier;
@@ -46,7 +47,16 @@ pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 
 /// Runs one Postgres until `shutdown` is cancelled, the management API gets a request to stop, or
 /// something fails.
-pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
+///
+/// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+pub fn run(
+    config: Config,
+    shutdown: CancellationToken,
+) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(serve(config, shutdown))
+}
+
+async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let verifier =
         Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());

@@ -73,9 +73,7 @@ async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> 
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let heartbeats = Threads::start("heartbeats", 1)?;
-    // Postgres needs more time for a query than the relay, and idle threads wake each other.
-    let relay_threads = if node.is_standalone() { 1 } else { cores.div_ceil(2) };
-    let relay = Threads::start("relay", relay_threads)?;
+    let relay = Threads::start("relay", if node.is_standalone() { 1 } else { cores })?;
     let mut tasks = start_tasks(&state, listener, &heartbeats.handle, &relay.handle).await?;
 
     let closing = CancellationToken::new();

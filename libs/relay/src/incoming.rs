@@ -18,7 +18,7 @@ use wire::tls::{PublicKey, TlsStream};
 
 use crate::{
     Connection, DIRECT, DIRECT_PROTOCOL, HANDSHAKE_TIMEOUT, RELAYED, RETRY_DELAY, Relay, Routes,
-    Target, connect_tcp, copy_until, hold_until, without_tls,
+    Target, Task, connect_tcp, copy_until, hold_until, without_tls,
 };
 
 /// The maximum number of callers whose key is not known yet. Further callers wait in the kernel's
@@ -45,7 +45,11 @@ pub struct OwnServices {
 
 impl Relay {
     /// Accepts the connections of other nodes, for as long as the task runs.
-    pub async fn accept_peers(self, listener: TcpListener, own: OwnServices) {
+    pub fn accept_peers(self, listener: TcpListener, own: OwnServices) -> Task {
+        Box::pin(self.keep_accepting(listener, own))
+    }
+
+    async fn keep_accepting(self, listener: TcpListener, own: OwnServices) {
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
 
         // The semaphore is never closed.

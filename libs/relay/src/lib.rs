@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional_with_sizes};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
@@ -69,6 +70,10 @@ const DIRECT_PROTOCOL: &[u8] = b"varve-direct";
 
 /// A connection to a service, wherever that is.
 pub type Connection = Box<dyn Stream>;
+
+/// Work for the caller to spawn. It is boxed so that this crate compiles it: see the release profile
+/// in `Cargo.toml`.
+pub type Task = BoxFuture<'static, ()>;
 
 /// A connection that a service has accepted.
 enum Opened {
@@ -182,16 +187,21 @@ impl Relay {
 
     /// Forwards every connection of `listener` to `service`, for as long as the task runs. While
     /// the service has no route or does not answer, a client is held for up to `time_limit`.
-    pub async fn forward(self, listener: Listener, service: String, time_limit: Duration) {
-        self.forward_with(listener, service, time_limit, None).await;
+    pub fn forward(self, listener: Listener, service: String, time_limit: Duration) -> Task {
+        Box::pin(self.forward_with(listener, service, time_limit, None))
     }
 
     /// As [`Relay::forward`], for a port that anybody can call, with a protocol in which the client
     /// speaks first. A client costs the service nothing until it does, and only a few are connected
     /// at a time (hazard H-N87).
-    pub async fn forward_clients(self, listener: Listener, service: String, time_limit: Duration) {
+    pub fn forward_clients(
+        self,
+        listener: Listener,
+        service: String,
+        time_limit: Duration,
+    ) -> Task {
         let openings = Arc::new(Semaphore::new(OPENINGS_MAX));
-        self.forward_with(listener, service, time_limit, Some(openings)).await;
+        Box::pin(self.forward_with(listener, service, time_limit, Some(openings)))
     }
 
     async fn forward_with(
@@ -220,16 +230,18 @@ impl Relay {
     }
 
     /// As [`Relay::forward`], for clients on this machine. Returns when the listener fails.
-    pub async fn forward_socket(
+    pub fn forward_socket(
         self,
         listener: UnixListener,
         service: String,
         time_limit: Duration,
-    ) {
-        while let Ok((client, _)) = listener.accept().await {
-            let client = Client { socket: Transport::Unix(client).into(), is_direct: false };
-            tokio::spawn(self.clone().carry(client, service.clone(), time_limit, None));
-        }
+    ) -> Task {
+        Box::pin(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                let client = Client { socket: Transport::Unix(client).into(), is_direct: false };
+                tokio::spawn(self.clone().carry(client, service.clone(), time_limit, None));
+            }
+        })
     }
 
     /// Connects one client to `service`. Nothing is read from the client until the service has
