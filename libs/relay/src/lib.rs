@@ -20,9 +20,9 @@
 //! the caller sends the name of a service and a line feed. The other node answers `+` and relays,
 //! or closes the connection.
 //!
-//! A caller asks for a direct connection by ALPN, which earlier versions ignore. The answer may then
-//! be `>` and the key of the role. That ends the nodes' TLS without a further byte: the next one on
-//! the connection is the calling role's.
+//! A caller asks for a direct connection by ALPN, which earlier versions ignore. The answer may
+//! then be `>` and the key of the role. That ends the nodes' TLS without a further byte: the next
+//! one on the connection is the calling role's.
 
 mod incoming;
 mod routes;
@@ -71,8 +71,8 @@ const DIRECT_PROTOCOL: &[u8] = b"varve-direct";
 /// A connection to a service, wherever that is.
 pub type Connection = Box<dyn Stream>;
 
-/// Work for the caller to spawn. It is boxed so that this crate compiles it: see the release profile
-/// in `Cargo.toml`.
+/// Work for the caller to spawn. It is boxed so that this crate compiles it: see the release
+/// profile in `Cargo.toml`.
 pub type Task = BoxFuture<'static, ()>;
 
 /// A connection that a service has accepted.

@@ -224,7 +224,7 @@ async fn start_role(side: Option<Side>) -> Role {
             return Ok(());
         };
         server.next().await?;
-        let (mut reader, mut writer) = server.copy_both_blocking().await?;
+        let (mut reader, mut writer) = wire::blocking::copy_both(server).await?;
         std::thread::spawn(move || {
             while let Ok(Some(ClientMessage::CopyData(body))) = reader.wait() {
                 writer.put(|out| out.extend_from_slice(&body));

@@ -12,7 +12,7 @@ use rustix::net::{RecvFlags, SendFlags, Shutdown, recv, send, shutdown};
 use tokio_rustls::rustls::Connection;
 
 use crate::frame::{MESSAGE_LEN_MAX, WireError, frame_len, put_message, take_message};
-use crate::server::{ClientMessage, decode};
+use crate::server::{ClientMessage, CopyReader, Server, decode};
 use crate::socket::{RouteGuard, Socket, Transport};
 use crate::tls::TlsStream;
 
@@ -55,8 +55,15 @@ impl Drop for Closer {
     }
 }
 
+/// As [`Server::copy_both`], for a thread without a runtime.
+pub async fn copy_both(server: Server<Socket>) -> Result<(Reader, Writer), WireError> {
+    let (CopyReader(reader), writer) = server.copy_both().await?;
+    let (reader, unread) = reader.into_parts();
+    Ok(split(reader.unsplit(writer.into_stream()), unread)?)
+}
+
 /// Takes `socket` out of its runtime. `unread` has been read from it already.
-pub(crate) fn split(socket: Socket, unread: BytesMut) -> io::Result<(Reader, Writer)> {
+fn split(socket: Socket, unread: BytesMut) -> io::Result<(Reader, Writer)> {
     let duplicate = socket.transport.as_fd().try_clone_to_owned()?;
     let (ciphertext, tls) = match socket.transport {
         Transport::Tcp(_) | Transport::Unix(_) => (BytesMut::new(), None),

@@ -2,20 +2,19 @@
 //! replication connections and CopyBoth.
 
 use std::fmt;
-use std::fs::OpenOptions;
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, ReadHalf, WriteHalf};
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::direct;
 use crate::frame::{Message, MessageReader, MessageWriter, WireError, take_string};
 use crate::socket::Transport;
 use crate::tcp::make_responsive;
+
+pub use crate::socket::{Stream, connect_unix};
 
 /// Where a server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,10 +62,6 @@ impl fmt::Display for Address {
         }
     }
 }
-
-/// Any byte stream in both directions.
-pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// One row of a simple query's answer: text values.
 pub type Row = Vec<Option<String>>;
@@ -233,14 +228,6 @@ impl CopyReader {
             }
         }
     }
-}
-
-/// Connects to the socket at `path`, and refuses a symbolic link there. The user who runs the
-/// server could replace the socket with a link to another user's server that trusts us as well.
-pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
-    let socket =
-        OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path)?;
-    UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }
 
 /// Shows whether a Postgres begins new sessions, by asking it for TLS. It answers with one byte

@@ -29,8 +29,7 @@ use rustix::net::{
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::client::connect_unix;
-use crate::socket::{CIPHERTEXT_BYTES, RouteGuard, Socket, Transport};
+use crate::socket::{CIPHERTEXT_BYTES, RouteGuard, Socket, Transport, connect_unix};
 use crate::tls::{self, Identity, PublicKey};
 
 /// The first byte that a node sends to a role, which says how the connection goes on.

@@ -13,10 +13,10 @@ use tokio::time::timeout;
 use types::TimelineId;
 
 use crate::auth::{AuthError, Claims, Verifier};
+use crate::direct;
 use crate::frame::{Message, MessageReader, MessageWriter, WireError, take_string};
 use crate::listener::Accepted;
 use crate::socket::{Socket, Transport};
-use crate::{blocking, direct};
 
 const PROTOCOL_3: u32 = 3 << 16;
 const SSL_REQUEST: u32 = 80_877_103;
@@ -106,7 +106,7 @@ pub struct Server<S> {
 }
 
 /// The receiving half during CopyBoth.
-pub struct CopyReader<S>(MessageReader<ReadHalf<S>>);
+pub struct CopyReader<S>(pub(crate) MessageReader<ReadHalf<S>>);
 
 /// What a client's message says.
 pub(crate) fn decode(message: Message) -> Result<ClientMessage, WireError> {
@@ -158,15 +158,6 @@ impl Server<Socket> {
                 "no token yet, and too many other clients are waiting to log in",
             ))
         })
-    }
-
-    /// As [`Server::copy_both`], for a thread without a runtime.
-    pub async fn copy_both_blocking(
-        self,
-    ) -> Result<(blocking::Reader, blocking::Writer), WireError> {
-        let (CopyReader(reader), writer) = self.copy_both().await?;
-        let (reader, unread) = reader.into_parts();
-        Ok(blocking::split(reader.unsplit(writer.into_stream()), unread)?)
     }
 }
 

@@ -1,7 +1,10 @@
 //! A connection between two processes, whatever carries it.
 
+use std::fs::OpenOptions;
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,11 +14,22 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::Stream;
 use crate::tls::TlsStream;
 
 /// What is read at once below TLS, which by itself would ask for 4 KiB at a time.
 pub(crate) const CIPHERTEXT_BYTES: usize = 128 << 10;
+
+/// Any byte stream in both directions.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// Connects to the socket at `path`, and refuses a symbolic link there. The user who runs the
+/// server could replace the socket with a link to another user's server that trusts us as well.
+pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
+    let socket =
+        OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path)?;
+    UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
+}
 
 /// What carries a [`Socket`].
 pub enum Transport {

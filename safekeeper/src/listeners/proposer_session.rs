@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use types::{Generation, Lsn, Term};
-use wire::blocking::{Reader, Writer};
+use wire::blocking::{self, Reader, Writer};
 use wire::frame::WireError;
 use wire::proposer::{
     FEEDBACK_PARAMETER, FromSafekeeper, STANDING_PARAMETER, ToSafekeeper, WAL_PART_LEN_MAX,
@@ -95,7 +95,7 @@ pub async fn serve(
     sessions: &TaskTracker,
     startup: &Startup,
 ) -> Result<(), WireError> {
-    let (mut reader, writer) = server.copy_both_blocking().await?;
+    let (mut reader, writer) = blocking::copy_both(server).await?;
     let _close_when_dropped = reader.closer();
     let (_, generation) = *timeline.leadership().borrow();
     let session = Arc::new(Mutex::new(Session {

@@ -89,8 +89,8 @@ impl Bench {
     pub fn begin_cpu_table(&self, title: &str) {
         eprintln!("{title}");
         self.cpu_tables.borrow_mut().push(format!(
-            "\n{title}\n\n| work | Varve | beside it | | ratio | CPU µs, Varve | CPU µs beside it | \
-             goal | |\n|---|---|---|---|---|---|---|---|---|"
+            "\n{title}\n\n| work | Varve | beside it | | ratio | CPU µs, Varve | CPU µs beside \
+             it | goal | |\n|---|---|---|---|---|---|---|---|---|"
         ));
     }
 
