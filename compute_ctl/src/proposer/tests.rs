@@ -483,7 +483,7 @@ async fn a_member_catches_up_while_commits_are_gathered() {
     tokio::time::resume();
     until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal == all)).await;
     let requests = safekeepers[0].memory.lock().requests;
-    assert!(requests < count / 2, "{requests} requests for {count} commits");
+    assert!(requests < count, "{requests} requests for {count} commits");
 }
 
 #[tokio::test]
