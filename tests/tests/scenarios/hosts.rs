@@ -76,7 +76,7 @@ fn psql_waits_for_a_failover_and_names_a_cut_link() {
 fn a_branch_that_is_made_during_a_cut_gets_to_the_safekeeper_behind_it() {
     in_own_network(async {
         let hosts = Hosts::start(3).await;
-        // The first node is in control. It gets the pageserver if the others are slow to start.
+        // The first node is in control.
         hosts.move_work_off(1);
         let pages = hosts.host_of("pageserver");
         let behind = if pages == 3 { 2 } else { 3 };
@@ -190,6 +190,7 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
 fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
     in_own_network(async {
         let mut hosts = Hosts::start(3).await;
+        hosts.move_work_off(1);
         let ledger = start_load(&hosts).await;
         let generation = |hosts: &Hosts, host| {
             json(hosts, host, &["endpoint", "list"])[0]["generation"].as_u64().expect("a number")

@@ -32,8 +32,8 @@ const NO_NODE: &str = "no other node can take it. A node needs the role, access 
 
 /// Adds all starts, stops and moves to `plan`.
 pub fn plan(view: &View, history: &History, now: Now, plan: &mut Plan) {
-    let heard = view.roster.nodes.iter().filter(|node| view.reports.contains_key(&node.node_id));
-    let safekeepers: usize = heard.map(|node| node.safekeeper_ids().len()).sum();
+    let able = view.roster.nodes.iter().filter(|node| view.is_able(node.node_id));
+    let safekeepers: usize = able.map(|node| node.safekeeper_ids().len()).sum();
     if view.catalog.is_none() && safekeepers < SAFEKEEPERS_MIN {
         // The first node of a new cluster would get everything.
         return;
@@ -326,11 +326,35 @@ fn id_of(subject: Subject<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use catalog::testing::catalog;
+    use jiff::Timestamp;
 
     use super::*;
     use crate::observed::report::EndpointReport;
     use crate::observed::view::tests::views;
+
+    /// A node sends its first report before it has heard of any other.
+    #[test]
+    fn a_new_cluster_places_its_pageserver_when_all_nodes_could_take_it() {
+        let now = Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
+        let mut view = views(3, &[]).remove(0);
+        Arc::make_mut(&mut view.roster).pageserver = None;
+        let planned = |view: &View| {
+            let mut planned = Plan::default();
+            plan(view, &History::default(), now, &mut planned);
+            Vec::from_iter(planned.actions.into_iter().map(|planned| planned.action))
+        };
+
+        let start = RosterChange::MovePageserver { from: None, to: Some(NodeId(3)) };
+        assert_eq!(planned(&view), [Action::Roster(start)]);
+
+        for id in [NodeId(2), NodeId(3)] {
+            Arc::make_mut(view.reports.get_mut(&id).unwrap()).has_majority = false;
+        }
+        assert_eq!(planned(&view), []);
+    }
 
     /// Otherwise the safekeepers would refuse its start on the next node too.
     #[test]
