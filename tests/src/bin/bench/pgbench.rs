@@ -5,8 +5,7 @@ use std::time::Duration;
 use harness::postgres_tool;
 
 use crate::cpu;
-use crate::servers::Servers;
-use crate::table::{Bench, Goal, Run, Work};
+use crate::table::{Bench, Run};
 
 /// Rows of `pgbench_accounts` for each unit of scale.
 pub const ACCOUNTS: usize = 100_000;
@@ -14,25 +13,6 @@ pub const ACCOUNTS: usize = 100_000;
 /// Makes and fills pgbench's tables.
 pub fn load(url: &str, scale: u32) {
     postgres_tool("pgbench", &["-i", "-q", "-s", &scale.to_string(), url]);
-}
-
-/// A kind of transaction.
-pub struct Script<'a> {
-    pub name: &'a str,
-    /// The arguments that choose it.
-    pub arguments: &'a [&'a str],
-    /// What the stock server is like.
-    pub peer: &'static str,
-}
-
-/// Adds a row for each number of clients in `goals`, with the ratio to aim for.
-pub fn compare(bench: &Bench, servers: &Servers, script: &Script<'_>, goals: &[(u32, f64)]) {
-    for &(clients, ratio) in goals {
-        let name = with_clients(script.name, clients);
-        let work = Work { name, unit: "tps", peer: script.peer, goal: Goal::RatioAtLeast(ratio) };
-        let run = |url| bench.measure(|| rate(url, bench.size.seconds, clients, script.arguments));
-        bench.compare(work, |_| run(&servers.url), |_| run(&servers.stock.url));
-    }
 }
 
 /// The name of a row.
@@ -55,7 +35,7 @@ pub fn rate_and_cost(url: &str, seconds: u32, clients: u32, arguments: &[&str]) 
 }
 
 /// Transactions a second, without the time to connect.
-fn rate(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> f64 {
+pub fn rate(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> f64 {
     // On a busy machine a single second can be over before all clients are connected.
     let length =
         if seconds > 1 { format!("--time={seconds}") } else { "--transactions=5".to_owned() };

@@ -6,10 +6,9 @@ use std::time::Instant;
 use harness::Cluster;
 
 use crate::floor::{quorum_floor, round_trip_floor};
-use crate::pgbench::{self, Script};
 use crate::servers::Servers;
 use crate::table::{Bench, Goal, Work};
-use crate::{median, microseconds};
+use crate::{median, microseconds, pgbench};
 
 pub const TABLE: &str = "CREATE TABLE IF NOT EXISTS commits (a int)";
 pub const INSERT: &str = "INSERT INTO commits VALUES (1)";
@@ -52,12 +51,14 @@ pub fn insert(bench: &Bench, servers: &Servers) {
         harness::query(url, TABLE);
     }
 
-    let script = Script {
-        name: "INSERT only",
-        arguments: &["-f", &file.path().to_string_lossy()],
-        peer: "stock, no standby",
-    };
-    pgbench::compare(bench, servers, &script, &[(1, 0.6), (4, 0.75), (16, 0.8), (64, 0.9)]);
+    let (seconds, script) = (bench.size.seconds, ["-f", &file.path().to_string_lossy()]);
+    for (clients, ratio) in [(1, 0.6), (4, 0.75), (16, 0.8), (64, 0.9)] {
+        let name = pgbench::with_clients("INSERT only", clients);
+        let (peer, goal) = ("stock, no standby", Goal::RatioAtLeast(ratio));
+        let run = |url| bench.measure(|| pgbench::rate(url, seconds, clients, &script));
+        let work = Work { name, unit: "tps", peer, goal };
+        bench.compare(work, |_| run(&servers.url), |_| run(&servers.stock.url));
+    }
 }
 
 /// `pgbench -i`, into new servers each time. Returns the last ones.
