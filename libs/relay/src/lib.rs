@@ -218,7 +218,7 @@ impl Relay {
         while let Ok(turn) = clients.clone().acquire_owned().await {
             // Logging in is the service's business.
             let Accepted { socket, peer, .. } = listener.accept().await;
-            let client = Client { socket, is_direct: matches!(peer, listener::Peer::Direct) };
+            let client = Client { socket, is_direct: matches!(peer, listener::Peer::Direct(_)) };
             let (relay, service, openings) = (self.clone(), service.clone(), openings.clone());
             tokio::spawn(async move {
                 if openings.is_none() || has_spoken(&client.socket, time_limit).await {

@@ -13,7 +13,7 @@ use wire::auth::{Issuer, Scope};
 use wire::client::{Address, Client, CopyReader, CopyWriter};
 use wire::direct::{self, Reached, Side};
 use wire::frame::WireError;
-use wire::listener::Listener;
+use wire::listener::{Accepted, Listener};
 use wire::server::{ClientMessage, Server};
 use wire::sockets::Sockets;
 
@@ -219,10 +219,12 @@ async fn start_role(side: Option<Side>) -> Role {
 
     let (issuer, tenant_id) = (Issuer::generate(), TenantId([1; 16]));
     let verifier = issuer.verifier(tenant_id);
-    let serve = async move |accepted| -> Result<(), WireError> {
+    let serve = async move |accepted: Accepted| -> Result<(), WireError> {
+        let peer = accepted.peer.clone();
         let Some((mut server, _)) = Server::log_in(accepted, &verifier).await? else {
             return Ok(());
         };
+        assert!(peer.is_local() || peer.to_string().starts_with("127.0.0.1:"), "logs say {peer}");
         server.next().await?;
         let (mut reader, mut writer) = wire::blocking::copy_both(server).await?;
         std::thread::spawn(move || {

@@ -19,8 +19,10 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
+use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -102,13 +104,22 @@ pub(crate) async fn connect(usual: &Path) -> io::Result<Socket> {
     }
 }
 
-/// For a role: takes over the connection that its `node` brings.
-pub(crate) async fn accept(mut node: UnixStream, identity: &Identity) -> io::Result<Socket> {
+/// For a role: takes over the connection that its `node` brings, and notes its address in `caller`.
+pub(crate) async fn accept(
+    mut node: UnixStream,
+    identity: &Identity,
+    caller: &OnceLock<SocketAddr>,
+) -> io::Result<Socket> {
     node.write_all(&encode_key(identity.public_key())).await?;
     let (REMOTE, Some(socket)) = receive(&node).await? else { return Err(no_socket()) };
 
     let route = Some(RouteGuard::new(&socket, node)?);
-    let stream = identity.accept_anonymous(buffered(socket)?).await?;
+    let socket = buffered(socket)?;
+    // This fails for a caller that has left already, as the handshake will.
+    if let Ok(address) = socket.get_ref().peer_addr() {
+        caller.get_or_init(|| address);
+    }
+    let stream = identity.accept_anonymous(socket).await?;
     Ok(Socket { transport: Transport::Tls(Box::new(stream)), route })
 }
 

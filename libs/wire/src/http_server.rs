@@ -48,7 +48,7 @@ async fn serve_connection(
     shutdown: CancellationToken,
 ) {
     let login = Arc::new(login);
-    let caller = Caller { peer, login: login.clone() };
+    let caller = Caller { peer: peer.clone(), login: login.clone() };
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(caller.clone());

@@ -14,7 +14,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -39,23 +39,24 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where a connection comes from.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub enum Peer {
     /// Through the port.
     Tcp(SocketAddr),
     /// Through the Unix socket.
     Unix,
-    /// Through the socket for [direct connections](crate::direct).
-    Direct,
+    /// Through the socket for [direct connections](crate::direct). A role learns the caller's
+    /// address when its node passes the connection.
+    Direct(Arc<OnceLock<SocketAddr>>),
 }
 
 impl Peer {
     /// Whether the client is on this machine.
-    pub fn is_local(self) -> bool {
+    pub fn is_local(&self) -> bool {
         match self {
             Peer::Tcp(address) => address.ip().is_loopback(),
             Peer::Unix => true,
-            Peer::Direct => false,
+            Peer::Direct(_) => false,
         }
     }
 }
@@ -65,7 +66,10 @@ impl std::fmt::Display for Peer {
         match self {
             Peer::Tcp(address) => address.fmt(f),
             Peer::Unix => f.write_str("[local]"),
-            Peer::Direct => f.write_str("[another host]"),
+            Peer::Direct(address) => match address.get() {
+                Some(address) => address.fmt(f),
+                None => f.write_str("[another host]"),
+            },
         }
     }
 }
@@ -276,10 +280,11 @@ impl Listener {
     /// usual cause is a brief shortage of file descriptors. Cancel-safe.
     pub async fn accept(&mut self) -> Accepted {
         loop {
+            let direct = Peer::Direct(Arc::default());
             let accepted = tokio::select! {
                 accepted = self.accept_tcp() => accepted,
                 accepted = self.accept_unix(self.unix.as_ref(), Peer::Unix) => accepted,
-                accepted = self.accept_unix(self.direct.as_ref(), Peer::Direct) => accepted,
+                accepted = self.accept_unix(self.direct.as_ref(), direct) => accepted,
                 () = sleep_until(self.next_check), if self.unix.is_some() => {
                     self.next_check = Instant::now() + SOCKET_CHECK_INTERVAL;
                     let files = self.direct.iter_mut().chain(&mut self.unix);
@@ -294,7 +299,7 @@ impl Listener {
                     let (logins, identity) = match peer {
                         Peer::Tcp(_) => (&self.tcp_logins, None),
                         Peer::Unix => (&self.unix_logins, None),
-                        Peer::Direct => (&self.unix_logins, self.identity.clone()),
+                        Peer::Direct(_) => (&self.unix_logins, self.identity.clone()),
                     };
                     return Accepted { socket, peer, login: logins.add(self.accepted), identity };
                 }

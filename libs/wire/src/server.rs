@@ -15,7 +15,7 @@ use types::TimelineId;
 use crate::auth::{AuthError, Claims, Verifier};
 use crate::direct;
 use crate::frame::{Message, MessageReader, MessageWriter, WireError, take_string};
-use crate::listener::Accepted;
+use crate::listener::{Accepted, Peer};
 use crate::socket::{Socket, Transport};
 
 const PROTOCOL_3: u32 = 3 << 16;
@@ -131,11 +131,15 @@ impl Server<Socket> {
         accepted: Accepted,
         verifier: &Verifier,
     ) -> Result<Option<(Server<Socket>, Startup)>, WireError> {
-        let Accepted { socket, login, identity, .. } = accepted;
+        let Accepted { socket, peer, login, identity } = accepted;
         let logging_in = async {
-            let socket = match (socket, identity) {
-                (Socket { transport: Transport::Unix(node), .. }, Some(identity)) => {
-                    let accepting = direct::accept(node, &identity);
+            let socket = match (socket, identity, peer) {
+                (
+                    Socket { transport: Transport::Unix(node), .. },
+                    Some(identity),
+                    Peer::Direct(caller),
+                ) => {
+                    let accepting = direct::accept(node, &identity, &caller);
                     match timeout(AUTHENTICATION_TIMEOUT, accepting)
                         .await
                         .map_err(io::Error::from)?
@@ -147,7 +151,7 @@ impl Server<Socket> {
                         socket => socket?,
                     }
                 }
-                (socket, _) => socket,
+                (socket, ..) => socket,
             };
             Server::accept(socket, verifier).await
         };

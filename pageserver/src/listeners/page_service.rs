@@ -37,7 +37,7 @@ pub async fn serve(timelines: Arc<Timelines>, mut listener: Listener) {
     while let Some(accepted) = context.stopping.run_until_cancelled(listener.accept()).await {
         let timelines = timelines.clone();
         let stopping = context.stopping.clone();
-        let peer = accepted.peer;
+        let peer = accepted.peer.clone();
         context.tasks.spawn(async move {
             if let Some(Err(error)) =
                 stopping.run_until_cancelled(serve_connection(&timelines, accepted)).await

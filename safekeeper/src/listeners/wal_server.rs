@@ -46,7 +46,7 @@ pub async fn run(
                 let timelines = timelines.clone();
                 let verifier = verifier.clone();
                 let proposers = proposers.clone();
-                let peer = accepted.peer;
+                let peer = accepted.peer.clone();
                 connections.spawn(async move {
                     if let Err(error) = serve(&timelines, verifier, accepted, &proposers).await {
                         tracing::info!(%peer, "connection ended: {error}");
