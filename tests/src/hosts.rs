@@ -443,6 +443,14 @@ impl Hosts {
         unsafe { libc::kill(self.running[&host].id() as i32, signal) };
     }
 
+    /// Sends a signal to a host's safekeeper alone.
+    pub fn signal_safekeeper(&self, host: usize, signal: i32) {
+        let record = std::fs::read(self.dir(host).join(format!("run/safekeeper-{host}.json")));
+        let record: Value = serde_json::from_slice(&record.expect("a file")).expect("JSON");
+        // SAFETY: a plain system call on a process that this test's cluster started.
+        unsafe { libc::kill(record["pid"].as_i64().expect("a process id") as i32, signal) };
+    }
+
     /// As [`Hosts::signal_node`], and waits until the node has exited.
     pub fn end(&mut self, host: usize, signal: i32) -> ExitStatus {
         self.signal_node(host, signal);

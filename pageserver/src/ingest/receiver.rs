@@ -27,7 +27,7 @@ use wire::replication::{FromSender, StandbyStatus};
 
 use crate::error::ReadError;
 use crate::ingest::ingester::{Failure, Ingester};
-use crate::rules::source::{self, Leave, Offer};
+use crate::rules::source::{self, Failures, Leave, Offer};
 use crate::shared::context::Context;
 use crate::shared::safekeepers::{ANSWER_TIMEOUT, AskError, Candidate};
 use crate::timeline::resume_point::ResumePoint;
@@ -42,6 +42,8 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 const QUIET_AFTER: Duration = Duration::from_millis(400);
 /// The safekeepers are compared this often while another one may be better than the stream's.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
+/// They are also compared when a reader has waited this long.
+const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 /// Most WAL that is ingested at a time: what a safekeeper sends in a few milliseconds. More only
 /// delays readers.
 const BATCH_BYTES_MAX: usize = 2 << 20;
@@ -103,12 +105,12 @@ async fn following_becomes(timeline: &Timeline, wanted: bool) {
 /// ingest stops for good.
 async fn follow(context: &Context, timeline: &Arc<Timeline>) {
     let mut backoff = RETRY_BACKOFF;
-    let mut avoid = None;
+    let mut failures = Failures::default();
     while *timeline.following.borrow() {
         let ingest_lsn_before = timeline.ingest_lsn();
         let end = tokio::select! {
             () = timeline.closing.cancelled() => return,
-            end = receive(context, timeline, avoid) => end,
+            end = receive(context, timeline, &failures) => end,
         };
 
         match end {
@@ -117,13 +119,15 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
             Err(StreamEnd::Stop(reason)) => return timeline.stop_ingest(reason),
             Err(StreamEnd::Retry { safekeeper, message }) => {
                 tracing::info!(timeline = %timeline.id, %message, "WAL stream ended");
-                avoid = safekeeper.or(timeline.receiver_status().safekeeper);
+                if let Some(failed) = safekeeper.or(timeline.receiver_status().safekeeper) {
+                    failures.note(failed, timeline.ingest_lsn());
+                }
                 timeline.set_receiver_status(ReceiverStatus {
                     safekeeper: None,
                     trouble: Some(message),
                 });
             }
-            Ok(()) => avoid = None,
+            Ok(()) => {}
         }
 
         if timeline.ingest_lsn() > ingest_lsn_before {
@@ -143,14 +147,14 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
 async fn receive(
     context: &Context,
     timeline: &Arc<Timeline>,
-    avoid: Option<NodeId>,
+    failures: &Failures,
 ) -> Result<(), StreamEnd> {
     let storage_failed = |error: ReadError| StreamEnd::retry(format!("storage: {error}"));
     let from = timeline.ingest_lsn();
     let resume_point = ResumePoint::load(timeline, from).await.map_err(storage_failed)?;
 
     let Candidate { node, status, client } =
-        choose_safekeeper(context, timeline, from, avoid).await?;
+        choose_safekeeper(context, timeline, from, failures).await?;
     timeline.learn_term(status.newest_term());
     resume_point
         .check_history(from, &status.history)
@@ -181,16 +185,15 @@ async fn receive(
         ingester: Some(ingester),
         acknowledged: Default::default(),
     };
-    stream.follow(another_is_better(context, timeline, &node)).await
+    stream.follow(another_is_better(context, timeline, &node, failures)).await
 }
 
-/// The best safekeeper that has at least all that was ingested. The last stream has failed with the
-/// one to `avoid`.
+/// The best safekeeper that has at least all that was ingested.
 async fn choose_safekeeper(
     context: &Context,
     timeline: &Timeline,
     from: Lsn,
-    avoid: Option<NodeId>,
+    failures: &Failures,
 ) -> Result<Candidate, StreamEnd> {
     let mut candidates: Vec<Candidate> = Vec::new();
     let mut troubles: Vec<String> = Vec::new();
@@ -216,40 +219,57 @@ async fn choose_safekeeper(
         }
     }
 
-    match source::choose(&offers(context, &candidates, avoid), from) {
+    let awaited_lsn = *timeline.awaited_lsn.borrow();
+    match source::choose(&offers(context, &candidates, failures, from), from, awaited_lsn) {
         Some(index) => Ok(candidates.swap_remove(index)),
         None => Err(StreamEnd::retry(troubles.join("; "))),
     }
 }
 
-fn offers(context: &Context, candidates: &[Candidate], failed: Option<NodeId>) -> Vec<Offer> {
+fn offers(
+    context: &Context,
+    candidates: &[Candidate],
+    failures: &Failures,
+    from: Lsn,
+) -> Vec<Offer> {
     let offer = |Candidate { node, status, .. }: &Candidate| Offer {
         commit_lsn: status.commit_lsn,
         is_local: context.safekeepers.is_local(node),
-        has_failed: Some(node.node_id) == failed,
+        failures: failures.count(node.node_id, from),
     };
     candidates.iter().map(offer).collect()
 }
 
-/// Returns how the stream from `current` ends, once it should be left. The safekeepers are only
-/// asked while a reader waits, or while one on this host is not being used.
+/// Returns how the stream from `current` ends, once it should be left. Other hosts are only asked
+/// while a reader waits, or when the safekeeper on this host could take over.
 async fn another_is_better(
     context: &Context,
     timeline: &Timeline,
     current: &Node,
+    failures: &Failures,
 ) -> Result<(), StreamEnd> {
     let (safekeepers, node_id) = (&context.safekeepers, current.node_id);
+    let local_can_send = async |from| {
+        let local = safekeepers.ask_local(timeline.id).await;
+        local.is_some_and(|Candidate { node, status, .. }| {
+            status.commit_lsn >= from && failures.count(node.node_id, from) == 0
+        })
+    };
+
+    let mut awaited_lsn = timeline.awaited_lsn.subscribe();
+    awaited_lsn.mark_changed();
     loop {
-        let overdue = *timeline.awaited_lsn.borrow();
-        tokio::time::sleep(COMPARISON_INTERVAL).await;
+        let _ = timeout(COMPARISON_INTERVAL - OVERDUE_AFTER, awaited_lsn.changed()).await;
+        let overdue = *awaited_lsn.borrow_and_update();
+        tokio::time::sleep(OVERDUE_AFTER).await;
         let from = timeline.ingest_lsn();
-        if from >= overdue && (safekeepers.is_local(current) || !safekeepers.has_local()) {
+        if from >= overdue && (safekeepers.is_local(current) || !local_can_send(from).await) {
             continue;
         }
 
         let answers = Vec::from_iter(safekeepers.ask_all(timeline.id).await.into_iter().flatten());
         let index = answers.iter().position(|answer| answer.node.node_id == node_id);
-        let offers = offers(context, &answers, None);
+        let offers = offers(context, &answers, failures, from);
         match index.and_then(|index| source::leave(&offers, index, from, overdue)) {
             Some(Leave::ItLags) => {
                 let message = format!("safekeeper {node_id} lags behind the others");

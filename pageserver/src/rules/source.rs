@@ -2,8 +2,9 @@
 //! its WAL then crosses no network a second time.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
-use types::Lsn;
+use types::{Lsn, NodeId};
 
 /// A safekeeper that is no further behind than this keeps up. Under load they all differ by the WAL
 /// of some milliseconds.
@@ -16,19 +17,45 @@ pub struct Offer {
     pub commit_lsn: Lsn,
     /// It runs on this host.
     pub is_local: bool,
-    /// The last stream came from it, and failed.
-    pub has_failed: bool,
+    /// Its count in [`Failures`].
+    pub failures: u32,
 }
 
-/// The index of the best offer for a stream that begins at `from`; among equals the first.
-pub fn choose(offers: &[Offer], from: Lsn) -> Option<usize> {
+/// How often each safekeeper's stream has failed since ingest last advanced. A safekeeper that
+/// cannot send the next record is not gone back to before another one has sent all of it.
+#[derive(Debug, Default)]
+pub struct Failures {
+    ingest_lsn: Lsn,
+    counts: BTreeMap<NodeId, u32>,
+}
+
+impl Failures {
+    /// Notes that a stream from this safekeeper has failed at `ingest_lsn`.
+    pub fn note(&mut self, safekeeper: NodeId, ingest_lsn: Lsn) {
+        if ingest_lsn != self.ingest_lsn {
+            *self = Failures { ingest_lsn, counts: BTreeMap::new() };
+        }
+        *self.counts.entry(safekeeper).or_default() += 1;
+    }
+
+    /// How often this safekeeper has failed to send the WAL at `ingest_lsn`.
+    pub fn count(&self, safekeeper: NodeId, ingest_lsn: Lsn) -> u32 {
+        let count = self.counts.get(&safekeeper).filter(|_| ingest_lsn == self.ingest_lsn);
+        count.copied().unwrap_or_default()
+    }
+}
+
+/// The index of the best offer for a stream that begins at `from`; among equals the first. A reader
+/// waits for the WAL up to `awaited`.
+pub fn choose(offers: &[Offer], from: Lsn, awaited: Lsn) -> Option<usize> {
     let newest = offers.iter().map(|offer| offer.commit_lsn).max().filter(|lsn| *lsn >= from)?;
     let rank = |(index, offer): &(usize, &Offer)| {
+        let lsn = offer.commit_lsn;
         // One that has nothing new while others do may be cut off from the proposer.
-        let keeps_up = offer.commit_lsn == newest
-            || (offer.commit_lsn > from && newest.bytes_since(offer.commit_lsn) <= LAG_MAX);
-        let is_preferred = offer.is_local && keeps_up && !offer.has_failed;
-        (is_preferred, offer.commit_lsn, !offer.has_failed, Reverse(*index))
+        let keeps_up =
+            lsn == newest || (lsn > from && lsn >= awaited && newest.bytes_since(lsn) <= LAG_MAX);
+        let is_preferred = offer.is_local && keeps_up && offer.failures == 0;
+        (is_preferred, lsn, Reverse(offer.failures), Reverse(*index))
     };
     offers.iter().enumerate().max_by_key(rank).map(|(index, _)| index)
 }
@@ -44,7 +71,7 @@ pub enum Leave {
 
 /// Whether to end the stream from the offer at `current`, which has come as far as `from`. That
 /// drops a record which has arrived in part, so it needs a reason that the next choice follows. A
-/// reader has waited for `overdue` for seconds.
+/// reader has waited for `overdue` for a second or more.
 pub fn leave(offers: &[Offer], current: usize, from: Lsn, overdue: Lsn) -> Option<Leave> {
     let current = offers[current];
     let has_overdue = |offer: &Offer| offer.commit_lsn >= overdue;
@@ -52,8 +79,8 @@ pub fn leave(offers: &[Offer], current: usize, from: Lsn, overdue: Lsn) -> Optio
         return Some(Leave::ItLags);
     }
 
-    let best = offers[choose(offers, from)?];
-    (best.is_local && !current.is_local && has_overdue(&best)).then_some(Leave::ForLocal)
+    let best = offers[choose(offers, from, overdue)?];
+    (best.is_local && best.failures == 0 && !current.is_local).then_some(Leave::ForLocal)
 }
 
 #[cfg(test)]
@@ -65,7 +92,7 @@ mod tests {
         const LOCAL: usize = 0;
         const REMOTE: usize = 1;
         let left = |current, local, remote, overdue| {
-            let offer = |lsn, is_local| Offer { commit_lsn: Lsn(lsn), is_local, has_failed: false };
+            let offer = |lsn, is_local| Offer { commit_lsn: Lsn(lsn), is_local, failures: 0 };
             leave(&[offer(local, true), offer(remote, false)], current, Lsn(100), Lsn(overdue))
         };
 
@@ -81,20 +108,44 @@ mod tests {
 
     #[test]
     fn the_local_safekeeper_is_chosen_while_it_keeps_up() {
-        let chosen = |local, has_failed, remote, from| {
+        let chosen = |local, failures, remote, awaited| {
             let offers = [
-                Offer { commit_lsn: Lsn(remote), is_local: false, has_failed: false },
-                Offer { commit_lsn: Lsn(local), is_local: true, has_failed },
+                Offer { commit_lsn: Lsn(remote), is_local: false, failures: 0 },
+                Offer { commit_lsn: Lsn(local), is_local: true, failures },
             ];
-            choose(&offers, Lsn(from)).map(|index| ["remote", "local"][index])
+            choose(&offers, Lsn(100), Lsn(awaited)).map(|index| ["remote", "local"][index])
         };
 
-        assert_eq!(chosen(100, false, 100, 100), Some("local"));
-        assert_eq!(chosen(150, false, 200, 100), Some("local"));
-        assert_eq!(chosen(100, false, 200, 100), Some("remote"), "it has nothing new");
-        assert_eq!(chosen(150, false, 200 + LAG_MAX, 100), Some("remote"));
-        assert_eq!(chosen(200, true, 200, 100), Some("remote"));
-        assert_eq!(chosen(200, true, 150, 100), Some("local"), "only it has that WAL");
-        assert_eq!(chosen(50, false, 90, 100), None);
+        assert_eq!(chosen(100, 0, 100, 0), Some("local"));
+        assert_eq!(chosen(150, 0, 200, 150), Some("local"));
+        assert_eq!(chosen(150, 0, 200, 200), Some("remote"), "a reader waits for more");
+        assert_eq!(chosen(100, 0, 200, 0), Some("remote"), "it has nothing new");
+        assert_eq!(chosen(150, 0, 200 + LAG_MAX, 0), Some("remote"));
+        assert_eq!(chosen(200, 1, 200, 0), Some("remote"));
+        assert_eq!(chosen(200, 1, 150, 0), Some("local"), "only it has that WAL");
+        assert_eq!(chosen(50, 0, 90, 0), None);
+    }
+
+    /// As when the record is damaged on the first two disks, and takes the third long to send.
+    #[test]
+    fn a_record_comes_from_the_only_safekeeper_that_can_send_it() {
+        let offers = |failures: &Failures, from| {
+            [0, 1, 2].map(|id| Offer {
+                commit_lsn: Lsn(200),
+                is_local: id == 0,
+                failures: failures.count(NodeId(id), from),
+            })
+        };
+
+        let (mut failures, from) = (Failures::default(), Lsn(100));
+        for id in [0, 1, 2, 0, 1] {
+            assert_eq!(choose(&offers(&failures, from), from, Lsn(0)), Some(id as usize));
+            failures.note(NodeId(id), from);
+        }
+        assert_eq!(choose(&offers(&failures, from), from, Lsn(0)), Some(2));
+        assert_eq!(leave(&offers(&failures, from), 2, from, Lsn(0)), None);
+
+        let next = Lsn(150);
+        assert_eq!(leave(&offers(&failures, next), 2, next, Lsn(0)), Some(Leave::ForLocal));
     }
 }

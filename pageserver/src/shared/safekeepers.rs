@@ -132,9 +132,10 @@ impl Safekeepers {
         !self.sockets.leads_to_node(&node.listen_pg)
     }
 
-    /// Whether any does.
-    pub fn has_local(&self) -> bool {
-        self.nodes.all().iter().any(|node| self.is_local(node))
+    /// Asks a safekeeper on this host; `None` if there is none, or it gives no answer.
+    pub async fn ask_local(&self, id: TimelineId) -> Option<Candidate> {
+        let node = self.nodes.all().into_iter().find(|node| self.is_local(node))?;
+        timeout(ANSWER_TIMEOUT, self.ask(&node, id)).await.ok()?.ok()
     }
 
     /// The highest commit LSN that safekeepers know, zero if none has the timeline; `None` unless

@@ -102,9 +102,9 @@ fn wal_and_pages_pass_through_no_node() {
         hosts.separate_from_pageserver();
         let serving = hosts.host_of("endpoint-main");
         let pages = hosts.host_of("pageserver");
-        eventually("the pageserver reads WAL from the safekeeper on its own host", || {
-            hosts.status(pages)["timelines"][0]["pageserver"]["safekeeper"] == pages
-        });
+        let reads_locally =
+            || hosts.status(pages)["timelines"][0]["pageserver"]["safekeeper"] == pages;
+        eventually("the pageserver reads WAL from the safekeeper on its own host", reads_locally);
 
         // The other hosts' roles run on for the two seconds after which they count as lost.
         let session = Cluster::connect(&hosts.url(serving)).await.expect("a connection");
@@ -131,6 +131,18 @@ fn wal_and_pages_pass_through_no_node() {
             metric_of("control-plane", &format!("varve_role_connections_total{{path=\"{path}\"}}"))
         });
         assert!(direct >= 3 && relayed == 0, "{direct} direct, {relayed} relayed");
+
+        // WAL comes from another host only until the safekeeper on this one is back.
+        let returns = || {
+            let log = std::fs::read_to_string(hosts.dir(pages).join("pageserver/log"));
+            log.expect("a log").matches("changing to the safekeeper on this host").count()
+        };
+        let before = returns();
+        hosts.signal_safekeeper(pages, libc::SIGKILL);
+        eventually("the pageserver returns to it", || {
+            query(&hosts.url(serving), "INSERT INTO t VALUES (1)");
+            returns() > before && reads_locally()
+        });
     });
 }
 

@@ -302,15 +302,7 @@ fn a_stopped_endpoint_returns_to_its_seal_under_a_new_name_and_a_drain_flushes_f
         hosts.varve(home % 3 + 1, &["branch", "rename", "dev", "test"]);
         assert_eq!(sql("test", "TABLE u"), "1");
 
-        let safekeepers = |signal| {
-            for host in 1..=2 {
-                let record =
-                    std::fs::read(hosts.dir(host).join(format!("run/safekeeper-{host}.json")));
-                let record: Value = serde_json::from_slice(&record.expect("a file")).expect("JSON");
-                // SAFETY: a plain system call on a process that this test's cluster started.
-                unsafe { libc::kill(record["pid"].as_i64().expect("a process id") as i32, signal) };
-            }
-        };
+        let safekeepers = |signal| (1..=2).for_each(|host| hosts.signal_safekeeper(host, signal));
         safekeepers(libc::SIGSTOP);
         let stopped = hosts.varve(1, &["endpoint", "stop", "test", "--json"]);
         safekeepers(libc::SIGCONT);
