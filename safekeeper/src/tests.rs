@@ -345,6 +345,28 @@ async fn promises_and_wal_survive_a_restart() {
     assert_eq!(refused, Reply::Refused(Refusal::StaleTerm { term: Term(3) }));
 }
 
+/// Otherwise a few bytes of requests would make a safekeeper hold gigabytes of answers.
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_is_read_for_a_leader_no_faster_than_it_takes_it() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    let vote = |term| Request::Vote { generation: GENERATION, term: Term(term) };
+    let (mut leader, _) = Proposer::connect(node, 1).await;
+    leader.ask(vote(1), &[]).await;
+    leader.lead().await;
+    leader.append(START, &records(&[1 << 20]).0, START).await;
+
+    let read = ToSafekeeper::Read { term: Term(1), from: START, len: 1 << 20 };
+    (0..100).for_each(|_| leader.writer.put(b'd', |out| read.encode(out)));
+    let last = ToSafekeeper::Request { request: vote(2), wal: Bytes::new() };
+    leader.writer.put(b'd', |out| last.encode(out));
+    leader.writer.flush().await.unwrap();
+
+    assert!(matches!(leader.receive().await, FromSafekeeper::Wal { .. }));
+    let (_, state) = Proposer::connect(node, 1).await;
+    assert_eq!(state.term, Term(1), "the request behind the reads still waits");
+}
+
 #[test]
 fn proposers_that_do_not_read_keep_no_other_waiting() {
     const SHARED_THREADS: usize = 8;

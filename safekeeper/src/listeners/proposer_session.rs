@@ -319,7 +319,11 @@ impl Session {
                     group.part = Some(wal);
                     return Ok(group);
                 }
-                (ToSafekeeper::Read { term, from, len }, None) => self.send_wal(term, from, len)?,
+                (ToSafekeeper::Read { term, from, len }, None) => {
+                    // The answer stays in memory until the group ends.
+                    self.send_wal(term, from, len)?;
+                    return Ok(group);
+                }
                 _ => return Err(WireError::Protocol("a part of WAL where none belongs".into())),
             }
 
