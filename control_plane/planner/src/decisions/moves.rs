@@ -32,8 +32,10 @@ const NO_NODE: &str = "no other node can take it. A node needs the role, access 
 
 /// Adds all starts, stops and moves to `plan`.
 pub fn plan(view: &View, history: &History, now: Now, plan: &mut Plan) {
-    let able = view.roster.nodes.iter().filter(|node| view.is_able(node.node_id));
-    let safekeepers: usize = able.map(|node| node.safekeeper_ids().len()).sum();
+    // A node sends its first report before it has heard of any other, and takes no work until then.
+    let has_joined = |id| view.reports.get(&id).is_some_and(|report| report.has_majority);
+    let joined = view.roster.nodes.iter().filter(|node| has_joined(node.node_id));
+    let safekeepers: usize = joined.map(|node| node.safekeeper_ids().len()).sum();
     if view.catalog.is_none() && safekeepers < SAFEKEEPERS_MIN {
         // The first node of a new cluster would get everything.
         return;
@@ -335,9 +337,8 @@ mod tests {
     use crate::observed::report::EndpointReport;
     use crate::observed::view::tests::views;
 
-    /// A node sends its first report before it has heard of any other.
     #[test]
-    fn a_new_cluster_places_its_pageserver_when_all_nodes_could_take_it() {
+    fn a_new_cluster_places_its_pageserver_once_three_nodes_have_a_majority() {
         let now = Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
         let mut view = views(3, &[]).remove(0);
         Arc::make_mut(&mut view.roster).pageserver = None;
@@ -347,8 +348,13 @@ mod tests {
             Vec::from_iter(planned.actions.into_iter().map(|planned| planned.action))
         };
 
-        let start = RosterChange::MovePageserver { from: None, to: Some(NodeId(3)) };
-        assert_eq!(planned(&view), [Action::Roster(start)]);
+        let start_on = |id| {
+            [Action::Roster(RosterChange::MovePageserver { from: None, to: Some(NodeId(id)) })]
+        };
+        assert_eq!(planned(&view), start_on(3));
+
+        Arc::make_mut(view.reports.get_mut(&NodeId(3)).unwrap()).reaches_store = false;
+        assert_eq!(planned(&view), start_on(2));
 
         for id in [NodeId(2), NodeId(3)] {
             Arc::make_mut(view.reports.get_mut(&id).unwrap()).has_majority = false;
