@@ -90,6 +90,15 @@ mod tests {
     }
 
     #[test]
+    fn a_near_quorum_is_noticed_while_appends_overlap() {
+        let (mut gathering, now) = (Gathering::default(), Instant::now());
+        assert_eq!(gathering.on_extended(Lsn(100), now), Some(Lsn(100)));
+        assert_eq!(gathering.on_extended(Lsn(200), now), Some(Lsn(200)));
+        assert_eq!(gathering.on_committed(Lsn(100), now + NEAR / 2), None);
+        assert_eq!(gathering.on_extended(Lsn(300), now + NEAR / 2), None);
+    }
+
+    #[test]
     fn nothing_waits_for_a_distant_quorum_or_in_a_bulk_load() {
         let (mut distant, now) = after_a_round(NEAR);
         assert_eq!(distant.on_extended(Lsn(300), now), Some(Lsn(300)));

@@ -443,8 +443,15 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
     }
 }
 
+/// In about half of the turns, WAL is being gathered just when the member gets its last portion.
 #[tokio::test]
 async fn a_member_catches_up_while_commits_are_gathered() {
+    for _ in 0..6 {
+        catch_up_while_commits_are_gathered().await;
+    }
+}
+
+async fn catch_up_while_commits_are_gathered() {
     let (mut all, mut prev) = records(START, Lsn(8), 40_000, "more than one portion of it");
     let (safekeepers, config) = quorum(&[(1, &all), (1, &all), (1, &[])]).await;
     let in_this_thread = |driver: driver::Driver| {
@@ -465,6 +472,7 @@ async fn a_member_catches_up_while_commits_are_gathered() {
     let mut commits = futures::stream::FuturesOrdered::new();
     let (inherited, mut count) = (all.len(), 0);
     while has(2) <= inherited || count < 400 {
+        assert!(count < 100_000, "the third member does not catch up");
         let at = Lsn(START.0 + all.len() as u64);
         let (wal, start) = records(at, prev, 1, "one of several commits at once");
         (prev, count) = (start, count + 1);
