@@ -178,7 +178,13 @@ fn a_compute_that_nobody_knows_of_commits_nothing_after_a_restore() {
     let url = cluster.url("main");
     cluster.varve(&["endpoint", "stop"]);
 
-    let config = cluster.dir.join("endpoint-main/config.toml");
+    // The node cleans up the directory of the stopped compute, and kills what runs in it.
+    let text = std::fs::read_to_string(cluster.dir.join("endpoint-main/config.toml"));
+    let text = text.expect("a configuration");
+    let line = text.lines().find(|line| line.starts_with("local_dir = ")).expect("a directory");
+    let elsewhere = format!("{}-stray\"", line.trim_end_matches('"'));
+    let config = cluster.dir.join("endpoint-main/stray.toml");
+    std::fs::write(&config, text.replace(line, &elsewhere)).expect("a file");
     let mut stray = Command::new(varve_binary())
         .args(["role", "compute", "--config"])
         .arg(config)
