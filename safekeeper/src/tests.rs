@@ -345,16 +345,22 @@ async fn promises_and_wal_survive_a_restart() {
     assert_eq!(refused, Reply::Refused(Refusal::StaleTerm { term: Term(3) }));
 }
 
+/// The leader of the first term, after it has appended that much WAL.
+async fn leader_with_a_megabyte(node: &Safekeeper) -> Proposer {
+    let (mut leader, _) = Proposer::connect(node, 1).await;
+    leader.ask(Request::Vote { generation: GENERATION, term: Term(1) }, &[]).await;
+    leader.lead().await;
+    leader.append(START, &records(&[1 << 20]).0, START).await;
+    leader
+}
+
 /// Otherwise a few bytes of requests would make a safekeeper hold gigabytes of answers.
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_is_read_for_a_leader_no_faster_than_it_takes_it() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let vote = |term| Request::Vote { generation: GENERATION, term: Term(term) };
-    let (mut leader, _) = Proposer::connect(node, 1).await;
-    leader.ask(vote(1), &[]).await;
-    leader.lead().await;
-    leader.append(START, &records(&[1 << 20]).0, START).await;
+    let mut leader = leader_with_a_megabyte(node).await;
 
     let read = ToSafekeeper::Read { term: Term(1), from: START, len: 1 << 20 };
     (0..100).for_each(|_| leader.writer.put(b'd', |out| read.encode(out)));
@@ -376,10 +382,7 @@ fn proposers_that_do_not_read_keep_no_other_waiting() {
         let cluster = Cluster::start(1).await;
         let node = &cluster.nodes[0];
         let vote = |term| Request::Vote { generation: GENERATION, term: Term(term) };
-        let (mut leader, _) = Proposer::connect(node, 1).await;
-        leader.ask(vote(1), &[]).await;
-        leader.lead().await;
-        leader.append(START, &records(&[1 << 20]).0, START).await;
+        let _leader = leader_with_a_megabyte(node).await;
 
         // Each asks for more WAL than its socket takes.
         let mut deaf = Vec::new();
