@@ -456,6 +456,8 @@ impl Driver {
         if is_awakened {
             tracing::info!("this process was stalled for a while");
             self.safekeepers.on_awakened(now);
+        } else {
+            self.report_quorum();
         }
 
         for node_id in self.safekeepers.silent(now) {

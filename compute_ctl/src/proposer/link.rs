@@ -163,6 +163,11 @@ impl Link {
         }
     }
 
+    /// Whether the safekeeper has owed an answer for longer than `time`.
+    pub fn is_silent(&self, now: Instant, time: Duration) -> bool {
+        self.unanswered_since.is_some_and(|since| now > since + time)
+    }
+
     /// Queues a message. `wal` is the whole WAL of an append, and nothing for other requests.
     pub fn send(&mut self, request: Request, wal: impl Iterator<Item = Piece>) {
         self.unanswered_since.get_or_insert_with(Instant::now);

@@ -33,6 +33,8 @@ use super::window::Window;
 /// Time without an answer after which a connection counts as dead. This catches hosts that vanish
 /// without closing their connections.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// After this time without an answer, a safekeeper is reported as missing from the quorum.
+const REPORTED_AFTER: Duration = Duration::from_secs(3);
 /// The timeout right after this machine was suspended. Other machines may have dropped the
 /// connection meanwhile, which would not show here.
 const SILENCE_MAX_AWAKENED: Duration = Duration::from_secs(5);
@@ -140,17 +142,21 @@ impl Safekeepers {
     /// Why the reachable safekeepers are no quorum, or `None` if they are one. `configuration` is
     /// `None` until a safekeeper has said which members have a vote.
     pub fn missing_quorum(&self, configuration: Option<&Configuration>) -> Option<String> {
-        let (present, all) = (self.links.len(), self.listed.len());
-        let is_present = |member| self.links.values().any(|link| link.member == member);
+        let (late, answering): (Vec<&Link>, Vec<&Link>) =
+            self.links.values().partition(|link| link.is_silent(Instant::now(), REPORTED_AFTER));
+        let (present, all) = (answering.len(), self.listed.len());
+        let is_present = |member| answering.iter().any(|link| link.member == member);
         let is_quorum = configuration
             .map_or(present > all / 2, |configuration| configuration.has_majority(is_present));
         if is_quorum {
             return None;
         }
 
+        let silence = format!("silent for more than {} s", REPORTED_AFTER.as_secs());
         let reasons: Vec<String> = self
             .unreachable
             .iter()
+            .chain(late.iter().map(|link| (&link.member.node_id, &silence)))
             .map(|(node_id, reason)| format!("safekeeper {node_id}: {reason}"))
             .collect();
         let what_they_do = if self.refusing.is_empty() { "answer" } else { "take WAL" };
@@ -239,9 +245,8 @@ impl Safekeepers {
 
     /// Safekeepers that have owed an answer for too long.
     pub fn silent(&self, now: Instant) -> Vec<NodeId> {
-        let is_silent =
-            |link: &Link| link.unanswered_since.is_some_and(|since| now > since + SILENCE_MAX);
-        self.links.iter().filter(|(_, link)| is_silent(link)).map(|(node_id, _)| *node_id).collect()
+        let silent = self.links.values().filter(|link| link.is_silent(now, SILENCE_MAX));
+        silent.map(|link| link.member.node_id).collect()
     }
 
     /// Call this after the machine was suspended. A safekeeper that owes an answer gets

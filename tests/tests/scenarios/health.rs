@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::time::{Duration, Instant};
 
-use harness::{Cluster, Hosts, eventually, in_own_network, query};
+use harness::{Cluster, Hosts, eventually, in_own_network, metric, metrics_of, query};
 
 fn has_problem(status: &serde_json::Value, code: &str) -> bool {
     status["problem_details"]
@@ -24,6 +24,30 @@ fn a_postmaster_that_hangs_is_named_and_replaced() {
 
     eventually("it is named", || has_problem(&cluster.json(&["status"]), "no-answer"));
     eventually("clients get in again", || query(&url, "SELECT 1") == "1");
+}
+
+/// A call to a safekeeper times out after 30 s, and a proposer drops a silent one after 15.
+#[test]
+fn a_safekeeper_that_hangs_delays_nothing_and_two_are_named_soon() {
+    let cluster = Cluster::start(&[]);
+    let began = Instant::now();
+    cluster.signal_all("safekeeper-1", libc::SIGSTOP);
+    cluster.varve(&["branch", "create", "dev"]);
+    cluster.signal_all("safekeeper-1", libc::SIGCONT);
+    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+
+    let compute = cluster.process("endpoint-main");
+    let waits = || metric(&metrics_of(&compute), "varve_compute_waiting") == 1;
+    let signal = |signal| ["safekeeper-2", "safekeeper-3"].map(|id| cluster.signal_all(id, signal));
+    let began = Instant::now();
+    signal(libc::SIGSTOP);
+    eventually("the compute says that commits wait", waits);
+    let noticed_after = began.elapsed();
+    signal(libc::SIGCONT);
+    assert!(noticed_after < Duration::from_secs(10), "{noticed_after:?}");
+
+    eventually("it says so no more", || !waits());
+    cluster.sql("dev", "CREATE TABLE t ()");
 }
 
 /// Without its signing key, the node has no token for the compute that it probes.

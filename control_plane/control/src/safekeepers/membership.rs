@@ -18,6 +18,7 @@ use consensus::{Configuration, Member, NotYet, Report, check_handover};
 use futures::future::join_all;
 use node::directory::cluster::new_nodes;
 use node::peers::founding;
+use node::shared::answers::until_enough;
 use node::shared::blocking::{self, internal};
 use node::shared::state::SharedState;
 use node::shared::storage::SafekeeperReport;
@@ -445,7 +446,12 @@ pub async fn announce(
             }
             (member, answer)
         });
-        join_all(answers).await
+        // A copy takes its time, and after the loss of a quorum every member is needed.
+        let is_enough = |answers: &[(Member, Result<TimelineState, ApiError>)]| {
+            let knows = |one| answers.iter().any(|(from, answer)| *from == one && answer.is_ok());
+            donor.is_none() && applied.is_none() && quorum.has_majority(knows)
+        };
+        until_enough(answers, is_enough).await
     };
 
     let answers = tell(quorum.voters(), None).await;

@@ -24,6 +24,7 @@ use wire::scrub::Scrub;
 
 use crate::directory::cluster::Cluster;
 use crate::processes::api_client::{ApiClient, CallError};
+use crate::shared::answers::{first_success, until_enough};
 
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -192,18 +193,10 @@ impl Storage {
         })
     }
 
-    /// What the safekeepers that answer have of a timeline.
-    async fn timeline_states(&self, id: TimelineId) -> Vec<TimelineState> {
-        let asked = self
-            .safekeepers()
-            .into_iter()
-            .map(async |safekeeper| safekeeper.timeline(id).await.ok());
-        join_all(asked).await.into_iter().flatten().collect()
-    }
-
     /// The newest generation of a timeline's endpoint that an answering safekeeper knows.
     pub async fn newest_generation(&self, id: TimelineId) -> Option<Generation> {
-        self.timeline_states(id).await.iter().map(|state| state.term.generation()).max()
+        let asked = self.safekeepers().into_iter().map(async |one| one.timeline(id).await.ok());
+        join_all(asked).await.into_iter().flatten().map(|state| state.term.generation()).max()
     }
 
     /// A report for each safekeeper, also for those that do not answer.
@@ -237,9 +230,20 @@ impl Storage {
         id: TimelineId,
         quorum: &Configuration,
     ) -> Result<Lsn, ApiError> {
-        let states: Vec<PeerState> =
-            self.timeline_states(id).await.iter().map(TimelineState::peer_state).collect();
-        if !quorum.has_majority(|member| states.iter().any(|state| state.member == member)) {
+        let has_majority = |states: &[PeerState]| {
+            quorum.has_majority(|member| states.iter().any(|state| state.member == member))
+        };
+        // Only if the majority has WAL that may or may not be committed can the others know more.
+        let is_certain = |answers: &[Option<PeerState>]| {
+            let states: Vec<PeerState> = answers.iter().flatten().copied().collect();
+            let end = committed_end(&states, quorum);
+            has_majority(&states) && states.iter().all(|state| state.flush_lsn <= end)
+        };
+
+        let ask = async |one: SafekeeperClient| Some(one.timeline(id).await.ok()?.peer_state());
+        let answers = until_enough(self.safekeepers().into_iter().map(ask), is_certain).await;
+        let states: Vec<PeerState> = answers.into_iter().flatten().collect();
+        if !has_majority(&states) {
             let message = format!(
                 "only {} of {} safekeepers answer for this branch: 'varve status' shows which are \
                  down or lack it, and what to do",
@@ -254,20 +258,13 @@ impl Storage {
 
     /// The last record boundary at or below `lsn`, read from whichever safekeeper has it.
     pub async fn boundary(&self, id: TimelineId, lsn: Lsn) -> Result<Boundary, ApiError> {
-        let mut failure = ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers");
-        for safekeeper in self.safekeepers() {
-            match safekeeper
-                .api
-                .get(&format!("/v1/timelines/{id}/boundary"), &[("lsn", lsn.to_string())])
-                .await
-            {
-                Ok(boundary) => return Ok(boundary),
-                // Keep "the WAL has expired": it says more than "another safekeeper is down".
-                Err(_) if failure.status == StatusCode::GONE => {}
-                Err(error) => failure = relay(error),
-            }
-        }
-        Err(failure)
+        let (path, query) = (format!("/v1/timelines/{id}/boundary"), [("lsn", lsn.to_string())]);
+        let ask = async |one: SafekeeperClient| one.api.get(&path, &query).await.map_err(relay);
+        first_success(self.safekeepers().into_iter().map(ask)).await.map_err(|errors| {
+            // "The WAL has expired" says more than "another safekeeper is down".
+            let telling = errors.into_iter().max_by_key(|error| error.status == StatusCode::GONE);
+            telling.unwrap_or(ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers"))
+        })
     }
 
     /// The position in WAL at which stock recovery to the time `at` would stop.
@@ -427,8 +424,8 @@ impl Storage {
             .map_err(of_pageserver)
     }
 
-    /// Makes a branch's timeline on these safekeepers. A majority of them is enough; `varve up`
-    /// repeats it for the others.
+    /// Makes a branch's timeline on these safekeepers. A majority of them is enough; the planner
+    /// has it made on the others later.
     pub async fn create_on_safekeepers(
         &self,
         catalog: &Catalog,
@@ -444,16 +441,15 @@ impl Storage {
             api.put::<serde_json::Value>(&path, &body).await.map_err(relay)
         });
 
-        let failures: Vec<ApiError> =
-            join_all(puts).await.into_iter().filter_map(Result::err).collect();
-        if members.len() - failures.len() > members.len() / 2 {
+        let has_majority =
+            |answers: &[Result<_, ApiError>]| answers.iter().flatten().count() > members.len() / 2;
+        let answers = until_enough(puts, has_majority).await;
+        if has_majority(&answers) {
             return Ok(());
         }
 
-        Err(failures
-            .into_iter()
-            .next()
-            .unwrap_or_else(|| ApiError::internal("the quorum has no members")))
+        let failure = answers.into_iter().find_map(Result::err);
+        Err(failure.unwrap_or_else(|| ApiError::internal("the quorum has no members")))
     }
 
     /// Whether a safekeeper answers that it never had a timeline.
