@@ -273,6 +273,8 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
 enum End {
     /// Closes abruptly after this many bytes, as when the walsender is killed or times out.
     Torn(usize),
+    /// Sends this many bytes, and stays connected.
+    Stalled(usize),
     /// Closes cleanly once everything is acknowledged, as when Postgres is stopped.
     Stopped,
 }
@@ -315,7 +317,7 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
             writer.put(b'W', |out| out.put_slice(&[0; 3]));
             writer.flush().await.unwrap();
 
-            let last = if let End::Torn(len) = end { len } else { wal.len() };
+            let last = if let End::Torn(len) | End::Stalled(len) = end { len } else { wal.len() };
             for part in wal[at.bytes_since(start) as usize..last].chunks(128 << 10) {
                 let len = part.len() as u64;
                 let part =
@@ -325,6 +327,9 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
                 at.0 += len;
             }
 
+            if let End::Stalled(_) = end {
+                while let Ok(Some(_)) = reader.next().await {}
+            }
             if let End::Stopped = end {
                 // The first answer may come too early to count.
                 reader.next().await.unwrap().unwrap();
@@ -658,7 +663,7 @@ async fn a_record_that_is_flushed_in_part_does_not_count_as_waiting_for_the_quor
     let committed = Lsn(START.0 + wal.len() as u64);
     wal.extend(records(committed, prev, 1, &"x".repeat(4 << 20)).0);
 
-    let postgres = fake_postgres(START, wal, vec![End::Torn(3 << 20)]).await;
+    let postgres = fake_postgres(START, wal, vec![End::Stalled(3 << 20)]).await;
     let streaming =
         leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new());
     tokio::time::timeout(std::time::Duration::from_secs(4), streaming).await.unwrap_err();
