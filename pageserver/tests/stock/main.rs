@@ -424,6 +424,45 @@ async fn ingest_leaves_a_safekeeper_that_gets_no_more_wal() {
     pageserver.stop().await;
 }
 
+/// The stream is never quiet, so only the reader's long wait can end it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_does_not_wait_for_a_safekeeper_whose_wal_trickles() {
+    let dir = tempfile::tempdir().unwrap();
+    let issuer = Issuer::generate();
+    let (stock, slow, config) = setting(dir.path(), &issuer).await;
+    let wal_dir = stock.data.join("pg_wal");
+    let fast = FakeSafekeeper::start(&wal_dir, stock.end_lsn(), issuer.verifier(TENANT)).await;
+    let nodes = [(1, &slow), (2, &fast)].map(|(id, safekeeper)| Node {
+        node_id: NodeId(id),
+        listen_pg: safekeeper.address.clone(),
+        listen_http: free_address(),
+    });
+    std::fs::write(&config.safekeepers_file, Nodes::to_toml(&nodes)).unwrap();
+    let pageserver = Pageserver::start(config, &issuer).await;
+    pageserver.import(&stock).await;
+    let _compute = pageserver.page_stream().await;
+
+    stock.run("CREATE TABLE first ()");
+    slow.state.send_modify(|state| state.commit_lsn = stock.end_lsn());
+    pageserver.wait_for(stock.end_lsn()).await;
+
+    stock.run("CREATE TABLE second AS SELECT generate_series(1, 1000)");
+    let end = stock.end_lsn();
+    fast.state.send_modify(|state| state.commit_lsn = end);
+    let trickle = async {
+        loop {
+            slow.state.send_modify(|state| state.commit_lsn.0 += 1);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let path = format!("v1/timelines/{TIMELINE}/files?lsn={end}");
+    tokio::select! {
+        () = trickle => {}
+        files = pageserver.get(&path) => assert!(files.is_some(), "the WAL has not come"),
+    }
+    pageserver.stop().await;
+}
+
 /// Stores one more manifest of the timeline behind the pageserver's back: an edit that changes
 /// nothing but what `change` does.
 fn land_manifest(config: &Config, change: impl FnOnce(&mut Value)) {
