@@ -1,7 +1,8 @@
 //! The configuration of a compute: a TOML file that the control plane writes for each start.
 //! Unknown keys are errors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer, Serialize};
@@ -91,6 +92,16 @@ pub struct Config {
     /// A replica of the branch on this machine, whose pages a primary is to take over.
     #[serde(default)]
     pub standby: Option<Standby>,
+    /// Replaces the passwords that came with the branch. A primary does so before any client can
+    /// connect, and reports that it is running once that is committed. A replica ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_password: Option<NewPassword>,
+    /// The project to which the branch belongs. Absent for the cluster's first project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Project>,
+    /// What Postgres may use. SQL cannot change these limits.
+    #[serde(default, skip_serializing_if = "Limits::is_empty")]
+    pub limits: Limits,
     /// Settings for `postgresql.conf`. Those on which durability rests cannot be changed here:
     /// Postgres gets them on its command line.
     ///
@@ -132,6 +143,62 @@ pub struct Standby {
     pub listen_http: String,
     /// Its [`Config::local_dir`].
     pub local_dir: PathBuf,
+}
+
+/// The only password that a branch is to have.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewPassword {
+    /// The role that gets it, if that role exists. All other roles lose their passwords.
+    pub role: String,
+    /// The password as `pg_authid` stores it: `SCRAM-SHA-256$...`.
+    pub verifier: String,
+}
+
+/// Leaves out the verifier, which must reach no log.
+impl fmt::Debug for NewPassword {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("NewPassword").field("role", &self.role).finish_non_exhaustive()
+    }
+}
+
+/// A project other than the cluster's first. Its Postgres is isolated from other projects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Project {
+    /// A small number that no other project of the cluster has. The user id is derived from it.
+    pub number: u32,
+    /// Extensions that a role can create without being a superuser.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub extensions: BTreeSet<String>,
+}
+
+/// What one Postgres may use. An absent value means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Limits {
+    /// Memory of all its processes, including shared buffers and the kernel's cache of its files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// Processor time, in thousandths of a core.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_millicores: Option<u32>,
+    /// Connections of clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections: Option<u32>,
+    /// The size of the branch's relation files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Local disk for cached pages and temporary files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_disk_bytes: Option<u64>,
+}
+
+impl Limits {
+    /// Whether nothing is limited.
+    pub fn is_empty(&self) -> bool {
+        *self == Limits::default()
+    }
 }
 
 /// A value as people write it in TOML.
@@ -226,6 +293,20 @@ mod tests {
 
         let whole = toml::to_string(&config).unwrap();
         assert_eq!(toml::from_str::<Config>(&whole).unwrap(), config);
+    }
+
+    /// A compute of the last release refuses keys that it does not know.
+    #[test]
+    fn absent_values_are_not_written() {
+        let mut config: Config = toml::from_str(SMALLEST).unwrap();
+        let text = toml::to_string(&config).unwrap();
+        assert!(["new_password", "project", "limits"].iter().all(|key| !text.contains(key)));
+
+        config.limits.connections = Some(5);
+        config.project = Some(Project { number: 1, extensions: ["cube".into()].into() });
+        config.new_password = Some(NewPassword { role: "ann".into(), verifier: "hidden".into() });
+        assert_eq!(toml::from_str::<Config>(&toml::to_string(&config).unwrap()).unwrap(), config);
+        assert!(!format!("{:?}", config.new_password).contains("hidden"));
     }
 
     #[test]

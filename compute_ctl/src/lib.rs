@@ -31,7 +31,8 @@ mod supervisor;
 #[cfg(test)]
 mod testing;
 
-pub use config::{Config, Hydrate, Pageserver, Standby};
+pub use config::{Config, Hydrate, Limits, NewPassword, Pageserver, Project, Standby};
+pub use configuration::access::OWN_ROLE;
 pub use configuration::locale::initdb_locale_options;
 pub use configuration::settings::check as check_setting;
 pub use endpoint::notes::Notes;

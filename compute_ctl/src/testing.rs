@@ -18,7 +18,7 @@ use types::{
 use wire::client::Client;
 use wire::pages::Snapshot;
 
-use crate::config::{Config, Hydrate, Pageserver};
+use crate::config::{Config, Hydrate, Limits, Pageserver};
 use crate::configuration::settings;
 use crate::files::boot::Boot;
 use crate::files::data_directory::DataDirectory;
@@ -56,6 +56,9 @@ pub fn config(dir: &Path) -> Config {
         auth_public_key: String::new(),
         auth_keys_file: None,
         standby: None,
+        new_password: None,
+        project: None,
+        limits: Limits::default(),
         token_file: dir.join("token"),
         // No address: the socket alone.
         listen_pg: format!(":{SOCKET_PORT}"),

@@ -3,6 +3,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "whole/projects.rs"]
+mod projects;
+
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -34,6 +37,8 @@ fn free_address() -> String {
 struct Storage {
     dir: tempfile::TempDir,
     postgres_dir: PathBuf,
+    /// The role that `initdb` makes.
+    superuser: &'static str,
     issuer: Issuer,
     safekeepers: Vec<Node>,
     pageserver: (String, String),
@@ -49,6 +54,10 @@ struct Safekeeper {
 
 impl Storage {
     async fn start(postgres_dir: PathBuf) -> Storage {
+        Storage::with_superuser(postgres_dir, "postgres").await
+    }
+
+    async fn with_superuser(postgres_dir: PathBuf, superuser: &'static str) -> Storage {
         let dir = tempfile::Builder::new()
             .permissions(fs::Permissions::from_mode(0o755))
             .tempdir()
@@ -66,6 +75,7 @@ impl Storage {
         let mut storage = Storage {
             dir,
             postgres_dir,
+            superuser,
             issuer,
             safekeepers,
             pageserver,
@@ -204,7 +214,8 @@ impl Storage {
 
         let mut command = Command::new(self.postgres_dir.join("bin/initdb"));
         command.args([
-            "--username=postgres",
+            "--username",
+            self.superuser,
             "--encoding=UTF8",
             "--locale=C",
             "--no-sync",
@@ -233,6 +244,9 @@ impl Storage {
 
         let output = command.output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        if self.superuser == compute_ctl::OWN_ROLE {
+            projects::create_roles(&self.postgres_dir, &scratch.join("data"));
+        }
 
         let mut tar = tar::Builder::new(Vec::new());
         tar.append_dir_all(".", scratch.join("data")).unwrap();
@@ -252,6 +266,17 @@ impl Storage {
         generation: u32,
         hydrate: Hydrate,
     ) -> Compute {
+        self.spawn(self.compute_config(timeline, pg_timeline, name, generation, hydrate))
+    }
+
+    fn compute_config(
+        &self,
+        timeline: TimelineId,
+        pg_timeline: u32,
+        name: &str,
+        generation: u32,
+        hydrate: Hydrate,
+    ) -> Config {
         let endpoint_dir = self.path(&format!("{name}-notes"));
         fs::create_dir_all(&endpoint_dir).unwrap();
         let config = json!({
@@ -266,6 +291,7 @@ impl Storage {
             "listen_http": free_address(),
             "local_dir": self.path(name),
             "postgres_dir": self.postgres_dir,
+            "superuser": self.superuser,
             "hydrate": hydrate,
             "safekeepers_file": self.safekeepers_file(),
             "endpoint_dir": endpoint_dir,
@@ -277,18 +303,28 @@ impl Storage {
             },
             "pageserver": { "listen_pg": self.pageserver.0, "listen_http": self.pageserver.1 },
         });
+        serde_json::from_value(config).unwrap()
+    }
 
-        let file = self.path(&format!("{name}.json"));
-        fs::write(&file, config.to_string()).unwrap();
+    fn spawn(&self, config: Config) -> Compute {
+        let file = self.path(&format!("{}.json", config.endpoint_id));
+        fs::write(&file, serde_json::to_string(&config).unwrap()).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "compute_process", "--nocapture"]).env(CHILD, &file);
-        Compute {
-            process: command.spawn().unwrap(),
-            config: serde_json::from_value(config).unwrap(),
-        }
+        Compute { process: command.spawn().unwrap(), config }
     }
 
     async fn running(&self, compute: &mut Compute) -> tokio_postgres::Client {
+        self.await_running(compute).await;
+        compute.connect().await
+    }
+
+    async fn status(&self, compute: &Compute) -> Status {
+        let status = self.call(reqwest::Method::GET, &compute.config.listen_http, "status", None);
+        serde_json::from_value(status.await).unwrap()
+    }
+
+    async fn await_running(&self, compute: &mut Compute) {
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             assert_eq!(
@@ -297,12 +333,10 @@ impl Storage {
                 "the compute ended while it was to start"
             );
 
-            let status =
-                self.call(reqwest::Method::GET, &compute.config.listen_http, "status", None).await;
-            let status: Status = serde_json::from_value(status).unwrap();
+            let status = self.status(compute).await;
             if status.state == State::Running {
                 eprintln!("{}: {:?}", status.endpoint_id, status.start);
-                return compute.connect().await;
+                return;
             }
             assert!(tokio::time::Instant::now() < deadline, "{status:?}");
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -12,8 +12,8 @@ use wire::frame::WireError;
 
 use crate::configuration::parameters;
 
-/// A superuser without a password, for compute_ctl's user id alone. It exists only in clusters that
-/// needed it.
+/// A superuser without a password, for compute_ctl's user id alone. It is the first superuser of
+/// every project but the cluster's first, and exists there only if it was needed.
 pub const OWN_ROLE: &str = "varve_compute";
 
 /// Makes that role, in single-user mode: one statement a line. The first fails if the role exists.
@@ -48,6 +48,10 @@ const DATABASES: [&str; 2] = ["postgres", "template1"];
 
 /// Libraries that users attach to every connection do not belong in compute_ctl's.
 const WITHOUT_LIBRARIES: &str = "-c session_preload_libraries= -c local_preload_libraries=";
+
+/// The owner of a database may be no superuser, and can still set its `search_path`. An operator of
+/// that owner's would then run with compute_ctl's rights (hazard H-P85).
+const SAFE_SEARCH_PATH: &str = "-c search_path=pg_catalog,pg_temp";
 
 /// SQLSTATE of a database that does not exist.
 const NO_SUCH_DATABASE: &str = "3D000";
@@ -152,7 +156,7 @@ async fn open_session_in(
     database: &str,
     options: &str,
 ) -> Result<Client, WireError> {
-    let options = format!("{} {options}", socket.options());
+    let options = format!("{} {SAFE_SEARCH_PATH} {options}", socket.options());
     let parameters = [
         ("user", role),
         ("database", database),

@@ -2,9 +2,10 @@
 //! own.
 //!
 //! A cluster's owner may set, rename, lock and drop whatever stock Postgres allows, and the cluster
-//! still starts. This file runs Postgres once, with given settings. Three modules build on that:
+//! still starts. This file runs Postgres once, with given settings. Four modules build on that:
 //! - `own_sql`: work that must be done in single-user mode, before any client connects
 //! - `subscriptions`: the part of that work which makes subscriptions safe
+//! - `passwords`: the part that gives a new branch a password of its own
 //! - `start`: retries until a start works, leaves out the settings that were shown to prevent it,
 //!   and finds a role for compute_ctl
 //!
@@ -14,6 +15,7 @@
 pub mod cron;
 pub mod culprits;
 mod own_sql;
+mod passwords;
 pub mod repair;
 mod start;
 mod subscriptions;

@@ -1,9 +1,11 @@
 //! What a branch inherits may act on its parent (hazard H-P48). Before Postgres starts, jobs of
 //! `pg_cron` are pointed at this Postgres, and foreign servers on this machine are reported.
+//! The passwords that open the parent are replaced, if the configuration asks for that.
 
 use std::sync::Arc;
 
-use types::Oid;
+use anyhow::Context as _;
+use types::{Lsn, Oid};
 use wire::pages::Snapshot;
 use wire::problems::ProblemCode;
 
@@ -14,6 +16,23 @@ use crate::page_client::PageSource;
 
 /// Oid of `pg_foreign_server` (catalog/pg_foreign_server.h).
 const PG_FOREIGN_SERVER: Oid = 1417;
+
+/// Replaces all passwords, if the configuration has a new one, and returns where the WAL of that
+/// work ends. After a failure the branch must not start: its parent's passwords would open it.
+pub async fn replace_passwords(
+    config: &Config,
+    board: &Board,
+    launch: &mut Launch<'_>,
+) -> anyhow::Result<Option<Lsn>> {
+    let Some(password) = &config.new_password else { return Ok(None) };
+    launch
+        .replace_passwords(password)
+        .await
+        .context("the branch does not start, because it cannot get a password of its own")?;
+
+    board.step("passwords");
+    Ok(Some(launch.last_checkpoint_lsn().await?))
+}
 
 /// Keeps the jobs of `pg_cron` on this branch. If that fails, none of them runs.
 pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>) {

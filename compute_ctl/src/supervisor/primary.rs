@@ -257,12 +257,16 @@ async fn accompany(
 /// is committed. The order matters because the control plane reads the note when it sees the
 /// report. A client's commit lies later in the WAL, so a subscription of the branch's own is
 /// mistaken for an inherited one only if this process dies in the same instant.
+///
+/// New passwords must be committed too: after the report, the control plane stops asking for them.
 async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
-    if let Some(detached_at) = started.detached_at {
-        if leader.commit_lsn().wait_for(|lsn| *lsn >= detached_at).await.is_err() {
-            // The proposer has ended, and that ends the compute.
-            return pending().await;
-        }
+    if let Some(end_lsn) = started.detached_at.max(started.passwords_replaced_at)
+        && leader.commit_lsn().wait_for(|lsn| *lsn >= end_lsn).await.is_err()
+    {
+        // The proposer has ended, and that ends the compute.
+        return pending().await;
+    }
+    if started.detached_at.is_some() {
         Notes::of(&compute.config).forget_inherited_subscriptions();
     }
 

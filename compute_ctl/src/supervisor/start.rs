@@ -12,7 +12,7 @@
 //!    the quorum. It gets the pages of the last clean stop on this host (`seal`). Without those, a
 //!    standby hands over its pages in between (`handover`).
 //! 5. *Work before any client connects.* In single-user mode, subscriptions and scheduled jobs are
-//!    made safe (`inherited`), and what was half done is repaired.
+//!    made safe (`inherited`), what was half done is repaired, and a new branch gets its password.
 //! 6. *Postgres.* It starts, without those of the user's settings that would prevent it (`launch`).
 //!
 //! The election comes before this (`primary`). The management API shows how long each part took.
@@ -75,6 +75,8 @@ pub struct Started {
     pub has_kept_slots: bool,
     /// This start has detached inherited subscriptions, with WAL that ends here.
     pub detached_at: Option<Lsn>,
+    /// This start has replaced the passwords, with WAL that ends here.
+    pub passwords_replaced_at: Option<Lsn>,
     /// The size of a WAL segment.
     pub segment_size: u32,
 }
@@ -158,6 +160,7 @@ pub async fn start(
         repair(board, &mut launch, &all_repairs).await;
         board.step("mending");
     }
+    let passwords_replaced_at = inherited::replace_passwords(config, board, &mut launch).await?;
     inherited::secure_jobs(config, board, &mut launch).await;
     if boot.is_first {
         inherited::report_foreign_servers(board, &mut launch, &snapshot, &pages).await;
@@ -183,6 +186,7 @@ pub async fn start(
         since,
         has_kept_slots: !snapshot.slots.is_empty(),
         detached_at,
+        passwords_replaced_at,
         segment_size: boot.segment_size(),
     })
 }

@@ -144,6 +144,9 @@ async fn spawn_compute(
             listen_http: replica.record.listen_http,
             local_dir: replica.record.local_dir,
         }),
+        new_password: None,
+        project: None,
+        limits: compute_ctl::Limits::default(),
         settings: BTreeMap::new(),
     };
 

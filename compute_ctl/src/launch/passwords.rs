@@ -1,0 +1,108 @@
+//! Gives a new branch a password of its own, so that those who use it never hold its parent's.
+//!
+//! # After a crash
+//! The work is one transaction, and can be repeated. The control plane asks for it at every start
+//! until a compute has reported that it is committed.
+
+use anyhow::{bail, ensure};
+
+use super::Launch;
+use crate::config::NewPassword;
+use crate::postgres::single_user::Locked;
+
+/// What Postgres prints if every role has the password that it should have.
+const DONE: &str = "wrong passwords: 0.";
+
+impl Launch<'_> {
+    /// Gives the role of `password` its verifier, and removes the password of every other role.
+    pub async fn replace_passwords(&mut self, password: &NewPassword) -> anyhow::Result<()> {
+        let output = match self.single_user(&[], &sql(password)?).await {
+            Err(error) if error.is::<Locked>() => bail!(
+                "a prepared transaction has changed a role, and could bring a password back: end \
+                 that transaction on the parent, and create the branch again"
+            ),
+            output => output?,
+        };
+        ensure!(output.contains(DONE), "Postgres has not changed the passwords");
+        Ok(())
+    }
+}
+
+/// The statements, one transaction a line.
+///
+/// The first line keeps a failed statement, and so the verifier, out of Postgres's messages. The
+/// lock conflicts with a prepared transaction that has created or altered a role. The name is
+/// compared in hexadecimal digits, since it may hold anything, even the end of a line.
+fn sql(NewPassword { role, verifier }: &NewPassword) -> anyhow::Result<String> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"+/=$:-".contains(&byte);
+    ensure!(
+        verifier.starts_with("SCRAM-SHA-256$") && verifier.bytes().all(is_plain),
+        "new_password.verifier is no SCRAM-SHA-256 verifier"
+    );
+
+    let name: String = role.bytes().map(|byte| format!("{byte:02x}")).collect();
+    let wanted =
+        format!("CASE encode(namesend(rolname), 'hex') WHEN '{name}' THEN '{verifier}' END");
+    let wrong = format!("WHERE rolpassword IS DISTINCT FROM {wanted}");
+    Ok(format!(
+        "SET log_min_error_statement = panic;\n\
+         LOCK pg_authid IN SHARE MODE; UPDATE pg_authid SET rolpassword = {wanted} {wrong};\n\
+         SELECT 'wrong passwords: ' || count(*) || '.' FROM pg_authid {wrong};\n"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use types::PgTimelineId;
+
+    use super::*;
+    use crate::testing::Stock;
+
+    const VERIFIER: &str = "SCRAM-SHA-256$4096:c2FsdA==$c3RvcmVk:c2VydmVy";
+
+    fn password(role: &str, verifier: &str) -> NewPassword {
+        NewPassword { role: role.into(), verifier: verifier.into() }
+    }
+
+    #[test]
+    fn only_a_verifier_is_taken_and_no_error_shows_it() {
+        for verifier in ["hunter2", "SCRAM-SHA-256$hunter2'", "SCRAM-SHA-256$hunter2\n"] {
+            let error = sql(&password("ann", verifier)).unwrap_err();
+            assert!(!format!("{error:#}").contains("hunter2"));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_role_of_any_name_gets_the_password_and_all_others_lose_theirs() {
+        let stock = Stock::prepare(PgTimelineId(1)).await;
+        let mut launch = stock.launch("");
+        let roles = "CREATE ROLE U&\"a'\\000a\"\"\" PASSWORD 'x'\nCREATE ROLE bob PASSWORD 'y'\n";
+        launch.single_user(&[], roles).await.unwrap();
+        let list = "SELECT '<' || coalesce(string_agg(rolname || rolpassword, ''), '') || '>' \
+                    FROM pg_authid\n";
+
+        launch.replace_passwords(&password("a'\n\"", VERIFIER)).await.unwrap();
+        let output = launch.single_user(&[], list).await.unwrap();
+        assert!(output.contains(&format!("<a'\n\"{VERIFIER}>")), "{output}");
+
+        launch.replace_passwords(&password("dropped", VERIFIER)).await.unwrap();
+        assert!(launch.single_user(&[], list).await.unwrap().contains("<>"));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_prepared_role_prevents_it_and_postgres_does_not_print_the_verifier() {
+        let stock = Stock::prepare(PgTimelineId(1)).await;
+        let mut launch = stock.launch("max_prepared_transactions = '1'");
+        let prepare = "BEGIN; CREATE ROLE late PASSWORD 'x'; PREPARE TRANSACTION 'p'\n";
+        launch.single_user(&[], prepare).await.unwrap();
+
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+        tracing::subscriber::set_global_default(subscriber).unwrap();
+        let error = launch.replace_passwords(&password("postgres", VERIFIER)).await.unwrap_err();
+        assert!(error.to_string().contains("prepared transaction"), "{error}");
+
+        let log = std::fs::read_to_string(log.path()).unwrap();
+        assert!(log.contains("lock timeout") && !log.contains(VERIFIER), "{log}");
+    }
+}
