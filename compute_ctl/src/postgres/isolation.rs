@@ -5,10 +5,13 @@
 //!   [`separate`] adds what groups do not: shared memory, mounts and signals.
 //! - Started by another user, everything belongs to that one user. Then a [`Sandbox`] hides the
 //!   cluster's directories. Containers and some distributions forbid this to users.
+//!
+//! `confinement` adds what separates projects.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
 use std::io;
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -24,6 +27,17 @@ struct Ruleset {
     scoped: u64,
 }
 
+/// `struct landlock_net_port_attr`.
+#[repr(C)]
+struct PortRule {
+    allowed_access: u64,
+    port: u64,
+}
+
+/// `LANDLOCK_ACCESS_NET_BIND_TCP`. Linux 6.7 and later.
+const BIND_TCP: u64 = 1;
+/// `LANDLOCK_RULE_NET_PORT`
+const RULE_NET_PORT: libc::c_int = 2;
 /// `LANDLOCK_SCOPE_SIGNAL`: no signals to processes outside. Linux 6.12 and later.
 const SCOPE_SIGNAL: u64 = 1 << 1;
 /// linux/mount.h
@@ -65,6 +79,40 @@ fn restrict_signals() {
             libc::syscall(libc::SYS_landlock_restrict_self, rules, 0);
             libc::close(rules as libc::c_int);
         }
+    }
+}
+
+/// Rules that forbid binding any TCP port but `port`.
+fn port_rules(port: u16) -> io::Result<OwnedFd> {
+    let ruleset = Ruleset { handled_access_fs: 0, handled_access_net: BIND_TCP, scoped: 0 };
+    let rule = PortRule { allowed_access: BIND_TCP, port: port.into() };
+    // SAFETY: structures that outlive the calls, and a descriptor that was just made.
+    unsafe {
+        let size = size_of::<Ruleset>();
+        let made = libc::syscall(libc::SYS_landlock_create_ruleset, &raw const ruleset, size, 0);
+        let rules = OwnedFd::from_raw_fd(check(made)? as libc::c_int);
+        check(libc::syscall(libc::SYS_landlock_add_rule, made, RULE_NET_PORT, &raw const rule, 0))?;
+        Ok(rules)
+    }
+}
+
+/// Whether the kernel has what [`restrict_ports`] needs; if not, why.
+pub fn can_restrict_ports() -> Result<(), String> {
+    port_rules(0).map(drop).map_err(|error| {
+        format!("it needs Linux 6.7 or later, with Landlock switched on ({error})")
+    })
+}
+
+/// Keeps `command` and its descendants from binding any TCP port but `port`. They also gain no
+/// rights from programs that set their user id.
+pub fn restrict_ports(command: &mut Command, port: u16) {
+    // SAFETY: system calls alone, which touch nothing of the parent's.
+    unsafe {
+        command.pre_exec(move || {
+            let rules = port_rules(port)?;
+            check(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_u64, 0_u64, 0_u64, 0_u64))?;
+            check(libc::syscall(libc::SYS_landlock_restrict_self, rules.as_raw_fd(), 0)).map(drop)
+        });
     }
 }
 

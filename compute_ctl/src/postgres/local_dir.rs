@@ -66,7 +66,7 @@ impl LocalDir {
 
         // Postgres may traverse the directory, but sees only its own subdirectories. If it has no
         // group of its own, all users must be allowed to traverse.
-        let has_own_group = owner.usual_gid.is_some();
+        let has_own_group = owner.has_own_group;
         if has_own_group {
             chown(&root, None, Some(owner.gid))?;
         }
@@ -299,7 +299,7 @@ mod tests {
     fn a_compute_cannot_reach_into_another() {
         let owners =
             ["one", "two"].map(|identity| Owner::of_compute("postgres", identity).unwrap());
-        assert!(owners[0].usual_gid.is_some(), "this test needs root, with all group ids");
+        assert!(owners[0].has_own_group, "this test needs root, with all group ids");
         let dir = tempfile::Builder::new()
             .permissions(fs::Permissions::from_mode(0o755))
             .tempdir()
@@ -367,7 +367,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("local");
         let own = fs::metadata("/proc/self").unwrap();
-        let owner = Owner { uid: own.uid(), gid: own.gid(), usual_gid: None, is_other_user: false };
+        let owner = Owner::plain(own.uid(), own.gid(), false);
         let local = LocalDir::prepare(&root, owner).unwrap();
         fs::write(local.data().join("stale"), "x").unwrap();
 

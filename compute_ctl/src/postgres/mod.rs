@@ -2,6 +2,7 @@
 //! which it runs, its processes, its directory and its logs. Its catalogs can be read here without
 //! a running server.
 
+pub mod confinement;
 pub mod isolation;
 pub mod local_dir;
 pub mod owner;
@@ -11,4 +12,6 @@ pub mod postmaster;
 pub mod program;
 pub mod sessions;
 pub mod single_user;
+mod trusted_extensions;
 pub mod version;
+mod view;

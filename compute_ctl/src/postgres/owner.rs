@@ -1,11 +1,13 @@
 //! The user that runs Postgres, and what this process does in that user's directories.
 //!
 //! Started by root, all computes of a machine run Postgres as the same user, each in a group of its
-//! own. Started by another user, Postgres runs as that user.
+//! own. Further projects have users of their own (`confinement`). Started by another user, Postgres
+//! runs as that user.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::Write as _;
+use std::ops::Range;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -23,18 +25,86 @@ pub struct Owner {
     /// Group id. A compute that root started has one of its own, which separates it from the
     /// others.
     pub gid: u32,
+    /// Whether no other compute has `gid`.
+    pub has_own_group: bool,
     /// The user's group in `/etc/passwd`, if `gid` is another one.
     pub usual_gid: Option<u32>,
     /// Whether this is another user than the one that runs this process: only root can start
     /// processes as others.
     pub is_other_user: bool,
+    /// What isolates its processes from other projects.
+    pub measures: Measures,
+}
+
+/// One way to isolate a project's Postgres, or to let it work without a superuser.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Measure {
+    /// It has its own `/tmp` and `/var/tmp`.
+    PrivateTmp,
+    /// It runs under its project's user id.
+    OwnUser,
+    /// It sees only its own processes.
+    PrivateProcesses,
+    /// It can bind only its own TCP port.
+    OwnPortOnly,
+    /// The extensions on its project's list are trusted.
+    ListedExtensions,
+}
+
+impl Measure {
+    /// All of them.
+    pub const ALL: [Measure; 5] = [
+        Measure::PrivateTmp,
+        Measure::OwnUser,
+        Measure::PrivateProcesses,
+        Measure::OwnPortOnly,
+        Measure::ListedExtensions,
+    ];
+}
+
+/// A set of measures.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Measures([bool; Measure::ALL.len()]);
+
+impl Measures {
+    /// Adds `measure`.
+    pub fn insert(&mut self, measure: Measure) {
+        self.0[measure as usize] = true;
+    }
+
+    /// Whether `measure` is in the set.
+    pub fn contains(self, measure: Measure) -> bool {
+        self.0[measure as usize]
+    }
 }
 
 /// First of the group ids that are given to individual computes. No distribution, container or
 /// directory service assigns this range of 28 bits by default.
 const OWN_GIDS: u32 = 0x7000_0000;
+/// The user ids of projects, in the same range. It ends where systemd's for foreign users begins.
+const PROJECT_UIDS: Range<u32> = 0x7000_0000..0x7ffe_0000;
 
 impl Owner {
+    /// A user with its usual group, and no further isolation.
+    pub fn plain(uid: u32, gid: u32, is_other_user: bool) -> Owner {
+        let measures = Measures::default();
+        Owner { uid, gid, has_own_group: false, usual_gid: None, is_other_user, measures }
+    }
+
+    /// Gives a compute's owner the user id of the project with this `number`, and takes it out of
+    /// the usual user's group. The error says why that is impossible.
+    pub fn of_project(self, number: u32) -> Result<Owner, String> {
+        let uid = PROJECT_UIDS.start.saturating_add(number);
+        if !PROJECT_UIDS.contains(&uid) {
+            return Err(format!("the project's number {number} is too large"));
+        }
+        let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+        if !self.has_own_group || !is_mapped(&uid_map, uid) {
+            return Err("this container has no user ids to spare".into());
+        }
+        Ok(Owner { uid, usual_gid: None, ..self })
+    }
+
     /// The user of one compute: `name` if this process is root's, in a group that is derived from
     /// the compute's `identity`, else this process's user.
     ///
@@ -59,19 +129,14 @@ impl Owner {
             return Ok(owner);
         }
 
-        Ok(Owner { gid, usual_gid: Some(owner.gid), ..owner })
+        Ok(Owner { gid, has_own_group: true, usual_gid: Some(owner.gid), ..owner })
     }
 
     /// The user `name` with its usual group if this process is root's, else this process's user.
     pub fn find(name: &str) -> anyhow::Result<Owner> {
         let own = fs::metadata("/proc/self")?;
         if own.uid() != 0 {
-            return Ok(Owner {
-                uid: own.uid(),
-                gid: own.gid(),
-                usual_gid: None,
-                is_other_user: false,
-            });
+            return Ok(Owner::plain(own.uid(), own.gid(), false));
         }
 
         let user = nix::unistd::User::from_name(name)
@@ -80,7 +145,7 @@ impl Owner {
             Some((0, _)) => {
                 bail!("postgres_user = '{name}' is root, and Postgres refuses to run as root")
             }
-            Some((uid, gid)) => Ok(Owner { uid, gid, usual_gid: None, is_other_user: true }),
+            Some((uid, gid)) => Ok(Owner::plain(uid, gid, true)),
             None => bail!(
                 "Postgres does not run as root, and there is no user '{name}': make one, or set \
                  postgres_user"
@@ -90,15 +155,15 @@ impl Owner {
 
     /// Makes `command` run as this user.
     pub fn apply_to(self, command: &mut Command) {
-        let Owner { uid, gid, .. } = self;
+        let Owner { uid, gid, usual_gid, .. } = self;
         if !self.is_other_user {
             return;
         }
-        let Some(usual_gid) = self.usual_gid else {
+        if !self.has_own_group && self.measures == Measures::default() {
             // Also leaves root's other groups (std clears them when the user changes).
             command.uid(uid).gid(gid);
             return;
-        };
+        }
 
         let check = |result: libc::c_int| {
             if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
@@ -107,7 +172,8 @@ impl Owner {
         unsafe {
             command.pre_exec(move || {
                 isolation::separate();
-                check(libc::setgroups(1, &usual_gid))?;
+                let groups = usual_gid.as_slice();
+                check(libc::setgroups(groups.len(), groups.as_ptr()))?;
                 check(libc::setgid(gid))?;
                 check(libc::setuid(uid))
             });
@@ -138,13 +204,13 @@ impl Owner {
     }
 }
 
-/// Whether a user namespace has this id, by its `gid_map`: lines of first id inside, first id
-/// outside, count.
-fn is_mapped(gid_map: &str, gid: u32) -> bool {
-    gid_map.lines().any(|line| {
+/// Whether a user namespace has this id, by its `uid_map` or `gid_map`: lines of first id inside,
+/// first id outside, count.
+fn is_mapped(map: &str, id: u32) -> bool {
+    map.lines().any(|line| {
         let numbers: Vec<u64> =
             line.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        matches!(numbers[..], [first, _, count] if (first..first + count).contains(&u64::from(gid)))
+        matches!(numbers[..], [first, _, count] if (first..first + count).contains(&u64::from(id)))
     })
 }
 
@@ -175,6 +241,12 @@ mod tests {
         let owners =
             ["one", "one", "two"].map(|identity| Owner::of_compute("postgres", identity).unwrap());
         assert_eq!(owners[0], owners[1]);
-        assert_eq!(owners[0].gid != owners[2].gid, owners[0].usual_gid.is_some());
+        assert_eq!(owners[0].gid != owners[2].gid, owners[0].has_own_group);
+    }
+
+    #[test]
+    fn no_number_of_a_project_leads_to_another_users_id() {
+        let owner = Owner { has_own_group: true, ..Owner::plain(100, OWN_GIDS, true) };
+        assert!(owner.of_project(0x0ffe_0000).is_err() && owner.of_project(u32::MAX).is_err());
     }
 }

@@ -45,9 +45,9 @@ pub fn directory(local_dir: &Path) -> PathBuf {
 /// Makes the directory if it is missing, and opens it to `owner` alone.
 fn make_directory(directory: &Path, owner: Owner) -> io::Result<()> {
     fs::create_dir_all(directory)?;
-    // All computes that root starts have the same user: only their group tells them apart (hazard
+    // The computes of a project have the same user: only their group tells them apart (hazard
     // H-D14).
-    let has_own_group = owner.usual_gid.is_some();
+    let has_own_group = owner.has_own_group;
     if owner.is_other_user {
         chown(directory, Some(if has_own_group { 0 } else { owner.uid }), Some(owner.gid))?;
     }
@@ -302,7 +302,7 @@ mod tests {
     /// Logs beside a data directory that has the link to them.
     fn logs_in(dir: &Path) -> Logs {
         let local_dir = dir.canonicalize().unwrap().join("local");
-        let owner = Owner { uid: 0, gid: 0, usual_gid: None, is_other_user: false };
+        let owner = Owner::plain(0, 0, false);
         let logs = Logs::prepare(directory(&local_dir), local_dir.join("data"), owner).unwrap();
         fs::create_dir_all(&logs.data).unwrap();
         std::os::unix::fs::symlink(&logs.directory, logs.data.join("log")).unwrap();

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::Config;
+use crate::postgres::confinement::{Confinement, needs_namespace};
 use crate::postgres::isolation::Sandbox;
 use crate::postgres::owner::Owner;
 use crate::postgres::{postgres_log, postmaster};
@@ -19,15 +20,18 @@ pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
         .env("LC_ALL", "C")
         .current_dir("/");
 
-    owner.apply_to(&mut command);
     if !owner.is_other_user {
         name_user(&mut command);
     }
-    if !owner.is_other_user && !config.hidden.is_empty() {
+    if !owner.is_other_user && (!config.hidden.is_empty() || needs_namespace(owner)) {
         // `can_hide` has tried the sandbox. If it fails now, Postgres does not start, because a
         // Postgres that sees the cluster's keys is no acceptable fallback.
         sandbox(config)?.confine(&mut command);
     }
+    if let Some(confinement) = Confinement::of(config)? {
+        confinement.apply_to(&mut command, owner)?;
+    }
+    owner.apply_to(&mut command);
 
     if let Ok(root) = config.local_dir.canonicalize() {
         postmaster::mark(&mut command, &root.join("postgres.pid"));

@@ -62,6 +62,17 @@ fn code(error: tokio_postgres::Error) -> SqlState {
     error.code().unwrap_or_else(|| panic!("{error:?}")).clone()
 }
 
+/// What a program prints that Postgres starts.
+async fn shell(admin: &Client, script: &str) -> String {
+    let copy = format!(
+        "CREATE TEMP TABLE IF NOT EXISTS printed (line text); DELETE FROM printed;
+         COPY printed FROM PROGRAM $script${script}$script$"
+    );
+    admin.batch_execute(&copy).await.unwrap();
+    let lines = "SELECT coalesce(string_agg(line, ' '), '') FROM printed";
+    admin.query_one(lines, &[]).await.unwrap().get(0)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_password_replaces_all_others_and_survives_a_crash() {
     let storage = project_storage().await;
@@ -97,5 +108,56 @@ async fn compute_ctl_runs_no_code_of_the_databases_owner() {
     admin.batch_execute(slot).await.unwrap();
 
     assert_eq!(number(&owner, "SELECT nextval('calls')").await, 1);
+    compute.stop(&storage).await;
+}
+
+/// H-V1. The cluster's folder lies in `/tmp`, unless `TMPDIR` says otherwise.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_project_has_its_own_user_temporary_files_processes_and_port() {
+    let storage = project_storage().await;
+    let compute = start(&storage, project_config(&storage, 1)).await;
+    let admin = session(&compute, ADMIN).await;
+
+    let user = shell(&admin, "id -u; id -un; id -G | wc -w").await;
+    assert_eq!(user, format!("{} varve-project-7 1", 0x7000_0007), "this test needs root");
+
+    for directory in ["/tmp", "/var/tmp"] {
+        let hosts = tempfile::NamedTempFile::new_in(directory).unwrap();
+        let (path, own) = (hosts.path().display(), hosts.path().with_added_extension("own"));
+        let script = format!("test -e {path} || echo unseen >{0}; cat {0}", own.display());
+        assert_eq!(shell(&admin, &script).await, "unseen");
+        assert!(!own.exists());
+    }
+
+    let script = format!("ls -d /proc/{} /proc/$PPID | wc -l", std::process::id());
+    assert_eq!(shell(&admin, &script).await, "1", "it sees its backend, and not this test");
+
+    let listen = "perl -MIO::Socket::INET -e 'print IO::Socket::INET->new(LocalAddr => $ARGV[0], \
+                  Listen => 1) ? q(bound) : $!'";
+    let outcome = shell(&admin, &format!("{listen} {}", free_address())).await;
+    if has_landlock_for_ports() {
+        assert_eq!(outcome, "Permission denied");
+    } else {
+        eprintln!("NOT TESTED: this kernel has no Landlock for ports");
+    }
+    compute.stop(&storage).await;
+}
+
+fn has_landlock_for_ports() -> bool {
+    // SAFETY: with this flag the call only returns the version of Landlock.
+    unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0_usize, 0_usize, 1) >= 4 }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_owner_creates_the_listed_extensions_and_no_others() {
+    let storage = project_storage().await;
+    let extensions = ["pg_buffercache", "not_installed"].map(str::to_owned).into();
+    let project = Some(Project { number: 7, extensions });
+    let compute = start(&storage, Config { project, ..project_config(&storage, 1) }).await;
+
+    let owner = session(&compute, "owner").await;
+    owner.batch_execute("CREATE EXTENSION pg_buffercache").await.unwrap();
+    let refusal = owner.batch_execute("CREATE EXTENSION pageinspect").await.unwrap_err();
+    assert_eq!(code(refusal), SqlState::INSUFFICIENT_PRIVILEGE);
     compute.stop(&storage).await;
 }
