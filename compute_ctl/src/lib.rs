@@ -39,6 +39,7 @@ pub use endpoint::notes::Notes;
 /// Whether computes can fetch pages when they need them.
 pub use files::fuse::{available as fuse_available, try_mount as try_fuse_mount};
 pub use files::seal::{LOGGED as SEALED_PAGES, UNLOGGED as SEALED_UNLOGGED_TABLES};
+pub use postgres::abilities::{HostAbilities, host_abilities};
 pub use postgres::local_dir::{clean_up_after, unmount_below};
 pub use postgres::postgres_log::DIRECTORY as LOG_DIRECTORY;
 pub use postgres::program::{check_isolation, name_user};

@@ -109,6 +109,7 @@ impl Storage {
             "prev_record_lsn": at["prev_record_lsn"],
             "system_id": self.imported["system_id"],
             "wal_segment_size": self.imported["wal_segment_size"],
+            "postgres_version": compute_ctl::check_postgres(&self.postgres_dir).unwrap().major,
             "pg_timeline_id": pg_timeline,
             "configuration": { "generation": 1, "members": members },
         });
@@ -307,11 +308,16 @@ impl Storage {
     }
 
     fn spawn(&self, config: Config) -> Compute {
+        Compute { process: self.command(&config).spawn().unwrap(), config }
+    }
+
+    fn command(&self, config: &Config) -> Command {
         let file = self.path(&format!("{}.json", config.endpoint_id));
-        fs::write(&file, serde_json::to_string(&config).unwrap()).unwrap();
-        let mut command = Command::new(std::env::current_exe().unwrap());
+        fs::write(&file, serde_json::to_string(config).unwrap()).unwrap();
+        // Another user may be unable to reach this program by its path.
+        let mut command = Command::new("/proc/self/exe");
         command.args(["--exact", "compute_process", "--nocapture"]).env(CHILD, &file);
-        Compute { process: command.spawn().unwrap(), config }
+        command
     }
 
     async fn running(&self, compute: &mut Compute) -> tokio_postgres::Client {
@@ -405,6 +411,9 @@ impl Drop for Compute {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
+        if std::thread::panicking() {
+            let _ = compute_ctl::clean_up_after(&self.config.local_dir);
+        }
     }
 }
 

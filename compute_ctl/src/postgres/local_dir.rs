@@ -4,6 +4,7 @@
 //! ```text
 //! LOCAL_DIR/varve-compute   marks this as a compute's directory, where everything may be deleted
 //! LOCAL_DIR/postgres.pid    the postmaster, so that the next start can make sure that it is gone
+//! LOCAL_DIR/cgroups         where its cgroup is, if it has one
 //! LOCAL_DIR/data/           PGDATA: a FUSE mount, or plain files
 //! LOCAL_DIR/wal/            pg_wal, on plain disk
 //! LOCAL_DIR/tmp/            Postgres's temporary files, on plain disk
@@ -29,6 +30,7 @@ use rustix::mount::{UnmountFlags, unmount};
 use wire::client::Address;
 use wire::problems::Problems;
 
+use crate::postgres::cgroup;
 use crate::postgres::owner::Owner;
 use crate::postgres::postgres_log::{self, Logs};
 use crate::postgres::postmaster::{self, Postmaster};
@@ -184,12 +186,14 @@ fn missing_part(root: &Path, port: u16) -> Option<PathBuf> {
         .find(|path| matches!(path.try_exists(), Ok(false)))
 }
 
-/// Kills the processes and removes the mounts that a dead compute left in its directory `root`.
+/// Removes the processes, the cgroup and the mounts that a dead compute left. `root` is its
+/// directory.
 pub fn clean_up_after(root: &Path) -> anyhow::Result<()> {
     // The directory may be gone while its processes still run.
     let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
     postmaster::kill_left_over(&root.join("postgres.pid"))
         .context("an earlier compute's Postgres still runs")?;
+    cgroup::remove(&root);
     unmount_below(&root)
 }
 

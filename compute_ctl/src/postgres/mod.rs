@@ -2,6 +2,8 @@
 //! which it runs, its processes, its directory and its logs. Its catalogs can be read here without
 //! a running server.
 
+pub mod abilities;
+pub mod cgroup;
 pub mod confinement;
 pub mod isolation;
 pub mod local_dir;

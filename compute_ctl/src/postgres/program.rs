@@ -9,7 +9,7 @@ use crate::Config;
 use crate::postgres::confinement::{Confinement, needs_namespace};
 use crate::postgres::isolation::Sandbox;
 use crate::postgres::owner::Owner;
-use crate::postgres::{postgres_log, postmaster};
+use crate::postgres::{cgroup, postgres_log, postmaster};
 
 /// `postgres`, run by `owner`, with nothing of this process's environment.
 pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
@@ -20,6 +20,9 @@ pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
         .env("LC_ALL", "C")
         .current_dir("/");
 
+    if cgroup::is_wanted(config) {
+        cgroup::join(&mut command, &config.local_dir)?;
+    }
     if !owner.is_other_user {
         name_user(&mut command);
     }
@@ -88,7 +91,13 @@ fn sandbox(config: &Config) -> io::Result<Sandbox> {
     std::fs::create_dir_all(&config.local_dir)?;
     let logs = postgres_log::directory(&config.local_dir.canonicalize()?);
     std::fs::create_dir_all(&logs)?;
-    Sandbox::new(&[&config.local_dir, &logs], &config.hidden)
+
+    // The cgroup's files belong to this user too, so a program could raise its own limits.
+    let mut hidden = config.hidden.clone();
+    if cgroup::is_wanted(config) && Path::new(cgroup::MOUNTS).is_dir() {
+        hidden.push(cgroup::MOUNTS.into());
+    }
+    Sandbox::new(&[&config.local_dir, &logs], &hidden)
 }
 
 /// Which directories can be hidden from a Postgres that runs as this process's user: all that the
@@ -121,7 +130,7 @@ pub fn check_isolation(directory: &Path, postgres_dir: &Path) -> Result<(), Stri
 }
 
 /// A harmless command that shows whether `postgres` can be run at all.
-fn version(postgres_dir: &Path) -> Command {
+pub fn version(postgres_dir: &Path) -> Command {
     let mut command = Command::new(postgres_dir.join("bin/postgres"));
     command.arg("--version").current_dir("/");
     command

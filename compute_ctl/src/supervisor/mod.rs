@@ -17,6 +17,7 @@ mod extensions;
 pub mod http;
 mod inherited;
 mod lease;
+mod limits;
 mod outcome;
 mod primary;
 mod replica;
@@ -42,7 +43,7 @@ use crate::files::handover;
 use crate::postgres::confinement::Confinement;
 use crate::postgres::owner::Owner;
 use crate::postgres::version::check_postgres;
-use crate::postgres::{local_dir, program};
+use crate::postgres::{cgroup, local_dir, program};
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 
@@ -83,6 +84,10 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         primary::note_early_crash(&compute, &outcome).await;
     }
     compute.end().await;
+    if cgroup::is_wanted(&compute.config) {
+        let local_dir = compute.config.local_dir.clone();
+        let _ = spawn_blocking(move || cgroup::remove(&local_dir)).await;
+    }
     if outcome.is_ok() {
         let local_dir = compute.config.local_dir.clone();
         let _ = spawn_blocking(move || local_dir::free_space(&local_dir)).await;

@@ -22,7 +22,7 @@ use super::compute::Compute;
 use super::outcome::Fenced;
 use super::start::{Started, start};
 use super::unlogged::{self, note_unclean_stop};
-use super::{disk_guard, lease, report, working_set};
+use super::{disk_guard, lease, limits, report, working_set};
 use crate::Config;
 use crate::configuration::locale;
 use crate::endpoint::notes::Notes;
@@ -63,6 +63,7 @@ pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
     compute.board.follow(leader.term(), leader.commit_lsn());
     compute.board.update(|status| status.base_lsn = leader.start_lsn());
     compute.board.step("election");
+    limits::create_cgroup(compute);
 
     tokio::select! {
         outcome = serve(compute, &leader, local) => outcome,

@@ -28,7 +28,7 @@ use wire::nodes::Nodes;
 
 use super::compute::Compute;
 use super::start::auto_conf;
-use super::{disk_guard, lease, report, working_set};
+use super::{disk_guard, lease, limits, report, working_set};
 use crate::Config;
 use crate::configuration::access::{self, Socket};
 use crate::configuration::parameters::{Requirements, Settings};
@@ -65,6 +65,7 @@ pub async fn live(
     loop {
         let root = compute.config.local_dir.clone();
         let local = spawn_blocking(move || LocalDir::prepare(&root, owner)).await??;
+        limits::create_cgroup(compute);
         let Some(reason) = follow(compute, &local, &mut requests).await? else { return Ok(()) };
 
         tracing::warn!("this replica is restarting: {reason}");

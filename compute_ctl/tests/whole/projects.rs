@@ -1,6 +1,6 @@
 //! Computes of further projects: their passwords, their isolation and their limits.
 
-use compute_ctl::{NewPassword, OWN_ROLE, Project};
+use compute_ctl::{Limits, NewPassword, OWN_ROLE, Project};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
@@ -105,7 +105,7 @@ async fn compute_ctl_runs_no_code_of_the_databases_owner() {
         ALTER DATABASE postgres SET search_path = public, pg_catalog";
     owner.batch_execute(operator).await.unwrap();
     let slot = "SELECT pg_create_logical_replication_slot('s', 'pgoutput')";
-    admin.batch_execute(slot).await.unwrap();
+    admin.batch_execute(slot).await.expect("this test needs PostgreSQL 17 or later");
 
     assert_eq!(number(&owner, "SELECT nextval('calls')").await, 1);
     compute.stop(&storage).await;
@@ -121,26 +121,34 @@ async fn a_project_has_its_own_user_temporary_files_processes_and_port() {
     let user = shell(&admin, "id -u; id -un; id -G | wc -w").await;
     assert_eq!(user, format!("{} varve-project-7 1", 0x7000_0007), "this test needs root");
 
-    for directory in ["/tmp", "/var/tmp"] {
-        let hosts = tempfile::NamedTempFile::new_in(directory).unwrap();
-        let (path, own) = (hosts.path().display(), hosts.path().with_added_extension("own"));
-        let script = format!("test -e {path} || echo unseen >{0}; cat {0}", own.display());
-        assert_eq!(shell(&admin, &script).await, "unseen");
-        assert!(!own.exists());
-    }
+    check_temporary_directories(&admin).await;
+    check_ports(&admin).await;
 
     let script = format!("ls -d /proc/{} /proc/$PPID | wc -l", std::process::id());
     assert_eq!(shell(&admin, &script).await, "1", "it sees its backend, and not this test");
 
+    compute.stop(&storage).await;
+}
+
+async fn check_temporary_directories(admin: &Client) {
+    for directory in ["/tmp", "/var/tmp", "/dev/shm"] {
+        let hosts = tempfile::NamedTempFile::new_in(directory).unwrap();
+        let (path, own) = (hosts.path().display(), hosts.path().with_added_extension("own"));
+        let script = format!("test -e {path} || echo unseen >{0}; cat {0}", own.display());
+        assert_eq!(shell(admin, &script).await, "unseen");
+        assert!(!own.exists());
+    }
+}
+
+async fn check_ports(admin: &Client) {
     let listen = "perl -MIO::Socket::INET -e 'print IO::Socket::INET->new(LocalAddr => $ARGV[0], \
                   Listen => 1) ? q(bound) : $!'";
-    let outcome = shell(&admin, &format!("{listen} {}", free_address())).await;
+    let outcome = shell(admin, &format!("{listen} {}", free_address())).await;
     if has_landlock_for_ports() {
         assert_eq!(outcome, "Permission denied");
     } else {
         eprintln!("NOT TESTED: this kernel has no Landlock for ports");
     }
-    compute.stop(&storage).await;
 }
 
 fn has_landlock_for_ports() -> bool {
@@ -160,4 +168,62 @@ async fn the_owner_creates_the_listed_extensions_and_no_others() {
     let refusal = owner.batch_execute("CREATE EXTENSION pageinspect").await.unwrap_err();
     assert_eq!(code(refusal), SqlState::INSUFFICIENT_PRIVILEGE);
     compute.stop(&storage).await;
+}
+
+async fn start_limited(storage: &Storage, generation: u32, limits: Limits) -> Compute {
+    start(storage, Config { limits, ..project_config(storage, generation) }).await
+}
+
+/// Returns once the compute has the problem `code`, or has it no more.
+async fn await_problem(storage: &Storage, compute: &Compute, code: &str, is_wanted: bool) {
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    loop {
+        let problems = storage.status(compute).await.problems;
+        if problems.iter().any(|problem| problem.code == code) == is_wanted {
+            return;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "{code}: {problems:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// The directories of the compute's cgroup that exist, as long as its list does.
+fn cgroups(config: &Config) -> Vec<PathBuf> {
+    let list = fs::read_to_string(config.local_dir.join("cgroups")).unwrap();
+    list.lines().map(PathBuf::from).filter(|path| path.exists()).collect()
+}
+
+/// H-V10. A host that gives no cgroups must say so instead.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cgroup_holds_postgres_alone_and_does_not_outlive_it() {
+    let storage = project_storage().await;
+    let host = compute_ctl::host_abilities(storage.dir.path(), &storage.postgres_dir, "postgres");
+    let limits =
+        Limits { memory_bytes: Some(256 << 20), cpu_millicores: Some(900), ..Limits::default() };
+    let compute = start_limited(&storage, 1, limits).await;
+    if let Err(reason) = host.unwrap().cgroup_version {
+        eprintln!("NOT TESTED: this host gives no cgroups: {reason}");
+        await_problem(&storage, &compute, "limit-not-enforced", true).await;
+        return compute.stop(&storage).await;
+    }
+    assert_eq!(storage.status(&compute).await.problems, []);
+
+    let admin = session(&compute, ADMIN).await;
+    let backend = number(&admin, "SELECT pg_backend_pid()::bigint").await.to_string();
+    let config = compute.config.clone();
+    for directory in cgroups(&config) {
+        let members = fs::read_to_string(directory.join("cgroup.procs")).unwrap();
+        assert!(members.lines().any(|pid| pid == backend));
+        assert!(members.lines().all(|pid| pid != compute.process.id().to_string()));
+    }
+    let hog = "head -c 1G /dev/zero | tail -n 1 >/dev/null; echo $?";
+    assert_eq!(shell(&admin, hog).await, "137", "the kernel kills what exceeds the limit");
+
+    compute.crash().await;
+    assert!(!cgroups(&config).is_empty());
+    compute_ctl::clean_up_after(&config.local_dir).unwrap();
+    assert!(cgroups(&config).is_empty());
+
+    start_limited(&storage, 2, limits).await.stop(&storage).await;
+    assert!(cgroups(&config).is_empty());
 }

@@ -226,6 +226,9 @@ problem_codes! {
         SettingLeftOut = "setting-left-out":
             "Postgres runs without a setting",
             "[correct it](configure.md#settings-that-cannot-work)";
+        LimitNotEnforced = "limit-not-enforced":
+            "an endpoint runs without one of its limits, because its host cannot enforce it",
+            "fix the cause that the message names and restart the endpoint, or remove the limit";
         LocaleMissing = "locale-missing":
             "the machine lacks the cluster's [locale](postgres-versions.md#locale), so no client \
              can connect",
