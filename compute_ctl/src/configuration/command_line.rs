@@ -8,7 +8,7 @@
 use types::Major;
 
 use crate::configuration::parameters::{
-    self, BACKENDS_MAX, Handling, Instance, Requirements, Run, Settings, parse_count,
+    self, BACKENDS_MAX, Handling, Instance, OWN_SESSIONS, Requirements, Run, Settings, parse_count,
 };
 use crate::configuration::settings::parse_wal_level;
 
@@ -52,12 +52,33 @@ pub fn command_line(
     requirements: Requirements,
     instance: &Instance,
 ) -> Vec<String> {
-    let run = Run { user: effective, has: requirements, instance };
+    let limited = connection_settings(requirements, instance);
+    let mut user = effective.clone();
+    user.extend(limited.clone());
+
+    let run = Run { user: &user, has: requirements, instance };
     let values = parameters::of(instance.major).filter_map(|parameter| {
         let value = value(parameter.name, parameter.handling, &run)?;
         Some(format!("{}={value}", parameter.name))
     });
-    values.collect()
+    values.chain(limited.iter().map(|(name, value)| format!("{name}={value}"))).collect()
+}
+
+/// The settings that enforce the limit on connections, if there is one. A replica needs as many
+/// connections as its primary has, and reserves those that exceed its limit.
+fn connection_settings(requirements: Requirements, instance: &Instance) -> Settings {
+    let Some(clients) = instance.connections else { return Settings::new() };
+    // Postgres does not start unless one connection is unreserved.
+    let clients = clients.clamp(1, BACKENDS_MAX);
+    let of_primary = u32::try_from(requirements.primary.max_connections).unwrap_or_default();
+    let all = (clients + OWN_SESSIONS).max(of_primary);
+
+    let mut values =
+        vec![("max_connections", all), ("superuser_reserved_connections", all - clients)];
+    if instance.major >= Major::V16 {
+        values.push(("reserved_connections", 0));
+    }
+    values.into_iter().map(|(name, value)| (name.to_owned(), value.to_string())).collect()
 }
 
 /// A setting's value on the command line; `None` if Postgres takes it from the user's files.
@@ -98,15 +119,35 @@ mod tests {
     }
 
     fn line_of(major: Major, user: &[(&str, &str)], requirements: Requirements) -> Vec<String> {
-        let instance = Instance {
+        command_line(&settings(user), requirements, &instance(major))
+    }
+
+    fn instance(major: Major) -> Instance {
+        Instance {
             major,
             data_directory: "/x/data".into(),
             listen_addresses: "127.0.0.1".into(),
             port: 5432,
             socket_directory: "../run".into(),
             standby_name: "varve_1".into(),
+            connections: None,
+        }
+    }
+
+    #[test]
+    fn a_limit_on_connections_outranks_the_user_and_holds_on_a_replica() {
+        let instance = Instance { connections: Some(10), ..instance(Major::V15) };
+        let with = |max_connections| {
+            let primary = control::Settings { max_connections, ..Default::default() };
+            let requirements = Requirements { primary, ..Requirements::default() };
+            let mut line =
+                command_line(&settings(&[("max_connections", "900")]), requirements, &instance);
+            line.retain(|setting| setting.contains("connections"));
+            line
         };
-        command_line(&settings(user), requirements, &instance)
+
+        assert_eq!(with(0), ["max_connections=15", "superuser_reserved_connections=5"]);
+        assert_eq!(with(100), ["max_connections=100", "superuser_reserved_connections=90"]);
     }
 
     #[test]

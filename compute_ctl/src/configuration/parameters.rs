@@ -26,6 +26,10 @@ pub const BACKENDS_MAX: u32 = 0x3_ffff;
 /// walsender is reserved for superusers, and without a free one every commit waits for ever.
 const OWN_WAL_SENDERS: u32 = 3;
 
+/// Sessions that are added to a limit on connections, and reserved for superusers. compute_ctl may
+/// at once guard a slot, list extensions in two databases, forget differences and check the locale.
+pub const OWN_SESSIONS: u32 = 5;
+
 /// One setting of Postgres, with the majors that have it. The other majors would refuse to start
 /// with the unknown name.
 pub struct Parameter {
@@ -80,6 +84,9 @@ pub struct Instance {
     /// Name of the only synchronous standby, the proposer. It is random for each start, so that no
     /// other standby can use it.
     pub standby_name: String,
+    /// The limit on connections of roles that are no superusers. It replaces the user's
+    /// `max_connections`.
+    pub connections: Option<u32>,
 }
 
 /// What Postgres must have room for. With less it would refuse to start (hazard H-P5), and a

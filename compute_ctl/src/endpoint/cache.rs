@@ -16,6 +16,8 @@ pub struct Cache {
     began: Instant,
     /// What the node has given it.
     share: AtomicU64,
+    /// No share is larger than this.
+    share_max: u64,
     /// What it may take now: see [`Cache::update_limit`].
     limit: AtomicU64,
     bytes: AtomicU64,
@@ -32,9 +34,17 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// An empty cache with this share.
+    /// An empty cache with this share, and no bound on later ones.
+    #[cfg(test)]
     pub fn new(share: u64) -> Cache {
+        Cache::bounded(share, u64::MAX)
+    }
+
+    /// An empty cache with this share. No share counts for more than `share_max`.
+    pub fn bounded(share: u64, share_max: u64) -> Cache {
+        let share = share.min(share_max);
         Cache {
+            share_max,
             began: Instant::now(),
             share: AtomicU64::new(share),
             limit: AtomicU64::new(share),
@@ -61,6 +71,7 @@ impl Cache {
 
     /// Takes a new share.
     pub fn set_share(&self, bytes: u64) {
+        let bytes = bytes.min(self.share_max);
         if self.share.swap(bytes, Relaxed) != bytes {
             self.needs_room.notify_one();
         }

@@ -59,6 +59,8 @@ impl Board {
             problems: Vec::new(),
         };
 
+        // The other half is for temporary files, and for pages that cannot be evicted.
+        let share_max = config.limits.local_disk_bytes.map_or(u64::MAX, |bytes| bytes / 2);
         Board {
             status: watch::Sender::new(status),
             proposer: Mutex::new(None),
@@ -66,7 +68,7 @@ impl Board {
             has_connected: watch::Sender::new(false),
             last_step: Mutex::new(Instant::now()),
             problems: Problems::default(),
-            cache: Arc::new(Cache::new(config.cache_bytes.unwrap_or(u64::MAX))),
+            cache: Arc::new(Cache::bounded(config.cache_bytes.unwrap_or(u64::MAX), share_max)),
             backpressure: Arc::default(),
         }
     }

@@ -117,6 +117,9 @@ impl<'a> Launch<'a> {
     ) -> anyhow::Result<Launch<'a>> {
         let major = control.major;
         let (listen_addresses, port) = split_address(&config.listen_pg)?;
+        // On a replica compute_ctl keeps one session open, and Postgres counts that too.
+        let connections =
+            config.limits.connections.map(|clients| clients.saturating_add(config.replica.into()));
         let instance = Instance {
             major,
             data_directory: local.data(),
@@ -124,6 +127,7 @@ impl<'a> Launch<'a> {
             port,
             socket_directory: "../run".into(),
             standby_name: standby_name.into(),
+            connections,
         };
 
         let altered = settings::parse_auto_conf(&String::from_utf8_lossy(&auto_conf));

@@ -74,6 +74,7 @@ impl Trials {
             port: 5432,
             socket_directory: ".".into(),
             standby_name: "none".into(),
+            connections: config.limits.connections,
         };
         Ok(Trials { config: config.clone(), owner, directory, log, instance, requirements })
     }

@@ -1,4 +1,4 @@
-//! A cgroup for one Postgres, which limits its memory, processor time and processes (hazard H-V10).
+//! A cgroup for one Postgres, which limits its memory, processor time and processes.
 //!
 //! compute_ctl stays outside: throttled, it could not write back the pages that free memory.
 //!

@@ -4,6 +4,8 @@
 //! and a write into the mount cannot be refused. So the sessions that have written most get a limit
 //! on the size of files. It is the size of a WAL segment, which keeps their WAL writable. A session
 //! that goes on filling the disk with smaller files is terminated.
+//!
+//! A compute's own limit on the local disk is enforced in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -31,15 +33,34 @@ const QUIET_INTERVAL: Duration = Duration::from_millis(50);
 /// The disk must stay too full for this long before Postgres is stopped. Temporary files need a
 /// moment to go.
 const STOP_DELAY: Duration = Duration::from_secs(2);
+/// The bounds of the growth that is tolerated at a compute's limit. The lower one spares sessions
+/// that only commit.
+const TOLERANCE_MIN: u64 = 4 << 20;
+const TOLERANCE_MAX: u64 = 64 << 20;
 
 /// What is seen at one moment while the disk is short.
 #[derive(Clone, Debug)]
 struct Sample {
-    disk: DiskSpace,
+    /// Whether no statement may take more space.
+    is_exhausted: bool,
+    /// The growth that is tolerated before a session is blamed.
+    tolerance: u64,
     /// What this compute's temporary files and pages take.
     own_bytes: u64,
     /// What each session has written so far.
     written: BTreeMap<i32, u64>,
+}
+
+impl Sample {
+    fn of_disk(disk: DiskSpace, own_bytes: u64, written: BTreeMap<i32, u64>) -> Sample {
+        let (is_exhausted, tolerance) = (disk.is_left_to_wal(), disk.reserve() / 8);
+        Sample { is_exhausted, tolerance, own_bytes, written }
+    }
+
+    fn of_limit(limit: u64, own_bytes: u64, written: BTreeMap<i32, u64>) -> Sample {
+        let tolerance = (limit / 16).clamp(TOLERANCE_MIN, TOLERANCE_MAX);
+        Sample { is_exhausted: own_bytes > limit, tolerance, own_bytes, written }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +84,8 @@ impl Shortage {
         let since = self.since.take().filter(|since| since.own_bytes <= now.own_bytes);
         let since = self.since.insert(since.unwrap_or_else(|| now.clone()));
 
-        let allowed = now.disk.reserve() / 8;
-        if !now.disk.is_left_to_wal() || now.own_bytes - since.own_bytes < allowed {
+        let allowed = now.tolerance;
+        if !now.is_exhausted || now.own_bytes - since.own_bytes < allowed {
             return Vec::new();
         }
 
@@ -135,10 +156,8 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
         }
 
         let (temporary, pages) = (local.join("tmp"), board.cache.bytes());
-        let sampling = spawn_blocking(move || Sample {
-            disk,
-            own_bytes: pages + bytes_in(temporary),
-            written: sessions::written_bytes(pid),
+        let sampling = spawn_blocking(move || {
+            Sample::of_disk(disk, pages + bytes_in(temporary), sessions::written_bytes(pid))
         });
         let Ok(sample) = sampling.await else { continue };
         let is_growing =
@@ -151,6 +170,57 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
         }
         sleep(if is_growing { INTERVAL_MIN } else { QUIET_INTERVAL }).await;
     }
+}
+
+/// Keeps the pages and temporary files of the postmaster `pid` within `limit`. Never returns.
+pub async fn watch_limit(board: &Board, local: &LocalDir, pid: i32, segment_size: u32, limit: u64) {
+    let mut shortage = Shortage::default();
+    loop {
+        // What exceeds the cache's own limit is about to be evicted, and its writers wait for that.
+        let (temporary, pages) = (local.join("tmp"), board.cache.bytes().min(board.cache.limit()));
+        let own_bytes = pages + spawn_blocking(move || bytes_in(temporary)).await.unwrap_or(0);
+        report_limit(&board.problems, own_bytes, limit);
+        if own_bytes <= limit && !shortage.limited.is_empty() {
+            let limited = std::mem::take(&mut shortage).limited;
+            let _ = spawn_blocking(move || lift_limits(&limited, pid)).await;
+        }
+
+        // Sessions are watched from three quarters of the limit on.
+        if let Some(margin) = (limit - limit / 4).checked_sub(own_bytes) {
+            shortage.since = None;
+            sleep(Duration::from_millis(margin / FILL_RATE).clamp(QUIET_INTERVAL, INTERVAL_MAX))
+                .await;
+            continue;
+        }
+
+        let written = spawn_blocking(move || sessions::written_bytes(pid)).await;
+        for action in shortage.step(Sample::of_limit(limit, own_bytes, written.unwrap_or_default()))
+        {
+            tracing::warn!(?action, "a session exceeds the limit on the local disk");
+            let _ = spawn_blocking(move || match action {
+                Action::Limit(pid) if sessions::limit_file_size(pid, Some(segment_size.into())) => {
+                }
+                Action::Limit(pid) | Action::Terminate(pid) => sessions::terminate(pid),
+            })
+            .await;
+            shortage.since = None;
+        }
+        sleep(QUIET_INTERVAL).await;
+    }
+}
+
+fn report_limit(problems: &Problems, own_bytes: u64, limit: u64) {
+    if own_bytes <= limit {
+        return problems.clear(ProblemCode::LocalDiskLimit, "");
+    }
+    let message = format!(
+        "pages and temporary files take {} MiB of the local disk and may take {} MiB, so the \
+         statements that write most fail with \"File too large\". End those sessions, drop \
+         unlogged tables, or raise the limit",
+        own_bytes >> 20,
+        limit >> 20
+    );
+    problems.set(ProblemCode::LocalDiskLimit, "", message);
 }
 
 fn carry_out(problems: &Problems, action: Action, segment_size: u32) {
@@ -198,11 +268,19 @@ mod tests {
 
     /// A disk of 2 GiB is short below 384 MiB, and left to WAL below 256. Session 1 only commits.
     fn sample(free: u64, own: u64, second: u64) -> Sample {
-        Sample {
-            disk: DiskSpace { size: 2048 * MIB, free: free * MIB },
-            own_bytes: own * MIB,
-            written: [(1, (400 - free) * MIB / 100), (2, second * MIB)].into(),
-        }
+        let written = [(1, (400 - free) * MIB / 100), (2, second * MIB)].into();
+        Sample::of_disk(DiskSpace { size: 2048 * MIB, free: free * MIB }, own * MIB, written)
+    }
+
+    #[test]
+    fn the_writer_is_limited_once_its_compute_exceeds_its_own_limit() {
+        let at = |own: u64| {
+            Sample::of_limit(100 * MIB, own * MIB, [(1, own * MIB / 100), (2, own * MIB)].into())
+        };
+        let mut shortage = Shortage::default();
+        assert_eq!(shortage.step(at(80)), []);
+        assert_eq!(shortage.step(at(100)), []);
+        assert_eq!(shortage.step(at(101)), [Action::Limit(2)]);
     }
 
     /// Hazard H-S28.

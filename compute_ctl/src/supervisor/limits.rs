@@ -1,11 +1,17 @@
 //! Puts the limits of the configuration into effect, and reports those that this host cannot
-//! enforce.
+//! enforce. The limit on connections is part of Postgres's command line.
+
+use std::future::pending;
 
 use wire::problems::ProblemCode;
 
 use super::compute::Compute;
+use super::disk_guard;
 use crate::endpoint::status::Board;
+use crate::files::fuse;
 use crate::postgres::cgroup::{self, Controller};
+use crate::postgres::local_dir::LocalDir;
+use crate::postgres::owner::Owner;
 use crate::postgres::program;
 
 /// Makes the cgroup, if there is to be one. The local directory must have been prepared.
@@ -30,6 +36,32 @@ pub fn create_cgroup(Compute { config, board, .. }: &Compute) {
             _ => tracing::info!(reason, "postgres runs without a cgroup for {}", controller.name()),
         }
     }
+}
+
+/// Enforces the limit on the size of a primary's branch, until the future is dropped. A replica has
+/// none, since it must replay whatever its primary has written.
+pub async fn limit_size(compute: &Compute, owner: Owner) {
+    let board = &compute.board;
+    match (compute.config.limits.size_bytes, &compute.mount) {
+        (None, _) => {}
+        (Some(_), None) => report_not_enforced(board, "size", "the endpoint runs without FUSE"),
+        (Some(bytes), Some(mount)) => match fuse::can_inspect(compute.postmaster().pid(), owner) {
+            Ok(()) => mount.limit_size(bytes, owner, &board.problems).await,
+            Err(error) => {
+                let reason = format!("the processes of Postgres cannot be inspected: {error}");
+                report_not_enforced(board, "size", &reason);
+            }
+        },
+    }
+    pending().await
+}
+
+/// Enforces the limit on the local disk until the future is dropped. WAL segments have
+/// `segment_size` bytes.
+pub async fn limit_local_disk(compute: &Compute, local: &LocalDir, segment_size: u32) {
+    let Some(limit) = compute.config.limits.local_disk_bytes else { return pending().await };
+    let pid = compute.postmaster().pid();
+    disk_guard::watch_limit(&compute.board, local, pid, segment_size, limit).await;
 }
 
 fn report_not_enforced(board: &Board, limit: &str, reason: &str) {

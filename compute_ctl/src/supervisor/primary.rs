@@ -241,6 +241,8 @@ async fn accompany(
     tokio::select! {
         () = announce_ready(compute, leader, started) => {}
         () = compute.count_pages() => {}
+        () = limits::limit_size(compute, started.local.owner()) => {}
+        () = limits::limit_local_disk(compute, &started.local, started.segment_size) => {}
         () = unlogged::keep_noting(compute) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}

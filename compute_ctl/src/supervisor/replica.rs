@@ -120,6 +120,9 @@ async fn follow(
         () = disk_guard::watch(&compute.board, local, postmaster.pid(), started.segment_size) => {
             bail!("the disk that holds pg_wal is full")
         }
+        () = limits::limit_local_disk(compute, local, started.segment_size) => {
+            unreachable!("the limit always holds")
+        }
         reason = relaying => return Ok(Some(format!("{reason:#}"))),
         setting = outgrown(&data, owner, &started.primary) => {
             return Ok(Some(format!("the primary has {setting} now")));

@@ -193,7 +193,7 @@ fn cgroups(config: &Config) -> Vec<PathBuf> {
     list.lines().map(PathBuf::from).filter(|path| path.exists()).collect()
 }
 
-/// H-V10. A host that gives no cgroups must say so instead.
+/// A host that gives no cgroups must say so instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cgroup_holds_postgres_alone_and_does_not_outlive_it() {
     let storage = project_storage().await;
@@ -226,4 +226,138 @@ async fn a_cgroup_holds_postgres_alone_and_does_not_outlive_it() {
 
     start_limited(&storage, 2, limits).await.stop(&storage).await;
     assert!(cgroups(&config).is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_get_their_connections_and_compute_ctl_still_gets_in() {
+    let storage = project_storage().await;
+    let mut config = project_config(&storage, 1);
+    config.limits.connections = Some(2);
+    config.settings.insert("max_connections".into(), "50".into());
+    let compute = start(&storage, config).await;
+
+    let token_file = storage.token_file("b", Scope::Replica, Some(MAIN));
+    let (project, limits) = (compute.config.project.clone(), compute.config.limits);
+    let config = storage.compute_config(MAIN, 1, "b", 1, Hydrate::Lazy);
+    let config = Config { replica: true, token_file, project, limits, ..config };
+    let replica = start(&storage, config).await;
+
+    for compute in [replica, compute] {
+        // A session of compute_ctl's from its start counts until it has ended.
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        let mut sessions = Vec::new();
+        while sessions.len() < 2 {
+            sessions.extend(log_in(&compute, "owner", PASSWORD).await);
+            assert!(tokio::time::Instant::now() < deadline);
+        }
+        // On a replica, compute_ctl's lasting session may not have begun yet.
+        let own = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'compute_ctl'";
+        while compute.config.replica && number(&sessions[0], own).await == 0 {
+            assert!(tokio::time::Instant::now() < deadline);
+        }
+
+        let refusal = log_in(&compute, "owner", PASSWORD).await.err();
+        assert_eq!(refusal, Some(SqlState::TOO_MANY_CONNECTIONS));
+        storage.call(reqwest::Method::GET, &compute.config.listen_http, "extensions", None).await;
+        compute.stop(&storage).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_branch_does_not_grow_and_can_be_emptied() {
+    let storage = project_storage().await;
+    let limits = Limits { size_bytes: Some(32 << 20), ..Limits::default() };
+    let compute = start_limited(&storage, 1, limits).await;
+    let owner = session(&compute, "owner").await;
+    // With this fill factor, each row takes a page.
+    let table = "CREATE TABLE t (a int PRIMARY KEY, b char(900)) WITH (fillfactor = 10)";
+    owner.batch_execute(table).await.unwrap();
+    let insert = |first: u32, last: u32| {
+        format!("INSERT INTO t SELECT i, '' FROM generate_series({first}, {last}) i")
+    };
+    owner.batch_execute(&insert(1, 500)).await.unwrap();
+
+    let error = owner.batch_execute(&insert(501, 100_000)).await.unwrap_err();
+    assert_eq!(code(error), SqlState::DISK_FULL);
+    await_problem(&storage, &compute, "size-limit", true).await;
+    assert_eq!(owner.execute("DELETE FROM t WHERE a = 1", &[]).await.unwrap(), 1);
+    compute.crash().await;
+
+    // The next compute knows from its start that the branch is full.
+    let limits = Limits { size_bytes: Some(24 << 20), ..limits };
+    let compute = start_limited(&storage, 2, limits).await;
+    let (admin, owner) = (session(&compute, ADMIN).await, session(&compute, "owner").await);
+    await_problem(&storage, &compute, "size-limit", true).await;
+    for sql in ["CREATE TABLE copy AS TABLE t", "CREATE DATABASE copy STRATEGY file_copy"] {
+        assert_eq!(code(admin.batch_execute(sql).await.unwrap_err()), SqlState::DISK_FULL, "{sql}");
+    }
+
+    for sql in
+        ["DELETE FROM t WHERE a < 100", "CHECKPOINT", "VACUUM (TRUNCATE off) t", "TRUNCATE t"]
+    {
+        admin.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
+    }
+    await_problem(&storage, &compute, "size-limit", false).await;
+    owner.batch_execute(&insert(1, 50)).await.unwrap();
+    compute.stop(&storage).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn temporary_files_end_at_the_limit_on_the_local_disk() {
+    let storage = project_storage().await;
+    let limits = Limits { local_disk_bytes: Some(64 << 20), ..Limits::default() };
+    let compute = start_limited(&storage, 1, limits).await;
+    let cache = storage.status(&compute).await.cache.unwrap();
+    assert!(cache.limit_bytes <= 32 << 20, "{cache:?}");
+
+    // The function's rows go to a temporary file first, 14 bytes each.
+    let admin = session(&compute, ADMIN).await;
+    let spill = |rows: u32| format!("SELECT count(*) FROM generate_series(1, {rows})");
+    let error = admin.batch_execute(&spill(50_000_000)).await.unwrap_err();
+    assert!(format!("{error:?}").contains("File too large"), "{error:?}");
+
+    await_problem(&storage, &compute, "local-disk-limit", false).await;
+    assert_eq!(number(&admin, &spill(500_000)).await, 500_000);
+    compute.stop(&storage).await;
+}
+
+/// A user who is not root has no cgroup here, and these computes have no FUSE.
+#[tokio::test(flavor = "multi_thread")]
+async fn without_root_a_project_gets_what_a_sandbox_gives_and_the_rest_is_named() {
+    const NOBODY: u32 = 65_534;
+    let storage = project_storage().await;
+    let home = storage.path("a-notes");
+    let config = Config {
+        project: Some(Project { number: 7, extensions: ["pg_buffercache".into()].into() }),
+        limits: Limits {
+            memory_bytes: Some(1 << 30),
+            size_bytes: Some(1 << 30),
+            ..Limits::default()
+        },
+        local_dir: home.join("local"),
+        hidden: vec![storage.dir.path().into()],
+        hydrate: Hydrate::Eager,
+        ..project_config(&storage, 1)
+    };
+    chown(&home, Some(NOBODY), Some(NOBODY)).expect("this test needs root");
+
+    let mut command = storage.command(&config);
+    command.uid(NOBODY).gid(NOBODY).current_dir("/");
+    let mut compute = Compute { process: command.spawn().unwrap(), config };
+    storage.await_running(&mut compute).await;
+
+    let admin = session(&compute, ADMIN).await;
+    check_temporary_directories(&admin).await;
+    check_ports(&admin).await;
+    assert_eq!(shell(&admin, "ls /sys/fs/cgroup; true").await, "");
+    session(&compute, "owner")
+        .await
+        .batch_execute("CREATE EXTENSION pg_buffercache")
+        .await
+        .unwrap();
+
+    let problems = storage.status(&compute).await.problems;
+    let named: Vec<_> = problems.iter().map(|one| (&*one.code, &*one.subject)).collect();
+    assert_eq!(named, [("limit-not-enforced", "memory"), ("limit-not-enforced", "size")]);
+    compute.stop(&storage).await;
 }

@@ -119,6 +119,13 @@ problem_codes! {
         StatementsLimited = "statements-limited":
             "the disk is nearly full, so the sessions that have filled it cannot write large files",
             "[free space](operate.md#the-disk-is-full)";
+        SizeLimit = "size-limit":
+            "a branch has reached its limit on size, so statements that need more space fail",
+            "drop or truncate tables, delete rows and run `VACUUM`, or raise the limit";
+        LocalDiskLimit = "local-disk-limit":
+            "an endpoint takes more local disk than its limit, so the sessions that write most \
+             cannot write large files",
+            "drop unlogged and temporary tables, or raise the limit";
         DiskUnknown = "disk-unknown":
             "the free space cannot be determined",
             "check the file system";

@@ -27,6 +27,7 @@ use super::kept_files::KeptFiles;
 use super::kernel;
 use super::mounted_file::MountedFile;
 use super::reader::{REQUEST_LEN_MAX, Reader};
+use super::size_limit;
 use super::store::Store;
 use crate::endpoint::backpressure::Backpressure;
 use crate::postgres::postmaster;
@@ -88,16 +89,21 @@ fn name_to_remove<'a>(request: &Request, name: &'a OsStr) -> Result<&'a str, Err
     if postmaster::is_ours(request.pid()) { text(name) } else { Err(Errno::EPERM) }
 }
 
-fn reply_attr(result: Result<FileAttr, Errno>, reply: ReplyAttr) {
+/// How long the kernel may remember `attr`. In a full branch it must ask before each write.
+fn ttl(store: &Store, attr: &FileAttr) -> Duration {
+    if attr.kind == FileType::RegularFile && store.size.is_full() { Duration::ZERO } else { TTL }
+}
+
+fn reply_attr(store: &Store, result: Result<FileAttr, Errno>, reply: ReplyAttr) {
     match result {
-        Ok(attr) => reply.attr(&TTL, &attr),
+        Ok(attr) => reply.attr(&ttl(store, &attr), &attr),
         Err(errno) => reply.error(errno),
     }
 }
 
-fn reply_entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
+fn reply_entry(store: &Store, result: Result<FileAttr, Errno>, reply: ReplyEntry) {
     match result {
-        Ok(attr) => reply.entry(&TTL, &attr, Generation(0)),
+        Ok(attr) => reply.entry(&ttl(store, &attr), &attr, Generation(0)),
         Err(errno) => reply.error(errno),
     }
 }
@@ -276,7 +282,7 @@ impl Filesystem for PageFs {
         let found = name.to_str().and_then(|name| tree.lookup(parent.0, name));
         if let Some(inode) = found {
             tree.remember(inode);
-            return reply_entry(self.attributes(&tree, inode), reply);
+            return reply_entry(&self.store, self.attributes(&tree, inode), reply);
         }
 
         // Inode 0: "no such name, and you may remember that". Postgres asks for absent forks again
@@ -290,8 +296,22 @@ impl Filesystem for PageFs {
         drop(forgotten);
     }
 
-    fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        reply_attr(self.attributes(&self.files.read(), inode.0), reply);
+    fn getattr(&self, request: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let attributes = self.attributes(&self.files.read(), inode.0);
+        let pid = request.pid();
+        if self.store.size.is_full()
+            && let Ok(attr) = attributes
+            && let Some(origin) = self.file(inode).ok().and_then(|file| file.relation())
+            && !size_limit::is_harmless(pid, attr.size)
+        {
+            let store = self.store.clone();
+            self.runtime.spawn_blocking(move || {
+                let is_refused = store.size.refuses_caller(pid, origin.file, origin.segment);
+                reply_attr(&store, if is_refused { Err(Errno::ENOSPC) } else { Ok(attr) }, reply);
+            });
+            return;
+        }
+        reply_attr(&self.store, attributes, reply);
     }
 
     fn setattr(
@@ -330,7 +350,7 @@ impl Filesystem for PageFs {
             }
         }
 
-        reply_attr(self.set_attributes(inode, mode, mtime), reply);
+        reply_attr(&self.store, self.set_attributes(inode, mode, mtime), reply);
     }
 
     fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
@@ -350,7 +370,7 @@ impl Filesystem for PageFs {
         _: Owner,
         reply: ReplyEntry,
     ) {
-        reply_entry(self.add(parent, name, Object::Directory, mode), reply);
+        reply_entry(&self.store, self.add(parent, name, Object::Directory, mode), reply);
     }
 
     fn symlink(
@@ -362,7 +382,7 @@ impl Filesystem for PageFs {
         _: Owner,
         reply: ReplyEntry,
     ) {
-        reply_entry(self.add_tablespace(parent, name, target), reply);
+        reply_entry(&self.store, self.add_tablespace(parent, name, target), reply);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -424,8 +444,9 @@ impl Filesystem for PageFs {
             Err(errno) => return reply.error(errno),
         };
 
+        let ttl = ttl(&self.store, &attr);
         let created = move || {
-            reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE)
+            reply.created(&ttl, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE)
         };
         let Some(keeper) = self.keeper(parent, name) else { return created() };
         self.runtime.spawn(async move {

@@ -10,6 +10,7 @@
 //! kernel        connections, limits, the read-ahead window
 //! health        whether the mount can still be trusted
 //! reserve       what happens when the disk runs full
+//! size_limit    what happens when the branch has reached its limit
 //! local_files   files on local disk that hold the bytes of mounted ones
 //! store         what all files share: local disk and pageserver
 //! mounted_file  one file: its local bytes, and how missing ones get there
@@ -52,6 +53,7 @@ mod mounted_file;
 mod reader;
 mod reserve;
 mod sealing;
+mod size_limit;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -60,3 +62,4 @@ pub use kernel::{available, try_mount};
 pub use mount::{MountError, Mounted, Options, mount};
 pub use reserve::reserve_len;
 pub use sealing::checksum;
+pub use size_limit::can_inspect;

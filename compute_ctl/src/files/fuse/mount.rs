@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Session, SessionACL};
@@ -15,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 use types::{FileTag, Fork, Lsn};
 use wire::compute::HandedFile;
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 
 use super::evictor::Evictor;
 use super::files::{Files, InvalidFile};
@@ -33,6 +34,7 @@ use crate::endpoint::backpressure::Backpressure;
 use crate::endpoint::cache::Cache;
 use crate::files::data_directory::DataDirectory;
 use crate::page_client::PageSource;
+use crate::postgres::owner::Owner;
 use crate::replication::slot_guard;
 
 /// Threads that take requests from the kernel. One would let a slow local read hold up all others;
@@ -40,6 +42,8 @@ use crate::replication::slot_guard;
 const READER_THREADS: usize = 2;
 /// Requests for the working set that are under way at once, while no query waits for a page.
 const PREFETCHES_MAX: usize = 4;
+/// The least time between two passes over all files of a full branch.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Where and for whom to mount.
 #[derive(Clone, Debug)]
@@ -367,6 +371,48 @@ impl Mounted {
         });
         if let Err(error) = forgetting.await {
             self.health.fail(format!("forgetting differences failed: {error}"));
+        }
+    }
+
+    /// Keeps the processes of `owner` from extending relation files while those have `limit` bytes
+    /// or more: see `size_limit`. The future never completes.
+    pub async fn limit_size(&self, limit: u64, owner: Owner, problems: &Problems) {
+        let size = &self.store.size;
+        size.set(limit, owner);
+        loop {
+            if size.is_full() {
+                // Again after each change, since a file that was just being created is missed.
+                self.expire_attributes().await;
+                let message = format!(
+                    "the branch has {} MiB and may have {} MiB, so statements that need more fail \
+                     with \"No space left on device\". Drop or truncate tables, delete rows and \
+                     run VACUUM, or raise the limit",
+                    size.bytes() >> 20,
+                    limit >> 20
+                );
+                if problems.set(ProblemCode::SizeLimit, "", &message) {
+                    tracing::warn!("{message}");
+                }
+                tokio::time::sleep(EXPIRY_INTERVAL).await;
+            } else {
+                problems.clear(ProblemCode::SizeLimit, "");
+            }
+            size.changed.notified().await;
+        }
+    }
+
+    /// Makes the kernel forget the attributes of all files. It keeps their pages.
+    async fn expire_attributes(&self) {
+        let (files, kernel) = (self.files.clone(), self.session.notifier());
+        let expiring = spawn_blocking(move || {
+            let inodes: Vec<_> = files.read().inodes().map(|(inode, _)| inode).collect();
+            for inode in inodes {
+                // This fails for a file that the kernel does not know.
+                let _ = kernel.inval_inode(INodeNo(inode), -1, 0);
+            }
+        });
+        if let Err(error) = expiring.await {
+            self.health.fail(format!("enforcing the limit on size failed: {error}"));
         }
     }
 

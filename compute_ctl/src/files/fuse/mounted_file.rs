@@ -44,6 +44,10 @@ impl Origin {
         self.file.fork == Fork::Init
     }
 
+    fn is_relation(&self) -> bool {
+        self.file.as_slru().is_none()
+    }
+
     /// The pageserver's numbers for these blocks of the segment.
     fn numbers(self, blocks: &[BlockNumber]) -> Vec<BlockNumber> {
         blocks.iter().map(|block| self.segment * BLOCKS_PER_SEGMENT + block).collect()
@@ -83,6 +87,9 @@ impl MountedFile {
     /// A file with these `contents`, of which nothing is on local disk yet.
     pub fn new(store: &Arc<Store>, origin: Option<Origin>, contents: Contents) -> Arc<MountedFile> {
         store.cache.resize(0, contents.disk_bytes());
+        if origin.is_some_and(|origin| origin.is_relation()) {
+            store.size.resize(0, contents.size());
+        }
         if origin.is_some_and(Origin::is_init_fork) {
             store.init_forks.fetch_add(1, Ordering::Relaxed);
         }
@@ -138,6 +145,11 @@ impl MountedFile {
         self.origin
     }
 
+    /// The same, if it is a file of a relation. Only those count towards the branch's size.
+    pub fn relation(&self) -> Option<Origin> {
+        self.origin.filter(Origin::is_relation)
+    }
+
     /// Whether the file holds transaction states. Postgres reads those at points where it cannot
     /// tolerate an error.
     pub fn is_slru(&self) -> bool {
@@ -170,9 +182,12 @@ impl MountedFile {
     /// Changes the contents under their lock, and keeps count of the space.
     fn change<T>(&self, change: impl FnOnce(&mut Contents) -> T) -> T {
         let mut contents = self.contents();
-        let before = contents.disk_bytes();
+        let (disk_bytes, size) = (contents.disk_bytes(), contents.size());
         let result = change(&mut contents);
-        self.store.cache.resize(before, contents.disk_bytes());
+        self.store.cache.resize(disk_bytes, contents.disk_bytes());
+        if self.relation().is_some() {
+            self.store.size.resize(size, contents.size());
+        }
         result
     }
 
@@ -235,6 +250,9 @@ impl MountedFile {
     pub fn allocate(&self, range: Range<u64>, keep_size: bool) -> io::Result<()> {
         self.store.reserve.check_not_low()?;
         if !self.is_logged() && self.store.reserve.disk()?.is_left_to_wal() {
+            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+        }
+        if self.relation().is_some_and(|origin| self.store.size.refuses_allocation(origin.file)) {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
 
@@ -375,6 +393,9 @@ impl MountedFile {
 impl Drop for MountedFile {
     fn drop(&mut self) {
         self.store.cache.resize(self.contents.get_mut().disk_bytes(), 0);
+        if self.relation().is_some() {
+            self.store.size.resize(self.contents.get_mut().size(), 0);
+        }
         if self.origin.is_some_and(Origin::is_init_fork) {
             self.store.init_forks.fetch_sub(1, Ordering::Relaxed);
         }

@@ -11,6 +11,7 @@ use wire::pages::Versions;
 
 use super::local_files::LocalFiles;
 use super::reserve::Reserve;
+use super::size_limit::SizeLimit;
 use crate::endpoint::cache::Cache;
 use crate::page_client::{PageClientError, PageSource};
 
@@ -22,6 +23,8 @@ pub struct Store {
     pub cache: Arc<Cache>,
     /// Lets writes succeed on a full disk.
     pub reserve: Reserve,
+    /// The size of the relation files, and its limit.
+    pub size: SizeLimit,
     /// How many files are init forks, or began as their copies. Only unlogged relations have them.
     pub init_forks: AtomicUsize,
     pages: Arc<dyn PageSource>,
@@ -43,8 +46,8 @@ impl Store {
         let files = LocalFiles::new(directory.clone(), open_max)?;
         let reserve = Reserve::new(&directory)?;
         cache.update_limit(reserve.disk()?);
-        let (init_forks, pages_fetched) = Default::default();
-        Ok(Store { files, cache, reserve, init_forks, pages, base_lsn, pages_fetched })
+        let (size, init_forks, pages_fetched) = Default::default();
+        Ok(Store { files, cache, reserve, size, init_forks, pages, base_lsn, pages_fetched })
     }
 
     /// Asks the pageserver for pages that have all changes up to `lsn`.
