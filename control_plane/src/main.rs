@@ -1,6 +1,6 @@
 //! The `varve` binary: the command line, and every role of a cluster.
 //!
-//! Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no such branch or page; 4 the cluster, or a part
+//! Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no such project, branch or page; 4 the cluster, or a part
 //! that was needed, is not running.
 //!
 //! The control plane itself is in the crates beside this one: `catalog` says what should be,
@@ -54,6 +54,9 @@ enum Command {
     /// The exit code is 1 if something stays damaged. The scrub goes on if this command is
     /// interrupted.
     Scrub(cli::scrub::Scrub),
+    /// Make, list, change, delete and recover projects: database systems with branches of their own.
+    #[command(subcommand)]
+    Project(cli::project::Project),
     /// Make, list, restore and delete branches.
     #[command(subcommand)]
     Branch(cli::branch::Branch),
@@ -67,8 +70,11 @@ enum Command {
     ConnectionString(cli::endpoint::ConnectionString),
     /// Open psql on a branch, or on its past.
     ///
-    /// It needs no password. Everything after -- goes to psql as it is.
+    /// It needs no password. In a further project it logs in as the owner, with the generated password
+    /// unless PGPASSWORD is set; -U varve_compute logs in as a superuser. Everything after -- goes to psql as it is.
     Psql(cli::psql::Psql),
+    /// Print the log of a branch's Postgres, wherever it runs.
+    Logs(cli::logs::Logs),
     /// Print the end of a branch's WAL, or where it was at a time.
     Lsn(cli::branch::Lsn),
     /// Read one page from the pageserver.
@@ -79,7 +85,7 @@ enum Command {
     /// Show or set how far back branches without a retention period of their own can be read and
     /// restored.
     History(cli::history::History),
-    /// Set and list Postgres's settings, for the whole cluster or for one branch.
+    /// Set and list Postgres's settings, for a project or for one branch.
     #[command(subcommand)]
     Config(cli::config::Config),
     /// Move the cluster's data to another object store.
@@ -165,10 +171,12 @@ fn main() -> ExitCode {
         Command::Status => cli::status::run(&options),
         Command::Doctor => return cli::exit_with(cli::doctor::run(&options)),
         Command::Scrub(scrub) => return cli::exit_with(scrub.run(&options)),
+        Command::Project(project) => project.run(&options),
         Command::Branch(branch) => branch.run(&options),
         Command::Endpoint(endpoint) => endpoint.run(&options),
         Command::ConnectionString(connection_string) => connection_string.run(&options),
         Command::Psql(psql) => return cli::exit_with(psql.run(&options)),
+        Command::Logs(logs) => logs.run(&options),
         Command::Lsn(lsn) => lsn.run(&options),
         Command::Page(page) => page.run(&options),
     };

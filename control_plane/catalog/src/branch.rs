@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
 use wire::safekeeper::Boundary;
 
+use crate::branch_name::{self, DEFAULT_PROJECT, MAIN};
+use crate::error::CatalogError;
 use crate::roles::EndpointKind;
 
 /// Marks the names of hidden branches. No name that a user can choose contains this character.
@@ -28,6 +30,8 @@ pub enum Stage {
     /// A restore is creating this timeline to replace another. Until the switch it counts as
     /// deleted.
     Draft,
+    /// It is the `main` of a project that has not been used yet. Its first data is made on demand.
+    Empty,
     /// Its timeline may be missing.
     Incomplete,
     /// The pageserver and a majority of the safekeepers have its timeline.
@@ -91,15 +95,24 @@ impl Placement {
     }
 }
 
+/// A password that Varve has generated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Password {
+    /// What Postgres keeps of it (SCRAM-SHA-256).
+    pub verifier: String,
+    /// The password, encrypted with a key that only nodes have; absent if they have lost that key.
+    pub encrypted: Option<String>,
+}
+
 /// One branch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Branch {
-    /// The user's name for it.
+    /// The user's name for it. Inside Varve, that of a further project's branch is `PROJECT:NAME`.
     pub name: String,
     /// The timeline that it names: its WAL history with its pages.
     #[schema(value_type = String)]
     pub timeline_id: TimelineId,
-    /// Postgres's own number of that timeline, unique in the cluster.
+    /// Postgres's own number of that timeline, unique in the project.
     #[schema(value_type = u32)]
     pub pg_timeline_id: PgTimelineId,
     /// Where its timeline leaves another one: its parent's, or after a restore its own earlier one.
@@ -147,9 +160,13 @@ pub struct Branch {
     /// What storage is known to have of it.
     #[serde(default)]
     pub stage: Stage,
-    /// How far back its history reaches, in seconds; absent if as far as the cluster's.
+    /// How far back its history reaches, in seconds; absent if as far as its project's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_seconds: Option<u64>,
+    /// The retention period of its project; absent in the first, whose period is the cluster's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore)]
+    pub project_history_seconds: Option<u64>,
     /// The pageserver may not know `history_seconds` yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub history_pending: bool,
@@ -184,7 +201,22 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub may_inherit_subscriptions: bool,
-    /// Postgres's settings for its endpoints, where they differ from the cluster's.
+    /// It cannot be deleted or reset, and a restore must keep its present state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected: bool,
+    /// The password of its owner; absent if that is the cluster's first password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore, value_type = Object)]
+    pub password: Option<Password>,
+    /// Its data may have other passwords than `password`. Until a start has confirmed it, each start
+    /// gives the owner that one, and takes theirs from all other roles.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(ignore)]
+    pub resets_passwords: bool,
+    /// It, or a branch that it came from, was given passwords of its own. Its past has others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_own_passwords: bool,
+    /// Postgres's settings for its endpoints, where they differ from its project's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
     /// Fields that only a newer program knows (hazard H-N18).
@@ -222,6 +254,7 @@ impl Branch {
             former_ids: vec![],
             stage: Stage::Complete,
             history_seconds: None,
+            project_history_seconds: None,
             history_pending: false,
             retention: None,
             expires_at: None,
@@ -230,9 +263,55 @@ impl Branch {
             replica_placement: Placement::default(),
             has_standby: false,
             may_inherit_subscriptions: false,
+            protected: false,
+            password: None,
+            resets_passwords: false,
+            has_own_passwords: false,
             settings: BTreeMap::new(),
             unknown: serde_json::Map::new(),
         }
+    }
+
+    /// The name of its project.
+    pub fn project(&self) -> &str {
+        branch_name::project(&self.name)
+    }
+
+    /// Its name within its project.
+    pub fn short_name(&self) -> &str {
+        branch_name::short(&self.name)
+    }
+
+    /// Where its own WAL begins.
+    pub fn start(&self) -> Boundary {
+        Boundary { lsn: self.start_lsn, prev_record_lsn: self.prev_record_lsn }
+    }
+
+    /// Whether its endpoints get ports. Only those of the first project do (hazard H-V13).
+    pub fn has_ports(&self) -> bool {
+        self.project() == DEFAULT_PROJECT
+    }
+
+    /// Fails if it is its project's `main`, which cannot go by itself.
+    pub fn check_not_main(&self) -> Result<(), CatalogError> {
+        match (self.project(), self.short_name()) {
+            (DEFAULT_PROJECT, MAIN) => Err(CatalogError::MainStays),
+            (project, MAIN) => Err(CatalogError::ProjectMainStays(project.into())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if it is protected.
+    pub fn check_unprotected(&self) -> Result<(), CatalogError> {
+        if self.protected { Err(CatalogError::Protected(self.name.clone())) } else { Ok(()) }
+    }
+
+    /// Whether a timeline that is made from this branch, as it is now or as it was in the past, must
+    /// replace its passwords in order to have `password`.
+    pub fn needs_password_reset(&self, password: Option<&Password>, is_past: bool) -> bool {
+        self.password.as_ref() != password
+            || self.resets_passwords
+            || (self.has_own_passwords && is_past)
     }
 
     /// The port that an endpoint keeps from its first start on; 0 before that.
@@ -277,7 +356,7 @@ impl Branch {
 
     /// Whether a restore or reset has given it its timeline.
     pub fn was_switched(&self) -> bool {
-        self.branch_id.0 != self.pg_timeline_id.0
+        self.ancestor.is_some() && self.branch_id.0 != self.pg_timeline_id.0
     }
 
     /// Whether a restore made this timeline out of `ancestor`'s own past, so that both are the past
@@ -287,6 +366,11 @@ impl Branch {
     /// belong to the parent or to its ancestors, which have other parents.
     pub fn continues(&self, ancestor: &Branch) -> bool {
         self.parent_id == ancestor.parent_id
+    }
+
+    /// Its retention period in seconds, or its project's; absent if that is the cluster's.
+    pub fn period(&self) -> Option<u64> {
+        self.history_seconds.or(self.project_history_seconds)
     }
 
     /// The retention that the pageserver has for its timeline; `None` if that is not known.
@@ -303,11 +387,7 @@ impl Branch {
     /// The retention of a timeline for which none is recorded. Earlier versions recorded none, and
     /// gave other values to timelines kept after a restore, so theirs is unknown.
     fn implied_retention(&self) -> Option<Retention> {
-        if self.former_ids.is_empty() {
-            Some(Retention { seconds: self.history_seconds })
-        } else {
-            None
-        }
+        if self.former_ids.is_empty() { Some(Retention { seconds: self.period() }) } else { None }
     }
 
     /// Sets the branch's retention period. This does not inform the pageserver.

@@ -1,9 +1,20 @@
 //! Which names a branch may have, and how a name is written in URLs, file names and process ids
 //! (hazard H-N68). No IO.
+//!
+//! Inside Varve a branch goes by its *full name*, `PROJECT:BRANCH`, so that every folder, lock and
+//! route includes the project (hazard H-V2). The first project's branches have no prefix.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// Longest [encoded](encode) name. With its prefixes and suffixes, such a name still fits into a
+/// The first project, which commands and routes mean when they name no other.
+pub const DEFAULT_PROJECT: &str = "default";
+/// The first branch of each project, which commands take when no other is named. It is there for as
+/// long as its project. This is also the full name of the first project's, which `varve up` starts.
+pub const MAIN: &str = "main";
+/// Stands between project and branch in a full name. No name that a user can choose contains it.
+const SEPARATOR: char = ':';
+
+/// Longest [encoded](encode) full name. With its prefixes and suffixes, such a name still fits into a
 /// file name and into a relay's service name.
 const ENCODED_LEN_MAX: usize = 200;
 /// Longest [plain](is_plain) name.
@@ -15,9 +26,37 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 pub const RULE: &str = "use letters, digits and the signs -_./+@#=, as in feature/x-123, and \
                         begin with a letter or digit. A name may take 200 characters in a URL";
 
-/// Whether a new branch may have this name. Most names of git's branches are allowed, but none that
-/// needs quotes in a shell.
-pub fn is_valid(name: &str) -> bool {
+/// The full name of what a user of `project` calls `name`, with or without that project as a prefix.
+/// Whatever `name` is, the result belongs to `project`.
+pub fn full(project: &str, name: &str) -> String {
+    let own = name.strip_prefix(project).and_then(|rest| rest.strip_prefix(SEPARATOR));
+    let name = own.unwrap_or(name);
+    if project == DEFAULT_PROJECT && !name.contains(SEPARATOR) {
+        name.into()
+    } else {
+        format!("{project}{SEPARATOR}{name}")
+    }
+}
+
+/// The project that a name begins with, if it has one, and the rest.
+pub fn prefix(name: &str) -> Option<(&str, &str)> {
+    name.split_once(SEPARATOR)
+}
+
+/// The project of a full name.
+pub fn project(name: &str) -> &str {
+    prefix(name).map_or(DEFAULT_PROJECT, |(project, _)| project)
+}
+
+/// A full name without its project.
+pub fn short(name: &str) -> &str {
+    prefix(name).map_or(name, |(_, short)| short)
+}
+
+/// Whether a new branch may have this full name. Most names of git's branches are allowed, but none
+/// that needs quotes in a shell.
+pub fn is_valid(full_name: &str) -> bool {
+    let name = short(full_name);
     let is_allowed = |letter: char| letter.is_alphanumeric() || "-_./+@#=,".contains(letter);
     // As in git. So a name cannot lead to another directory, even where a program forgets to encode
     // it.
@@ -26,7 +65,7 @@ pub fn is_valid(name: &str) -> bool {
     name.starts_with(char::is_alphanumeric)
         && name.chars().all(is_allowed)
         && has_good_parts
-        && encode(name).len() <= ENCODED_LEN_MAX
+        && encode(full_name).len() <= ENCODED_LEN_MAX
 }
 
 /// Whether every released version can serve a branch with this name.
@@ -103,6 +142,17 @@ mod tests {
     }
 
     proptest! {
+        /// Hazard H-V2.
+        #[test]
+        fn no_name_leads_into_another_project(
+            own in "default|shop",
+            typed in "(default|shop|blog|main|:){0,5}"
+        ) {
+            let name = full(&own, &typed);
+            prop_assert_eq!(project(&name), &own);
+            prop_assert!(!is_valid(&name) || name == full(&own, short(&name)));
+        }
+
         #[test]
         fn released_names_stay_valid_and_keep_their_files(
             name in "[a-zA-Z0-9][-_.a-zA-Z0-9]{0,62}"

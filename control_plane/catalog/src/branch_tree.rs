@@ -10,6 +10,7 @@ use types::{Lsn, TimelineId};
 use wire::safekeeper::Ancestor;
 
 use crate::branch::{Branch, BranchId, Position, Stage};
+use crate::branch_name;
 
 /// Most names that [`BranchTree::descendant_names`] gives.
 const DESCENDANT_NAMES_MAX: usize = 10;
@@ -18,6 +19,7 @@ const DESCENDANT_NAMES_MAX: usize = 10;
 #[derive(Clone, Debug, Default)]
 pub struct BranchTree {
     by_timeline: OrdMap<TimelineId, Arc<Branch>>,
+    /// By [`name_key`].
     by_name: OrdMap<Arc<str>, Arc<Branch>>,
     /// By the ancestor's timeline, then their own.
     by_ancestor: OrdMap<(TimelineId, TimelineId), Arc<Branch>>,
@@ -29,6 +31,11 @@ pub struct BranchTree {
     changed: BTreeSet<TimelineId>,
 }
 
+/// A full name with its project, even if that is the first. A project's branches then sort together.
+fn name_key(name: &str) -> String {
+    format!("{}:{}", branch_name::project(name), branch_name::short(name))
+}
+
 impl BranchTree {
     /// Adds a branch, or replaces the one with its timeline. No other one may have its name, nor
     /// its id unless one of the two is deleted.
@@ -37,7 +44,7 @@ impl BranchTree {
         self.remove(id);
 
         let branch = Arc::new(branch);
-        self.by_name.insert(branch.name.as_str().into(), branch.clone());
+        self.by_name.insert(name_key(&branch.name).into(), branch.clone());
         if let Some(ancestor) = branch.ancestor {
             self.by_ancestor.insert((ancestor.timeline_id, id), branch.clone());
         }
@@ -45,8 +52,8 @@ impl BranchTree {
             self.live.insert(branch.branch_id, branch.clone());
         }
 
-        let is_unfinished =
-            branch.deleting || branch.stage != Stage::Complete || branch.history_pending;
+        let is_at_rest = matches!(branch.stage, Stage::Complete | Stage::Empty);
+        let is_unfinished = branch.deleting || !is_at_rest || branch.history_pending;
         let is_placed = branch.placement.should_run || branch.replica_placement.should_run;
         let is_shared = branch.retention.is_some() || !branch.former_ids.is_empty();
         if is_unfinished
@@ -66,7 +73,7 @@ impl BranchTree {
         self.changed.insert(id);
         let Some(branch) = self.by_timeline.remove(&id) else { return };
 
-        self.by_name.remove(branch.name.as_str());
+        self.by_name.remove(name_key(&branch.name).as_str());
         if let Some(ancestor) = branch.ancestor {
             self.by_ancestor.remove(&(ancestor.timeline_id, id));
         }
@@ -96,7 +103,7 @@ impl BranchTree {
 
     /// The branch with this name.
     pub fn named(&self, name: &str) -> Option<&Branch> {
-        self.by_name.get(name).map(Arc::as_ref)
+        self.by_name.get(name_key(name).as_str()).map(Arc::as_ref)
     }
 
     /// The branch that `branch` was made from, as it is after any renaming and restoring, unless it
@@ -116,9 +123,21 @@ impl BranchTree {
         self.by_timeline.len()
     }
 
-    /// All of them, by name.
+    /// All of them, by project and name.
     pub fn all(&self) -> impl Iterator<Item = &Branch> {
         self.by_name.values().map(Arc::as_ref)
+    }
+
+    /// Those of one project whose short names sort at or after `first`, by name.
+    pub fn of_project(
+        &self,
+        project: &str,
+        first: &str,
+    ) -> impl Iterator<Item = &Branch> + use<'_> {
+        // The semicolon follows the colon.
+        let [from, to] =
+            [format!("{project}:{first}"), format!("{project};")].map(Arc::<str>::from);
+        self.by_name.range(from..to).map(|(_, branch)| branch.as_ref())
     }
 
     /// The branches that need supervision: they are deleted, will expire, run on a node, may hold

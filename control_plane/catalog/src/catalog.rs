@@ -1,24 +1,23 @@
-//! What the cluster consists of, as a value: branches, their endpoints, the quorum's members. No
+//! What the cluster consists of, as a value: projects, branches, their endpoints, the quorum's members. No
 //! IO: `catalog_store` keeps it in the object store.
 
-use std::collections::BTreeMap;
-
-use axum::http::StatusCode;
 use consensus::{Configuration, ConfigurationError, Member};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use types::{Generation, Major, PgTimelineId, TenantId, TimelineId};
-use wire::http::{ApiError, ErrorCode};
+use types::{Generation, PgTimelineId, TenantId, TimelineId};
 use wire::safekeeper::Boundary;
 
+use crate::addresses::FIRST_BRANCH_PORT;
 use crate::branch::{Branch, Placement, Position, Stage};
 use crate::branch_name;
 use crate::branch_tree::BranchTree;
+use crate::error::CatalogError;
+use crate::project::{DatabaseSystem, Projects};
 use crate::roles::EndpointKind;
 
-/// The first branch, which `varve up` starts, and which commands take when no other is named. It is
-/// there for as long as the cluster.
-pub const MAIN: &str = "main";
+/// The format of a catalog that has had a further project, a limit, a protected branch or a branch
+/// with passwords of its own. Earlier versions would drop or ignore those (hazard H-V2).
+pub const FORMAT_WITH_PROJECTS: u64 = 5;
 
 /// What the cluster consists of. Cheap to copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,14 +33,9 @@ pub struct Catalog {
     pub nonce: u64,
     /// The tenant whose data the cluster holds.
     pub tenant_id: TenantId,
-    /// Postgres's identifier of the database cluster.
-    pub system_id: u64,
-    /// Bytes in a WAL segment.
-    pub wal_segment_size: u32,
-    /// The major version of Postgres that bootstrapped the cluster, and therefore that of every
-    /// branch.
-    #[serde(default, skip_serializing_if = "Major::is_implied")]
-    pub postgres_version: Major,
+    /// What the branches of the first project share.
+    #[serde(flatten)]
+    pub first: DatabaseSystem,
     /// Empty. Earlier versions of `varve up` kept the first superuser's password here, and no
     /// placements: see [`Catalog::predates_nodes`].
     pub password: String,
@@ -55,92 +49,57 @@ pub struct Catalog {
     /// this generation even if the recovery never finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_generation: Option<Generation>,
-    /// The highest number that a branch ever got, so that none is used twice.
+    /// The highest number that a branch or project ever got, so that none is used twice.
     pub pg_timeline_id_last: PgTimelineId,
     /// The port that an endpoint got last. Absent in catalogs of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_last: Option<u16>,
-    /// Postgres's settings for all endpoints.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub settings: BTreeMap<String, String>,
-    /// All branches. `catalog_file` stores those that changed.
+    /// The further projects. `catalog_file` stores those that changed.
+    #[serde(skip)]
+    pub projects: Projects,
+    /// The branches of all projects, stored in the same way.
     #[serde(skip)]
     pub branches: BranchTree,
 }
 
-/// Why a change of the catalog is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CatalogError {
-    /// No branch has that name.
-    #[error("there is no branch '{0}': 'varve branch list' shows all")]
-    NoBranch(String),
-    /// The name is taken.
-    #[error("there is a branch '{0}' already")]
-    BranchExists(String),
-    /// The name breaks the rule for branch names.
-    #[error("'{0}' cannot be a branch's name: {rule}", rule = branch_name::RULE)]
-    BadName(String),
-    /// `main` cannot be deleted. Without it, `varve up` could never start the cluster again.
-    #[error(
-        "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make \
-         another branch with 'varve branch create'. On one machine, 'varve down --delete' deletes \
-         the whole cluster"
-    )]
-    MainStays,
-    /// A concurrent request changed the branch first.
-    #[error(
-        "another client has restored, replaced or started the branch '{0}' meanwhile: check the \
-         branch, and repeat the command if it is still right"
-    )]
-    Changed(String),
-    /// Every port belongs to an endpoint.
-    #[error("all ports for endpoints belong to branches: delete some")]
-    NoPort,
-    /// Other branches were made from it.
-    #[error(
-        "the branch '{name}' has children: delete {} first, or delete it alone with \
-         keep_children=true",
-        children.join(", ")
-    )]
-    HasChildren {
-        /// The name of the branch.
-        name: String,
-        /// The names of those branches.
-        children: Vec<String>,
-    },
-}
-
-impl CatalogError {
-    /// The code of the answer, see [`ApiError::code`].
-    pub fn code(&self) -> ErrorCode {
-        match self {
-            CatalogError::NoBranch(_) => ErrorCode::BranchNotFound,
-            CatalogError::BranchExists(_) => ErrorCode::BranchExists,
-            CatalogError::BadName(_) => ErrorCode::BranchNameInvalid,
-            CatalogError::Changed(_) => ErrorCode::BranchChanged,
-            CatalogError::MainStays => ErrorCode::BranchIsMain,
-            CatalogError::NoPort => ErrorCode::NoPort,
-            CatalogError::HasChildren { .. } => ErrorCode::BranchHasChildren,
-        }
-    }
-}
-
-impl From<CatalogError> for ApiError {
-    fn from(error: CatalogError) -> ApiError {
-        let status = match error {
-            CatalogError::NoBranch(_) => StatusCode::NOT_FOUND,
-            CatalogError::BranchExists(_)
-            | CatalogError::Changed(_)
-            | CatalogError::MainStays
-            | CatalogError::NoPort
-            | CatalogError::HasChildren { .. } => StatusCode::CONFLICT,
-            CatalogError::BadName(_) => StatusCode::BAD_REQUEST,
-        };
-        ApiError::new(status, error.code(), error.to_string())
-    }
-}
-
 impl Catalog {
+    /// The catalog of a new cluster, before it is stored.
+    pub fn new(
+        tenant_id: TenantId,
+        quorum: Configuration,
+        first: DatabaseSystem,
+        main: Branch,
+    ) -> Catalog {
+        let mut catalog = Catalog {
+            version: 0,
+            epoch: 0,
+            epoch_start: 0,
+            nonce: 0,
+            tenant_id,
+            first,
+            password: String::new(),
+            format_min: None,
+            quorum,
+            recovery_generation: None,
+            pg_timeline_id_last: main.pg_timeline_id,
+            port_last: Some(FIRST_BRANCH_PORT - 1),
+            projects: Projects::default(),
+            branches: BranchTree::default(),
+        };
+        catalog.branches.put(main);
+        catalog
+    }
+
+    /// Whether only versions that know projects can read this catalog.
+    pub fn requires_projects(&self) -> bool {
+        self.format_min >= Some(FORMAT_WITH_PROJECTS)
+    }
+
+    /// Keeps versions that know no projects from reading this catalog, from now on.
+    pub fn require_projects(&mut self) {
+        self.format_min = self.format_min.max(Some(FORMAT_WITH_PROJECTS));
+    }
+
     /// Whether an earlier version of `varve up` has written this catalog. Files in the cluster's
     /// directory then say which endpoints should run.
     pub fn predates_nodes(&self) -> bool {
@@ -216,10 +175,16 @@ impl Catalog {
         Ok(branch)
     }
 
+    /// Deletes [that branch](Catalog::same_branch) for its users. The planner deletes its data.
+    pub fn delete_branch(&mut self, seen: &Branch) -> Result<(), CatalogError> {
+        self.same_branch(seen)?.check_unprotected()?;
+        self.change_branch(seen, |branch| branch.deleting = true).map(drop)
+    }
+
     /// Whether storage has to keep a branch's timeline: for its users, or for its descendants
     /// (hazard H-S8).
     pub fn is_needed(&self, branch: &Branch) -> bool {
-        !branch.deleting
+        (!branch.deleting && branch.stage != Stage::Empty)
             || (branch.stage != Stage::Gone
                 && self.branches.children(branch.timeline_id).next().is_some())
     }
@@ -235,7 +200,7 @@ impl Catalog {
         if children.is_empty() && branch.was_switched() {
             // They stand on an earlier timeline of it.
             children.extend(
-                self.live_branches()
+                self.live_branches_of(branch.project())
                     .find(|child| child.parent_id == Some(branch.branch_id))
                     .map(|child| child.name.clone()),
             );
@@ -272,9 +237,11 @@ impl Catalog {
         now: Timestamp,
     ) -> Branch {
         self.pg_timeline_id_last = PgTimelineId(self.pg_timeline_id_last.0 + 1);
+        let project = self.projects.get(branch_name::project(name));
         Branch {
             ancestor: Some(Position { timeline_id: ancestor, lsn: start.lsn }),
             stage: Stage::Incomplete,
+            project_history_seconds: project.map(|project| project.history_seconds),
             ..Branch::new(name.into(), id, self.pg_timeline_id_last, start, now)
         }
     }
@@ -305,6 +272,7 @@ impl Catalog {
             quorum_term: draft.quorum_term,
             stage: Stage::Complete,
             former_ids: vec![],
+            resets_passwords: draft.resets_passwords,
             ..old.clone()
         };
         new.note_retention(draft.known_retention());
@@ -320,6 +288,7 @@ impl Catalog {
         match keep_as {
             Some(name) => {
                 self.check_new_name(name)?;
+                self.check_room(old.project())?;
                 old.former_ids.push(old.branch_id);
                 old = Branch {
                     name: name.into(),
@@ -328,10 +297,14 @@ impl Catalog {
                     replica_port: 0,
                     has_standby: false,
                     expires_at: None,
+                    protected: false,
                     ..old
                 };
             }
-            None => old.hide(),
+            None => {
+                old.check_unprotected()?;
+                old.hide();
+            }
         }
 
         self.branches.put(old);
@@ -346,6 +319,7 @@ mod tests {
     use wire::safekeeper::Ancestor;
 
     use super::*;
+    use crate::MAIN;
     use crate::testing::{add_draft, catalog};
 
     #[test]

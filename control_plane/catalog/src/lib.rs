@@ -1,4 +1,4 @@
-//! What a cluster should be: its branches, the members of its quorum, and its nodes.
+//! What a cluster should be: its projects and branches, the members of its quorum, and its nodes.
 //!
 //! The [`Catalog`] and the [`Roster`](roster::Roster) are plain values. Only [`store`] does IO.
 
@@ -6,12 +6,15 @@
 pub mod addresses;
 pub mod branch_name;
 
+mod error;
+pub mod project;
 pub mod roles;
 
 pub mod branch;
 pub mod branch_tree;
 mod catalog;
 pub mod placement;
+mod project_changes;
 pub mod roster;
 pub mod settings;
 
@@ -20,4 +23,6 @@ pub mod store;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-pub use catalog::{Catalog, CatalogError, MAIN};
+pub use branch_name::{DEFAULT_PROJECT, MAIN};
+pub use catalog::Catalog;
+pub use error::CatalogError;

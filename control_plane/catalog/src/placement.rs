@@ -10,7 +10,7 @@ use types::{Generation, NodeId, TimelineId};
 use crate::addresses::{FIRST_BRANCH_PORT, LAST_BRANCH_PORT, POSTGRES_PORT};
 use crate::branch::{Branch, Placement};
 use crate::roles::EndpointKind;
-use crate::{Catalog, CatalogError, MAIN};
+use crate::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN};
 
 /// An endpoint, as the author of a change saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Catalog {
             return Err(seen.changed());
         }
 
-        if branch.port_of(seen.kind) == 0 {
+        if branch.has_ports() && branch.port_of(seen.kind) == 0 {
             let is_main = branch.name == MAIN && seen.kind == EndpointKind::Primary;
             let port = if is_main { POSTGRES_PORT } else { self.take_port(|_| true)? };
             branch.set_port_of(seen.kind, port);
@@ -121,10 +121,12 @@ impl Catalog {
     }
 
     /// Records that the primary of this placement has disabled the subscriptions that came with
-    /// its branch.
+    /// its branch, and has replaced the passwords if it was to do that.
     pub fn confirm_subscriptions(&mut self, seen: &SeenEndpoint) -> Result<(), CatalogError> {
         self.same_endpoint(seen)?;
-        self.branches.change(seen.timeline_id, |branch| branch.may_inherit_subscriptions = false);
+        self.branches.change(seen.timeline_id, |branch| {
+            (branch.may_inherit_subscriptions, branch.resets_passwords) = (false, false);
+        });
         Ok(())
     }
 
@@ -134,7 +136,8 @@ impl Catalog {
     /// another one (hazard H-N85). Ports therefore count up, and begin again only after the last.
     pub fn take_port(&mut self, is_free: impl Fn(u16) -> bool) -> Result<u16, CatalogError> {
         let ports = |branch: &Branch| [branch.port, branch.replica_port];
-        let taken: BTreeSet<u16> = self.branches.all().flat_map(ports).collect();
+        let taken: BTreeSet<u16> =
+            self.branches.of_project(DEFAULT_PROJECT, "").flat_map(ports).collect();
 
         // Earlier versions gave out the lowest free port, at most two for each branch.
         let used_before =

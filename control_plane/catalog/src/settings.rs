@@ -1,4 +1,4 @@
-//! Postgres's settings as `varve config` stores them, for the cluster and for single branches. No
+//! Postgres's settings as `varve config` stores them, for a project and for single branches. No
 //! IO.
 
 use std::collections::BTreeMap;
@@ -52,10 +52,10 @@ pub fn change(settings: &mut Settings, name: &str, value: Option<&str>) -> Resul
 }
 
 impl Catalog {
-    /// The settings of a branch's endpoints: those in this host's `files`, overridden by the
-    /// cluster's, and those by the branch's own.
+    /// The settings of a branch's endpoints: those in this host's `files`, overridden by its
+    /// project's, and those by the branch's own.
     pub fn settings_for(&self, branch: &Branch, mut files: Settings) -> Settings {
-        for (name, value) in self.settings.iter().chain(&branch.settings) {
+        for (name, value) in self.system_of(branch).settings.iter().chain(&branch.settings) {
             files.retain(|other, _| !other.eq_ignore_ascii_case(name));
             files.insert(name.clone(), value.clone());
         }
@@ -74,10 +74,8 @@ mod tests {
 
     #[test]
     fn a_branch_overrides_the_cluster_and_that_the_files_in_any_case_of_letters() {
-        let catalog = Catalog {
-            settings: settings(&[("timezone", "UTC"), ("work_mem", "1MB")]),
-            ..catalog()
-        };
+        let mut catalog = catalog();
+        catalog.first.settings = settings(&[("timezone", "UTC"), ("work_mem", "1MB")]);
         let branch = Branch {
             settings: settings(&[("work_mem", "2MB")]),
             ..catalog.branch("dev").unwrap().clone()

@@ -7,10 +7,12 @@ use jiff::Timestamp;
 use types::{Generation, Lsn, Major, NodeId, PgTimelineId, TenantId, TimelineId};
 use wire::safekeeper::Boundary;
 
+use crate::CatalogError;
+use crate::branch::Password;
 use crate::branch::{Branch, BranchId, Position, Stage};
-use crate::branch_tree::BranchTree;
-use crate::catalog::{Catalog, MAIN};
+use crate::project::{DatabaseSystem, Origin, Project};
 use crate::roster::{NewNode, NodeRole, Roster};
+use crate::{Catalog, MAIN};
 
 /// A complete branch whose timeline id consists of the byte `id`. `ancestor` is such a byte and an
 /// LSN.
@@ -32,29 +34,54 @@ fn branch(name: &str, id: u8, start_lsn: u64, ancestor: Option<(u8, u64)>) -> Br
 /// `main` with its child `dev`, and that one's child `test`. Their timelines are 0101…, 0202…
 /// and 0303….
 pub fn catalog() -> Catalog {
-    let mut branches = BranchTree::default();
-    branches.put(branch("main", 1, 100, None));
-    branches.put(branch("dev", 2, 200, Some((1, 200))));
-    branches.put(branch("test", 3, 300, Some((2, 300))));
-
+    let quorum = Configuration { generation: Generation(1), members: vec![], successors: vec![] };
+    let mut catalog =
+        Catalog::new(TenantId([9; 16]), quorum, system(), branch("main", 1, 100, None));
+    catalog.branches.put(branch("dev", 2, 200, Some((1, 200))));
+    catalog.branches.put(branch("test", 3, 300, Some((2, 300))));
     Catalog {
         version: 1,
         epoch: 1,
         epoch_start: 1,
-        nonce: 0,
-        tenant_id: TenantId([9; 16]),
+        pg_timeline_id_last: PgTimelineId(3),
+        ..catalog
+    }
+}
+
+fn system() -> DatabaseSystem {
+    DatabaseSystem {
         system_id: 5,
         wal_segment_size: 16 << 20,
         postgres_version: Major::V17,
-        password: String::new(),
-        format_min: None,
-        settings: crate::settings::Settings::new(),
-        port_last: Some(crate::addresses::FIRST_BRANCH_PORT - 1),
-        quorum: Configuration { generation: Generation(1), members: vec![], successors: vec![] },
-        recovery_generation: None,
-        pg_timeline_id_last: PgTimelineId(3),
-        branches,
+        settings: Default::default(),
+        limits: Default::default(),
     }
+}
+
+/// Adds a project of PostgreSQL 17 that keeps an hour of history, and has no storage yet.
+pub fn add_project(
+    catalog: &mut Catalog,
+    name: &str,
+    main: TimelineId,
+) -> Result<(), CatalogError> {
+    let origin = Origin {
+        owner: "owner".into(),
+        owner_is_superuser: false,
+        data_checksums: false,
+        locale: None,
+    };
+    let project = Project {
+        name: name.into(),
+        number: 0,
+        created_at: Timestamp::UNIX_EPOCH,
+        system: system(),
+        origin,
+        history_seconds: 3600,
+        extensions: Default::default(),
+        deleted_at: None,
+        unknown: Default::default(),
+    };
+    catalog.add_project(project, main, Password { verifier: String::new(), encrypted: None })
 }
 
 /// Adds a draft for a restore, whose timeline id consists of the byte `id`.

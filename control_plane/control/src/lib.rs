@@ -1,4 +1,4 @@
-//! What is done for the whole cluster: operations on branches, endpoints and the quorum, the
+//! What is done for the whole cluster: operations on projects, branches, endpoints and the quorum, the
 //! status, and the management API.
 //!
 //! [`agent`] runs all of it on one node. Commands come in through [`api`]. What happens by itself
@@ -20,6 +20,7 @@ pub mod safekeepers;
 
 pub mod branches;
 
+pub mod projects;
 pub mod startup;
 
 pub mod status;

@@ -3,7 +3,6 @@
 
 use catalog::Catalog;
 use catalog::branch::{Branch, BranchId, Stage};
-use catalog::branch_tree::BranchTree;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use consensus::{Configuration, Member};
@@ -226,11 +225,9 @@ impl World {
         let model = catalog::testing::catalog();
         let mut main = model.branch(catalog::MAIN).ok()?.clone();
         main.placement.should_run = true;
-        let mut branches = BranchTree::default();
-        branches.put(main.clone());
 
         let quorum = Configuration::new(Generation(1), members.to_vec()).ok()?;
-        let catalog = Catalog { tenant_id: TENANT, epoch: 0, quorum, branches, ..model };
+        let catalog = Catalog::new(TENANT, quorum, model.first, main.clone());
         self.has_pageserver(id).then_some(())?;
         self.timelines.entry(main.timeline_id).or_default();
 
@@ -274,11 +271,12 @@ impl World {
     }
 
     fn expire(&mut self, id: NodeId, branch_id: BranchId) -> Option<()> {
-        let name = self.change_catalog(id, |catalog| {
-            let branch = catalog.branches.live(branch_id).ok_or_else(outdated)?.clone();
-            Ok(catalog.change_branch(&branch, |branch| branch.deleting = true)?.name)
-        })?;
+        let node = self.node(id)?;
+        let seen = node.view.catalog.as_ref()?.branches.live(branch_id)?.clone();
+        seen.expires_at?;
+        self.change_catalog(id, |catalog| Ok(catalog.expire(&seen)?))?;
 
+        let name = seen.name;
         if self.ledger.expiries.get(&branch_id).is_some_and(|due| *due > self.now) {
             self.violate(Invariant::NothingExpiresEarly, format!("n{id} deletes '{name}'"));
         }
@@ -316,7 +314,7 @@ impl World {
                 Step::Reduce => {
                     catalog.branches.change(timeline_id, advance(Stage::Complete, Stage::Reduced))
                 }
-                Step::Delete => catalog.branches.remove(timeline_id),
+                Step::Delete => catalog.forget_branch(timeline_id),
                 Step::MergeGone => catalog.branches.merge_gone_ancestors(timeline_id),
                 Step::FreeName => {
                     let branch = catalog.branches.get(timeline_id).ok_or_else(outdated)?.clone();

@@ -30,6 +30,7 @@ enum Fault {
     DelayPut,
     WrongClock,
     RemovePostgres,
+    RemoveOtherMajor,
     RemoveExtension,
     /// Computes crash on a host for no visible reason.
     Break,
@@ -40,7 +41,7 @@ enum Fault {
     RepairAll,
 }
 
-const FAULTS: [Fault; 26] = {
+const FAULTS: [Fault; 27] = {
     use Fault::*;
     [
         Crash,
@@ -60,6 +61,7 @@ const FAULTS: [Fault; 26] = {
         DelayPut,
         WrongClock,
         RemovePostgres,
+        RemoveOtherMajor,
         RemoveExtension,
         Break,
         BackUpStore,
@@ -104,6 +106,7 @@ impl World {
             Fault::DelayPut => *host.store.access.lock() = Access::DelaysPut,
             Fault::WrongClock => host.clock_error = clock_error,
             Fault::RemovePostgres => host.has_postgres = false,
+            Fault::RemoveOtherMajor => host.has_other_major = false,
             Fault::RemoveExtension => host.has_extension = false,
             Fault::Break => host.is_broken = true,
             Fault::BackUpStore => self.back_up_store()?,
@@ -175,7 +178,7 @@ impl World {
             host.disk = Disk::Works;
         }
         (host.clock_error, host.is_broken) = (0, false);
-        (host.has_postgres, host.has_extension) = (true, true);
+        (host.has_postgres, host.has_other_major, host.has_extension) = (true, true, true);
         self.boot(id);
     }
 

@@ -39,7 +39,7 @@ fn is_sound(host: &Host) -> bool {
 }
 
 fn can_compute(host: &Host) -> bool {
-    host.has_postgres && host.has_extension && !host.is_broken
+    host.has_postgres && host.has_other_major && host.has_extension && !host.is_broken
 }
 
 fn is_perfect(host: &Host) -> bool {
@@ -75,6 +75,14 @@ impl World {
                     );
                 }
             }
+        }
+
+        if let Some(branch) = catalog.branches.all().find(|branch| {
+            let ancestor = branch.ancestor.and_then(|at| catalog.branches.get(at.timeline_id));
+            ancestor.is_some_and(|ancestor| ancestor.project() != branch.project())
+                || (!branch.has_ports() && catalog.projects.get(branch.project()).is_none())
+        }) {
+            self.violate(Invariant::BranchesStayInTheirProject, format!("'{}'", branch.name));
         }
 
         if catalog.epoch > self.ledger.epochs_allowed + 1 {
@@ -300,7 +308,10 @@ impl World {
             self.hosts.keys().any(|other| node.history.failed_at(work, *other, clocks).is_some());
         !has_failed
             && !branch.replica_placement.should_run
-            && self.hosts.values().all(|host| host.has_extension)
+            && self
+                .hosts
+                .values()
+                .all(|host| host.has_extension && host.has_postgres && host.has_other_major)
     }
 
     /// Nodes that are sound, reach the store and each other, and have a majority of the quorum and

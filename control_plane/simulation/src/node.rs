@@ -21,7 +21,7 @@ use types::{Generation, NodeId};
 
 use crate::rules::{Flaw, Invariant};
 use crate::store::finish;
-use crate::world::{Compute, Disk, Node, Phase, TENANT, World};
+use crate::world::{Compute, Disk, Node, OTHER_MAJOR, OTHER_MAJOR_PREFIX, Phase, TENANT, World};
 
 /// Some request of a node finds within this time that the store is away.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(18);
@@ -188,6 +188,9 @@ impl World {
             disks: view.roster.node(id).map(|entry| {
                 entry.safekeeper_ids().iter().filter_map(|id| self.disk_of(*id)).collect()
             }),
+            majors: (!self.has(Flaw::OtherMajorsAreUnseen)).then(|| {
+                BTreeSet::from_iter(self.hosts[&id].has_other_major.then_some(OTHER_MAJOR))
+            }),
             extensions: offers.then(|| Arc::new(extensions)),
             runs_pageserver: node.pageserver.is_some(),
             history_seconds: if self.hangs(id) {
@@ -299,6 +302,7 @@ impl World {
         let host = &self.hosts[&id];
         let is_full = host.disk == Disk::Full;
         let crashes = host.is_broken || is_full;
+        let needs_other_major = branch.project().starts_with(OTHER_MAJOR_PREFIX);
 
         match compute.phase {
             Phase::Down(until)
@@ -314,7 +318,10 @@ impl World {
                     let _ = finish(node.catalog.update(|_| Ok(())));
                 }
             }
-            Phase::Starting(_) if !host.has_postgres => {
+            Phase::Starting(_) if needs_other_major && !host.has_other_major => {
+                self.crash(compute, !self.has(Flaw::OtherMajorsAreUnseen))
+            }
+            Phase::Starting(_) if !needs_other_major && !host.has_postgres => {
                 self.crash(compute, !self.has(Flaw::MissingMajorIsUnseen))
             }
             Phase::Starting(_) | Phase::Running if crashes => {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use catalog::MAIN;
 use catalog::addresses::NODE_PORT;
 use catalog::branch::{Branch, Stage};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState, Roster};
-use catalog::testing::{new_node, roster_of};
+use catalog::testing::{add_project, new_node, roster_of};
+use catalog::{MAIN, branch_name};
 use rand::Rng as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use types::{Lsn, NodeId, TimelineId};
@@ -17,7 +17,7 @@ use wire::safekeeper::Boundary;
 use crate::executor::outdated;
 use crate::rules::Invariant;
 use crate::store::{Route, finish};
-use crate::world::{Disk, Host, Restore, World};
+use crate::world::{Disk, Host, OTHER_MAJOR, OTHER_MAJOR_PREFIX, Restore, World};
 
 const NODES_MAX: usize = 9;
 /// A restore waits no longer for its endpoints to stop.
@@ -35,9 +35,12 @@ enum Command {
     SetState(NodeState),
     AddNode,
     Rebalance,
+    CreateProject,
+    DeleteProject,
+    RecoverProject,
 }
 
-const COMMANDS: [Command; 16] = {
+const COMMANDS: [Command; 19] = {
     use {Command::*, EndpointKind::*, NodeState::*};
     [
         Create,
@@ -56,6 +59,9 @@ const COMMANDS: [Command; 16] = {
         SetState(Leaving),
         AddNode,
         Rebalance,
+        CreateProject,
+        DeleteProject,
+        RecoverProject,
     ]
 };
 
@@ -90,6 +96,7 @@ impl World {
             disks_lost: 0,
             clock_error: 0,
             has_postgres: true,
+            has_other_major: true,
             has_extension: true,
             is_broken: false,
             has_earlier_version: false,
@@ -123,11 +130,16 @@ impl World {
         };
         self.restore.iter_mut().for_each(|restore| restore.is_calm = false);
         let outcome = match command {
+            Command::CreateProject => self.create_project(id),
+            Command::DeleteProject => self.delete_project(id, branch.project()),
+            Command::RecoverProject => {
+                self.change_catalog(id, |catalog| Ok(catalog.recover_project(branch.project())?))
+            }
             Command::Create => self.create_branch(id, branch),
-            Command::Delete if branch.name == MAIN => None,
-            Command::Delete => self.change_catalog(id, |catalog| {
-                Ok(catalog.change_branch(branch, |branch| branch.deleting = true).map(drop)?)
-            }),
+            Command::Delete if branch.short_name() == MAIN => None,
+            Command::Delete => {
+                self.change_catalog(id, |catalog| Ok(catalog.delete_branch(branch)?))
+            }
             Command::Start(EndpointKind::Replica) if branch.lacks_checkpoint() => None,
             Command::Start(kind) => {
                 let has_standby = self.random.random();
@@ -167,6 +179,7 @@ impl World {
             .then(|| Duration::from_secs(self.random.random_range(20..200)));
         let branch = self.change_catalog(id, |catalog| {
             let name = format!("b{}", catalog.pg_timeline_id_last.0 + 1);
+            let name = branch_name::full(parent.project(), &name);
             let branch = Branch {
                 parent_id: Some(catalog.same_branch(parent)?.branch_id),
                 expires_at: lifetime.map(|lifetime| clock + lifetime),
@@ -183,6 +196,39 @@ impl World {
                 .extend(lifetime.map(|lifetime| (branch.branch_id, self.now + lifetime)));
         }
         self.start_endpoint(id, &branch.name, EndpointKind::Primary)
+    }
+
+    /// Makes a project, and uses it at once.
+    pub fn create_project(&mut self, id: NodeId) -> Option<()> {
+        let (timeline_id, is_other) = (TimelineId(self.random.random()), self.random.random());
+        let name = self.change_catalog(id, |catalog| {
+            let prefix = if is_other { OTHER_MAJOR_PREFIX } else { "p" };
+            let name = format!("{prefix}{}", catalog.pg_timeline_id_last.0 + 1);
+            add_project(catalog, &name, timeline_id)?;
+            if is_other {
+                catalog.change_system(&name, |system| system.postgres_version = OTHER_MAJOR)?;
+            }
+            catalog.note_first_data(timeline_id, START);
+            Ok(name)
+        })?;
+        self.start_endpoint(id, &branch_name::full(&name, MAIN), EndpointKind::Primary)
+    }
+
+    fn delete_project(&mut self, id: NodeId, name: &str) -> Option<()> {
+        let clock = self.clocks(id).clock;
+        let time_left = Duration::from_secs(self.random.random_range(20..100));
+        // As for the expiry of a branch. An earlier deletion, which was taken back, had its own time.
+        let main = self.node(id)?.view.catalog.as_ref()?.main_of(name)?.branch_id;
+        let is_first_time = self.ledger.deleted_projects.insert(main);
+        self.ledger.expiries.remove(&main);
+
+        self.change_catalog(id, |catalog| {
+            Ok(catalog.delete_project(name, clock, clock + time_left)?)
+        })?;
+        if is_first_time && self.hosts[&id].clock_error == 0 {
+            self.ledger.expiries.insert(main, self.now + time_left);
+        }
+        Some(())
     }
 
     fn release(

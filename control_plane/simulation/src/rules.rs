@@ -10,7 +10,10 @@ pub enum Invariant {
     PortsAreNotReused,
     /// No timeline is deleted while a branch stands on it.
     NeededDataStays,
-    /// No branch is deleted before its time has really come.
+    /// A branch stands only on timelines of its own project, and no project is forgotten before its
+    /// branches.
+    BranchesStayInTheirProject,
+    /// No branch, and no deleted project, loses its data before its time has really come.
     NothingExpiresEarly,
     /// A primary that has a successor answers no query for longer than 15 seconds.
     DeposedPrimariesEnd,
@@ -82,6 +85,8 @@ pub enum Flaw {
     FullDiskIsUnseen,
     /// The same for a host without the cluster's major.
     MissingMajorIsUnseen,
+    /// Nodes report no major but the first project's.
+    OtherMajorsAreUnseen,
     /// Nothing compares the extensions.
     MissingExtensionIsUnseen,
     /// The quorum changes even if its new members do not answer, and never goes back.
@@ -99,7 +104,7 @@ pub enum Flaw {
 
 impl Flaw {
     /// Each flaw, with the invariant that it breaks.
-    pub const ALL: [(Flaw, Invariant); 22] = [
+    pub const ALL: [(Flaw, Invariant); 23] = [
         (Flaw::MoveKeepsGeneration, Invariant::GenerationHasOneHost),
         (Flaw::LowestFreePort, Invariant::PortsAreNotReused),
         (Flaw::ParentGoesAtOnce, Invariant::NeededDataStays),
@@ -116,6 +121,7 @@ impl Flaw {
         (Flaw::HungDiskIsUnseen, Invariant::EndpointsServe),
         (Flaw::FullDiskIsUnseen, Invariant::EndpointsServe),
         (Flaw::MissingMajorIsUnseen, Invariant::EndpointsServe),
+        (Flaw::OtherMajorsAreUnseen, Invariant::EndpointsServe),
         (Flaw::MissingExtensionIsUnseen, Invariant::EndpointsServe),
         (Flaw::QuorumChangesBlindly, Invariant::EndpointsServe),
         (Flaw::MoveWaitsForOldHost, Invariant::EndpointsServe),

@@ -140,6 +140,9 @@ impl World {
         for _ in 0..[0, 0, 1, 2, 3, 8][self.random.random_range(0..6)] {
             self.create_branch(NodeId(1), &main);
         }
+        if self.random.random_ratio(1, 4) && !self.is_mixed() {
+            self.create_project(NodeId(1));
+        }
 
         self.run_until(8 * STEP, |_| false);
         self.back_up_store();

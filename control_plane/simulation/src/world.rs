@@ -27,6 +27,9 @@ use wire::http::ApiError;
 use crate::rules::{Flaw, Invariant, Violation};
 use crate::store::{Objects, Route, finish};
 
+/// The major of the projects whose names begin with [`OTHER_MAJOR_PREFIX`].
+pub const OTHER_MAJOR: types::Major = types::Major::V18;
+pub const OTHER_MAJOR_PREFIX: &str = "other";
 pub const TENANT: TenantId = TenantId([1; 16]);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +52,8 @@ pub struct Host {
     /// By how many seconds its clock is ahead.
     pub clock_error: i64,
     pub has_postgres: bool,
+    /// It has the major of those further projects that do not use the first one's.
+    pub has_other_major: bool,
     pub has_extension: bool,
     /// Computes crash here, for a reason that no probe shows.
     pub is_broken: bool,
@@ -140,6 +145,8 @@ pub struct Ledger {
     pub ports: BTreeMap<u16, BranchId>,
     /// When each branch really expires.
     pub expiries: BTreeMap<BranchId, Duration>,
+    /// The `main` of each project whose deletion was ever asked for.
+    pub deleted_projects: BTreeSet<BranchId>,
     pub fenced_starts: BTreeMap<TimelineId, u32>,
     /// The process that has last written the catalog for the executor or a command.
     pub last_writer: Option<u64>,

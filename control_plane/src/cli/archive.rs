@@ -142,9 +142,10 @@ async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive
         );
     };
 
+    let branch = catalog.live_branch(&options.branch(name))?;
     let mut stretches: Vec<Stretch> = catalog
         .branches
-        .lineage(catalog.live_branch(name)?)
+        .lineage(branch)
         .map(|branch| Stretch {
             timeline_id: branch.timeline_id,
             pg_timeline_id: branch.pg_timeline_id,
@@ -155,7 +156,7 @@ async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive
 
     Ok((
         archive::Archive::new(bucket, store.tenant_id),
-        Lineage { stretches, segment_size: catalog.wal_segment_size },
+        Lineage { stretches, segment_size: catalog.system_of(branch).wal_segment_size },
     ))
 }
 

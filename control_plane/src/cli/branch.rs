@@ -7,14 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use base64::Engine as _;
-use catalog::MAIN;
 use catalog::branch::Branch as BranchRecord;
-use catalog::branch_name::in_url;
+use catalog::{MAIN, branch_name};
 use clap::{ArgGroup, Args, Subcommand};
 use control::api::BranchLsn;
 use control::branches::restore::{Rename, Reset, Restore, Switched};
 use control::branches::retention_settings::Period;
-use control::branches::{Deleted, Expiry, NewBranch};
+use control::branches::{Deleted, Expiry, NewBranch, Protection};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
@@ -22,7 +21,9 @@ use wire::pageserver::{History, SetHistory};
 
 use crate::cli::duration::{self, Choice};
 use crate::cli::moment::{self, At, Expires};
-use crate::cli::{Options, Session, confirm, print, print_json, print_table, space, warn};
+use crate::cli::{
+    Options, Session, confirm, path_among, path_in, print, print_json, print_table, space, warn,
+};
 
 /// The end of the questions before a restore and a reset.
 const KEEP_AS_HINT: &str = "The branch also loses its replication slots and the rows of unlogged \
@@ -44,19 +45,29 @@ pub enum Branch {
         /// 17:30", "5 minutes ago") [default: now]
         #[arg(long, value_name = "LSN|TIME")]
         at: Option<String>,
+        /// Give its owner a new password, and take theirs from all other roles, so that its users
+        /// never hold the parent's.
+        #[arg(long)]
+        new_passwords: bool,
         #[command(flatten)]
         settings: Settings,
     },
-    /// List all branches.
-    List,
-    /// Change how far back a branch's history reaches, or when the branch expires.
-    #[command(
-        group = ArgGroup::new("change").args(["history", "expires"]).required(true).multiple(true)
-    )]
+    /// List the branches of a project.
+    List {
+        /// Only those whose names begin with this.
+        #[arg(long, value_name = "TEXT")]
+        prefix: Option<String>,
+    },
+    /// Change how far back a branch's history reaches, when it expires, or whether it is protected.
+    #[command(group = ArgGroup::new("change")
+        .args(["history", "expires", "protected"]).required(true).multiple(true))]
     Set {
         /// The branch.
         #[arg(value_name = "BRANCH")]
         name: String,
+        /// Refuse to delete or reset it, and to restore it without --keep-as. It no longer expires.
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        protected: Option<bool>,
         #[command(flatten)]
         settings: Settings,
     },
@@ -111,7 +122,7 @@ pub enum Branch {
 /// Settings of a branch, given at its creation or later.
 #[derive(Args)]
 pub struct Settings {
-    /// How far back it can be read and restored: 12h, 30d; 'default' is the cluster's retention
+    /// How far back it can be read and restored: 12h, 30d; 'default' is the project's retention
     /// period.
     #[arg(long, value_name = "DURATION|default", value_parser = duration::seconds_or("default"))]
     history: Option<Choice>,
@@ -132,38 +143,48 @@ impl Branch {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         match self {
-            Branch::Create { name, from, at, settings } => {
-                create(&session, name, &from, At::read(at.as_deref())?, &settings, options)
-            }
-            Branch::List => list(&session, options.json),
-            Branch::Set { name, settings } => set(&session, &name, &settings, options),
-            Branch::Space { name } => space::run(
-                &session,
-                name.as_deref().map(in_url).transpose()?.as_deref(),
-                options.json,
-            ),
-            Branch::Restore { name, at, keep_as } => {
-                restore(&session, &name, At::read(Some(&at))?, keep_as, options)
-            }
-            Branch::Reset { name, keep_as } => reset(&session, &name, keep_as, options),
-            Branch::Rename { old, new } => {
-                let done = format!("Branch '{old}' is called '{new}' now.");
-                switch(
+            Branch::Create { name, from, at, new_passwords, settings } => {
+                let at = At::read(at.as_deref())?;
+                create(
                     &session,
-                    &format!("{}/rename", path_of(&old)?),
-                    &Rename { name: new },
-                    &done,
-                    options.json,
+                    &options.branch(&name),
+                    &from,
+                    at,
+                    new_passwords,
+                    &settings,
+                    options,
                 )
             }
-            Branch::Delete { name } => delete(&session, &name, options),
+            Branch::List { prefix } => list(&session, prefix, options),
+            Branch::Set { name, protected, settings } => {
+                set(&session, &options.branch(&name), protected, &settings, options)
+            }
+            Branch::Space { name } => {
+                let path = match name {
+                    Some(name) => format!("{}/space", path_of(&options.branch(&name))?),
+                    None => path_in(options.project(), "space")?,
+                };
+                space::run(&session, &path, options.json)
+            }
+            Branch::Restore { name, at, keep_as } => {
+                restore(&session, &options.branch(&name), At::read(Some(&at))?, keep_as, options)
+            }
+            Branch::Reset { name, keep_as } => {
+                reset(&session, &options.branch(&name), keep_as, options)
+            }
+            Branch::Rename { old, new } => {
+                let done = format!("Branch '{old}' is called '{new}' now.");
+                let path = format!("{}/rename", path_of(&options.branch(&old))?);
+                switch(&session, &path, &Rename { name: new }, &done, options.json)
+            }
+            Branch::Delete { name } => delete(&session, &options.branch(&name), options),
         }
     }
 }
 
-/// The path of the branch `name` in the management API.
+/// The path of the branch with this full name in the management API.
 pub fn path_of(name: &str) -> anyhow::Result<String> {
-    Ok(format!("/v1/branches/{}", in_url(name)?))
+    path_among("branches", name)
 }
 
 fn fetch(session: &Session, name: &str) -> anyhow::Result<BranchRecord> {
@@ -197,22 +218,30 @@ fn confirm_for(
 
 fn create(
     session: &Session,
-    name: String,
+    name: &str,
     from: &str,
     at: At,
+    new_passwords: bool,
     settings: &Settings,
     options: &Options,
 ) -> anyhow::Result<()> {
+    let project = branch_name::project(name);
+    if let Some((other, _)) = branch_name::prefix(from).filter(|(other, _)| *other != project) {
+        bail!("a branch is in the project of its parent: add --project {other}");
+    }
+
     settings.explain();
     let new = NewBranch {
-        name,
+        name: branch_name::short(name).into(),
+        new_passwords,
         from: Some(from.to_owned()),
         at: at.for_api(),
         ephemeral: false,
         history_seconds: settings.history.and_then(|choice| choice.0),
         expires_seconds: settings.expires.as_ref().and_then(|expires| expires.seconds),
     };
-    let branch: BranchRecord = session.wait(session.api.post("/v1/branches", &new))?;
+    let branch: BranchRecord =
+        session.wait(session.api.post(&path_in(project, "branches")?, &new))?;
     if options.json {
         return print_json(&branch);
     }
@@ -228,7 +257,7 @@ fn create(
     if let Some((seconds, time)) = new.expires_seconds.zip(branch.expires_at) {
         text += &format!(". It is deleted {}", expiry_in_words(seconds, time));
     }
-    print(format_args!("{text}. Connect with: varve psql {}", branch.name))
+    print(format_args!("{text}. Connect with: varve psql {name}"))
 }
 
 fn expiry_in_words(seconds: u64, time: Timestamp) -> String {
@@ -285,7 +314,8 @@ fn reset(
         confirm_for(session, name, options, || {
             // The API refuses a branch without a parent.
             let branch = fetch(session, name)?;
-            let all: Vec<BranchRecord> = session.wait(session.api.get("/v1/branches", &[]))?;
+            let path = path_in(branch_name::project(name), "branches")?;
+            let all: Vec<BranchRecord> = session.wait(session.api.get(&path, &[]))?;
             let has_parent = all.iter().any(|other| is_parent(other, &branch));
             Ok(has_parent.then(|| {
                 format!(
@@ -334,6 +364,7 @@ fn switch(
 fn set(
     session: &Session,
     name: &str,
+    protected: Option<bool>,
     settings: &Settings,
     options: &Options,
 ) -> anyhow::Result<()> {
@@ -344,7 +375,13 @@ fn set(
     let asked_at = Instant::now();
     confirm_for(session, name, options, || loss_by_settings(session, name, settings))?;
 
-    // The expiry goes first, since it is the setting that may be refused.
+    if let Some(protected) = protected {
+        let (path, body) = (format!("{path}/protection"), Protection { protected });
+        session.wait(session.api.put::<BranchRecord>(&path, &body))?;
+        say(format!("Branch '{name}' is {}protected.", if protected { "" } else { "not " }))?;
+    }
+
+    // The expiry may be refused, and then the history stays as it is.
     if let Some(Expires { seconds, .. }) = settings.expires {
         // The question has named a time, and the answer may have taken long.
         let seconds =
@@ -397,7 +434,7 @@ fn loss_by_settings(
 
     if let Some(Expires { seconds: Some(seconds), .. }) = settings.expires {
         let time = Timestamp::now().checked_add(Duration::from_secs(seconds))?;
-        if name != MAIN && branch.expires_at.is_none_or(|present| time < present) {
+        if branch.name != MAIN && branch.expires_at.is_none_or(|present| time < present) {
             losses.push(format!(
                 "This deletes the branch '{name}' with its data {}, even if it is in use.",
                 expiry_in_words(seconds, time)
@@ -406,7 +443,8 @@ fn loss_by_settings(
     }
 
     if let Some(Choice(new)) = settings.history {
-        let default = session.wait(session.api.get::<Period>("/v1/history", &[]))?.seconds;
+        let path = path_in(branch_name::project(name), "history")?;
+        let default = session.wait(session.api.get::<Period>(&path, &[]))?.seconds;
         let old = branch.history_seconds.unwrap_or(default);
         losses.extend(confirm::shorter_history(&format!("'{name}'"), old, new.unwrap_or(default)));
     }
@@ -416,7 +454,7 @@ fn loss_by_settings(
 
 fn delete(session: &Session, name: &str, options: &Options) -> anyhow::Result<()> {
     // The API refuses to delete `main`.
-    if name != MAIN {
+    if branch_name::short(name) != MAIN {
         confirm_for(session, name, options, || {
             let made = moment::in_words(fetch(session, name)?.created_at);
             Ok(Some(format!(
@@ -448,10 +486,15 @@ fn query_for(at: At) -> Vec<(&'static str, String)> {
     at.for_api().into_iter().map(|at| ("at", at)).collect()
 }
 
-fn list(session: &Session, json: bool) -> anyhow::Result<()> {
-    let branches: Vec<BranchRecord> = session.wait(session.api.get("/v1/branches", &[]))?;
-    if json {
-        return print_json(&branches);
+fn list(session: &Session, prefix: Option<String>, options: &Options) -> anyhow::Result<()> {
+    let path = path_in(options.project(), "branches")?;
+    let prefix = prefix.unwrap_or_default();
+    // The table names parents, which may have other prefixes.
+    let query = Vec::from_iter(options.json.then(|| ("prefix", prefix.clone())));
+    let branches: Vec<BranchRecord> = session.wait(session.api.get(&path, &query))?;
+    let shown = branches.iter().filter(|branch| branch.name.starts_with(&prefix));
+    if options.json {
+        return print_json(&Vec::from_iter(shown));
     }
 
     let by_id: BTreeMap<_, &str> =
@@ -465,14 +508,15 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
         None => None,
     };
 
-    let rows = branches.iter().map(|branch| {
+    let rows = shown.map(|branch| {
+        let expires = branch.expires_at.map(|at| format!("{at:.0}"));
         vec![
             branch.name.clone(),
             parent(branch).unwrap_or_default().into(),
             branch.start_lsn.to_string(),
             format!("{:.0}", branch.created_at),
             branch.history_seconds.map(duration::in_words).unwrap_or_default(),
-            branch.expires_at.map(|at| format!("{at:.0}")).unwrap_or_default(),
+            expires.or(branch.protected.then(|| "protected".into())).unwrap_or_default(),
         ]
     });
     print_table(
@@ -497,8 +541,9 @@ impl Lsn {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let query = query_for(At::read_and_tell(self.at.as_deref())?);
-        let found: BranchLsn =
-            session.wait(session.api.get(&format!("{}/lsn", path_of(&self.branch)?), &query))?;
+        let found: BranchLsn = session.wait(
+            session.api.get(&format!("{}/lsn", path_of(&options.branch(&self.branch))?), &query),
+        )?;
         if options.json { print_json(&found) } else { print(found.lsn) }
     }
 }
@@ -527,8 +572,11 @@ impl Page {
         let session = Session::open(options)?;
         let mut query = vec![("file", self.file.clone()), ("block", self.block.to_string())];
         query.extend(query_for(At::read_and_tell(self.at.as_deref())?));
-        let page = session
-            .wait(session.api.get_bytes(&format!("{}/page", path_of(&self.branch)?), &query))?;
+        let page = session.wait(
+            session
+                .api
+                .get_bytes(&format!("{}/page", path_of(&options.branch(&self.branch))?), &query),
+        )?;
 
         if options.json {
             if let Some(out) = &self.out {
@@ -536,7 +584,7 @@ impl Page {
             }
             let base64 = base64::engine::general_purpose::STANDARD.encode(&page);
             return print_json(&json!({
-                "branch": self.branch,
+                "branch": branch_name::short(&self.branch),
                 "file": self.file,
                 "block": self.block,
                 "page": base64,

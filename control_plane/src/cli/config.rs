@@ -1,9 +1,10 @@
 //! `varve config`
 
+use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::{Args, Subcommand};
 use control::endpoints::config::{ConfigChanged, SetConfig, Setting};
 
-use crate::cli::{Options, Session, print, print_json, print_table, warn};
+use crate::cli::{Options, Session, path_in, print, print_json, print_table, warn};
 
 /// Most branches that are named as needing a restart.
 const NAMED_MAX: usize = 5;
@@ -21,7 +22,7 @@ pub enum Config {
         #[command(flatten)]
         scope: Scope,
     },
-    /// Remove a setting. A branch then has the cluster's value, and the cluster that of its files
+    /// Remove a setting. A branch then has its project's value, and a project that of the host's files
     /// or Postgres's default.
     Unset {
         /// Its name.
@@ -33,11 +34,11 @@ pub enum Config {
     List(Scope),
 }
 
-/// The cluster, or one branch.
+/// A project, or one branch.
 #[derive(Args)]
 pub struct Scope {
     /// Only for this branch. A new branch begins with its parent's settings [default: the whole
-    /// cluster]
+    /// project]
     #[arg(long)]
     branch: Option<String>,
 }
@@ -51,17 +52,19 @@ impl Config {
                 SetConfig { name, value: Some(value), branch: scope.branch }
             }
             Config::Unset { name, scope } => SetConfig { name, value: None, branch: scope.branch },
-            Config::List(scope) => return list(&session, scope.branch, options.json),
+            Config::List(scope) => return list(&session, scope.branch, options),
         };
 
-        let changed: ConfigChanged = session.wait(session.api.put("/v1/config", &change))?;
+        let project = project_of(change.branch.as_deref(), options);
+        let changed: ConfigChanged =
+            session.wait(session.api.put(&path_in(&project, "config")?, &change))?;
         if options.json {
             return print_json(&changed);
         }
 
         let (name, whom) = (
             &change.name,
-            change.branch.map_or("the cluster".into(), |branch| format!("'{branch}'")),
+            change.branch.map_or_else(|| in_words(&project), |branch| format!("'{branch}'")),
         );
         match (&change.value, &changed.previous) {
             (Some(value), _) => print(format_args!("{name} is {value} for {whom}."))?,
@@ -87,15 +90,30 @@ impl Config {
     }
 }
 
-fn list(session: &Session, branch: Option<String>, json: bool) -> anyhow::Result<()> {
+fn project_of(branch: Option<&str>, options: &Options) -> String {
+    branch_name::project(&options.branch(branch.unwrap_or_default())).into()
+}
+
+fn in_words(project: &str) -> String {
+    if project == DEFAULT_PROJECT {
+        "the cluster".into()
+    } else {
+        format!("the project '{project}'")
+    }
+}
+
+fn list(session: &Session, branch: Option<String>, options: &Options) -> anyhow::Result<()> {
+    let project = project_of(branch.as_deref(), options);
     let query: Vec<(&str, String)> = branch.into_iter().map(|branch| ("branch", branch)).collect();
-    let settings: Vec<Setting> = session.wait(session.api.get("/v1/config", &query))?;
-    if json {
+    let settings: Vec<Setting> =
+        session.wait(session.api.get(&path_in(&project, "config")?, &query))?;
+    if options.json {
         return print_json(&settings);
     }
 
+    let all = if project == DEFAULT_PROJECT { "(cluster)" } else { "(project)" };
     let rows = settings.into_iter().map(|setting| {
-        vec![setting.name, setting.value, setting.branch.unwrap_or_else(|| "(cluster)".into())]
+        vec![setting.name, setting.value, setting.branch.unwrap_or_else(|| all.into())]
     });
     print_table(&["SETTING", "VALUE", "SET FOR"], &rows.collect::<Vec<_>>())
 }

@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
-use catalog::branch_name::in_url;
+use anyhow::{Context as _, ensure};
 use catalog::roles::EndpointKind;
+use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::{Args, Subcommand};
-use control::endpoints::Endpoint as EndpointRecord;
+use control::endpoints::{Endpoint as EndpointRecord, EndpointState};
 use serde::Serialize;
 use serde_json::json;
 use wire::problems::{Problem, ProblemCode};
 
-use crate::cli::{Options, Session, print, print_json, print_table, warn, word};
+use crate::cli::{
+    Options, Session, path_among, path_in, print, print_json, print_table, warn, word,
+};
 
 /// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a
 /// quorum answers later, and its address is good all the same.
@@ -42,7 +44,7 @@ pub enum Endpoint {
     Stop(EndpointName),
     /// Stop and start it. If something is missing that a start needs, it goes on running.
     Restart(EndpointName),
-    /// List all endpoints.
+    /// List the endpoints of a project.
     List,
 }
 
@@ -59,24 +61,20 @@ impl Endpoint {
     /// Runs the subcommand.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let call = |name: &EndpointName, verb: &str| {
-            let which = if name.standby {
-                "standby=true".into()
-            } else {
-                format!("replica={}", name.replica)
-            };
-            let path = format!("/v1/endpoints/{}/{verb}?{which}", in_url(&name.branch)?);
-            session.wait(session.api.post::<EndpointRecord>(&path, &()))
+        let (name, verb) = match self {
+            Endpoint::Start(name) => (name, "start"),
+            Endpoint::Stop(name) => (name, "stop"),
+            Endpoint::Restart(name) => (name, "restart"),
+            Endpoint::List => return list(&session, options),
         };
 
-        let endpoint = match self {
-            Endpoint::Start(name) => call(&name, "start")?,
-            Endpoint::Stop(name) => call(&name, "stop")?,
-            Endpoint::Restart(name) => call(&name, "restart")?,
-            Endpoint::List => return list(&session, options.json),
-        };
+        let path = path_among("endpoints", &options.branch(&name.branch))?;
+        let which =
+            if name.standby { "standby=true".into() } else { format!("replica={}", name.replica) };
+        let endpoint: EndpointRecord =
+            session.wait(session.api.post(&format!("{path}/{verb}?{which}"), &()))?;
 
-        let problems = problems_of(&session, &endpoint);
+        let problems = problems_of(&session, &path, &endpoint);
         for problem in &problems {
             warn(&problem.message);
         }
@@ -101,12 +99,12 @@ impl Endpoint {
 
 /// What is wrong with `endpoint` if it runs, and else what its stop has lost. The command has
 /// succeeded, so a failure to find out is only a warning.
-fn problems_of(session: &Session, endpoint: &EndpointRecord) -> Vec<Problem> {
+fn problems_of(session: &Session, path: &str, endpoint: &EndpointRecord) -> Vec<Problem> {
     let ask = || -> anyhow::Result<Vec<Problem>> {
-        let path = format!("/v1/endpoints/{}/problems", in_url(&endpoint.branch)?);
+        let path = format!("{path}/problems");
         session.wait(session.api.get(&path, &[("replica", endpoint.replica.to_string())]))
     };
-    if endpoint.connection_string.is_none() {
+    if endpoint.state == EndpointState::Stopped {
         let is_loss = |problem: &Problem| problem.code == ProblemCode::UnloggedEmptied;
         return ask().into_iter().flatten().filter(is_loss).collect();
     }
@@ -120,9 +118,10 @@ fn problems_of(session: &Session, endpoint: &EndpointRecord) -> Vec<Problem> {
     })
 }
 
-fn list(session: &Session, json: bool) -> anyhow::Result<()> {
-    let endpoints: Vec<EndpointRecord> = session.wait(session.api.get("/v1/endpoints", &[]))?;
-    if json {
+fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
+    let path = path_in(options.project(), "endpoints")?;
+    let endpoints: Vec<EndpointRecord> = session.wait(session.api.get(&path, &[]))?;
+    if options.json {
         return print_json(&endpoints);
     }
 
@@ -135,7 +134,7 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
             "primary"
         };
         let state = match endpoint.node {
-            Some(node) if endpoint.connection_string.is_some() => format!("running on {node}"),
+            Some(node) if endpoint.state == EndpointState::Running => format!("running on {node}"),
             Some(node) => format!("starting on {node}"),
             None => word(endpoint.state),
         };
@@ -144,23 +143,20 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
     print_table(&["BRANCH", "KIND", "STATE", "CONNECTION STRING"], &rows.collect::<Vec<_>>())
 }
 
-/// Starts a branch's endpoint if needed, and returns its connection string and its node.
+/// Starts an endpoint of the branch with this full name if needed, and returns it running.
 pub fn start(
     session: &Session,
     branch: &str,
     kind: EndpointKind,
-) -> anyhow::Result<(String, Option<String>)> {
-    let path = format!(
-        "/v1/endpoints/{}/start?replica={}",
-        in_url(branch)?,
-        kind == EndpointKind::Replica
+) -> anyhow::Result<EndpointRecord> {
+    let (path, is_replica) = (path_among("endpoints", branch)?, kind == EndpointKind::Replica);
+    let endpoint: EndpointRecord =
+        session.wait(session.api.post(&format!("{path}/start?replica={is_replica}"), &()))?;
+    ensure!(
+        endpoint.state == EndpointState::Running,
+        "the endpoint stopped again right after its start: 'varve logs {branch}' shows its log"
     );
-    let endpoint: EndpointRecord = session.wait(session.api.post(&path, &()))?;
-    let url = endpoint.connection_string.context(
-        "the endpoint stopped again right after its start: 'varve status' shows its log's \
-         directory",
-    )?;
-    Ok((url, endpoint.node))
+    Ok(endpoint)
 }
 
 /// Options of `varve connection-string`.
@@ -179,7 +175,14 @@ impl ConnectionString {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
-        let (mut url, _) = start(&session, &self.branch, kind)?;
+        let branch = options.branch(&self.branch);
+        ensure!(
+            branch_name::project(&branch) == DEFAULT_PROJECT,
+            "only the first project's endpoints have ports: connect with 'varve psql {branch}'"
+        );
+
+        let url = start(&session, &branch, kind)?.connection_string;
+        let mut url = url.context("the endpoint has no address")?;
         if without_password(&url) != url && session.block_on(is_password_wrong(&url)) {
             warn(
                 "the password that Varve generated has been changed: put the new one after \
@@ -188,7 +191,7 @@ impl ConnectionString {
             url = without_password(&url);
         }
         if options.json {
-            print_json(&json!({ "branch": self.branch, "connection_string": url }))
+            print_json(&json!({ "branch": branch, "connection_string": url }))
         } else {
             print(url)
         }

@@ -3,30 +3,23 @@
 use clap::Args;
 use control::branches::retention_settings::Period;
 
-use crate::cli::{Options, Session, confirm, duration, print, print_json, warn};
+use crate::cli::{Options, Session, confirm, duration, path_in, print, print_json, warn};
 
 /// Options of `varve history`.
 #[derive(Args)]
 pub struct History {
-    /// The new retention period: 12h, 30d. Setting it restarts the pageserver.
+    /// The new retention period: 12h, 30d. In the first project, setting it restarts the pageserver.
     #[arg(value_name = "DURATION", value_parser = duration::seconds)]
     seconds: Option<u64>,
 }
 
 impl History {
-    /// Prints the cluster's retention period, after setting it if one is given.
+    /// Prints the project's retention period, after setting it if one is given.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let present = || session.wait(session.api.get::<Period>("/v1/history", &[]));
-
-        let period: Period = match self.seconds {
-            Some(seconds) => {
-                confirm::ask(options, || {
-                    Ok(confirm::shorter_cluster_history(present()?.seconds, seconds))
-                })?;
-                session.wait(session.api.put("/v1/history", &Period { seconds }))?
-            }
-            None => present()?,
+        let period = match self.seconds {
+            Some(seconds) => set(&session, options.project(), seconds, options)?,
+            None => get(&session, options.project())?,
         };
         if options.json {
             return print_json(&period);
@@ -41,4 +34,21 @@ impl History {
         }
         print(duration::abbreviated(period.seconds))
     }
+}
+
+fn get(session: &Session, project: &str) -> anyhow::Result<Period> {
+    session.wait(session.api.get(&path_in(project, "history")?, &[]))
+}
+
+/// Sets a project's retention period, after a question if that deletes history.
+pub fn set(
+    session: &Session,
+    project: &str,
+    seconds: u64,
+    options: &Options,
+) -> anyhow::Result<Period> {
+    confirm::ask(options, || {
+        Ok(confirm::shorter_cluster_history(get(session, project)?.seconds, seconds))
+    })?;
+    session.wait(session.api.put(&path_in(project, "history")?, &Period { seconds }))
 }

@@ -179,7 +179,7 @@ impl Token {
 
         let token = if self.holder == Holder::Replica {
             let session = Session::open(options)?;
-            let name = self.branch.as_deref().unwrap_or(catalog::MAIN);
+            let name = &options.branch(self.branch.as_deref().unwrap_or(catalog::MAIN));
             let branch: Branch = session.wait(session.api.get(&branch::path_of(name)?, &[]))?;
             let seconds = self.valid.unwrap_or(365 * 24 * 3600);
             cluster.issuer()?.issue(

@@ -11,14 +11,17 @@ pub mod endpoint;
 pub mod history;
 pub mod init;
 pub mod key;
+pub mod logs;
 mod moment;
 pub mod node;
+pub mod project;
 pub mod psql;
 pub mod reference;
 mod restore;
 pub mod role;
 pub mod safekeeper;
 pub mod scrub;
+mod size;
 mod space;
 pub mod spelling;
 pub mod status;
@@ -38,6 +41,7 @@ use ::node::directory::mistakes;
 use ::node::processes::Processes;
 use ::node::processes::api_client::{ApiClient, CallError};
 use catalog::roles::CONTROL_PLANE;
+use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
 use serde::Serialize;
 use wire::http::ErrorCode;
@@ -58,12 +62,50 @@ pub struct Options {
     /// The cluster's directory, or that of this host's node.
     #[arg(long, global = true, default_value = DEFAULT_DIR, value_name = "DIR", env = "VARVE_DIR")]
     pub dir: PathBuf,
+    /// The project, for commands about branches and their settings. A branch can also be named
+    /// PROJECT:BRANCH [default: the first, 'default']
+    #[arg(long, global = true, value_name = "PROJECT", env = "VARVE_PROJECT")]
+    project: Option<String>,
     /// Print JSON.
     #[arg(long, global = true)]
     pub json: bool,
     /// Do not ask before data is deleted. Without a terminal there is no question.
     #[arg(long, short, global = true, env = "VARVE_YES", value_parser = yes_or_no)]
     pub yes: bool,
+}
+
+impl Options {
+    /// The project that the command means. An empty variable counts as one that is not set.
+    pub fn project(&self) -> &str {
+        self.project.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
+    }
+
+    /// The full name of the branch that the user calls `name`.
+    pub fn branch(&self, name: &str) -> String {
+        let project = branch_name::prefix(name).map_or(self.project(), |(project, _)| project);
+        branch_name::full(project, name)
+    }
+}
+
+/// The path of a project in the management API.
+pub fn project_path(project: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        !["", ".", ".."].contains(&project),
+        "'{project}' is not a project's name: 'varve project list' shows all"
+    );
+    Ok(format!("/v1/projects/{}", branch_name::encode(project)))
+}
+
+/// The path of a project's `route`. The first project has the paths that earlier versions know.
+pub fn path_in(project: &str, route: &str) -> anyhow::Result<String> {
+    let prefix = if project == DEFAULT_PROJECT { "/v1".into() } else { project_path(project)? };
+    Ok(format!("{prefix}/{route}"))
+}
+
+/// The path of the branch with this full name, among the `branches` or the `endpoints`.
+pub fn path_among(kind: &str, name: &str) -> anyhow::Result<String> {
+    let segment = branch_name::in_url(branch_name::short(name))?;
+    path_in(branch_name::project(name), &format!("{kind}/{segment}"))
 }
 
 /// Reads `VARVE_YES`. An empty variable counts as one that is not set.

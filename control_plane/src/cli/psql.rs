@@ -15,17 +15,20 @@ use catalog::addresses::socket_service;
 use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::store::roster_store;
+use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
 use control::branches::NewBranch;
 use control::branches::retention_settings::Period;
+use control::endpoints::Login;
 use node::directory::cluster::Cluster;
 use node::peers::joining::NODE_KEY_FILE;
 use node::processes::Processes;
 use relay::{Identity, Peer, Relay, Routes, Target};
 use wire::client::{ask_for_tls, connect_unix};
 
+use crate::cli::branch::path_of;
 use crate::cli::moment::At;
-use crate::cli::{Options, Session, endpoint};
+use crate::cli::{Options, Session, endpoint, path_in};
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
@@ -93,26 +96,29 @@ impl Psql {
         });
         command.args(self.arguments);
 
+        let branch = options.branch(&self.branch);
         let Some(at) = self.at else {
             let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
-            let route = prepare_connection(&session, &self.branch, kind, &mut command)?;
+            let route = prepare_connection(&session, &branch, kind, &mut command)?;
             if route.relay.is_some() {
                 return run_beside(&mut command);
             }
             return Err(command.exec()).context("cannot run psql");
         };
 
-        let name = format!("past-{:08x}", rand::random::<u32>());
+        let project = branch_name::project(&branch);
+        let name = branch_name::full(project, &format!("past-{:08x}", rand::random::<u32>()));
+        let path = path_of(&name)?;
         let new = NewBranch {
             name: name.clone(),
-            from: Some(self.branch),
+            from: Some(branch.clone()),
             at: At::read_and_tell(Some(&at))?.for_api(),
             ephemeral: true,
             ..NewBranch::default()
         };
-        session.wait(session.api.post::<Branch>("/v1/branches", &new))?;
+        session.wait(session.api.post::<Branch>(&path_in(project, "branches")?, &new))?;
 
-        let renewing = keep_renewing(session.cluster.clone(), &name);
+        let renewing = keep_renewing(session.cluster.clone(), format!("{path}/renew"));
         // If this process does not live to delete the branch, the branch expires.
         let outcome = prepare_connection(&session, &name, EndpointKind::Primary, &mut command)
             .and_then(|_route| run_beside(&mut command));
@@ -120,7 +126,7 @@ impl Psql {
         drop(renewing);
         // The first token may have run out by now.
         let session = Session::connect(options)?;
-        session.wait(session.api.delete(&format!("/v1/branches/{name}?keep_children=true")))?;
+        session.wait(session.api.delete(&format!("{path}?keep_children=true")))?;
         outcome
     }
 }
@@ -158,9 +164,8 @@ fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
         .map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Renews an ephemeral branch until the returned sender is dropped.
-fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
-    let path = format!("/v1/branches/{branch}/renew");
+/// Renews an ephemeral branch at `path`, until the returned sender is dropped.
+fn keep_renewing(cluster: Cluster, path: String) -> mpsc::Sender<()> {
     let (sender, end) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
@@ -180,7 +185,8 @@ fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
 /// Starts the branch's endpoint if needed, and puts into psql's environment how to connect.
 ///
 /// psql connects through the socket that only the user who runs the cluster can reach: so it works
-/// after the password was changed, and no secret appears in a list of processes.
+/// after the password was changed, and no secret appears in a list of processes. The owner of a
+/// further project needs its password there too (hazard H-V6).
 fn prepare_connection(
     session: &Session,
     branch: &str,
@@ -222,6 +228,13 @@ fn prepare_connection(
         .env("PGPORT", port)
         .env("PGUSER", "postgres")
         .env("PGDATABASE", "postgres");
+
+    if branch_name::project(branch) != DEFAULT_PROJECT {
+        let login: Login =
+            session.wait(session.api.get(&format!("{}/login", path_of(branch)?), &[]))?;
+        let password = std::env::var_os("PGPASSWORD").or(login.password.map(Into::into));
+        command.env("PGUSER", login.user).envs(password.map(|password| ("PGPASSWORD", password)));
+    }
     Ok(route)
 }
 
@@ -236,7 +249,7 @@ fn start_within_reach(
 ) -> anyhow::Result<Option<OwnRelay>> {
     let mut deadline = None;
     loop {
-        let (_, node) = endpoint::start(session, branch, kind)?;
+        let node = endpoint::start(session, branch, kind)?.node;
         let Some(node) = node.filter(|node| Some(node) != session.cluster.settings.node.as_ref())
         else {
             return Ok(None);

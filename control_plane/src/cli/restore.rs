@@ -144,7 +144,7 @@ async fn inspect(url: &str, tenant: Option<TenantId>) -> anyhow::Result<StoredCl
 
     Ok(StoredCluster {
         tenant_id: catalog.tenant_id,
-        major: catalog.postgres_version,
+        major: catalog.first.postgres_version,
         safekeepers,
         data_checksums: roster.as_ref().is_some_and(|roster| roster.data_checksums),
         history_seconds: roster.map_or(UNKNOWN_RETENTION_SECONDS, |roster| roster.history_seconds),

@@ -8,10 +8,9 @@ use wire::pageserver::{History, Space};
 
 use crate::cli::{Session, duration, print, print_json, print_table};
 
-/// Prints what all branches hold, or one.
-pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<()> {
-    let path = name.map_or_else(|| "/v1/space".into(), |name| format!("/v1/branches/{name}/space"));
-    let branches: Vec<BranchSpace> = session.wait(session.api.get(&path, &[]))?;
+/// Prints what all branches hold, or one, as the API has it at `path`.
+pub fn run(session: &Session, path: &str, json: bool) -> anyhow::Result<()> {
+    let branches: Vec<BranchSpace> = session.wait(session.api.get(path, &[]))?;
     if json {
         return print_json(&branches);
     }
@@ -69,13 +68,15 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
 
 fn print_cluster(cluster: &ClusterBytes) -> anyhow::Result<()> {
     print(format_args!("\n{} in the object store:", BinaryBytes(cluster.total_bytes)))?;
-    for (bytes, what) in [
-        (cluster.branch_bytes, "the branches above"),
+    let projects = Some((cluster.project_bytes, "other projects")).filter(|(bytes, _)| *bytes > 0);
+    let rest = [
         (cluster.catalog_bytes, "the catalog"),
         (cluster.other_bytes, "other metadata of the cluster"),
         (cluster.deleting_bytes, "deleted branches, waiting for deletion"),
         (cluster.unowned_bytes, "of no branch: tombstones, and objects that Varve does not know"),
-    ] {
+    ];
+    let own = [(cluster.branch_bytes, "the branches above")];
+    for (bytes, what) in own.into_iter().chain(projects).chain(rest) {
         print(format_args!("{:>12}  {what}", BinaryBytes(bytes).to_string()))?;
     }
     Ok(())

@@ -14,7 +14,8 @@ const PLAN_LINES_MAX: usize = 20;
 /// Prints processes, timelines, caches, the plan and problems.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     let session = Session::connect(options)?;
-    let status: ClusterStatus = session.wait(session.api.get("/v1/status", &[]))?;
+    let status: ClusterStatus =
+        session.wait(session.api.get(&super::path_in(options.project(), "status")?, &[]))?;
     if options.json {
         return print_json(&status);
     }

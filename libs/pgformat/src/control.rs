@@ -404,6 +404,13 @@ impl ControlFile {
         self.build_number(Layout::of(self.major).control_checksums_at) != 0
     }
 
+    /// Replaces the nonce from which SCRAM makes up the salts of unknown users.
+    pub fn set_nonce(&mut self, nonce: [u8; 32]) {
+        let layout = Layout::of(self.major);
+        let at = layout.control_nonce_at + self.build.len() - layout.control_crc_at;
+        self.build[at..][..nonce.len()].copy_from_slice(&nonce);
+    }
+
     /// The file as Postgres writes it.
     pub fn encode(&self) -> Box<Page> {
         let mut out = Fields { bytes: [0; BLOCK_SIZE], at: 0 };

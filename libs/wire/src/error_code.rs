@@ -41,6 +41,8 @@ error_codes! {
     BranchNotEphemeral = "branch_not_ephemeral",
     /// There is no such branch.
     BranchNotFound = "branch_not_found",
+    /// The branch is protected against the loss of its data.
+    BranchProtected = "branch_protected",
     /// The pageserver cannot answer yet.
     Busy = "busy",
     /// Other control planes keep changing the catalog.
@@ -127,6 +129,20 @@ error_codes! {
     OldQuorum = "old_quorum",
     /// The API has no such path.
     PathNotFound = "path_not_found",
+    /// No node has the major of Postgres that is needed.
+    PostgresMissing = "postgres_missing",
+    /// The project is deleted, and can still be recovered.
+    ProjectDeleted = "project_deleted",
+    /// A project has this name already, perhaps a deleted one.
+    ProjectExists = "project_exists",
+    /// A project cannot have this name or this setting.
+    ProjectInvalid = "project_invalid",
+    /// That is not possible in the project `default`.
+    ProjectIsFirst = "project_is_first",
+    /// Only a deleted project can be recovered.
+    ProjectNotDeleted = "project_not_deleted",
+    /// There is no such project.
+    ProjectNotFound = "project_not_found",
     /// The quorum has changed during the request.
     QuorumChanged = "quorum_changed",
     /// These members would not make a valid quorum.
@@ -171,6 +187,8 @@ error_codes! {
     TombstonesChanged = "tombstones_changed",
     /// The quorum would have too few members.
     TooFewSafekeepers = "too_few_safekeepers",
+    /// The project has all the branches that it may have.
+    TooManyBranches = "too_many_branches",
     /// The safekeeper does not know the one that is to supply a copy.
     UnknownDonor = "unknown_donor",
     /// Stored data cannot be read.

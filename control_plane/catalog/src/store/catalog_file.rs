@@ -1,7 +1,7 @@
 //! One version of the catalog as an object in the bucket: JSON that later versions of Varve may add
 //! to.
 //!
-//! A *snapshot* has all branches. An *edit* has those that changed since the previous version, and
+//! A *snapshot* has all projects and branches. An *edit* has those that changed since the previous version, and
 //! names that version's checksum, so a lost or substituted edit is detected (hazard H-S12).
 //!
 //! ```text
@@ -26,11 +26,14 @@ use types::TimelineId;
 
 use crate::branch::{Branch, BranchId, Stage};
 use crate::branch_tree::BranchTree;
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, FORMAT_WITH_PROJECTS};
+use crate::project::{Project, Projects};
 
-/// The newest format that this program understands. It has no new fields, and keeps earlier
-/// versions of `varve up` away from a cluster whose endpoints the catalog places (hazard H-N16).
-pub const FORMAT: u64 = 4;
+/// The newest format that this program understands.
+pub const FORMAT: u64 = FORMAT_WITH_PROJECTS;
+/// It has no new fields, and keeps earlier versions of `varve up` away from a cluster whose
+/// endpoints the catalog places (hazard H-N16).
+pub const FORMAT_WITH_PLACEMENTS: u64 = 4;
 /// [`FORMAT_FOR_17`] with a `postgres_version`.
 const FORMAT_WITH_MAJOR: u64 = 3;
 /// The format written for a cluster of PostgreSQL 17. Programs that know no other major version can
@@ -79,12 +82,18 @@ struct Content {
     previous: Option<String>,
     /// The version of the newest snapshot: this one's own, or the one that this edit builds on.
     snapshot: u64,
-    /// The whole `Catalog` but its branches.
+    /// The whole `Catalog` but its projects and branches.
     cluster: Value,
     /// In a snapshot all branches, in an edit those that are new or changed.
     branches: Vec<Branch>,
     /// In an edit, the timelines whose branches are gone.
     removed: Vec<TimelineId>,
+    /// As `branches`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    projects: Vec<Project>,
+    /// In an edit, the names of the projects that are gone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    removed_projects: Vec<String>,
     /// In a snapshot, the versions that can be deleted once the snapshot is committed.
     replaces: Vec<u64>,
     /// The writer keeps `Branch::retention` up to date. Earlier versions copy that field, and
@@ -229,10 +238,17 @@ impl CatalogFile {
         let Object { content, cluster, checksum } = object;
         let replaceable =
             before.as_ref().map(|before| before.replaceable_with(&cluster)).unwrap_or_default();
-        let (mut branches, replaced) = match before {
-            Some(before) => (Arc::unwrap_or_clone(before.catalog).branches, before.replaced),
-            None => (BranchTree::default(), content.replaces),
+        let (mut projects, mut branches, replaced) = match before {
+            Some(before) => {
+                let Catalog { projects, branches, .. } = Arc::unwrap_or_clone(before.catalog);
+                (projects, branches, before.replaced)
+            }
+            None => (Projects::default(), BranchTree::default(), content.replaces),
         };
+
+        content.removed_projects.iter().for_each(|name| projects.remove(name));
+        content.projects.into_iter().for_each(|project| projects.put(project));
+        projects.take_changed();
 
         // Remove all changed branches before adding any, since a name may pass from one to another.
         content
@@ -256,7 +272,7 @@ impl CatalogFile {
         branches.take_changed();
 
         let unknown = Unknown::of(content.cluster, &value_of(&cluster)).unwrap_or_default();
-        let catalog = Arc::new(Catalog { branches, ..cluster });
+        let catalog = Arc::new(Catalog { projects, branches, ..cluster });
         Ok(CatalogFile {
             catalog,
             replaced,
@@ -271,8 +287,11 @@ impl CatalogFile {
     /// The object that makes `catalog` the version after `before`, and what reading it will give.
     pub fn write(before: Option<&CatalogFile>, mut catalog: Catalog) -> (CatalogFile, Bytes) {
         let unknown = before.map(|before| before.unknown.clone()).unwrap_or_default();
-        let format =
-            if catalog.postgres_version.is_implied() { FORMAT_FOR_17 } else { FORMAT_WITH_MAJOR };
+        let format = if catalog.first.postgres_version.is_implied() {
+            FORMAT_FOR_17
+        } else {
+            FORMAT_WITH_MAJOR
+        };
         let format = format.max(catalog.format_min.unwrap_or_default());
         let mut content = Content {
             format,
@@ -285,7 +304,8 @@ impl CatalogFile {
         };
         unknown.restore(&mut content.cluster);
 
-        let changed = catalog.branches.take_changed();
+        let (changed, changed_projects) =
+            (catalog.branches.take_changed(), catalog.projects.take_changed());
         let mut replaceable =
             before.map(|before| before.replaceable_with(&catalog)).unwrap_or_default();
         let edits_max = EDITS_MIN.max(catalog.branches.len() as u64 / BRANCHES_PER_EDIT);
@@ -298,10 +318,17 @@ impl CatalogFile {
                     changed.iter().filter_map(|id| catalog.branches.get(*id)).cloned().collect();
                 content.removed =
                     changed.into_iter().filter(|id| catalog.branches.get(*id).is_none()).collect();
+                for name in changed_projects {
+                    match catalog.projects.get(&name) {
+                        Some(project) => content.projects.push(project.clone()),
+                        None => content.removed_projects.push(name),
+                    }
+                }
                 before.replaced.clone()
             }
             None => {
                 content.branches = catalog.branches.all().cloned().collect();
+                content.projects = catalog.projects.all().cloned().collect();
                 content.replaces = std::mem::take(&mut replaceable);
                 content.replaces.clone()
             }
@@ -403,7 +430,7 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::branch::Retention;
-    use crate::testing::{add_draft, catalog};
+    use crate::testing::{add_draft, add_project, catalog};
 
     /// As the first release wrote it.
     pub const FIRST: &str = r#"{
@@ -491,6 +518,28 @@ pub(crate) mod tests {
         assert!(read(Some(another), &edit).is_err() && read(None, &edit).is_err());
     }
 
+    /// H-V2
+    #[test]
+    fn projects_are_stored_in_a_format_that_earlier_versions_refuse() {
+        let (mut file, bytes) = CatalogFile::write(None, catalog());
+        let mut read_file = read(None, &bytes).unwrap();
+        assert!(file.format < FORMAT_WITH_PROJECTS);
+
+        let changes: [fn(&mut Catalog); 3] = [
+            |catalog| add_project(catalog, "shop", TimelineId([10; 16])).unwrap(),
+            |catalog| add_project(catalog, "blog", TimelineId([11; 16])).unwrap(),
+            |catalog| catalog.forget_branch(TimelineId([10; 16])),
+        ];
+        for one in changes {
+            let (next, bytes) = change(&file, one);
+            read_file = read((!next.is_snapshot()).then_some(read_file), &bytes).unwrap();
+            assert_eq!(read_file.format, FORMAT_WITH_PROJECTS);
+            assert!(read_file.catalog.projects.all().eq(next.catalog.projects.all()));
+            file = next;
+        }
+        assert!(file.catalog.projects.all().map(|project| &project.name).eq(["blog"]));
+    }
+
     /// H-S55
     #[test]
     fn noted_retention_is_not_believed_after_an_earlier_version_has_written() {
@@ -566,8 +615,8 @@ pub(crate) mod tests {
         }
 
         assert!(read(None, &written.as_bytes()[..written.len() - 1]).is_err());
-        let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 5,");
+        let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 6,");
         let message = read(None, newer.as_bytes()).unwrap_err().to_string();
-        assert!(message.contains("format is 5") && message.contains("newer"), "{message}");
+        assert!(message.contains("format is 6") && message.contains("newer"), "{message}");
     }
 }

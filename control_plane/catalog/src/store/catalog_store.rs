@@ -4,6 +4,11 @@
 //! Keys are `TENANT/catalog/` + the version counted down from the largest number, in 16 hexadecimal
 //! digits, so the newest sorts first.
 //!
+//! # Changes that wait share a put
+//! A change takes the writer's lock twice. First it joins the next version, and then it queues up
+//! again, behind the changes that have waited meanwhile. The first to get the lock for the second
+//! time puts that version for all of them (hazard H-V8).
+//!
 //! # Two control planes
 //! A control plane starts a new *epoch* with its first change, and again after another control
 //! plane wrote in between. In that case it finds its next version number taken, reads the newest
@@ -45,7 +50,7 @@ mod difference;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -107,6 +112,16 @@ struct Writer {
     last_nonce: Option<u64>,
     /// A put whose outcome is unknown.
     pending: Option<(Arc<CatalogFile>, Bytes)>,
+    /// The next version, until its put begins. It vanishes if all its callers are cancelled.
+    next: Weak<Batch>,
+}
+
+/// Changes that share one put.
+struct Batch {
+    before: Arc<CatalogFile>,
+    after: parking_lot::Mutex<Catalog>,
+    /// What [`CatalogStore::put`] has returned; absent before it is called.
+    outcome: parking_lot::Mutex<Option<Result<bool, ApiError>>>,
 }
 
 fn key(tenant_id: TenantId, version: u64) -> String {
@@ -390,16 +405,75 @@ impl CatalogStore {
         &self,
         change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
+        for _ in 0..ATTEMPTS {
+            let mut writer = self.writer.lock().await;
+            let batch = self.next_batch(&mut writer).await.map_err(|error| ApiError {
+                message: format!("the change was not made: {error}"),
+                ..error
+            })?;
+
+            let mut next = batch.after.lock().clone();
+            let result = change(&mut next);
+            match result {
+                Ok(_) => *batch.after.lock() = next,
+                Err(_) if Arc::strong_count(&batch) == 1 => return result,
+                // The refusal may be due to another change of the batch, and holds only if that does.
+                Err(_) => {}
+            }
+            drop(writer);
+
+            match self.put_batch(&batch).await {
+                Ok(true) => return result,
+                Err(error) if result.is_ok() => return Err(error),
+                _ => {}
+            }
+        }
+        Err(ApiError::unavailable(
+            ErrorCode::CatalogContended,
+            "other control planes keep changing this cluster's catalog: try again, or stop them",
+        ))
+    }
+
+    /// The batch that a change can join.
+    async fn next_batch(&self, writer: &mut Writer) -> Result<Arc<Batch>, ApiError> {
+        let version = self.file().await?.catalog.version;
+        let is_current = |batch: &Arc<Batch>| batch.before.catalog.version == version;
+        if let Some(batch) = writer.next.upgrade().filter(is_current) {
+            return Ok(batch);
+        }
+
+        self.check_store().await?;
+        self.settle_pending(writer).await?;
+        let before = self.file().await?;
+        let after = Catalog::clone(&before.catalog).into();
+        let batch = Arc::new(Batch { before, after, outcome: Default::default() });
+        writer.next = Arc::downgrade(&batch);
+        Ok(batch)
+    }
+
+    /// Stores a batch unless another of its callers has, and returns whether it counts.
+    async fn put_batch(&self, batch: &Arc<Batch>) -> Result<bool, ApiError> {
         let mut writer = self.writer.lock().await;
-        let ready = async {
-            self.check_store().await?;
-            self.settle_pending(&mut writer).await
-        };
-        ready.await.map_err(|error| ApiError {
-            message: format!("the change was not made: {error}"),
-            ..error
-        })?;
-        self.apply(&mut writer, change).await
+        if let Some(outcome) = batch.outcome.lock().clone() {
+            return outcome;
+        }
+
+        let is_next = writer.next.ptr_eq(&Arc::downgrade(batch));
+        if !is_next || self.file().await?.catalog.version != batch.before.catalog.version {
+            // A newer catalog was read meanwhile.
+            return Ok(false);
+        }
+
+        // This is what the other callers find if this one is cancelled.
+        let message = "a change of the catalog was interrupted, and may still be carried out";
+        *batch.outcome.lock() = Some(Err(ApiError::unavailable(ErrorCode::ObjectStore, message)));
+        writer.next = Weak::new();
+
+        let mut next = batch.after.lock().clone();
+        next.version += 1;
+        let outcome = self.put(&mut writer, Some(&batch.before), next).await;
+        *batch.outcome.lock() = Some(outcome.clone());
+        outcome
     }
 
     /// Makes sure that the store answers, and still has the version that the next one would build
@@ -415,26 +489,6 @@ impl CatalogStore {
             Err(BucketError::NotFound(_)) => self.reload().await,
             Err(error) => Err(not_written(&error)),
         }
-    }
-
-    async fn apply<T>(
-        &self,
-        writer: &mut Writer,
-        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
-    ) -> Result<T, ApiError> {
-        for _ in 0..ATTEMPTS {
-            let current = self.file().await?;
-            let mut next = Catalog::clone(&current.catalog);
-            let result = change(&mut next)?;
-            next.version += 1;
-            if self.put(writer, Some(&current), next).await? {
-                return Ok(result);
-            }
-        }
-        Err(ApiError::unavailable(
-            ErrorCode::CatalogContended,
-            "other control planes keep changing this cluster's catalog: try again, or stop them",
-        ))
     }
 
     /// Deletes all versions before the newest snapshot, also those that fence earlier writers.

@@ -4,12 +4,14 @@ use axum::extract::State;
 use catalog::branch::Branch;
 use serde::Deserialize;
 use utoipa::IntoParams;
-use wire::http::{Admin, ErrorBody, Json, Path, Query};
+use wire::http::{ErrorBody, Json, Query};
 
+use super::scope::{BranchName, InProject, Page, shown};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
 use crate::branches::retention_settings::Period;
-use crate::branches::{self, Deleted, Expiry, NewBranch};
+use crate::branches::{self, Deleted, Expiry, NewBranch, Protection};
+use crate::endpoints::{self, Login};
 
 /// How a branch is deleted.
 #[derive(Deserialize, IntoParams)]
@@ -20,10 +22,24 @@ pub struct DeleteQuery {
     keep_children: bool,
 }
 
-/// All branches.
-#[utoipa::path(get, path = "/v1/branches", responses((status = 200, body = Vec<Branch>)))]
-pub async fn list_branches(_: Admin, State(state): Shared) -> Answer<Vec<Branch>> {
-    Ok(Json(state.catalog.get().await?.live_branches().cloned().collect()))
+fn switched(Switched { branch, warnings }: Switched) -> Json<Switched> {
+    Json(Switched { branch: shown(branch), warnings })
+}
+
+/// All branches of the project.
+#[utoipa::path(
+    get,
+    path = "/v1/branches",
+    params(Page),
+    responses((status = 200, body = Vec<Branch>))
+)]
+pub async fn list_branches(
+    InProject(project): InProject,
+    State(state): Shared,
+    Query(page): Query<Page>,
+) -> Answer<Vec<Branch>> {
+    let catalog = state.catalog.get().await?;
+    Ok(Json(page.of_branches(&catalog, &project).into_iter().cloned().map(shown).collect()))
 }
 
 /// Makes a branch; no data is copied.
@@ -39,11 +55,14 @@ pub async fn list_branches(_: Admin, State(state): Shared) -> Answer<Vec<Branch>
     )
 )]
 pub async fn create_branch(
-    _: Admin,
+    InProject(project): InProject,
     State(state): Shared,
     Json(new): Json<NewBranch>,
 ) -> Answer<Branch> {
-    to_the_end(async move { branches::create(&state, &new).await }).await.map(Json)
+    to_the_end(async move { branches::create(&state, &project, &new).await })
+        .await
+        .map(shown)
+        .map(Json)
 }
 
 /// Deletes a branch and its data.
@@ -58,9 +77,8 @@ pub async fn create_branch(
     )
 )]
 pub async fn delete_branch(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Query(query): Query<DeleteQuery>,
 ) -> Answer<Deleted> {
     to_the_end(async move { branches::delete(&state, &name, query.keep_children).await })
@@ -75,12 +93,8 @@ pub async fn delete_branch(
     params(("name" = String, Path)),
     responses((status = 200, body = Branch))
 )]
-pub async fn get_branch(
-    _: Admin,
-    State(state): Shared,
-    Path(name): Path<String>,
-) -> Answer<Branch> {
-    Ok(Json(state.catalog.get().await?.live_branch(&name)?.clone()))
+pub async fn get_branch(BranchName(name): BranchName, State(state): Shared) -> Answer<Branch> {
+    Ok(Json(shown(state.catalog.get().await?.live_branch(&name)?.clone())))
 }
 
 /// Puts a branch back to a moment. It keeps its name and ports; endpoints that ran are running
@@ -97,12 +111,11 @@ pub async fn get_branch(
     )
 )]
 pub async fn restore_branch(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Json(body): Json<Restore>,
 ) -> Answer<Switched> {
-    to_the_end(async move { restore::restore(&state, &name, &body).await }).await.map(Json)
+    to_the_end(async move { restore::restore(&state, &name, &body).await }).await.map(switched)
 }
 
 /// Resets a branch to its parent's current state, in the same way as a restore.
@@ -114,12 +127,11 @@ pub async fn restore_branch(
     responses((status = 200, body = Switched), (status = 409, body = ErrorBody))
 )]
 pub async fn reset_branch(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Json(body): Json<Reset>,
 ) -> Answer<Switched> {
-    to_the_end(async move { restore::reset(&state, &name, &body).await }).await.map(Json)
+    to_the_end(async move { restore::reset(&state, &name, &body).await }).await.map(switched)
 }
 
 /// Gives a branch another name. Endpoints that run are restarted on the same ports.
@@ -131,12 +143,11 @@ pub async fn reset_branch(
     responses((status = 200, body = Switched), (status = 409, body = ErrorBody))
 )]
 pub async fn rename_branch(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Json(new): Json<Rename>,
 ) -> Answer<Switched> {
-    to_the_end(async move { restore::rename(&state, &name, &new.name).await }).await.map(Json)
+    to_the_end(async move { restore::rename(&state, &name, &new.name).await }).await.map(switched)
 }
 
 /// Sets when a branch is deleted automatically.
@@ -148,12 +159,14 @@ pub async fn rename_branch(
     responses((status = 200, body = Branch), (status = 409, body = ErrorBody))
 )]
 pub async fn set_expiry(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Json(expiry): Json<Expiry>,
 ) -> Answer<Branch> {
-    to_the_end(async move { branches::set_expiry(&state, &name, expiry).await }).await.map(Json)
+    to_the_end(async move { branches::set_expiry(&state, &name, expiry).await })
+        .await
+        .map(shown)
+        .map(Json)
 }
 
 /// Renews the lease of an ephemeral branch. From the first call on, the branch is deleted unless
@@ -166,10 +179,41 @@ pub async fn set_expiry(
     responses((status = 200, body = Branch), (status = 409, body = ErrorBody))
 )]
 pub async fn renew_branch(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Json(lease): Json<Period>,
 ) -> Answer<Branch> {
-    to_the_end(async move { branches::renew(&state, &name, lease.seconds).await }).await.map(Json)
+    to_the_end(async move { branches::renew(&state, &name, lease.seconds).await })
+        .await
+        .map(shown)
+        .map(Json)
+}
+
+/// Protects a branch against the loss of its data, or lifts that. A protected branch does not expire.
+#[utoipa::path(
+    put,
+    path = "/v1/branches/{name}/protection",
+    params(("name" = String, Path)),
+    request_body = Protection,
+    responses((status = 200, body = Branch), (status = 409, body = ErrorBody))
+)]
+pub async fn set_protection(
+    BranchName(name): BranchName,
+    State(state): Shared,
+    Json(protection): Json<Protection>,
+) -> Answer<Branch> {
+    let set = async move { branches::set_protection(&state, &name, protection).await };
+    to_the_end(set).await.map(shown).map(Json)
+}
+
+/// The owner of a branch, and the password that Varve has generated for it.
+#[utoipa::path(
+    get,
+    path = "/v1/branches/{name}/login",
+    params(("name" = String, Path)),
+    responses((status = 200, body = Login))
+)]
+pub async fn branch_login(BranchName(name): BranchName, State(state): Shared) -> Answer<Login> {
+    let catalog = state.catalog.get().await?;
+    Ok(Json(endpoints::login(&state, &catalog, catalog.live_branch(&name)?)))
 }

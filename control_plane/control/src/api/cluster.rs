@@ -4,10 +4,12 @@ use axum::extract::State;
 use serde::Deserialize;
 use types::NodeId;
 use utoipa::IntoParams;
-use wire::http::{Admin, ApiError, ErrorBody, ErrorCode, Json, Path, Query};
+use wire::http::{Admin, ApiError, ErrorBody, ErrorCode, Json, Query};
 use wire::scrub::Scrub;
 
+use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
+use crate::branches::branch_reconciler::await_storage;
 use crate::branches::space::{self, BranchSpace};
 use crate::startup::up;
 use crate::status::machine_status::{self, MachineStatus};
@@ -36,14 +38,16 @@ pub struct MachineQuery {
     responses((status = 200, body = ClusterStatus), (status = 401, body = ErrorBody))
 )]
 pub async fn status(
-    _: Admin,
+    InProject(project): InProject,
     State(state): Shared,
     Query(query): Query<StatusQuery>,
 ) -> Answer<ClusterStatus> {
-    if query.check_store {
-        return status::collect_with_store(&state).await.map(Json);
-    }
-    status::collect(&state).await.map(Json)
+    let status = if query.check_store {
+        status::collect_with_store(&state).await?
+    } else {
+        status::collect(&state).await?
+    };
+    Ok(Json(status.for_project(&project)))
 }
 
 /// What runs on one machine, and what is wrong there.
@@ -75,7 +79,7 @@ pub async fn machine(
 pub async fn up(_: Admin, State(state): Shared) -> Answer<ClusterStatus> {
     let shared = state.clone();
     to_the_end(async move { up::up(&shared).await }).await?;
-    status::collect(&state).await.map(Json)
+    Ok(Json(status::collect(&state).await?.for_project(catalog::DEFAULT_PROJECT)))
 }
 
 /// What a branch holds in the object store, followed by its deleted ancestors.
@@ -86,17 +90,20 @@ pub async fn up(_: Admin, State(state): Shared) -> Answer<ClusterStatus> {
     responses((status = 200, body = Vec<BranchSpace>))
 )]
 pub async fn branch_space(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
 ) -> Answer<Vec<BranchSpace>> {
-    space::collect(&state, Some(&name)).await.map(Json)
+    await_storage(&state, &name).await?;
+    space::of_branch(&state, &name).await.map(Json)
 }
 
 /// What each branch holds in the object store, deleted parents included. Wakes all of them.
 #[utoipa::path(get, path = "/v1/space", responses((status = 200, body = Vec<BranchSpace>)))]
-pub async fn cluster_space(_: Admin, State(state): Shared) -> Answer<Vec<BranchSpace>> {
-    space::collect(&state, None).await.map(Json)
+pub async fn cluster_space(
+    InProject(project): InProject,
+    State(state): Shared,
+) -> Answer<Vec<BranchSpace>> {
+    space::of_project(&state, &project).await.map(Json)
 }
 
 /// The newest scrub, and all damage that is known in the object store.

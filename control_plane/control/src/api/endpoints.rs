@@ -1,14 +1,17 @@
-//! Routes that start and stop endpoints, and set Postgres's settings.
+//! Routes that start and stop endpoints, read their logs, and set Postgres's settings.
 
 use axum::extract::State;
 use catalog::roles::EndpointKind;
 use serde::Deserialize;
 use utoipa::IntoParams;
-use wire::http::{Admin, ErrorBody, Json, Path, Query};
+use wire::http::{ErrorBody, Json, Query};
 use wire::problems::Problem;
 
+use super::scope::{BranchName, InProject, Page};
 use super::{Answer, Shared, to_the_end};
+use crate::branches::branch_reconciler::await_storage;
 use crate::endpoints::config::{self, ConfigChanged, SetConfig, Setting};
+use crate::endpoints::log::{self, Log, LogQuery};
 use crate::endpoints::{self, Endpoint};
 use crate::status::machine_status;
 
@@ -40,12 +43,22 @@ pub struct ConfigQuery {
 }
 
 /// The compute of each branch, and those read replicas that were ever started.
-#[utoipa::path(get, path = "/v1/endpoints", responses((status = 200, body = Vec<Endpoint>)))]
-pub async fn list_endpoints(_: Admin, State(state): Shared) -> Answer<Vec<Endpoint>> {
+#[utoipa::path(
+    get,
+    path = "/v1/endpoints",
+    params(Page),
+    responses((status = 200, body = Vec<Endpoint>))
+)]
+pub async fn list_endpoints(
+    InProject(project): InProject,
+    State(state): Shared,
+    Query(page): Query<Page>,
+) -> Answer<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
-    for branch in state.catalog.get().await?.live_branches() {
+    for branch in page.of_branches(&*state.catalog.get().await?, &project) {
         endpoints.push(endpoints::describe(&state, branch, EndpointKind::Primary));
-        if branch.port_of(EndpointKind::Replica) != 0 {
+        let replica = branch.replica_placement;
+        if branch.replica_port != 0 || replica.node_id.or(replica.last_node_id).is_some() {
             endpoints.push(endpoints::describe(&state, branch, EndpointKind::Replica));
         }
     }
@@ -64,12 +77,12 @@ pub async fn list_endpoints(_: Admin, State(state): Shared) -> Answer<Vec<Endpoi
     )
 )]
 pub async fn start_endpoint(
-    _: Admin,
+    BranchName(branch): BranchName,
     State(state): Shared,
-    Path(branch): Path<String>,
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Endpoint> {
     let start = async move {
+        await_storage(&state, &branch).await?;
         if query.standby {
             endpoints::set_standby(&state, &branch, true).await?;
         }
@@ -86,9 +99,8 @@ pub async fn start_endpoint(
     responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody))
 )]
 pub async fn stop_endpoint(
-    _: Admin,
+    BranchName(branch): BranchName,
     State(state): Shared,
-    Path(branch): Path<String>,
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Endpoint> {
     let stop = async move {
@@ -113,14 +125,30 @@ pub async fn stop_endpoint(
     )
 )]
 pub async fn restart_endpoint(
-    _: Admin,
+    BranchName(branch): BranchName,
     State(state): Shared,
-    Path(branch): Path<String>,
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Endpoint> {
-    to_the_end(async move { endpoints::restart(&state, &branch, query.kind()).await })
-        .await
-        .map(Json)
+    let restart = async move {
+        await_storage(&state, &branch).await?;
+        endpoints::restart(&state, &branch, query.kind()).await
+    };
+    to_the_end(restart).await.map(Json)
+}
+
+/// The end of the log of a branch's compute, from the node that runs it or ran it last.
+#[utoipa::path(
+    get,
+    path = "/v1/endpoints/{branch}/log",
+    params(("branch" = String, Path), LogQuery),
+    responses((status = 200, body = Log), (status = 404, body = ErrorBody))
+)]
+pub async fn endpoint_log(
+    BranchName(branch): BranchName,
+    State(state): Shared,
+    Query(query): Query<LogQuery>,
+) -> Answer<Log> {
+    log::read(&state, &branch, query).await.map(Json)
 }
 
 /// What is wrong with a branch's compute, for example a setting that its start left out.
@@ -131,9 +159,8 @@ pub async fn restart_endpoint(
     responses((status = 200, body = Vec<Problem>), (status = 404, body = ErrorBody))
 )]
 pub async fn endpoint_problems(
-    _: Admin,
+    BranchName(branch): BranchName,
     State(state): Shared,
-    Path(branch): Path<String>,
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Vec<Problem>> {
     state.catalog.get().await?.branch(&branch)?;
@@ -146,7 +173,7 @@ pub async fn endpoint_problems(
     Ok(Json(own.map(|found| found.problem).collect()))
 }
 
-/// Postgres's settings that are set for the cluster and for branches. Those in a host's files and
+/// Postgres's settings that are set for the project and for branches. Those in a host's files and
 /// by `ALTER SYSTEM` are not listed.
 #[utoipa::path(
     get,
@@ -155,11 +182,11 @@ pub async fn endpoint_problems(
     responses((status = 200, body = Vec<Setting>), (status = 404, body = ErrorBody))
 )]
 pub async fn list_config(
-    _: Admin,
+    InProject(project): InProject,
     State(state): Shared,
     Query(query): Query<ConfigQuery>,
 ) -> Answer<Vec<Setting>> {
-    config::list(&state, query.branch.as_deref()).await.map(Json)
+    config::list(&state, &project, query.branch.as_deref()).await.map(Json)
 }
 
 /// Sets or removes one of Postgres's settings. Endpoints take it at their next start.
@@ -175,9 +202,9 @@ pub async fn list_config(
     )
 )]
 pub async fn set_config(
-    _: Admin,
+    InProject(project): InProject,
     State(state): Shared,
     Json(change): Json<SetConfig>,
 ) -> Answer<ConfigChanged> {
-    to_the_end(async move { config::set(&state, &change).await }).await.map(Json)
+    to_the_end(async move { config::set(&state, &project, &change).await }).await.map(Json)
 }

@@ -3,14 +3,17 @@
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
 use catalog::branch::Position;
+use catalog::{DEFAULT_PROJECT, branch_name};
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
 use types::{FileTag, FileTagError, Lsn, TimelineId};
 use utoipa::{IntoParams, ToSchema};
-use wire::http::{Admin, ApiError, ErrorBody, ErrorCode, Json, Path, Query};
+use wire::http::{ApiError, ErrorBody, ErrorCode, Json, Query};
 use wire::pageserver::{History, SetHistory};
 
+use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
+use crate::branches::branch_reconciler::await_storage;
 use crate::branches::history::{self, Moment};
 use crate::branches::retention_settings::{self, Period};
 
@@ -54,11 +57,8 @@ pub struct PageQuery {
     params(("name" = String, Path)),
     responses((status = 200, body = History))
 )]
-pub async fn branch_history(
-    _: Admin,
-    State(state): Shared,
-    Path(name): Path<String>,
-) -> Answer<History> {
+pub async fn branch_history(BranchName(name): BranchName, State(state): Shared) -> Answer<History> {
+    await_storage(&state, &name).await?;
     retention_settings::of_branch(&state, &name).await.map(Json)
 }
 
@@ -72,9 +72,8 @@ pub async fn branch_history(
     responses((status = 200, body = History))
 )]
 pub async fn set_branch_history(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Json(new): Json<SetHistory>,
 ) -> Answer<History> {
     to_the_end(async move { retention_settings::set_for_branch(&state, &name, new.seconds).await })
@@ -84,12 +83,19 @@ pub async fn set_branch_history(
 
 /// The retention period of branches that have none of their own.
 #[utoipa::path(get, path = "/v1/history", responses((status = 200, body = Period)))]
-pub async fn cluster_history(_: Admin, State(state): Shared) -> Answer<Period> {
-    Ok(Json(retention_settings::of_cluster(&state)))
+pub async fn cluster_history(
+    InProject(project): InProject,
+    State(state): Shared,
+) -> Answer<Period> {
+    // The cluster has its period before it has a catalog.
+    if project == DEFAULT_PROJECT {
+        return Ok(Json(retention_settings::of_cluster(&state)));
+    }
+    Ok(Json(retention_settings::of_project(&state, &*state.catalog.get().await?, &project)))
 }
 
-/// Sets the cluster's retention period, which restarts the pageserver. Answers once it is in
-/// effect.
+/// Sets the project's retention period, and answers once it is in effect. For the first project that
+/// restarts the pageserver.
 #[utoipa::path(
     put,
     path = "/v1/history",
@@ -97,11 +103,11 @@ pub async fn cluster_history(_: Admin, State(state): Shared) -> Answer<Period> {
     responses((status = 200, body = Period))
 )]
 pub async fn set_cluster_history(
-    _: Admin,
+    InProject(project): InProject,
     State(state): Shared,
     Json(new): Json<Period>,
 ) -> Answer<Period> {
-    to_the_end(async move { retention_settings::set_for_cluster(&state, new).await })
+    to_the_end(async move { retention_settings::set_for_project(&state, &project, new).await })
         .await
         .map(Json)
 }
@@ -114,13 +120,13 @@ pub async fn set_cluster_history(
     responses((status = 200, body = BranchLsn), (status = 404, body = ErrorBody))
 )]
 pub async fn branch_lsn(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Query(query): Query<At>,
 ) -> Answer<BranchLsn> {
     let position = find_position(&state, &name, query.at.as_deref()).await?;
-    Ok(Json(BranchLsn { branch: name, lsn: position.lsn, timeline_id: position.timeline_id }))
+    let branch = branch_name::short(&name).into();
+    Ok(Json(BranchLsn { branch, lsn: position.lsn, timeline_id: position.timeline_id }))
 }
 
 async fn find_position(
@@ -128,6 +134,7 @@ async fn find_position(
     branch: &str,
     at: Option<&str>,
 ) -> Result<Position, ApiError> {
+    await_storage(state, branch).await?;
     let branch = state.catalog.get().await?.live_branch(branch)?.clone();
     let moment: Option<Moment> = at.map(str::parse).transpose()?;
     history::position_at(state, &branch, moment).await
@@ -144,9 +151,8 @@ async fn find_position(
     )
 )]
 pub async fn branch_page(
-    _: Admin,
+    BranchName(name): BranchName,
     State(state): Shared,
-    Path(name): Path<String>,
     Query(query): Query<PageQuery>,
 ) -> Result<(HeaderMap, Vec<u8>), ApiError> {
     let file: Result<FileTag, FileTagError> = query.file.parse();

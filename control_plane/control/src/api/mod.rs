@@ -4,7 +4,9 @@ mod branches;
 mod cluster;
 mod endpoints;
 mod history;
+mod projects;
 mod safekeepers;
+mod scope;
 
 use std::sync::Arc;
 
@@ -17,6 +19,7 @@ use wire::auth::Verifier;
 use wire::http::{ApiError, Conventions, ErrorBody, Json, common_routes, with_errors};
 
 pub use self::history::BranchLsn;
+use self::scope::PROJECT_PREFIX;
 use crate::status;
 
 #[derive(Clone)]
@@ -53,13 +56,20 @@ async fn to_the_end<T: Send + 'static>(
 #[openapi(
     info(
         title = "Varve control plane",
-        description = "Branches, endpoints and the state of a cluster. Every call needs a token: \
+        description = "Projects, branches, endpoints and the state of a cluster. Every call needs a token: \
                        `Authorization: Bearer ...`."
     ),
     paths(
         cluster::status,
         cluster::machine,
         cluster::up,
+        projects::list_projects,
+        projects::create_project,
+        projects::get_project,
+        projects::change_project,
+        projects::delete_project,
+        projects::recover_project,
+        projects::make_storage,
         branches::list_branches,
         branches::create_branch,
         branches::delete_branch,
@@ -69,6 +79,8 @@ async fn to_the_end<T: Send + 'static>(
         branches::rename_branch,
         branches::set_expiry,
         branches::renew_branch,
+        branches::set_protection,
+        branches::branch_login,
         history::branch_history,
         history::set_branch_history,
         cluster::branch_space,
@@ -84,6 +96,7 @@ async fn to_the_end<T: Send + 'static>(
         endpoints::stop_endpoint,
         endpoints::restart_endpoint,
         endpoints::endpoint_problems,
+        endpoints::endpoint_log,
         endpoints::list_config,
         endpoints::set_config,
         safekeepers::list_safekeepers,
@@ -93,9 +106,30 @@ async fn to_the_end<T: Send + 'static>(
         safekeepers::recover_safekeepers
     ),
     components(schemas(ErrorBody)),
-    modifiers(&Conventions)
+    modifiers(&ForEachProject, &Conventions)
 )]
 struct ApiDoc;
+
+/// What the paths of [`project_routes`] begin with.
+const PROJECT_PATHS: [&str; 6] = ["status", "branches", "space", "history", "endpoints", "config"];
+
+/// Describes the routes of the first project once more, for any project.
+struct ForEachProject;
+
+impl utoipa::Modify for ForEachProject {
+    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        for (route, mut path) in api.paths.paths.clone() {
+            let is_of_project = |rest: &&str| PROJECT_PATHS.iter().any(|own| rest.starts_with(own));
+            let Some(rest) = route.strip_prefix("/v1/").filter(is_of_project) else { continue };
+
+            let operations = [&mut path.get, &mut path.put, &mut path.post, &mut path.delete];
+            for operation in operations.into_iter().flatten() {
+                operation.operation_id.iter_mut().for_each(|id| *id += "_in_project");
+            }
+            api.paths.paths.insert(format!("{PROJECT_PREFIX}/{rest}"), path);
+        }
+    }
+}
 
 /// The API's description, as `docs/openapi/control-plane.json` has it.
 pub fn openapi() -> String {
@@ -106,32 +140,20 @@ pub fn openapi() -> String {
 pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
     let verifier = shared.cluster.verifier()?;
     let routes = common_routes(openapi, metrics)
-        .route("/v1/status", get(cluster::status))
+        .nest("/v1", project_routes())
+        .nest(PROJECT_PREFIX, project_routes())
+        .route("/v1/projects", get(projects::list_projects).post(projects::create_project))
+        .route(
+            PROJECT_PREFIX,
+            get(projects::get_project)
+                .put(projects::change_project)
+                .delete(projects::delete_project),
+        )
+        .route("/v1/projects/{project}/recover", post(projects::recover_project))
+        .route("/v1/projects/{project}/storage", post(projects::make_storage))
         .route("/v1/machine", get(cluster::machine))
         .route("/v1/up", post(cluster::up))
-        .route("/v1/branches", get(branches::list_branches).post(branches::create_branch))
-        .route("/v1/branches/{name}", get(branches::get_branch).delete(branches::delete_branch))
-        .route("/v1/branches/{name}/restore", post(branches::restore_branch))
-        .route("/v1/branches/{name}/reset", post(branches::reset_branch))
-        .route("/v1/branches/{name}/rename", post(branches::rename_branch))
-        .route("/v1/branches/{name}/expiry", put(branches::set_expiry))
-        .route("/v1/branches/{name}/renew", post(branches::renew_branch))
-        .route(
-            "/v1/branches/{name}/history",
-            get(history::branch_history).put(history::set_branch_history),
-        )
-        .route("/v1/branches/{name}/space", get(cluster::branch_space))
-        .route("/v1/space", get(cluster::cluster_space))
         .route("/v1/scrub", get(cluster::get_scrub).post(cluster::begin_scrub))
-        .route("/v1/history", get(history::cluster_history).put(history::set_cluster_history))
-        .route("/v1/branches/{name}/lsn", get(history::branch_lsn))
-        .route("/v1/branches/{name}/page", get(history::branch_page))
-        .route("/v1/endpoints", get(endpoints::list_endpoints))
-        .route("/v1/endpoints/{branch}/start", post(endpoints::start_endpoint))
-        .route("/v1/endpoints/{branch}/stop", post(endpoints::stop_endpoint))
-        .route("/v1/endpoints/{branch}/restart", post(endpoints::restart_endpoint))
-        .route("/v1/endpoints/{branch}/problems", get(endpoints::endpoint_problems))
-        .route("/v1/config", get(endpoints::list_config).put(endpoints::set_config))
         .route(
             "/v1/safekeepers",
             get(safekeepers::list_safekeepers).post(safekeepers::add_safekeeper),
@@ -140,6 +162,37 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/safekeepers/{node_id}", axum::routing::delete(safekeepers::remove_safekeeper))
         .route("/v1/safekeepers/{node_id}/replace", post(safekeepers::replace_safekeeper));
     Ok(with_errors(routes).with_state(AppState { shared, verifier }))
+}
+
+/// The routes that each project has.
+fn project_routes() -> Router<AppState> {
+    Router::new()
+        .route("/status", get(cluster::status))
+        .route("/branches", get(branches::list_branches).post(branches::create_branch))
+        .route("/branches/{name}", get(branches::get_branch).delete(branches::delete_branch))
+        .route("/branches/{name}/restore", post(branches::restore_branch))
+        .route("/branches/{name}/reset", post(branches::reset_branch))
+        .route("/branches/{name}/rename", post(branches::rename_branch))
+        .route("/branches/{name}/expiry", put(branches::set_expiry))
+        .route("/branches/{name}/renew", post(branches::renew_branch))
+        .route(
+            "/branches/{name}/history",
+            get(history::branch_history).put(history::set_branch_history),
+        )
+        .route("/branches/{name}/space", get(cluster::branch_space))
+        .route("/space", get(cluster::cluster_space))
+        .route("/history", get(history::cluster_history).put(history::set_cluster_history))
+        .route("/branches/{name}/lsn", get(history::branch_lsn))
+        .route("/branches/{name}/page", get(history::branch_page))
+        .route("/endpoints", get(endpoints::list_endpoints))
+        .route("/endpoints/{branch}/start", post(endpoints::start_endpoint))
+        .route("/endpoints/{branch}/stop", post(endpoints::stop_endpoint))
+        .route("/endpoints/{branch}/restart", post(endpoints::restart_endpoint))
+        .route("/endpoints/{branch}/problems", get(endpoints::endpoint_problems))
+        .route("/config", get(endpoints::list_config).put(endpoints::set_config))
+        .route("/branches/{name}/protection", put(branches::set_protection))
+        .route("/branches/{name}/login", get(branches::branch_login))
+        .route("/endpoints/{branch}/log", get(endpoints::endpoint_log))
 }
 
 async fn metrics(app: AppState) -> Result<String, ApiError> {

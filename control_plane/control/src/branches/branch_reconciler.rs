@@ -22,7 +22,7 @@ use types::TimelineId;
 use wire::http::ApiError;
 use wire::problems::ProblemCode;
 
-use crate::branches::retention_reconciler;
+use crate::branches::{first_data, retention_reconciler};
 use crate::endpoints;
 use crate::safekeepers::membership;
 
@@ -35,37 +35,53 @@ pub async fn attempt_in_background(
     id: TimelineId,
     step: Step,
 ) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let Some(branch) = catalog.branches.get(id) else { return Ok(()) };
     // These two may take long, and concern nothing that users can still change.
     let _changing = if matches!(step, Step::Delete | Step::Reduce) {
         None
     } else {
-        Some(state.change_lock.lock().await)
+        Some(state.locks.project(branch.project()).await)
     };
     attempt(state, id, step).await
 }
 
-/// Creates what storage lacks of a branch. Needs the change lock.
+/// Creates what storage lacks of a branch. Needs the lock of its project.
 pub async fn complete(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
+    first_data::make(state, id).await?;
     attempt(state, id, Step::Complete).await
+}
+
+/// Returns once the branch `name` has its storage, for a request that needs that.
+pub async fn await_storage(state: &SharedState, name: &str) -> Result<(), ApiError> {
+    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    if branch.stage == Stage::Complete {
+        return Ok(());
+    }
+    let _changing = state.locks.project(branch.project()).await;
+    complete(state, branch.timeline_id).await
 }
 
 /// As [`complete`], for all branches that need it, and gives all timelines their retention. What
 /// fails stays a problem of the cluster.
 pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
     for (id, _) in due(catalog) {
-        let _ = complete(state, id).await;
+        let _ = attempt(state, id, Step::Complete).await;
     }
     let _ = retention_reconciler::reconcile_and_report(state).await;
 }
 
-/// Deletes a branch for its users, and leaves its data to the planner. Needs the change
-/// lock.
+/// Deletes a branch for its users, and leaves its data to the planner. Needs the lock of its
+/// project.
 ///
 /// The branch is marked first, and loses its name when no process of it is left.
 pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
-    let mark =
-        |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?);
-    state.catalog.update(mark).await?;
+    state.catalog.update(|catalog| Ok(catalog.delete_branch(branch)?)).await?;
+    free_name(state, branch).await
+}
+
+/// Removes the endpoints of a branch that has just been marked as deleted.
+pub async fn free_name(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
     state.problems.clear_subject(&branch.name);
     attempt(state, branch.timeline_id, Step::FreeName).await
 }
@@ -140,7 +156,7 @@ async fn perform(
         Step::Delete => {
             state.storage.delete_timeline(id).await?;
             let forget = |catalog: &mut Catalog| {
-                catalog.branches.remove(id);
+                catalog.forget_branch(id);
                 Ok(())
             };
             state.catalog.update(forget).await

@@ -13,9 +13,11 @@ pub fn note(state: &SharedState, branch: &Branch) {
     state.node.history.lock().deadlines.set(branch, clock::now());
 }
 
-/// Deletes a branch, unless it has been given more time since the planner saw it.
+/// Deletes a branch, or the deleted project whose `main` it is, unless it has been given more time
+/// since the planner saw it.
 pub async fn delete(state: &SharedState, id: BranchId) -> Result<(), ApiError> {
-    let _changing = state.change_lock.lock().await;
+    let Some(seen) = state.catalog.get().await?.branches.live(id).cloned() else { return Ok(()) };
+    let _changing = state.locks.project(seen.project()).await;
 
     // The expiry may have been extended: while this task waited for the lock, through another node,
     // or by a put whose answer was lost. Storing a version reveals all three.
@@ -23,8 +25,7 @@ pub async fn delete(state: &SharedState, id: BranchId) -> Result<(), ApiError> {
     let has_expired = |branch: &Branch| {
         state.node.history.lock().deadlines.verdict(branch, clock::now()) == Verdict::Expired
     };
-    match branch.filter(has_expired) {
-        Some(branch) => branch_reconciler::begin_deletion(state, &branch).await,
-        None => Ok(()),
-    }
+    let Some(branch) = branch.filter(has_expired) else { return Ok(()) };
+    state.catalog.update(|catalog| Ok(catalog.expire(&branch)?)).await?;
+    branch_reconciler::free_name(state, &branch).await
 }

@@ -41,7 +41,8 @@ pub async fn delete_dropped_parent(state: &SharedState, id: TimelineId) -> anyho
     // A recovery of a descendant from the archive must hear that this WAL has expired, not that the
     // archive ends here.
     let archive = archive::Archive::new(state.bucket.clone(), catalog.tenant_id);
-    archive.trim(id, Lsn::MAX, catalog.wal_segment_size).await?;
+    let Some(parent) = catalog.branches.get(id) else { return Ok(()) };
+    archive.trim(id, Lsn::MAX, catalog.system_of(parent).wal_segment_size).await?;
     Ok(state.catalog.update_branch(id, |parent| parent.stage = Stage::Gone).await?)
 }
 
@@ -92,7 +93,7 @@ pub async fn remove_tombstones(state: &SharedState) -> anyhow::Result<()> {
 
     // With the lock held, no branch is being created from an older catalog. This catalog is newer
     // than the lists of tombstones, so a listed timeline that it lacks has been removed from it.
-    let _changing = state.change_lock.lock().await;
+    let _changing = state.locks.all().await;
     state.catalog.refresh().await?;
     let catalog = state.catalog.get().await?;
     for (tombstones, safekeeper) in answers {

@@ -1,4 +1,4 @@
-//! Creating and deleting branches, and setting when they expire.
+//! Creating and deleting branches, protecting them, and setting when they expire.
 //!
 //! The catalog is written before storage is made, and forgets a branch after its data is gone: so
 //! nothing is left in storage that the catalog does not know.
@@ -6,8 +6,10 @@
 pub(crate) mod branch_reconciler;
 pub(crate) mod expiry;
 pub(crate) mod fence;
+pub(crate) mod first_data;
 pub(crate) mod garbage;
 pub(crate) mod history;
+pub(crate) mod initdb;
 pub mod restore;
 pub(crate) mod retention_reconciler;
 pub mod retention_settings;
@@ -17,8 +19,9 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use catalog::branch::{Branch, Stage};
-use catalog::{Catalog, CatalogError, MAIN};
+use catalog::{Catalog, MAIN, branch_name};
 use jiff::Timestamp;
+use node::shared::blocking::internal;
 use node::shared::state::SharedState;
 use node::supervisor::endpoint_files;
 use serde::{Deserialize, Serialize};
@@ -58,12 +61,23 @@ pub struct NewBranch {
     /// `varve up`, or after an hour without use.
     #[serde(default)]
     pub ephemeral: bool,
-    /// How far back its history reaches, in seconds; as far as the cluster's if absent.
+    /// How far back its history reaches, in seconds; as far as its project's if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_seconds: Option<u64>,
     /// The branch is deleted after this number of seconds; never if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_seconds: Option<u64>,
+    /// Its owner gets a new password, and all other roles lose theirs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub new_passwords: bool,
+}
+
+/// Whether a branch is to be protected.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Protection {
+    /// It cannot be deleted or reset, and a restore must keep its present state.
+    pub protected: bool,
 }
 
 /// When a branch is to expire.
@@ -80,45 +94,75 @@ pub struct Expiry {
 /// After a failure the branch is deleted again. If the control plane dies before the branch's
 /// storage exists, or if the object store is unreachable, the catalog may have an incomplete
 /// branch, now or once the store is back: [`branch_reconciler`] completes it.
-pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiError> {
+pub async fn create(
+    state: &SharedState,
+    project: &str,
+    new: &NewBranch,
+) -> Result<Branch, ApiError> {
     check_seconds(new.history_seconds)?;
     check_seconds(new.expires_seconds)?;
+    let name = branch_name::full(project, &new.name);
+    let from = branch_name::full(project, new.from.as_deref().unwrap_or(MAIN));
+    let check = |catalog: &Catalog| {
+        catalog.check_new_name(&name)?;
+        if new.ephemeral { Ok(()) } else { catalog.check_room(project) }
+    };
 
-    let _changing = state.change_lock.lock().await;
-    let catalog = state.catalog.get().await?;
-    catalog.check_new_name(&new.name)?;
-    state.check_nodes_take(&new.name)?;
+    let _changing = state.locks.project(project).await;
+    check(&*state.catalog.get().await?)?;
+    state.check_nodes_take(&name)?;
 
     let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
-    let parent = catalog.live_branch(new.from.as_deref().unwrap_or(MAIN))?;
-    branch_reconciler::complete(state, parent.timeline_id).await?;
-    let (ancestor, start) = history::branch_point(state, parent, moment).await?;
-    endpoint_files::delete_leftovers(state, &new.name).await?;
+    let parent = with_storage(state, &from).await?;
+    let (ancestor, start) = history::branch_point(state, &parent, moment).await?;
+    endpoint_files::delete_leftovers(state, &name).await?;
+    let password = new.new_passwords.then(|| state.node.generate_password());
+    let password = password.transpose().map_err(internal)?.map(|(_, stored)| stored);
 
     let timeline_id = TimelineId(rand::random());
     let _operation = state.node.begin_operation(timeline_id);
     let add = |catalog: &mut Catalog| {
-        catalog.check_new_name(&new.name)?;
+        check(catalog)?;
+        if new.new_passwords {
+            state.require_projects(catalog)?;
+        }
+        // Another control plane may have deleted or restored it.
+        let present = catalog.same_branch(&parent)?.clone();
+        let password = password.clone().or_else(|| parent.password.clone());
         let branch = Branch {
-            // Another control plane may have deleted or restored it.
-            parent_id: Some(catalog.same_branch(parent)?.branch_id),
+            parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,
-            settings: catalog.same_branch(parent)?.settings.clone(),
+            settings: present.settings,
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
-            ..catalog.next_branch(&new.name, timeline_id, ancestor, start, Timestamp::now())
+            resets_passwords: parent.needs_password_reset(password.as_ref(), moment.is_some()),
+            has_own_passwords: new.new_passwords || parent.has_own_passwords,
+            password,
+            ..catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now())
         };
         catalog.branches.put(branch.clone());
         Ok(branch)
     };
+    let branch = state.catalog.update(add).await?;
+    make_storage(state, branch).await
+}
+
+/// The branch `name`, once it has its storage. Needs the lock of its project.
+async fn with_storage(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
+    let seen = state.catalog.get().await?.live_branch(name)?.clone();
+    branch_reconciler::complete(state, seen.timeline_id).await?;
+    Ok(state.catalog.get().await?.same_branch(&seen)?.clone())
+}
+
+/// Makes the timeline of a branch that has just come into the catalog, or deletes the branch again.
+async fn make_storage(state: &SharedState, branch: Branch) -> Result<Branch, ApiError> {
     let not_stored = |error: ApiError| {
         if error.status == StatusCode::SERVICE_UNAVAILABLE {
-            may_remain(error, &new.name)
+            may_remain(error, &branch.name)
         } else {
             error
         }
     };
-    let branch = state.catalog.update(add).await?;
 
     // The quorum may have changed before the branch was in the catalog.
     if let Err(error) = state.storage.create_timeline(&*state.catalog.get().await?, &branch).await {
@@ -138,7 +182,8 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
     Ok(Branch { stage: Stage::Complete, ..branch })
 }
 
-fn from_now(seconds: u64) -> Timestamp {
+/// The time `seconds` from now.
+pub(crate) fn from_now(seconds: u64) -> Timestamp {
     Timestamp::now().checked_add(Duration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
 }
 
@@ -161,20 +206,17 @@ pub async fn delete(
     name: &str,
     keep_children: bool,
 ) -> Result<Deleted, ApiError> {
-    if name == MAIN {
-        return Err(CatalogError::MainStays.into());
-    }
-
-    let changing = state.change_lock.lock().await;
+    let changing = state.locks.project(branch_name::project(name)).await;
     let catalog = state.catalog.get().await?;
     let branch = catalog.branch(name).and_then(|branch| {
         if branch.is_hidden() { catalog.live_branch(name) } else { Ok(branch) }
     })?;
+    branch.check_not_main()?;
     if !keep_children {
         catalog.check_childless(branch)?;
     }
 
-    let kept_for = catalog.branches.descendant_names(branch.timeline_id);
+    let kept_for = descendants(&catalog, branch);
     if !branch.deleting
         && let Err(error) = branch_reconciler::begin_deletion(state, branch).await
     {
@@ -191,10 +233,42 @@ pub async fn delete(
     drop(changing);
 
     Ok(Deleted {
-        deleted: name.to_owned(),
+        deleted: branch_name::short(name).to_owned(),
         finished: branch_reconciler::await_done(state, branch).await?,
         kept_for,
     })
+}
+
+/// The short names of up to ten of the branches that stand on `branch`.
+fn descendants(catalog: &Catalog, branch: &Branch) -> Vec<String> {
+    let names = catalog.branches.descendant_names(branch.timeline_id);
+    names.iter().map(|name| branch_name::short(name).to_owned()).collect()
+}
+
+/// Protects a branch, or lifts its protection. A protected branch does not expire.
+pub async fn set_protection(
+    state: &SharedState,
+    name: &str,
+    Protection { protected }: Protection,
+) -> Result<Branch, ApiError> {
+    let _changing = state.locks.project(branch_name::project(name)).await;
+    let set = |catalog: &mut Catalog| {
+        catalog.check_project(branch_name::project(name))?;
+        let seen = catalog.live_branch(name)?.clone();
+        if protected && seen.ephemeral {
+            let message = format!("'{name}' is only a temporary view of the past");
+            return Err(ApiError::conflict(ErrorCode::BranchIsEphemeral, message));
+        }
+        if protected {
+            state.require_projects(catalog)?;
+        }
+
+        Ok(catalog.change_branch(&seen, |branch| {
+            branch.protected = protected;
+            branch.expires_at.take_if(|_| protected);
+        })?)
+    };
+    state.catalog.update(set).await
 }
 
 /// Sets when a branch is deleted automatically, or that it never is.
@@ -204,14 +278,19 @@ pub async fn set_expiry(
     expiry: Expiry,
 ) -> Result<Branch, ApiError> {
     check_seconds(expiry.seconds)?;
-    if name == MAIN && expiry.seconds.is_some() {
-        return Err(CatalogError::MainStays.into());
-    }
-
-    let _changing = state.change_lock.lock().await;
+    let _changing = state.locks.project(branch_name::project(name)).await;
     let seen = state.catalog.get().await?.live_branch(name)?.clone();
-    let set = |branch: &mut Branch| branch.expires_at = expiry.seconds.map(from_now);
-    let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, set)?)).await?;
+    let set = |catalog: &mut Catalog| {
+        // The expiry of a deleted project's `main` is that of the project.
+        catalog.check_project(seen.project())?;
+        if expiry.seconds.is_some() {
+            seen.check_not_main()?;
+            catalog.same_branch(&seen)?.check_unprotected()?;
+        }
+        Ok(catalog
+            .change_branch(&seen, |branch| branch.expires_at = expiry.seconds.map(from_now))?)
+    };
+    let branch = state.catalog.update(set).await?;
 
     expiry::note(state, &branch);
     Ok(branch)

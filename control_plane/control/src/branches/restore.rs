@@ -18,7 +18,7 @@
 
 use axum::http::StatusCode;
 use catalog::branch::{Branch, Position, Stage};
-use catalog::{Catalog, CatalogError, MAIN};
+use catalog::{Catalog, branch_name};
 use jiff::Timestamp;
 use node::shared::node::Operation;
 use node::shared::state::SharedState;
@@ -87,6 +87,7 @@ pub async fn restore(
 /// Makes a branch what its parent is now.
 pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;
+    branch.check_unprotected()?;
     let parent = state.catalog.get().await?.branches.parent(&branch).cloned().ok_or_else(|| {
         let reason =
             if branch.parent_id.is_some() { "its parent was deleted" } else { "it has no parent" };
@@ -123,13 +124,20 @@ async fn replace_timeline(
     at: Option<Moment>,
     keep_as: Option<&str>,
 ) -> Result<Switched, ApiError> {
-    let changing = state.change_lock.lock().await;
+    let keep_as = keep_as.map(|name| branch_name::full(branch.project(), name));
+    let keep_as = keep_as.as_deref();
+
+    let changing = state.locks.project(branch.project()).await;
     let catalog = state.catalog.get().await?;
-    catalog.same_branch(branch)?;
     catalog.same_branch(source)?;
-    if let Some(name) = keep_as {
-        catalog.check_new_name(name)?;
-        state.check_nodes_take(name)?;
+    let present = catalog.same_branch(branch)?;
+    match keep_as {
+        Some(name) => {
+            catalog.check_new_name(name)?;
+            catalog.check_room(branch.project())?;
+            state.check_nodes_take(name)?;
+        }
+        None => present.check_unprotected()?,
     }
 
     branch_reconciler::complete(state, branch.timeline_id).await?;
@@ -153,7 +161,11 @@ async fn make_draft(
     at: Option<Moment>,
 ) -> Result<(TimelineId, Operation), ApiError> {
     branch_reconciler::complete(state, source.timeline_id).await?;
+    let source = &state.catalog.get().await?.same_branch(source)?.clone();
     let (owner, start) = history::branch_point(state, source, at).await?;
+    let resets_passwords = source.needs_password_reset(branch.password.as_ref(), at.is_some());
+    let make_on =
+        |ancestor| make_draft_on(state, branch, source, ancestor, start, resets_passwords);
     let ancestors = state
         .catalog
         .get()
@@ -162,7 +174,7 @@ async fn make_draft(
         .ancestors_for_switch(branch, Position { timeline_id: owner, lsn: start.lsn });
 
     for ancestor in ancestors.into_iter().filter(|ancestor| *ancestor != owner) {
-        match make_draft_on(state, branch, source, ancestor, start).await {
+        match make_on(ancestor).await {
             // The pageserver has moved this ancestor's pages into the next timeline. The draft that
             // failed is deleted later.
             Err(error) if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE) => {}
@@ -170,7 +182,7 @@ async fn make_draft(
         }
     }
 
-    make_draft_on(state, branch, source, owner, start).await
+    make_on(owner).await
 }
 
 async fn make_draft_on(
@@ -179,6 +191,7 @@ async fn make_draft_on(
     source: &Branch,
     ancestor: TimelineId,
     start: Boundary,
+    resets_passwords: bool,
 ) -> Result<(TimelineId, Operation), ApiError> {
     // The planner deletes a draft that no command is working on.
     let timeline_id = TimelineId(rand::random());
@@ -189,7 +202,7 @@ async fn make_draft_on(
         let mut draft =
             catalog.next_branch(&branch.name, timeline_id, ancestor, start, Timestamp::now());
         draft.hide();
-        draft.stage = Stage::Draft;
+        (draft.stage, draft.resets_passwords) = (Stage::Draft, resets_passwords);
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
         catalog.branches.put(draft.clone());
         Ok(draft)
@@ -216,12 +229,11 @@ async fn switch(
 
 /// Gives a branch another name. Its endpoints are restarted on the same ports.
 pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<Switched, ApiError> {
-    if name == MAIN {
-        return Err(CatalogError::MainStays.into());
-    }
-
     let branch = find(state, name).await?;
-    let _changing = state.change_lock.lock().await;
+    branch.check_not_main()?;
+    let new_name = &branch_name::full(branch.project(), new_name);
+
+    let _changing = state.locks.project(branch.project()).await;
     state.check_nodes_take(new_name)?;
     let check = |catalog: &mut Catalog| {
         Ok(catalog.same_branch(&branch).and_then(|_| catalog.check_new_name(new_name))?)
@@ -235,7 +247,7 @@ pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<S
 
     let change = |catalog: &mut Catalog| {
         catalog.check_new_name(new_name)?;
-        Ok(catalog.change_branch(&branch, |branch| branch.name = new_name.into())?)
+        Ok(catalog.change_branch(&branch, |branch| branch.name.clone_from(new_name))?)
     };
     let branch = state.catalog.update(change).await?;
 

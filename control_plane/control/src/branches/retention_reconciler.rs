@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use catalog::Catalog;
 use catalog::branch::Retention;
+use catalog::{Catalog, CatalogError};
 use node::shared::state::SharedState;
 use planner::decisions::branches::cluster_retention;
 use planner::decisions::retention::{self, Updates};
@@ -116,17 +116,44 @@ pub async fn set_period(
     let branch = catalog.live_branch(name)?;
     let lineage: BTreeSet<TimelineId> =
         catalog.branches.lineage(branch).map(|timeline| timeline.timeline_id).collect();
-    let in_lineage = |mut updates: Updates| {
-        updates.retain(|id, _| lineage.contains(id));
+    let set = |catalog: &mut Catalog| {
+        catalog.change_branch(branch, |branch| branch.set_history(seconds)).map(drop)
+    };
+    change_periods(backend, &lineage, set, cluster_seconds).await
+}
+
+/// Sets the retention period of a further project, and returns once it is in effect.
+pub async fn set_project_period(
+    backend: &impl Backend,
+    project: &str,
+    seconds: u64,
+    cluster_seconds: u64,
+) -> Result<(), ApiError> {
+    let catalog = backend.catalog().await?;
+    let timelines = catalog.branches.of_project(project, "").map(|branch| branch.timeline_id);
+    let set = |catalog: &mut Catalog| catalog.set_project_history(project, seconds);
+    change_periods(backend, &timelines.collect(), set, cluster_seconds).await
+}
+
+/// Makes a change of the catalog that concerns the retention of `timelines`.
+async fn change_periods(
+    backend: &impl Backend,
+    timelines: &BTreeSet<TimelineId>,
+    set: impl Fn(&mut Catalog) -> Result<(), CatalogError>,
+    cluster_seconds: u64,
+) -> Result<(), ApiError> {
+    let concerned = |mut updates: Updates| {
+        updates.retain(|id, _| timelines.contains(id));
         updates
     };
 
     let extensions = |now: &Catalog| {
         let mut next = now.clone();
-        next.branches.change(branch.timeline_id, |branch| branch.set_history(seconds));
-        in_lineage(retention::extensions(now, &next, cluster_seconds))
+        // A change that has become impossible fails below.
+        let _ = set(&mut next);
+        concerned(retention::extensions(now, &next, cluster_seconds))
     };
-    let extended: Vec<TimelineId> = extensions(&catalog).into_keys().collect();
+    let extended: Vec<TimelineId> = extensions(&*backend.catalog().await?).into_keys().collect();
     all_done(apply(backend, extensions).await).map_err(not_changed)?;
 
     // Requests for the old period may still be on their way, also from other control planes. So
@@ -136,12 +163,12 @@ pub async fn set_period(
         for id in &extended {
             catalog.branches.change(*id, |timeline| timeline.note_retention(None));
         }
-        Ok(catalog.change_branch(branch, |branch| branch.set_history(seconds))?)
+        Ok(set(catalog)?)
     };
     backend.update_catalog(promise).await?;
 
     all_done(
-        apply(backend, |catalog| in_lineage(retention::updates(catalog, cluster_seconds))).await,
+        apply(backend, |catalog| concerned(retention::updates(catalog, cluster_seconds))).await,
     )
     .map_err(only_noted)
 }

@@ -1,13 +1,14 @@
-//! Retention periods: how far back history reaches, in the whole cluster and in single branches.
+//! Retention periods: how far back history reaches, in a project and in single branches.
 //! `retention` turns them into what each timeline keeps.
 //!
-//! The cluster's period is in the roster, and the pageserver's node restarts the pageserver when it
+//! The first project's period is the cluster's. It is in the roster, and the pageserver's node restarts the pageserver when it
 //! changes. Where `cluster.toml` has the period too, that file is changed first, and `varve up`
-//! copies it into the roster. A branch's period is in the catalog. Either way, the caller gets its
+//! copies it into the roster. All other periods are in the catalog. Either way, the caller gets its
 //! answer only once the new period is in effect.
 
 use std::time::Duration;
 
+use catalog::{Catalog, DEFAULT_PROJECT, branch_name};
 use node::directory::cluster::history_in;
 use node::shared::blocking::internal;
 use node::shared::node::Node;
@@ -49,16 +50,35 @@ pub fn of_cluster(state: &SharedState) -> Period {
     Period { seconds: state.node.roster.get().history_seconds }
 }
 
-/// Sets the retention period of all branches that have none of their own.
-pub async fn set_for_cluster(state: &SharedState, period: Period) -> Result<Period, ApiError> {
-    check_seconds(Some(period.seconds))?;
-    let _changing = state.change_lock.lock().await;
-    change_for_cluster(state, period.seconds).await?;
-    Ok(of_cluster(state))
+/// A project's retention period.
+pub fn of_project(state: &SharedState, catalog: &Catalog, project: &str) -> Period {
+    let own =
+        catalog.projects.get(project).map(|project| Period { seconds: project.history_seconds });
+    own.unwrap_or_else(|| of_cluster(state))
 }
 
-/// Puts the period in `cluster.toml` into effect, if people may edit it there. Needs the change
-/// lock.
+/// Sets the retention period of all branches of a project that have none of their own.
+pub async fn set_for_project(
+    state: &SharedState,
+    project: &str,
+    period: Period,
+) -> Result<Period, ApiError> {
+    check_seconds(Some(period.seconds))?;
+    if project == DEFAULT_PROJECT {
+        let _changing = state.locks.all().await;
+        change_for_cluster(state, period.seconds).await?;
+        return Ok(of_cluster(state));
+    }
+
+    let _changing = (state.locks.project(project).await, state.locks.retention.lock().await);
+    let cluster_seconds = retention_reconciler::cluster_seconds(state);
+    retention_reconciler::set_project_period(state, project, period.seconds, cluster_seconds)
+        .await?;
+    Ok(period)
+}
+
+/// Puts the period in `cluster.toml` into effect, if people may edit it there. Needs the locks of
+/// all projects.
 pub async fn adopt_from_file(state: &SharedState) -> Result<(), ApiError> {
     let seconds =
         history_in(&state.cluster.current_settings().map_err(internal)?.configuration.pageserver);
@@ -69,6 +89,7 @@ pub async fn adopt_from_file(state: &SharedState) -> Result<(), ApiError> {
 }
 
 async fn change_for_cluster(state: &SharedState, seconds: u64) -> Result<(), ApiError> {
+    let _telling = state.locks.retention.lock().await;
     let has_data = state.catalog.exists().await;
     if has_data {
         state.catalog.refresh().await?;
@@ -119,7 +140,7 @@ pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiEr
     state.storage.history(id).await
 }
 
-/// Sets a branch's retention period, or makes it follow the cluster's. This also applies to the
+/// Sets a branch's retention period, or makes it follow its project's. This also applies to the
 /// timelines that the branch had before it was restored.
 pub async fn set_for_branch(
     state: &SharedState,
@@ -127,10 +148,11 @@ pub async fn set_for_branch(
     seconds: Option<u64>,
 ) -> Result<History, ApiError> {
     check_seconds(seconds)?;
-    let _changing = state.change_lock.lock().await;
+    let _changing = state.locks.project(branch_name::project(name)).await;
     branch_reconciler::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id)
         .await?;
 
+    let _telling = state.locks.retention.lock().await;
     // The planner finishes or undoes what a failure leaves.
     retention_reconciler::set_period(
         state,

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use axum::http::StatusCode;
 use bucket::BucketError;
 use catalog::branch::{Branch, Stage};
-use catalog::{Catalog, MAIN};
+use catalog::{Catalog, DEFAULT_PROJECT, MAIN};
 use futures::future::join_all;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
@@ -46,32 +46,34 @@ pub struct BranchSpace {
     /// Its objects in the store, to the byte. Also there if it has `trouble`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<StoredBytes>,
-    /// The whole cluster's objects. Only the entry of `main` has this, and only if all branches
+    /// The whole cluster's objects. Only the entry of the first project's `main` has this, and only if all branches
     /// were asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterBytes>,
 }
 
-/// The space of all branches, deleted parents included, or that of one branch followed by its
-/// deleted ancestors.
-pub async fn collect(
-    state: &SharedState,
-    name: Option<&str>,
-) -> Result<Vec<BranchSpace>, ApiError> {
+/// The space of all branches of a project, deleted parents included.
+pub async fn of_project(state: &SharedState, project: &str) -> Result<Vec<BranchSpace>, ApiError> {
     state.check_store().await.map_err(unknown)?;
-    match name {
-        None => of_cluster(state).await,
-        Some(name) => of_branch(state, name).await,
+    if project == DEFAULT_PROJECT {
+        return of_first_project(state).await;
     }
+
+    let catalog = state.catalog.get().await?;
+    of_some(state, &catalog, &stored_branches(&catalog, project)).await
 }
 
-async fn of_cluster(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
+fn stored_branches<'a>(catalog: &'a Catalog, project: &str) -> Vec<&'a Branch> {
+    catalog.branches.of_project(project, "").filter(|branch| catalog.is_needed(branch)).collect()
+}
+
+/// With the bytes of the whole cluster.
+async fn of_first_project(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
     // The listing comes first: a branch is in the catalog before it has objects.
     let usage = list(state, &[String::new()]).await?;
     let catalog = state.catalog.get().await?;
     let mut all =
-        describe_all(state, &catalog, &usage, &catalog.needed_branches().collect::<Vec<_>>())
-            .await?;
+        describe_all(state, &catalog, &usage, &stored_branches(&catalog, DEFAULT_PROJECT)).await?;
 
     let shown: BTreeSet<TimelineId> = all.iter().map(|branch| branch.timeline_id).collect();
     // Only tombstones are left of a timeline that is gone, and they stay for as long as its entry
@@ -79,24 +81,38 @@ async fn of_cluster(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
     let has_data =
         |id| catalog.branches.get(id).is_some_and(|timeline| timeline.stage != Stage::Gone);
     if let Some(main) = all.iter_mut().find(|branch| branch.name == MAIN) {
-        main.cluster = Some(usage.of_cluster(|id| shown.contains(&id), has_data));
+        let is_elsewhere = |id| {
+            catalog.branches.get(id).is_some_and(|other| {
+                other.project() != DEFAULT_PROJECT && !catalog.is_purged(other.project())
+            })
+        };
+        main.cluster = Some(usage.of_cluster(|id| shown.contains(&id), is_elsewhere, has_data));
     }
 
     Ok(all)
 }
 
-async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, ApiError> {
+/// The space of one branch, followed by its deleted ancestors.
+pub async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, ApiError> {
+    state.check_store().await.map_err(unknown)?;
     let catalog = state.catalog.get().await?;
     let lineage = catalog.branches.lineage(catalog.live_branch(name)?);
     let branches: Vec<&Branch> = lineage
         .filter(|branch| branch.name == name || (branch.deleting && branch.stage != Stage::Gone))
         .collect();
+    of_some(state, &catalog, &branches).await
+}
 
+async fn of_some(
+    state: &SharedState,
+    catalog: &Catalog,
+    branches: &[&Branch],
+) -> Result<Vec<BranchSpace>, ApiError> {
     let folders_of = |branch: &&Branch| {
         ["timelines", "wal", "slots"].map(|kind| format!("{kind}/{}/", branch.timeline_id))
     };
     let usage = list(state, &branches.iter().flat_map(folders_of).collect::<Vec<_>>()).await?;
-    describe_all(state, &catalog, &usage, &branches).await
+    describe_all(state, catalog, &usage, branches).await
 }
 
 fn unknown(error: BucketError) -> ApiError {
@@ -159,9 +175,9 @@ async fn describe(
         state.storage.history(timeline_id).await.ok()
     };
 
-    let kept_for = catalog.branches.descendant_names(timeline_id);
+    let kept_for = super::descendants(catalog, branch);
     Ok(Some(BranchSpace {
-        name: branch.name.clone(),
+        name: branch.short_name().into(),
         timeline_id,
         deleted: branch.deleting,
         kept_for,

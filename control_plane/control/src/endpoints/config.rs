@@ -1,9 +1,10 @@
-//! Postgres's settings for the whole cluster and for single branches. Endpoints take them at their
+//! Postgres's settings for a project and for single branches. Endpoints take them at their
 //! next start.
 
-use catalog::Catalog;
+use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::settings::{self, Settings};
+use catalog::{Catalog, branch_name};
 use node::directory::settings::postgres_for;
 use node::shared::blocking;
 use node::shared::state::SharedState;
@@ -17,7 +18,7 @@ pub struct Setting {
     pub name: String,
     /// Its value, without quotes.
     pub value: String,
-    /// The branch for which it is set; absent if it is set for the cluster.
+    /// The branch for which it is set; absent if it is set for the project.
     pub branch: Option<String>,
 }
 
@@ -30,7 +31,7 @@ pub struct SetConfig {
     /// Its new value; without one, it is removed.
     #[serde(default)]
     pub value: Option<String>,
-    /// The branch for which it is set; the cluster if absent.
+    /// The branch for which it is set; the project if absent.
     #[serde(default)]
     pub branch: Option<String>,
 }
@@ -44,35 +45,43 @@ pub struct ConfigChanged {
     pub needs_restart: Vec<String>,
 }
 
-/// All settings, or those that count for one branch.
-pub async fn list(state: &SharedState, branch: Option<&str>) -> Result<Vec<Setting>, ApiError> {
+/// All settings of a project, or those that count for one of its branches.
+pub async fn list(
+    state: &SharedState,
+    project: &str,
+    branch: Option<&str>,
+) -> Result<Vec<Setting>, ApiError> {
     let catalog = state.catalog.get().await?;
-    let describe = |settings: &Settings, branch: Option<&String>| -> Vec<Setting> {
+    let describe = |settings: &Settings, branch: Option<&Branch>| -> Vec<Setting> {
         let describe = |(name, value): (&String, &String)| Setting {
             name: name.clone(),
             value: value.clone(),
-            branch: branch.cloned(),
+            branch: branch.map(|branch| branch.short_name().into()),
         };
         settings.iter().map(describe).collect()
     };
 
-    let mut all = describe(&catalog.settings, None);
+    let mut all = describe(&catalog.system(project).settings, None);
     if let Some(name) = branch {
-        let branch = catalog.live_branch(name)?;
+        let branch = catalog.live_branch(&branch_name::full(project, name))?;
         all.retain(|setting| !branch.settings.contains_key(&setting.name));
-        all.extend(describe(&branch.settings, Some(&branch.name)));
+        all.extend(describe(&branch.settings, Some(branch)));
     } else {
         all.extend(
             catalog
-                .live_branches()
-                .flat_map(|branch| describe(&branch.settings, Some(&branch.name))),
+                .live_branches_of(project)
+                .flat_map(|branch| describe(&branch.settings, Some(branch))),
         );
     }
     Ok(all)
 }
 
 /// Sets or removes a setting.
-pub async fn set(state: &SharedState, change: &SetConfig) -> Result<ConfigChanged, ApiError> {
+pub async fn set(
+    state: &SharedState,
+    project: &str,
+    change: &SetConfig,
+) -> Result<ConfigChanged, ApiError> {
     let view = state.node.view();
     if let Some((id, _)) = view.reports.iter().find(|(_, report)| !report.has_planner) {
         let message = format!(
@@ -84,7 +93,7 @@ pub async fn set(state: &SharedState, change: &SetConfig) -> Result<ConfigChange
 
     let name = change.name.trim().to_ascii_lowercase();
     if let Some(value) = &change.value {
-        check(state, &name, value).await?;
+        check(state, project, &name, value).await?;
     }
 
     let apply = |settings: &mut Settings| {
@@ -94,8 +103,11 @@ pub async fn set(state: &SharedState, change: &SetConfig) -> Result<ConfigChange
             .map(|()| previous)
             .map_err(|reason| ApiError::bad_request(ErrorCode::SettingInvalid, reason))
     };
+    let only = change.branch.as_ref().map(|branch| branch_name::full(project, branch));
     let update = |catalog: &mut Catalog| {
-        let Some(branch) = &change.branch else { return apply(&mut catalog.settings) };
+        let Some(branch) = &only else {
+            return catalog.change_system(project, |system| apply(&mut system.settings))?;
+        };
         let mut branch = catalog.live_branch(branch)?.clone();
         let previous = apply(&mut branch.settings)?;
         catalog.branches.put(branch);
@@ -104,23 +116,30 @@ pub async fn set(state: &SharedState, change: &SetConfig) -> Result<ConfigChange
     let previous = state.catalog.update(update).await?;
 
     let catalog = state.catalog.get().await?;
-    let concerned = catalog.live_branches().filter(|branch| match &change.branch {
+    let concerned = catalog.live_branches_of(project).filter(|branch| match &only {
         Some(only) => branch.name == *only,
         None => !branch.settings.contains_key(&name),
     });
     let running = concerned
         .filter(|branch| EndpointKind::ALL.iter().any(|kind| branch.placement(*kind).should_run));
-    let needs_restart =
-        running.filter(|_| previous != change.value).map(|branch| branch.name.clone()).collect();
+    let needs_restart = running
+        .filter(|_| previous != change.value)
+        .map(|branch| branch.short_name().into())
+        .collect();
     Ok(ConfigChanged { previous, needs_restart })
 }
 
 /// Refuses a setting that endpoints would run without.
-async fn check(state: &SharedState, name: &str, value: &str) -> Result<(), ApiError> {
+async fn check(
+    state: &SharedState,
+    project: &str,
+    name: &str,
+    value: &str,
+) -> Result<(), ApiError> {
     let invalid = |reason| ApiError::bad_request(ErrorCode::SettingInvalid, reason);
     settings::change(&mut Settings::new(), name, Some(value)).map_err(invalid)?;
 
-    let major = state.catalog.get().await?.postgres_version;
+    let major = state.catalog.get().await?.system(project).postgres_version;
     let (cluster, setting) = (state.cluster.clone(), (name.to_owned(), value.to_owned()));
     let objection = blocking::run(move || {
         let postgres_dir = postgres_for(&cluster.current_settings()?, major).ok();

@@ -1,9 +1,11 @@
 //! What commands do with the endpoints of branches: describe, start, stop and restart them.
 
 pub mod config;
+pub mod log;
 pub(crate) mod placement;
 
 use anyhow::Context as _;
+use catalog::Catalog;
 use catalog::addresses::with_port;
 use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
@@ -42,7 +44,7 @@ pub struct Endpoint {
     #[schema(value_type = String)]
     pub state: EndpointState,
     /// How to connect, with the generated password if the cluster keeps it; only while it is
-    /// running.
+    /// running, and only in the first project.
     pub connection_string: Option<String>,
     /// Rises each time it is started on request, or moves.
     #[schema(value_type = u32)]
@@ -54,6 +56,24 @@ pub struct Endpoint {
     /// The node that has it, if the cluster has several hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+}
+
+/// Who logs in to a branch.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Login {
+    /// The owner of its project.
+    pub user: String,
+    /// The password that Varve has generated, if a node can decrypt it. SQL may have changed it
+    /// since.
+    pub password: Option<String>,
+}
+
+/// The owner of a branch, with the generated password.
+pub fn login(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Login {
+    Login {
+        user: catalog.owner_of(branch.project()).into(),
+        password: state.node.password_of(branch),
+    }
 }
 
 /// Whether an endpoint has a process.
@@ -81,9 +101,11 @@ fn hosts_of(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Option<
 /// An endpoint of `branch` as it is now.
 pub fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Endpoint {
     let (node, placement) = (&state.node, branch.placement(kind));
-    let connection_string = hosts_of(state, branch, kind).map(|hosts| {
+    let hosts = hosts_of(state, branch, kind);
+    let is_running = hosts.is_some();
+    let connection_string = hosts.filter(|_| branch.has_ports()).map(|hosts| {
         let password = node
-            .password()
+            .password_of(branch)
             .map(|password| format!(":{}", urlencode(&password)))
             .unwrap_or_default();
         // libpq tries the next host only after a timeout.
@@ -94,14 +116,10 @@ pub fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) -> End
     let is_stopped_by_hand = placement.node_id == Some(node.id())
         && state.processes.is_stopped_alone(&kind.process_id(&branch.name));
     Endpoint {
-        branch: branch.name.clone(),
+        branch: branch.short_name().into(),
         replica: kind == EndpointKind::Replica,
         standby: kind == EndpointKind::Replica && branch.has_standby,
-        state: if connection_string.is_some() {
-            EndpointState::Running
-        } else {
-            EndpointState::Stopped
-        },
+        state: if is_running { EndpointState::Running } else { EndpointState::Stopped },
         connection_string,
         generation: branch.generation,
         should_run: placement.should_run && !is_stopped_by_hand && !branch.ephemeral,

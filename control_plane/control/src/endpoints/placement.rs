@@ -141,8 +141,9 @@ async fn place(
     target: NodeId,
 ) -> Result<Branch, ApiError> {
     let seen = SeenEndpoint::of(branch, kind);
-    let needs_port =
-        branch.port_of(kind) == 0 && (branch.name != MAIN || kind != EndpointKind::Primary);
+    let needs_port = branch.has_ports()
+        && branch.port_of(kind) == 0
+        && (branch.name != MAIN || kind != EndpointKind::Primary);
     let give_port = |catalog: &mut Catalog| {
         let host = if state.profile().listens_directly { "127.0.0.1" } else { &state.node.listen };
         let is_taken = |error: std::io::Error| error.kind() == std::io::ErrorKind::AddrInUse;

@@ -45,18 +45,18 @@ pub async fn change_roster(state: &SharedState, change: &RosterChange) -> Result
 pub async fn work(state: &SharedState, work: StorageWork) -> Result<(), ApiError> {
     match work {
         StorageWork::Bootstrap(members) => {
-            let _changing = state.change_lock.lock().await;
+            let _changing = state.locks.all().await;
             state.catalog.refresh().await?;
             bootstrap::create_unless_done(state, members).await
         }
         StorageWork::FinishQuorumChange => {
-            let _changing = state.change_lock.lock().await;
+            let _changing = state.locks.all().await;
             // Hazard H-N17.
             state.catalog.refresh().await?;
             membership::complete_change(state).await
         }
         StorageWork::Repair => {
-            let _changing = state.change_lock.lock().await;
+            let _changing = state.locks.all().await;
             if !state.node.storage.lock().needs_repair {
                 // `varve up` has just done it.
                 return Ok(());
@@ -79,7 +79,7 @@ pub async fn work(state: &SharedState, work: StorageWork) -> Result<(), ApiError
         }
         StorageWork::Expire(id) => expiry::delete(state, id).await,
         StorageWork::SetRetention => {
-            let _changing = state.change_lock.lock().await;
+            let _changing = state.locks.retention.lock().await;
             retention_reconciler::reconcile_and_report(state).await
         }
         StorageWork::DeleteDroppedParent(id) => {

@@ -79,7 +79,7 @@ pub async fn check(state: &SharedState, quorum: &Configuration) -> Result<(), Ap
 
 /// Makes a quorum of the disks that are there, with what is left of every branch.
 pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
-    let _changing = state.change_lock.lock().await;
+    let _changing = state.locks.all().await;
     let catalog = state.catalog.get().await?;
     if check(state, &catalog.quorum).await.is_ok() {
         let advice = state.cluster.deployment().start_storage();

@@ -97,7 +97,7 @@ pub async fn list(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
 /// Admits the disk that a safekeeper has now in place of the one that it lost. Branches can be
 /// written all the time.
 pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
-    let _changing = state.change_lock.lock().await;
+    let _changing = state.locks.all().await;
     complete_change(state).await?;
 
     let new = state.storage.safekeeper(node_id)?.member().await?;
@@ -124,7 +124,7 @@ pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
         return Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message));
     }
 
-    let _changing = state.change_lock.lock().await;
+    let _changing = state.locks.all().await;
     complete_change(state).await?;
 
     let mut nodes = state.cluster.safekeepers.all();
@@ -153,7 +153,7 @@ pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
 /// all the time.
 pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
     check_has_several(state)?;
-    let _changing = state.change_lock.lock().await;
+    let _changing = state.locks.all().await;
     complete_change(state).await?;
     state.storage.safekeeper(node_id)?;
     if state.own_safekeepers().iter().all(|own| own.node_id != node_id) {
@@ -235,7 +235,7 @@ async fn change_members(
 }
 
 /// Finishes a decided change if there is one, and announces the quorum to members that have not
-/// learned of it. Needs the change lock.
+/// learned of it. Needs the locks of all projects.
 pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if !catalog.quorum.successors.is_empty() {
@@ -348,7 +348,7 @@ async fn await_handover(
 ) -> Result<Term, ApiError> {
     let joint = &catalog.quorum;
     let started = Instant::now();
-    let mut has_started_compute = false;
+    let (mut has_started_compute, mut operation) = (false, None);
     let outcome = loop {
         let reports = announce(state, joint, branch, None).await;
         let missing = match check_handover(joint, &reports) {
@@ -388,6 +388,8 @@ async fn await_handover(
             // Its compute died before a majority had the last WAL. Whether that counts is the next
             // leader's decision.
             let should_run = state.catalog.get().await?.same_branch(branch)?.placement.should_run;
+            // The planner would stop the endpoint of a deleted project.
+            operation.get_or_insert_with(|| state.node.begin_operation(branch.timeline_id));
             endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
             has_started_compute = !should_run;
         }
@@ -527,7 +529,7 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
     let branches: Vec<&Branch> = catalog.live_branches().filter(has_gap).collect();
 
     for branch in branches {
-        let _changing = state.change_lock.lock().await;
+        let _changing = state.locks.all().await;
         // Hazard H-N17.
         state.catalog.refresh().await?;
         let now = state.catalog.get().await?;

@@ -33,7 +33,7 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node would do most of that by itself. This waits for it, returns its errors, and also starts
 /// what was stopped on purpose.
 pub async fn up(state: &SharedState) -> Result<(), ApiError> {
-    let _changing = state.change_lock.lock().await;
+    let _changing = state.locks.all().await;
     refuse_older_store(state).await?;
     storage_roles::start_all(state, &storage_roles::all(state)).await?;
     if following::read_now(state).await? {
@@ -93,7 +93,7 @@ pub fn protect_objects(state: &SharedState) {
 }
 
 /// Brings storage in line with the catalog. Only the branch `main` must succeed; what is wrong with
-/// another one stays a problem of the cluster. Needs the change lock.
+/// another one stays a problem of the cluster. Needs the locks of all projects.
 pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if catalog.live_branch(MAIN).is_err() {

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use catalog::branch::{Branch, Stage};
 use catalog::roles::{CONTROL_PLANE, PAGESERVER, safekeeper_id};
-use catalog::{Catalog, MAIN};
+use catalog::{Catalog, MAIN, branch_name};
 use consensus::Member;
 use node::directory::advice::Deployment;
 use node::processes::Process;
@@ -51,7 +51,7 @@ pub struct ClusterStatus {
     /// The caches on the nodes' local disks.
     #[serde(default)]
     pub caches: Vec<wire::cache::ProcessCache>,
-    /// Every branch's history.
+    /// The history of each branch of the project, if it has storage.
     #[serde(deserialize_with = "read_timelines")]
     pub timelines: Vec<BranchStatus>,
     /// What Varve is doing by itself now, and what it cannot do.
@@ -69,6 +69,18 @@ pub struct ClusterStatus {
     /// What the last start or stop of an endpoint has to tell. It needs no attention afterwards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<ClusterProblem>,
+}
+
+impl ClusterStatus {
+    /// The same with the timelines of one project only, by their short names. Processes and problems
+    /// are those of the whole cluster.
+    pub fn for_project(mut self, project: &str) -> ClusterStatus {
+        self.timelines.retain(|timeline| branch_name::project(&timeline.branch) == project);
+        for timeline in &mut self.timelines {
+            timeline.branch = branch_name::short(&timeline.branch).into();
+        }
+        self
+    }
 }
 
 /// A branch's history as the storage roles see it.
@@ -171,7 +183,7 @@ async fn collect_with(
     let plan = plan::describe(&state.node, &mut findings);
 
     let mut timelines = Vec::new();
-    let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);
+    let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.first.wal_segment_size);
     if let (Some(catalog), Some((safekeepers, pageserver))) = (&catalog, storage) {
         timelines = describe_timelines(catalog, &safekeepers, pageserver.as_ref().ok());
         check_missing_wal(
@@ -306,12 +318,13 @@ fn describe_timelines(
     safekeepers: &[SafekeeperReport],
     pageserver: Option<&PageserverReport>,
 ) -> Vec<BranchStatus> {
-    let timelines = catalog.live_branches().map(|branch| {
+    let stored = catalog.live_branches().filter(|branch| branch.stage != Stage::Empty);
+    let timelines = stored.map(|branch| {
         let id = branch.timeline_id;
         let mut timeline = BranchStatus {
             branch: branch.name.clone(),
             timeline_id: id,
-            postgres_version: catalog.postgres_version,
+            postgres_version: catalog.system_of(branch).postgres_version,
             safekeepers: safekeepers
                 .iter()
                 .filter_map(|report| report.timelines.get(&id).cloned())
@@ -429,7 +442,7 @@ fn check_missing_wal(
         let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
         if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
             let name = &branch.name;
-            let removal = if name == MAIN {
+            let removal = if branch.short_name() == MAIN {
                 String::new()
             } else {
                 format!(", and 'varve branch delete {name}' removes it")

@@ -151,7 +151,7 @@ fn check_health(
     }
 
     if let Some(catalog) = view.catalog.as_ref().filter(|_| health.lacks_postgres) {
-        let major = catalog.postgres_version;
+        let major = catalog.first.postgres_version;
         add(
             ProblemCode::PostgresMissing,
             format!("it has no PostgreSQL {major}, and can start no endpoint: install that"),

@@ -22,6 +22,8 @@ pub const LOCAL: &str = "local";
 /// Beside the directories of processes: has one for each timeline whose primary has left a seal.
 /// They are not kept under the names of branches, which can change while a node is away.
 pub const SEALS: &str = "seals";
+/// The folder in a node's directory with copies of what `initdb` has made, for new projects.
+pub const TEMPLATES: &str = "initdb-copies";
 
 /// The directory that has one for each process whose files Postgres must reach.
 pub fn of_endpoints(cluster: &Cluster) -> anyhow::Result<PathBuf> {

@@ -1,5 +1,5 @@
-//! Keeps the first superuser's password in the object store, encrypted with a key that only nodes
-//! have. So `varve connection-string` can print it, and a reader of the store cannot.
+//! Keeps generated passwords in the object store, encrypted with a key that only nodes have. So
+//! `varve connection-string` can print them, and a reader of the store cannot.
 //!
 //! # Crash story
 //! The key is on disk before anything is encrypted with it. A node that has lost it gets it from
@@ -8,8 +8,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
+use catalog::branch::Password;
 use catalog::roster::Roster;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use types::TenantId;
 
 use crate::directory::private_files::{sync_dir, write_private};
 
@@ -21,12 +23,24 @@ pub const KEY_FILE: &str = "password.key";
 const LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 const LEN: usize = 24;
 
-/// A password for the first superuser.
+/// A password for the first superuser, or for the owner of a project.
 pub fn generate() -> String {
     (0..LEN).map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())])).collect()
 }
 
-/// A key with which the password is encrypted.
+/// `password` as the catalog keeps it. Without a key, Varve cannot print it again.
+pub fn protect(
+    password: &str,
+    key: Option<PasswordKey>,
+    tenant_id: TenantId,
+) -> anyhow::Result<Password> {
+    Ok(Password {
+        verifier: postgres_protocol::password::scram_sha_256(password.as_bytes()),
+        encrypted: key.map(|key| key.encrypt(password, tenant_id)).transpose()?,
+    })
+}
+
+/// A key with which passwords are encrypted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct PasswordKey([u8; 32]);
 
@@ -69,29 +83,37 @@ impl PasswordKey {
 
     /// Puts `password` into a roster: as Postgres's verifier, and encrypted.
     pub fn store(self, password: &str, roster: &mut Roster) -> anyhow::Result<()> {
+        let Password { verifier, encrypted } = protect(password, Some(self), roster.tenant_id)?;
+        (roster.password_verifier, roster.encrypted_password) = (verifier, encrypted);
+        Ok(())
+    }
+
+    fn encrypt(self, password: &str, tenant_id: TenantId) -> anyhow::Result<String> {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut sealed = password.as_bytes().to_vec();
         self.cipher()
             .context("the key has the wrong length")?
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
-                Aad::from(roster.tenant_id.0),
+                Aad::from(tenant_id.0),
                 &mut sealed,
             )
             .map_err(|_| anyhow!("the password cannot be encrypted"))?;
 
-        roster.encrypted_password = Some(hex::encode([&nonce[..], &sealed].concat()));
-        roster.password_verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
-        Ok(())
+        Ok(hex::encode([&nonce[..], &sealed].concat()))
     }
 
     /// The password in a roster, if it was encrypted with this key.
     pub fn decrypt(self, roster: &Roster) -> Option<String> {
-        let mut bytes = hex::decode(roster.encrypted_password.as_ref()?).ok()?;
+        self.reveal(roster.encrypted_password.as_ref()?, roster.tenant_id)
+    }
+
+    /// An `encrypted` password, if it was encrypted with this key.
+    pub fn reveal(self, encrypted: &str, tenant_id: TenantId) -> Option<String> {
+        let mut bytes = hex::decode(encrypted).ok()?;
         let (nonce, sealed) = bytes.split_first_chunk_mut()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let password =
-            self.cipher()?.open_in_place(nonce, Aad::from(roster.tenant_id.0), sealed).ok()?;
+        let password = self.cipher()?.open_in_place(nonce, Aad::from(tenant_id.0), sealed).ok()?;
         String::from_utf8(password.to_vec()).ok()
     }
 }

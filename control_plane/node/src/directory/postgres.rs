@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context as _, bail};
 use compute_ctl::{PostgresVersion, check_postgres};
@@ -142,6 +143,34 @@ pub fn choose(
     wanted: Option<Major>,
 ) -> anyhow::Result<Installation> {
     given.map_or_else(|| find(user, wanted), |dir| check(dir, wanted))
+}
+
+/// Remembers which majors this machine has. Checking an installation runs its program.
+#[derive(Default)]
+pub struct Majors {
+    /// Each directory that was checked, and when its program was changed last.
+    programs: Vec<(PathBuf, SystemTime)>,
+    found: BTreeSet<Major>,
+}
+
+impl Majors {
+    /// The major in `own_dir`, and all that [`find`] would find for `user`.
+    pub fn find(&mut self, own_dir: &Path, user: Option<(u32, u32)>) -> BTreeSet<Major> {
+        let named = std::env::var_os("VARVE_POSTGRES").map(PathBuf::from);
+        let dirs = candidates().into_iter().chain(named).chain([own_dir.to_owned()]);
+        let with_time = |dir: PathBuf| {
+            let changed_at = std::fs::metadata(dir.join("bin/postgres")).ok()?.modified().ok()?;
+            is_reachable(&dir, user).then_some((dir, changed_at))
+        };
+
+        let programs: Vec<(PathBuf, SystemTime)> = dirs.filter_map(with_time).collect();
+        if programs != self.programs {
+            let usable = programs.iter().filter_map(|(dir, _)| check(dir, None).ok());
+            self.found = usable.map(|found| found.version.major).collect();
+            self.programs = programs;
+        }
+        self.found.clone()
+    }
 }
 
 /// The names of the extensions that the installation in `dir` has, if its layout is a known one.

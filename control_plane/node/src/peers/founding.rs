@@ -285,7 +285,7 @@ pub async fn store_password(state: &SharedState, password: &str) -> anyhow::Resu
 /// have.
 pub fn choose_ports(catalog: &mut Catalog) -> Result<(), ApiError> {
     let ports = free_ports(2).map_err(|error| internal(error.into()))?;
-    catalog.format_min = Some(catalog_file::FORMAT);
+    catalog.format_min = catalog.format_min.max(Some(catalog_file::FORMAT_WITH_PLACEMENTS));
     if catalog.port_last.is_none_or(|last| last < FIRST_BRANCH_PORT) {
         catalog.port_last = Some(ports[0]);
     }

@@ -73,7 +73,10 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
     require(!health.hangs(), "its disk or its own work hangs")?;
     require(
         !health.lacks_postgres,
-        &format!("it has no PostgreSQL {}, which the cluster needs", catalog.postgres_version),
+        &format!(
+            "it has no PostgreSQL {}, which the cluster needs",
+            catalog.first.postgres_version
+        ),
     )?;
 
     let main = catalog.branch(MAIN).map_err(|error| error.to_string())?;

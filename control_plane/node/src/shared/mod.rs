@@ -4,6 +4,7 @@ pub mod answers;
 pub mod blocking;
 pub mod clock;
 pub mod lag;
+pub mod locks;
 pub mod node;
 pub mod state;
 pub mod storage;

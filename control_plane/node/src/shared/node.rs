@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use catalog::addresses::Loopback;
+use catalog::branch::{Branch, Password};
 use catalog::roster::{NodeEntry, Roster};
 use catalog::store::roster_store::RosterStore;
 use parking_lot::Mutex;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use types::{NodeId, TimelineId};
 use wire::problems::Problems;
 
-use crate::directory::password::PasswordKey;
+use crate::directory::password::{self, PasswordKey};
 use crate::processes::ProcessRecord;
 use crate::shared::clock;
 
@@ -47,7 +48,7 @@ pub struct Node {
     pub serving: Mutex<BTreeMap<String, ProcessRecord>>,
     /// By how many seconds the clock of each node that it hears is ahead of its own.
     pub clock_offsets: Mutex<BTreeMap<NodeId, i64>>,
-    /// The key of the first superuser's password, if this or another node has it.
+    /// The key of generated passwords, if this or another node has it.
     pub password_key: Mutex<Option<PasswordKey>>,
     /// The sum of the positions up to which its pageserver has applied WAL. It changes with each
     /// write.
@@ -73,7 +74,12 @@ impl Drop for Operation {
 impl Node {
     /// A node that has not heard from any other node yet.
     pub fn new(entry: NodeEntry, listen: String, roster: RosterStore, relay: Relay) -> Node {
-        let own = Report { boot_id: rand::random(), has_planner: true, ..Report::default() };
+        let own = Report {
+            boot_id: rand::random(),
+            has_planner: true,
+            knows_projects: true,
+            ..Report::default()
+        };
         Node {
             loopback: Loopback::of(roster.get().tenant_id, entry.node_id),
             view: watch::Sender::new(View::new(entry.node_id, roster.get(), own)),
@@ -114,6 +120,20 @@ impl Node {
     /// The first superuser's password as it was generated, if this node can decrypt it.
     pub fn password(&self) -> Option<String> {
         self.password_key.lock().as_ref()?.decrypt(&self.roster.get())
+    }
+
+    /// The password that was generated for the owner of a branch, if this node can decrypt it.
+    pub fn password_of(&self, branch: &Branch) -> Option<String> {
+        let Some(own) = &branch.password else { return self.password() };
+        let tenant_id = self.roster.get().tenant_id;
+        self.password_key.lock().as_ref()?.reveal(own.encrypted.as_ref()?, tenant_id)
+    }
+
+    /// A new password, in plain text and as the catalog keeps it.
+    pub fn generate_password(&self) -> anyhow::Result<(String, Password)> {
+        let (plain, key) = (password::generate(), *self.password_key.lock());
+        let stored = password::protect(&plain, key, self.roster.get().tenant_id)?;
+        Ok((plain, stored))
     }
 
     /// What the node knows now.

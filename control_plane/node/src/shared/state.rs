@@ -1,11 +1,12 @@
 //! The state that all operations of the control plane share. It depends on none of them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bucket::{Bucket, BucketError};
+use catalog::Catalog;
 use catalog::branch::Branch;
+use catalog::roster::NodeEntry;
 use catalog::store::catalog_store::CatalogStore;
 use parking_lot::Mutex;
 use wire::http::{ApiError, ErrorCode};
@@ -15,6 +16,7 @@ use crate::directory::cluster::{Cluster, history_in};
 use crate::directory::settings::{self, Profile};
 use crate::processes::Processes;
 use crate::shared::lag::Lags;
+use crate::shared::locks::{ChangeLocks, NamedLocks};
 use crate::shared::node::Node;
 use crate::shared::storage::Storage;
 
@@ -35,9 +37,8 @@ pub struct SharedState {
     pub bucket: Arc<dyn Bucket>,
     /// Branches, their endpoints and the members of the quorum.
     pub catalog: CatalogStore,
-    /// Held while branches are made or deleted, and while the quorum changes: so no child appears
-    /// under a branch that is being deleted, for example.
-    pub change_lock: tokio::sync::Mutex<()>,
+    /// Held while branches are made or deleted, and while the quorum changes.
+    pub locks: ChangeLocks,
 
     /// What is wrong in the control plane's own work.
     pub problems: Problems,
@@ -46,7 +47,7 @@ pub struct SharedState {
     /// The caches on this machine's disk, as of the last second.
     pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
 
-    process_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    process_locks: NamedLocks,
 }
 
 impl SharedState {
@@ -66,11 +67,11 @@ impl SharedState {
             bucket,
             cluster,
             node,
-            change_lock: tokio::sync::Mutex::default(),
+            locks: ChangeLocks::default(),
             problems: Problems::default(),
             lags: Mutex::default(),
             caches: Mutex::default(),
-            process_locks: Mutex::default(),
+            process_locks: NamedLocks::default(),
         }
     }
 
@@ -153,6 +154,32 @@ impl SharedState {
         Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
     }
 
+    /// Lets a change raise the catalog to the format with projects. That is refused while a node may
+    /// run a version that cannot read it (hazard H-V2).
+    pub fn require_projects(&self, catalog: &mut Catalog) -> Result<(), ApiError> {
+        let view = self.node.view();
+        let may_be_old = |node: &&NodeEntry| {
+            node.key.is_some()
+                && !view.reports.get(&node.node_id).is_some_and(|report| report.knows_projects)
+        };
+        let old = view.roster.nodes.iter().find(may_be_old);
+        if let Some(NodeEntry { name, node_id, .. }) = old.filter(|_| !catalog.requires_projects())
+        {
+            let trouble = if view.reports.contains_key(node_id) {
+                "runs an earlier version: upgrade it"
+            } else {
+                "does not answer, so its version is not known: start it, or remove it"
+            };
+            let message = format!(
+                "this needs a version with projects on every node, and the node '{name}' {trouble}"
+            );
+            return Err(ApiError::conflict(ErrorCode::NodeOutdated, message));
+        }
+
+        catalog.require_projects();
+        Ok(())
+    }
+
     /// Tells all nodes that an ephemeral branch is in use.
     pub fn renew(&self, branch: &Branch) {
         if !branch.ephemeral {
@@ -172,10 +199,6 @@ impl SharedState {
 
     /// The lock under which the process `id` is started or stopped.
     pub fn process_lock(&self, id: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.process_locks.lock();
-        // Ids come and go, so drop the locks that no task holds or waits for. They are made again
-        // on demand.
-        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        locks.entry(id.into()).or_default().clone()
+        self.process_locks.get(id)
     }
 }

@@ -71,13 +71,14 @@ pub struct PageserverReport {
 
 /// What a safekeeper needs to know to make a branch's timeline.
 fn new_timeline(catalog: &Catalog, branch: &Branch) -> NewTimeline {
+    let system = catalog.system_of(branch);
     NewTimeline {
         start_lsn: branch.start_lsn,
         prev_record_lsn: branch.prev_record_lsn,
-        system_id: catalog.system_id,
+        system_id: system.system_id,
         pg_timeline_id: branch.pg_timeline_id,
-        wal_segment_size: catalog.wal_segment_size,
-        postgres_version: catalog.postgres_version,
+        wal_segment_size: system.wal_segment_size,
+        postgres_version: system.postgres_version,
         configuration: catalog.quorum.clone(),
         term: branch.quorum_term,
         ancestors: catalog.branches.history(branch),
@@ -409,7 +410,7 @@ impl Storage {
         });
 
         let history_seconds =
-            branch.known_retention().map_or(branch.history_seconds, |retention| retention.seconds);
+            branch.known_retention().map_or(branch.period(), |retention| retention.seconds);
         let body = pageserver::NewTimeline {
             pg_timeline_id: branch.pg_timeline_id,
             ancestor,

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::roles::{EndpointKind, Role};
+use catalog::{Catalog, branch_name};
 
 use compute_ctl::Notes;
 use tokio::time::{Instant, sleep};
@@ -45,7 +45,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// now.
 pub fn check_settings(state: &SharedState, id: &str) -> anyhow::Result<()> {
     let settings = state.cluster.current_settings()?;
-    postgres::check(&settings.postgres_dir, Some(settings.postgres_version))?;
+    let name = EndpointKind::of_process(id).map(|(_, name)| name).unwrap_or_default();
+    let major = state.node.view().catalog.map_or(settings.postgres_version, |catalog| {
+        catalog.system(branch_name::project(&name)).postgres_version
+    });
+    postgres::check(&postgres_for(&settings, major)?, Some(major))?;
     process_start::check_configuration::<compute_ctl::Config>(&state.cluster, Role::Compute, id)
 }
 
@@ -92,7 +96,7 @@ async fn spawn_compute(
     let settings = cluster.current_settings()?;
     let id = kind.process_id(&branch.name);
 
-    let postgres_dir = postgres_for(&settings, catalog.postgres_version)?;
+    let postgres_dir = postgres_for(&settings, catalog.system_of(branch).postgres_version)?;
 
     let scope = if kind == EndpointKind::Replica { Scope::Replica } else { Scope::Compute };
     let token_file = process_start::write_token(cluster, &id, scope, Some(branch.timeline_id))?;
@@ -128,7 +132,7 @@ async fn spawn_compute(
         cache_bytes: Some(cluster.budget()?.0),
         postgres_dir,
         postgres_user: settings.postgres_user,
-        superuser: compute_ctl::Config::default_superuser(),
+        superuser: superuser(catalog, branch),
         replica: kind == EndpointKind::Replica,
         ephemeral: branch.ephemeral,
         hydrate: toml::Value::from(settings.hydrate)
@@ -160,6 +164,14 @@ async fn spawn_compute(
         config.settings.insert("max_wal_size".into(), size);
     }
     process_start::start_as_given(state, Role::Compute, &id, &config).await
+}
+
+/// The role that `initdb` has made. A further project has none but Varve's own (hazard H-V6).
+fn superuser(catalog: &Catalog, branch: &Branch) -> String {
+    match catalog.projects.get(branch.project()) {
+        Some(_) => compute_ctl::OWN_ROLE.into(),
+        None => compute_ctl::Config::default_superuser(),
+    }
 }
 
 /// Waits until a compute accepts connections; `false` if its process is gone.

@@ -37,8 +37,8 @@ pub async fn delete(state: &SharedState, name: &str) -> Result<(), ApiError> {
     .await
 }
 
-/// Deletes what an interrupted renaming has left under a name that no branch has. Needs the change
-/// lock.
+/// Deletes what an interrupted renaming has left under a name that no branch has. Needs the lock of
+/// the project.
 pub async fn delete_leftovers(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let has_record =
         EndpointKind::ALL.iter().any(|kind| state.processes.find(&kind.process_id(name)).is_some());

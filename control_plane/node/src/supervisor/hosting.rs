@@ -117,7 +117,9 @@ pub async fn keep_sweeping(state: Arc<SharedState>) {
 async fn sweep(state: &SharedState, id: &str) -> anyhow::Result<()> {
     let Some((_, branch)) = EndpointKind::of_process(id) else { return Ok(()) };
     // A renaming copies files to a name that the catalog does not have yet.
-    let Ok(_unchanged) = state.change_lock.try_lock() else { return Ok(()) };
+    let Some(_unchanged) = state.locks.try_project(catalog::branch_name::project(&branch)) else {
+        return Ok(());
+    };
     let _starting = state.process_lock(id).lock_owned().await;
 
     let view = state.node.view();

@@ -37,6 +37,7 @@ struct Findings {
     has_worked: bool,
     disk_is_full: bool,
     lacks_postgres: bool,
+    majors: Option<BTreeSet<Major>>,
     extensions: Option<Arc<BTreeSet<String>>>,
 }
 
@@ -79,6 +80,7 @@ pub async fn run(state: Arc<SharedState>, main: Handle) {
             report.health = health;
             report.is_cut_from_pageserver = is_cut;
             report.lacks_quorum = !can_commit;
+            report.majors.clone_from(&found.majors);
             report.extensions.clone_from(&found.extensions);
         });
     }
@@ -114,7 +116,7 @@ pub async fn report_disks(state: Arc<SharedState>) {
 
 /// Runs the probes that use the disk, for as long as somebody wants their findings.
 fn keep_probing(state: &SharedState, findings: &Weak<Mutex<Findings>>) {
-    let mut checked = None;
+    let (mut checked, mut majors) = (None, postgres::Majors::default());
     while let Some(findings) = findings.upgrade() {
         let written = write_probe(&state.processes.disk_probe());
         let has_no_room = written.as_ref().is_err_and(|error| {
@@ -122,8 +124,10 @@ fn keep_probing(state: &SharedState, findings: &Weak<Mutex<Findings>>) {
         });
         let disks = disks(state);
         let installed = check_postgres(state, &mut checked);
+        let majors = find_majors(state, &mut majors);
 
         let mut found = findings.lock();
+        found.majors = majors;
         found.has_written |= written.is_ok() || has_no_room;
         let was_full = found.disk_is_full;
         found.disk_is_full =
@@ -154,6 +158,13 @@ fn disks(state: &SharedState) -> Vec<DiskSpace> {
     dirs.filter_map(|dir| wire::cache::disk_space(dir).ok()).collect()
 }
 
+/// The majors with which this host could start an endpoint, if it runs endpoints.
+fn find_majors(state: &SharedState, known: &mut postgres::Majors) -> Option<BTreeSet<Major>> {
+    let settings = settings::read(&state.cluster.dir).ok()?;
+    let user = state.cluster.postgres_ids().ok()?;
+    state.node.entry.is(NodeRole::Compute).then(|| known.find(&settings.postgres_dir, user))
+}
+
 /// An installation that has passed the check, and when its program was changed last.
 type Checked = Option<(PathBuf, Major, SystemTime)>;
 
@@ -168,6 +179,7 @@ fn check_postgres(
         .view()
         .catalog
         .filter(|_| state.node.entry.is(NodeRole::Compute))?
+        .first
         .postgres_version;
     let settings = settings::read(&state.cluster.dir).ok()?;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use catalog::Catalog;
 use catalog::branch::Stage;
+use catalog::{Catalog, MAIN};
 
 use crate::actions::{Action, ObstacleKind, Plan, Step, StorageWork};
 use crate::decisions::{retention, steps};
@@ -71,7 +71,13 @@ fn plan_expiry(view: &View, catalog: &Catalog, history: &History, plan: &mut Pla
     for (id, verdict) in history.verdicts() {
         let Some(branch) = catalog.branches.live(id) else { continue };
         let name = &branch.name;
-        let what = || format!("delete the branch '{name}'");
+        let (subject, remedy) = if branch.short_name() == MAIN {
+            let project = branch.project();
+            (format!("deleted project '{project}'"), format!("project recover {project}"))
+        } else {
+            (format!("branch '{name}'"), format!("branch set {name} --expires never"))
+        };
+        let what = || format!("delete the {subject}");
 
         match verdict {
             Verdict::Expired if view.own().health.clock_error.is_some() && !branch.ephemeral => {
@@ -85,7 +91,7 @@ fn plan_expiry(view: &View, catalog: &Catalog, history: &History, plan: &mut Pla
             Verdict::Overdue(left) if left > SOON => {
                 let why_not = format!(
                     "'{name}' expired while the cluster was down, or the clock has jumped. It is \
-                     deleted in {} min: 'varve branch set {name} --expires never' keeps it",
+                     deleted in {} min: 'varve {remedy}' keeps it",
                     left.as_secs().div_ceil(60)
                 );
                 plan.wait(ObstacleKind::Grace, name, what(), why_not);

@@ -5,8 +5,10 @@
 //! the old node works, a move has two steps: the work is released, and a later plan places it once
 //! it has stopped cleanly.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, PAGESERVER};
@@ -64,6 +66,18 @@ pub fn plan_endpoint(
 ) {
     let view = placer.view;
     let subject = Subject::Endpoint(branch, kind);
+    let is_closed = |catalog: &Arc<Catalog>| catalog.check_project(branch.project()).is_err();
+    // A change of the quorum may run the primary of a deleted project for a moment.
+    if view.catalog.as_ref().is_some_and(is_closed) && !view.is_in_operation(branch.timeline_id) {
+        let (id, stop) = (id_of(subject), CatalogChange::Stop(SeenEndpoint::of(branch, kind)));
+        return plan.act(
+            Action::Catalog(stop),
+            &id,
+            format!("stop {id}"),
+            "its project is deleted",
+        );
+    }
+
     let Some(node_id) = branch.placement(kind).node_id else {
         if view.is_in_operation(branch.timeline_id) {
             // A restore or a restart has stopped it, and starts it again.

@@ -69,7 +69,7 @@ impl Objection {
             Objection::DiskFull => format!("the disk of {name} is full"),
             Objection::CutOff => format!("{name} is cut off between endpoints and pageserver"),
             Objection::NoQuorum => format!("{name} reaches too few safekeepers that can write"),
-            Objection::NoPostgres => format!("{name} lacks the cluster's major of PostgreSQL"),
+            Objection::NoPostgres => format!("{name} lacks the project's major of PostgreSQL"),
             Objection::NoStore => format!("{name} cannot use the object store"),
             Objection::Hangs => format!("{name} hangs"),
             Objection::Stopping => format!("{name} is stopping"),
@@ -293,6 +293,8 @@ impl<'a> Placer<'a> {
             Objection::CutOff => {
                 !self.is_pageserver_moving && self.has_lasted(Condition::HasController, REUNION)
             }
+            // An endpoint of another major has this objection only once it does not serve.
+            Objection::NoPostgres if !self.view.reports[&id].health.lacks_postgres => true,
             Objection::Hangs
             | Objection::DiskFull
             | Objection::NoPostgres
@@ -343,7 +345,7 @@ impl<'a> Placer<'a> {
         let is_cut = view.roster.pageserver.is_some_and(|owner| view.is_cut(id, owner));
         note(is_cut && (!is_present || self.stays_cut_from_pageserver(id)), Objection::CutOff);
         note(!view.can_commit(id), Objection::NoQuorum);
-        note(report.health.lacks_postgres, Objection::NoPostgres);
+        note(self.lacks_major(branch, report, is_serving), Objection::NoPostgres);
         note(report.health.clock_error.is_some(), Objection::WrongClock);
 
         note(self.lacks_extension(subject.work(), report), Objection::MissingExtension);
@@ -385,6 +387,7 @@ impl<'a> Placer<'a> {
             view.wanted_endpoints().all(|(branch, kind)| {
                 let work = Subject::Endpoint(branch, kind).work();
                 !self.lacks_extension(work, report)
+                    && !self.lacks_major(branch, report, false)
                     && (works || self.history.failed_at(work, node.node_id, self.now).is_none())
             })
         };
@@ -392,6 +395,17 @@ impl<'a> Placer<'a> {
         let able = self.hosts_for_endpoints().filter(can_serve);
         let (for_all, for_some): (Vec<_>, Vec<_>) = able.partition(suits_all);
         if for_all.is_empty() { for_some } else { for_all }
+    }
+
+    /// Whether a node could not start an endpoint of `branch`, for lack of its major. A further
+    /// major that is missing for a moment, as during an upgrade, moves no endpoint that `is_serving`.
+    fn lacks_major(&self, branch: &Branch, report: &Report, is_serving: bool) -> bool {
+        let Some(catalog) = &self.view.catalog else { return false };
+        let major = catalog.system_of(branch).postgres_version;
+        if major == catalog.first.postgres_version {
+            return report.health.lacks_postgres;
+        }
+        !is_serving && report.majors.as_ref().is_some_and(|majors| !majors.contains(&major))
     }
 
     fn lacks_extension(&self, work: Work, report: &Report) -> bool {

@@ -36,7 +36,7 @@ impl Periods {
         if branch.deleting {
             return Periods::default();
         }
-        Periods { has_default: branch.history_seconds.is_none(), longest: branch.history_seconds }
+        Periods { has_default: branch.period().is_none(), longest: branch.period() }
     }
 
     fn is_empty(self) -> bool {

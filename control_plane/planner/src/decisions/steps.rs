@@ -16,6 +16,8 @@ impl Step {
             Stage::Draft => Some(Step::GiveUp),
             _ if branch.deleting && !branch.is_hidden() => Some(Step::FreeName),
             _ if branch.deleting && children().next().is_none() => Some(Step::Delete),
+            // Its descendants are about to go too.
+            _ if catalog.is_purged(branch.project()) => None,
             Stage::Incomplete => Some(Step::Complete),
             Stage::Complete if branch.deleting && !children().any(may_lack_storage) => {
                 Some(Step::Reduce)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use catalog::branch::BranchId;
 use consensus::Member;
 use serde::{Deserialize, Serialize};
-use types::{Generation, NodeId, TimelineId};
+use types::{Generation, Major, NodeId, TimelineId};
 
 /// The state of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +20,8 @@ pub struct Report {
     pub boot_id: u64,
     /// Whether it would act on a [plan](crate::plan) if it were in control.
     pub has_planner: bool,
+    /// Whether it can read a catalog with further projects.
+    pub knows_projects: bool,
     /// The version of the roster whose keys it accepts.
     pub roster_version: u64,
     /// The version of the catalog whose endpoints it runs.
@@ -50,7 +52,10 @@ pub struct Report {
     pub health: Health,
     /// Its safekeepers that answer, each with the disk that it has; absent if that is not known.
     pub disks: Option<Vec<Member>>,
-    /// The extensions that its Postgres can load; absent if it runs no endpoints.
+    /// The majors of Postgres that it has; absent if it runs no endpoints, or has not looked yet.
+    pub majors: Option<BTreeSet<Major>>,
+    /// The extensions that its Postgres of the first project's major can load; absent if it runs no
+    /// endpoints.
     pub extensions: Option<Arc<BTreeSet<String>>>,
     /// Whether it has a pageserver process, even one that is stopping.
     pub runs_pageserver: bool,
@@ -90,7 +95,7 @@ pub struct Health {
     pub is_stalled: bool,
     /// Its disk has no room for another Postgres.
     pub disk_is_full: bool,
-    /// It has no Postgres of the cluster's major.
+    /// It has no Postgres of the first project's major.
     pub lacks_postgres: bool,
     /// By how many seconds its clock is ahead of most others, if that is too many.
     pub clock_error: Option<i64>,

@@ -77,3 +77,12 @@ fn no_checkpoint_is_read_by_the_layout_of_another_major() {
     assert_eq!(CheckPoint::decode(&bytes, Major::V19), Ok(check_point));
     assert_eq!(CheckPoint::decode(&bytes, Major::V18), Err(Short));
 }
+
+#[test]
+fn a_new_nonce_changes_nothing_else() {
+    let mut control = ControlFile::decode(&file()).unwrap();
+    control.set_nonce([7; 32]);
+    let written = control.encode();
+    assert_eq!((&written[..256], &written[256..288]), (&file()[..256], &[7; 32][..]));
+    assert_eq!(ControlFile::decode(&written[..]), Ok(control));
+}

@@ -33,6 +33,8 @@ pub struct Layout {
     pub control_wal_block_size_at: usize,
     /// In `pg_control`: whether pages have checksums now.
     pub control_checksums_at: usize,
+    /// Where `pg_control` has the nonce from which SCRAM makes up the salts of unknown users.
+    pub control_nonce_at: usize,
     /// In `pg_control`: the CRC, which is its last field.
     pub control_crc_at: usize,
     /// Bytes of a page number in records about SLRUs.

@@ -11,6 +11,7 @@ pub const LAYOUT: Layout = Layout {
     check_point_size: 88,
     control_wal_block_size_at: 224,
     control_checksums_at: 252,
+    control_nonce_at: 256,
     control_crc_at: 288,
     slru_page_number_size: 4,
     dropped_statistics_size: 12,

@@ -12,6 +12,7 @@ pub const LAYOUT: Layout = Layout {
     check_point_size: 96,
     control_wal_block_size_at: 236,
     control_checksums_at: 268,
+    control_nonce_at: 273,
     control_crc_at: 308,
     has_long_multixact_offsets: true,
     ..v18::LAYOUT

@@ -14,6 +14,14 @@ pub fn describe(before: &Catalog, after: &Catalog) -> Option<String> {
         changes.push("changing the safekeepers".to_owned());
     }
 
+    for project in after.projects.all() {
+        let name = &project.name;
+        match before.projects.get(name) {
+            None => changes.push(format!("making the project '{name}'")),
+            Some(old) if old != project => changes.push(format!("changing the project '{name}'")),
+            Some(_) => {}
+        }
+    }
     changes.extend(
         before
             .live_branches()

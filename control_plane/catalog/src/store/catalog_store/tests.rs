@@ -3,7 +3,7 @@
 use super::*;
 use crate::store::catalog_file::EDITS_MIN;
 use crate::store::catalog_file::tests::FIRST;
-use crate::testing::catalog;
+use crate::testing::{add_project, catalog};
 
 const TENANT: TenantId = TenantId([7; 16]);
 
@@ -63,9 +63,10 @@ async fn a_change_in_a_place_that_was_deleted_does_not_count() {
     assert!(bucket.get(&key(TENANT, 3)).await.is_err(), "version 3 came and went");
 
     // As if that had happened right after the read with which a change begins.
-    let made =
-        second.apply(&mut *second.writer.lock().await, |catalog| Ok(catalog.version + 1)).await;
-    assert_eq!(made.unwrap(), EDITS_MIN + 3);
+    let before = second.file().await.unwrap();
+    let next = Catalog { version: 3, ..Catalog::clone(&before.catalog) };
+    assert!(!second.put(&mut *second.writer.lock().await, Some(&before), next).await.unwrap());
+    assert_eq!(change(&second).await.unwrap(), EDITS_MIN + 3);
     assert_eq!(change(&first).await.unwrap(), EDITS_MIN + 4);
 }
 
@@ -272,4 +273,45 @@ async fn a_bucket_that_went_back_gets_no_writes() {
     std::fs::remove_file(memory).unwrap();
     store.refresh().await.unwrap();
     assert!(store.trouble().await.is_none());
+}
+
+/// H-V8
+#[tokio::test]
+async fn changes_that_wait_share_a_put_and_a_refused_one_leaves_no_trace() {
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+    let (store, other) = (open(&bucket).await, open(&bucket).await);
+    store.create(catalog()).await.unwrap();
+    // The first put of the batch finds its number taken.
+    other.refresh().await.unwrap();
+    change(&other).await.unwrap();
+
+    let changes = (0..100).map(|number| {
+        store.update(move |catalog| {
+            catalog.port_last = Some(number.into());
+            let name = format!("p{}", number % 50);
+            Ok(add_project(catalog, &name, TimelineId([100 + number; 16]))?)
+        })
+    });
+    let outcomes = futures::future::join_all(changes).await;
+
+    let stored = open(&bucket).await.get().await.unwrap();
+    assert_eq!((outcomes.iter().flatten().count(), stored.projects.all().count()), (50, 50));
+    assert!(outcomes[usize::from(stored.port_last.unwrap())].is_ok());
+    assert!(stored.version <= 5, "{}", stored.version);
+}
+
+#[tokio::test]
+async fn a_change_that_is_cancelled_before_its_put_is_not_made_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+    let store = open(&bucket).await;
+    store.create(catalog()).await.unwrap();
+
+    let batch = store.next_batch(&mut *store.writer.lock().await).await.unwrap();
+    batch.after.lock().port_last = Some(1);
+    drop(batch);
+
+    change(&store).await.unwrap();
+    assert_eq!(store.get().await.unwrap().port_last, catalog().port_last);
 }

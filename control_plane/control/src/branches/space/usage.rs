@@ -33,6 +33,9 @@ pub struct ClusterBytes {
     pub total_bytes: u64,
     /// The `stored.total_bytes` of all entries of this answer.
     pub branch_bytes: u64,
+    /// All further projects.
+    #[serde(default)]
+    pub project_bytes: u64,
     /// The catalog.
     pub catalog_bytes: u64,
     /// The roster, the registrations of disks, and other small objects of the cluster.
@@ -91,12 +94,15 @@ impl Usage {
     pub fn of_cluster(
         &self,
         is_shown: impl Fn(TimelineId) -> bool,
+        is_of_other_project: impl Fn(TimelineId) -> bool,
         has_data: impl Fn(TimelineId) -> bool,
     ) -> ClusterBytes {
         let mut cluster = self.rest;
         for (id, stored) in &self.timelines {
             if is_shown(*id) {
                 cluster.branch_bytes += stored.total_bytes;
+            } else if is_of_other_project(*id) {
+                cluster.project_bytes += stored.total_bytes;
             } else if has_data(*id) {
                 cluster.deleting_bytes += stored.total_bytes;
             } else {
@@ -146,11 +152,12 @@ mod tests {
         let expected = ClusterBytes {
             total_bytes: 2047,
             branch_bytes: 15,
+            project_bytes: 0,
             catalog_bytes: 16,
             other_bytes: 32,
             deleting_bytes: 64,
             unowned_bytes: 128 + 256 + 512 + 1024,
         };
-        assert_eq!(usage.of_cluster(|id| id == shown, |id| id != forgotten), expected);
+        assert_eq!(usage.of_cluster(|id| id == shown, |_| false, |id| id != forgotten), expected);
     }
 }

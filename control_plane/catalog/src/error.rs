@@ -1,0 +1,138 @@
+//! Why the catalog refuses a change, in the words that users get.
+
+use axum::http::StatusCode;
+use wire::http::{ApiError, ErrorCode};
+
+use crate::{branch_name, project};
+
+/// Why a change of the catalog is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CatalogError {
+    /// No branch has that name.
+    #[error("there is no branch '{0}': 'varve branch list{option}' shows all", option = project_option(.0))]
+    NoBranch(String),
+    /// The name is taken.
+    #[error("there is a branch '{0}' already")]
+    BranchExists(String),
+    /// The name breaks the rule for branch names.
+    #[error("'{0}' cannot be a branch's name: {rule}", rule = branch_name::RULE)]
+    BadName(String),
+    /// `main` cannot be deleted. Without it, `varve up` could never start the cluster again.
+    #[error(
+        "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make \
+         another branch with 'varve branch create'. On one machine, 'varve down --delete' deletes \
+         the whole cluster"
+    )]
+    MainStays,
+    /// A concurrent request changed the branch first.
+    #[error(
+        "another client has restored, replaced or started the branch '{0}' meanwhile: check the \
+         branch, and repeat the command if it is still right"
+    )]
+    Changed(String),
+    /// Every port belongs to an endpoint.
+    #[error("all ports for endpoints belong to branches: delete some")]
+    NoPort,
+    /// Other branches were made from it.
+    #[error(
+        "the branch '{name}' has children: delete {} first, or delete it alone with \
+         keep_children=true",
+        children.join(", ")
+    )]
+    HasChildren {
+        /// The name of the branch.
+        name: String,
+        /// The names of those branches.
+        children: Vec<String>,
+    },
+    /// The branch is protected.
+    #[error(
+        "the branch '{0}' is protected against the loss of its data: 'varve branch set {0} \
+         --protected=false' lifts that"
+    )]
+    Protected(String),
+    /// The project has all the branches that it may have.
+    #[error(
+        "the project '{project}' may have {limit} branches: delete one, or raise the limit with \
+         'varve project set {project} --max-branches'"
+    )]
+    TooManyBranches {
+        /// The name of the project.
+        project: String,
+        /// Its limit.
+        limit: u64,
+    },
+    /// The `main` of this further project cannot be deleted or renamed.
+    #[error(
+        "the branch 'main' stays for as long as its project: 'varve project delete {0}' deletes \
+         the whole project"
+    )]
+    ProjectMainStays(String),
+    /// No project has that name.
+    #[error("there is no project '{0}': 'varve project list' shows all")]
+    NoProject(String),
+    /// The project can still be recovered.
+    #[error("the project '{0}' is deleted: 'varve project recover {0}' brings it back")]
+    ProjectDeleted(String),
+    /// Only a deleted project can be recovered or purged.
+    #[error("the project '{0}' is not deleted")]
+    ProjectNotDeleted(String),
+    /// The name is taken.
+    #[error("there is a project '{0}' already")]
+    ProjectExists(String),
+    /// The name belongs to a project whose data is still there.
+    #[error(
+        "a deleted project still has the name '{0}': 'varve project recover {0}' brings it back, \
+         and 'varve project delete {0} --now' deletes its data and frees the name"
+    )]
+    NameOfDeletedProject(String),
+    /// The name breaks the rule for project names.
+    #[error("'{0}' cannot be a project's name: {rule}", rule = project::NAME_RULE)]
+    BadProjectName(String),
+    /// The change is possible only in further projects.
+    #[error(
+        "the project 'default' stays for as long as the cluster, and its owner is a superuser who \
+         needs no list of extensions"
+    )]
+    FirstProject,
+}
+
+/// What a command needs to reach the project of the branch `name`.
+fn project_option(name: &str) -> String {
+    let project = branch_name::prefix(name).map(|(project, _)| format!(" --project {project}"));
+    project.unwrap_or_default()
+}
+
+impl CatalogError {
+    /// The status and the code of the answer.
+    fn kind(&self) -> (StatusCode, ErrorCode) {
+        use {CatalogError as Error, ErrorCode as Code};
+        let conflict = |code| (StatusCode::CONFLICT, code);
+        match self {
+            Error::NoBranch(_) => (StatusCode::NOT_FOUND, Code::BranchNotFound),
+            Error::BranchExists(_) => conflict(Code::BranchExists),
+            Error::BadName(_) => (StatusCode::BAD_REQUEST, Code::BranchNameInvalid),
+            Error::Changed(_) => conflict(Code::BranchChanged),
+            Error::MainStays | Error::ProjectMainStays(_) => conflict(Code::BranchIsMain),
+            Error::NoPort => conflict(Code::NoPort),
+            Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
+            Error::Protected(_) => conflict(Code::BranchProtected),
+            Error::TooManyBranches { .. } => conflict(Code::TooManyBranches),
+            Error::NoProject(_) => (StatusCode::NOT_FOUND, Code::ProjectNotFound),
+            Error::ProjectDeleted(_) => (StatusCode::NOT_FOUND, Code::ProjectDeleted),
+            Error::ProjectNotDeleted(_) => conflict(Code::ProjectNotDeleted),
+            Error::ProjectExists(_) | Error::NameOfDeletedProject(_) => {
+                conflict(Code::ProjectExists)
+            }
+            Error::BadProjectName(_) => (StatusCode::BAD_REQUEST, Code::ProjectInvalid),
+            Error::FirstProject => conflict(Code::ProjectIsFirst),
+        }
+    }
+}
+
+impl From<CatalogError> for ApiError {
+    fn from(error: CatalogError) -> ApiError {
+        let (status, code) = error.kind();
+        ApiError::new(status, code, error.to_string())
+    }
+}

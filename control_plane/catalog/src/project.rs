@@ -1,0 +1,196 @@
+//! What the catalog knows of a project: a database system of its own, with a tree of branches. No IO.
+//!
+//! The first project, `default`, is older than the others. The catalog has its [`DatabaseSystem`]
+//! where released versions read it, and no [`Project`] for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, RangeInclusive};
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::Major;
+
+/// Longest name of a project. With the name of a branch it still fits into a label of a host name.
+const NAME_LEN_MAX: usize = 40;
+
+/// The naming rule, as error messages state it.
+pub const NAME_RULE: &str =
+    "use up to 40 lower-case letters, digits, '-' and '_', and begin with a letter";
+
+/// Whether a new project may have this name.
+pub fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |letter| matches!(letter, 'a'..='z' | '0'..='9' | '-' | '_');
+    name.starts_with(|letter: char| letter.is_ascii_lowercase())
+        && name.len() <= NAME_LEN_MAX
+        && name.chars().all(is_allowed)
+}
+
+/// What all branches of one project share.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseSystem {
+    /// Postgres's identifier of the database system.
+    pub system_id: u64,
+    /// Bytes in a WAL segment.
+    pub wal_segment_size: u32,
+    /// The major version of Postgres that has made its data.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    pub postgres_version: Major,
+    /// Postgres's settings for all its endpoints.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
+    /// What it may use.
+    #[serde(default, skip_serializing_if = "Limits::is_empty")]
+    pub limits: Limits,
+}
+
+/// What a project may use. An absent value means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Limits {
+    /// Its branches, `main` included and temporary views of the past not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub branches: Option<u64>,
+    /// The clients of each endpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connections: Option<u64>,
+    /// The tables and indexes of each branch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// The local disk of each endpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_disk_bytes: Option<u64>,
+    /// The memory of each endpoint's Postgres.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// The processor time of each endpoint's Postgres, in thousandths of a core.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_millicores: Option<u64>,
+}
+
+impl Limits {
+    /// Whether nothing is limited.
+    pub fn is_empty(&self) -> bool {
+        *self == Limits::default()
+    }
+
+    /// These limits with those that `change` has in their place, where 0 removes one. Fails if
+    /// Postgres could not work within one of them.
+    pub fn changed_by(self, change: Limits) -> Result<Limits, String> {
+        const MIB: u64 = 1 << 20;
+        let pick = |old, new: Option<u64>, what: &str, range: RangeInclusive<u64>| match new {
+            None => Ok(old),
+            Some(0) => Ok(None),
+            Some(value) if range.contains(&value) => Ok(new),
+            Some(value) => {
+                let (least, most) = range.into_inner();
+                Err(format!("{value} cannot be the limit of {what}: give {least} to {most}"))
+            }
+        };
+
+        let bytes = |least_mib| least_mib * MIB..=1 << 60;
+        Ok(Limits {
+            branches: pick(self.branches, change.branches, "branches", 1..=1_000_000)?,
+            connections: pick(self.connections, change.connections, "connections", 1..=100_000)?,
+            size_bytes: pick(self.size_bytes, change.size_bytes, "the size in bytes", bytes(32))?,
+            local_disk_bytes: pick(
+                self.local_disk_bytes,
+                change.local_disk_bytes,
+                "the local disk in bytes",
+                bytes(128),
+            )?,
+            memory_bytes: pick(
+                self.memory_bytes,
+                change.memory_bytes,
+                "the memory in bytes",
+                bytes(64),
+            )?,
+            cpu_millicores: pick(
+                self.cpu_millicores,
+                change.cpu_millicores,
+                "the thousandths of a core",
+                50..=1_000_000,
+            )?,
+        })
+    }
+}
+
+/// A project other than the first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Project {
+    /// The user's name for it.
+    pub name: String,
+    /// Its number, which no other project has or had.
+    pub number: u32,
+    /// When it was made.
+    pub created_at: Timestamp,
+    /// What its branches share.
+    pub system: DatabaseSystem,
+    /// How its first data is made.
+    pub origin: Origin,
+    /// The retention period of those of its branches that have none of their own.
+    pub history_seconds: u64,
+    /// The extensions that its owner may create, beside those that Postgres trusts.
+    pub extensions: BTreeSet<String>,
+    /// When it was deleted. It can be recovered until its `main` expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted_at: Option<Timestamp>,
+    /// Fields that only a newer program knows (hazard H-N18).
+    #[serde(flatten)]
+    pub unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+/// How a project's first data is made. None of this can change later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The role that owns its first database.
+    pub owner: String,
+    /// Whether that role is a superuser.
+    pub owner_is_superuser: bool,
+    /// Whether pages carry checksums.
+    pub data_checksums: bool,
+    /// The locale of its databases; absent if text sorts by code point.
+    pub locale: Option<String>,
+}
+
+/// All projects but the first, by name. Cheap to copy.
+#[derive(Clone, Debug, Default)]
+pub struct Projects {
+    by_name: OrdMap<Arc<str>, Arc<Project>>,
+    /// Put or removed since [`Projects::take_changed`].
+    changed: BTreeSet<String>,
+}
+
+impl Projects {
+    /// Adds a project, or replaces the one with its name.
+    pub fn put(&mut self, project: Project) {
+        self.changed.insert(project.name.clone());
+        self.by_name.insert(project.name.as_str().into(), Arc::new(project));
+    }
+
+    /// Forgets a project, if it is there.
+    pub fn remove(&mut self, name: &str) {
+        self.changed.extend(self.by_name.remove(name).map(|_| name.to_owned()));
+    }
+
+    /// The names of the projects that were put or removed since the last call.
+    pub fn take_changed(&mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// The project with this name, also if it is deleted.
+    pub fn get(&self, name: &str) -> Option<&Project> {
+        self.by_name.get(name).map(Arc::as_ref)
+    }
+
+    /// All of them.
+    pub fn all(&self) -> impl Iterator<Item = &Project> {
+        self.by_name.values().map(Arc::as_ref)
+    }
+
+    /// Those whose names sort at or after `first`.
+    pub fn starting_at(&self, first: &str) -> impl Iterator<Item = &Project> + use<'_> {
+        let range = (Bound::Included(Arc::<str>::from(first)), Bound::Unbounded);
+        self.by_name.range::<_, Arc<str>>(range).map(|(_, project)| project.as_ref())
+    }
+}

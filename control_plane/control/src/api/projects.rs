@@ -1,0 +1,126 @@
+//! Routes that make, change, delete and recover projects.
+
+use axum::extract::State;
+use serde::Deserialize;
+use utoipa::IntoParams;
+use wire::http::{Admin, ErrorBody, Json, Path, Query};
+
+use super::scope::{InProject, Page};
+use super::{Answer, Shared, to_the_end};
+use crate::branches::first_data;
+use crate::projects::{self, ChangeProject, NewProject, ProjectInfo};
+
+/// How a project is deleted.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+pub struct DeleteQuery {
+    /// Delete its data at once, also if it was deleted before. It cannot be recovered then.
+    #[serde(default)]
+    now: bool,
+}
+
+/// All projects, deleted ones included.
+#[utoipa::path(
+    get,
+    path = "/v1/projects",
+    params(Page),
+    responses((status = 200, body = Vec<ProjectInfo>))
+)]
+pub async fn list_projects(
+    _: Admin,
+    State(state): Shared,
+    Query(page): Query<Page>,
+) -> Answer<Vec<ProjectInfo>> {
+    let catalog = state.catalog.get().await?;
+    let names = page.of(projects::names(&catalog, page.first()), |name| name);
+    let all = names.into_iter().map(|name| projects::describe(&state, &catalog, name));
+    all.collect::<Result<_, _>>().map(Json)
+}
+
+/// Makes a project with a branch `main`. Its storage is made when it is first used.
+#[utoipa::path(
+    post,
+    path = "/v1/projects",
+    request_body = NewProject,
+    responses((status = 200, body = ProjectInfo), (status = 409, body = ErrorBody))
+)]
+pub async fn create_project(
+    _: Admin,
+    State(state): Shared,
+    Json(new): Json<NewProject>,
+) -> Answer<ProjectInfo> {
+    to_the_end(async move { projects::create(&state, new).await }).await.map(Json)
+}
+
+/// One project, also if it is deleted.
+#[utoipa::path(get, path = "/v1/projects/{project}", responses((status = 200, body = ProjectInfo)))]
+pub async fn get_project(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+) -> Answer<ProjectInfo> {
+    projects::describe(&state, &*state.catalog.get().await?, &name).map(Json)
+}
+
+/// Changes the extensions or the limits of a project.
+#[utoipa::path(
+    put,
+    path = "/v1/projects/{project}",
+    request_body = ChangeProject,
+    responses((status = 200, body = ProjectInfo), (status = 409, body = ErrorBody))
+)]
+pub async fn change_project(
+    InProject(name): InProject,
+    State(state): Shared,
+    Json(change): Json<ChangeProject>,
+) -> Answer<ProjectInfo> {
+    to_the_end(async move { projects::change(&state, &name, &change).await }).await.map(Json)
+}
+
+/// Closes a project, and stops its endpoints. It can be recovered for 7 days.
+#[utoipa::path(
+    delete,
+    path = "/v1/projects/{project}",
+    params(DeleteQuery),
+    responses((status = 200, body = ProjectInfo), (status = 409, body = ErrorBody))
+)]
+pub async fn delete_project(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Query(query): Query<DeleteQuery>,
+) -> Answer<ProjectInfo> {
+    to_the_end(async move { projects::delete(&state, &name, query.now).await }).await.map(Json)
+}
+
+/// Opens a deleted project again.
+#[utoipa::path(
+    post,
+    path = "/v1/projects/{project}/recover",
+    responses((status = 200, body = ProjectInfo), (status = 409, body = ErrorBody))
+)]
+pub async fn recover_project(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+) -> Answer<ProjectInfo> {
+    to_the_end(async move { projects::recover(&state, &name).await }).await.map(Json)
+}
+
+/// Makes the storage of a project ahead of its first use, on the node that answers. That node needs
+/// the project's major of Postgres.
+#[utoipa::path(
+    post,
+    path = "/v1/projects/{project}/storage",
+    responses((status = 200, body = ProjectInfo), (status = 409, body = ErrorBody))
+)]
+pub async fn make_storage(InProject(name): InProject, State(state): Shared) -> Answer<ProjectInfo> {
+    let make = async move {
+        let major = state.catalog.get().await?.system(&name).postgres_version;
+        // Two nodes that lack it must not ask each other.
+        first_data::find_postgres(&state, major).await?;
+        projects::make_storage(&state, &name).await?;
+        projects::describe(&state, &*state.catalog.get().await?, &name)
+    };
+    to_the_end(make).await.map(Json)
+}

@@ -1,0 +1,254 @@
+//! Makes new data directories with the stock programs, as tar files of some 40 MB.
+//!
+//! `initdb` takes most of a second, so a node keeps what it has made for further projects. That copy
+//! has no password, and each project gets its own identity and its owner (hazard H-V15).
+//!
+//! # Crash story
+//! A copy gets its name only when it is whole and on disk. The next run clears the scratch directory.
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::Write as _;
+use std::os::unix::fs::{FileExt as _, chown};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, bail};
+use catalog::project::{Origin, Project};
+use catalog::roster::Roster;
+use compute_ctl::OWN_ROLE;
+use node::directory::cluster::Cluster;
+use node::directory::local_dirs;
+use node::directory::private_files::{make_private_dir, write_private};
+use pgformat::control::ControlFile;
+use types::Major;
+
+/// Where the first page of a WAL segment has the system identifier (`XLogLongPageHeaderData`).
+const SYSTEM_ID_IN_SEGMENT: u64 = 24;
+
+/// A directory in which Postgres's programs make a data directory. A node has one, so its users take
+/// turns.
+struct Scratch<'a> {
+    dir: PathBuf,
+    postgres_dir: &'a Path,
+    /// The user and group that run the programs, if they are not this process's.
+    ids: Option<(u32, u32)>,
+}
+
+/// The data directory of a new cluster's first project.
+pub fn for_cluster(cluster: &Cluster, roster: &Roster) -> anyhow::Result<Vec<u8>> {
+    let (postgres_dir, major) = (&cluster.settings.postgres_dir, cluster.settings.postgres_version);
+    let scratch = Scratch::new(cluster, postgres_dir)?;
+    let password_file = scratch.dir.join("password");
+    write_private(&password_file, &roster.password_verifier)?;
+    scratch.hand_over(&password_file)?;
+
+    let mut options = compute_ctl::initdb_locale_options(postgres_dir, major);
+    options.extend(checksum_option(major, roster.data_checksums));
+    options.extend(["--username=postgres".into(), format!("--pwfile={}", password_file.display())]);
+    scratch.initdb(&options)?;
+    scratch.pack()
+}
+
+/// The data directory of a further project, whose owner has a password with this `verifier`.
+pub fn for_project(
+    cluster: &Cluster,
+    postgres_dir: &Path,
+    project: &Project,
+    verifier: &str,
+) -> anyhow::Result<Vec<u8>> {
+    let scratch = Scratch::new(cluster, postgres_dir)?;
+    let copy = copy_path(cluster, postgres_dir, project)?;
+    // A copy that is missing or damaged is made again.
+    if File::open(&copy).map_err(Into::into).and_then(|tar| scratch.unpack(tar)).is_err() {
+        let _ = fs::remove_dir_all(scratch.data());
+        scratch.initdb(&project_options(postgres_dir, project))?;
+        if let Err(error) = keep_copy(&copy, &scratch.pack()?) {
+            tracing::warn!("the next project runs initdb again: {error:#}");
+        }
+    }
+
+    let major = project.system.postgres_version;
+    let made = set_identity(&scratch.data(), project.system.system_id)
+        .and_then(|()| scratch.run_sql(&owner_sql(&project.origin, major, verifier)));
+    made.inspect_err(|_| drop(fs::remove_file(&copy)))?;
+    scratch.pack()
+}
+
+fn checksum_option(major: Major, has_checksums: bool) -> Option<String> {
+    if has_checksums {
+        return Some("--data-checksums".into());
+    }
+    (major >= Major::V18).then(|| "--no-data-checksums".into())
+}
+
+fn project_options(postgres_dir: &Path, project: &Project) -> Vec<String> {
+    let major = project.system.postgres_version;
+    let mut options = match &project.origin.locale {
+        Some(locale) => vec!["--encoding=UTF8".into(), format!("--locale={locale}")],
+        None => compute_ctl::initdb_locale_options(postgres_dir, major),
+    };
+    options.extend(checksum_option(major, project.origin.data_checksums));
+    options.push(format!("--username={OWN_ROLE}"));
+    options
+}
+
+/// Where the copy is kept that fits `project`. The extension of its name stands for the release of
+/// Postgres that has made it.
+fn copy_path(cluster: &Cluster, postgres_dir: &Path, project: &Project) -> anyhow::Result<PathBuf> {
+    let Origin { data_checksums, locale, .. } = &project.origin;
+    let mut release = DefaultHasher::new();
+    (postgres_dir, fs::metadata(postgres_dir.join("bin/postgres"))?.modified()?).hash(&mut release);
+
+    let (major, locale) = (project.system.postgres_version, locale.as_deref().unwrap_or_default());
+    let name = format!("{major}-{data_checksums}-{locale}.{:x}", release.finish());
+    Ok(cluster.dir.join(local_dirs::TEMPLATES).join(name))
+}
+
+/// Stores a copy in the place of those that other releases have made.
+fn keep_copy(path: &Path, tar: &[u8]) -> anyhow::Result<()> {
+    let dir = path.parent().context("a copy has a folder")?;
+    make_private_dir(dir, None)?;
+    for other in fs::read_dir(dir)?.flatten().map(|entry| entry.path()) {
+        if other.file_stem() == path.file_stem() {
+            fs::remove_file(other)?;
+        }
+    }
+
+    let unfinished = path.with_extension("new");
+    let mut file = File::create(&unfinished)?;
+    file.write_all(tar).and_then(|()| file.sync_all())?;
+    Ok(fs::rename(unfinished, path)?)
+}
+
+/// Gives a data directory another system identifier, and a new nonce for unknown users.
+fn set_identity(data: &Path, system_id: u64) -> anyhow::Result<()> {
+    let path = data.join("global/pg_control");
+    let mut control = ControlFile::decode(&fs::read(&path)?)?;
+    control.system_id = system_id;
+    control.set_nonce(rand::random());
+    fs::write(&path, &control.encode()[..])?;
+
+    for entry in fs::read_dir(data.join("pg_wal"))? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            let segment = File::options().write(true).open(entry.path())?;
+            segment.write_all_at(&system_id.to_le_bytes(), SYSTEM_ID_IN_SEGMENT)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a project's owner: one statement a line. Neither its name nor a verifier has quotes.
+fn owner_sql(origin: &Origin, major: Major, verifier: &str) -> String {
+    let rights = if origin.owner_is_superuser {
+        "SUPERUSER REPLICATION CREATEDB CREATEROLE"
+    } else if major >= Major::V16 {
+        "CREATEDB CREATEROLE"
+    } else {
+        // Before 16, a role with CREATEROLE can give itself the right to run programs.
+        "CREATEDB"
+    };
+    let owner = &origin.owner;
+    format!(
+        "CREATE ROLE \"{owner}\" LOGIN {rights} PASSWORD '{verifier}';\n\
+         GRANT pg_read_all_stats, pg_signal_backend TO \"{owner}\";\n\
+         ALTER DATABASE postgres OWNER TO \"{owner}\";\n"
+    )
+}
+
+impl<'a> Scratch<'a> {
+    fn new(cluster: &Cluster, postgres_dir: &'a Path) -> anyhow::Result<Scratch<'a>> {
+        let dir = local_dirs::reachable_by_postgres(cluster, "initdb")?;
+        if dir.exists() {
+            fs::remove_dir_all(&dir).with_context(|| format!("cannot clear {}", dir.display()))?;
+        }
+
+        let ids = cluster.postgres_ids()?;
+        make_private_dir(&dir, ids)?;
+        Ok(Scratch { dir, postgres_dir, ids })
+    }
+
+    fn data(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
+    fn hand_over(&self, path: &Path) -> std::io::Result<()> {
+        self.ids.map_or(Ok(()), |(uid, gid)| chown(path, Some(uid), Some(gid)))
+    }
+
+    fn initdb(&self, options: &[String]) -> anyhow::Result<()> {
+        let mut command = Command::new(self.postgres_dir.join("bin/initdb"));
+        command.args(options).arg("--pgdata").arg(self.data());
+        command.args(["--auth-local=trust", "--auth-host=scram-sha-256"]);
+        command.args(["--no-sync", "--no-instructions"]);
+        self.run(command, "").context("initdb failed")
+    }
+
+    fn run_sql(&self, sql: &str) -> anyhow::Result<()> {
+        let mut command = Command::new(self.postgres_dir.join("bin/postgres"));
+        command.args(["--single", "-F", "-B", "128", "-D"]).arg(self.data());
+        // The statements have a verifier.
+        command.args(["-c", "exit_on_error=on", "-c", "log_min_error_statement=panic", "postgres"]);
+        self.run(command, sql).context("the owner cannot be made")
+    }
+
+    fn run(&self, mut command: Command, input: &str) -> anyhow::Result<()> {
+        command.env_clear().env("PATH", "/usr/bin:/bin").env("LC_ALL", "C").current_dir("/");
+        match self.ids {
+            Some((uid, gid)) => _ = command.uid(uid).gid(gid),
+            None => compute_ctl::name_user(&mut command),
+        }
+
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut child =
+            command.spawn().with_context(|| format!("cannot run {:?}", command.get_program()))?;
+        // A program that has ended without reading says why.
+        let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
+        let output = child.wait_with_output()?;
+        if output.status.success() {
+            return Ok(());
+        }
+
+        let reason = String::from_utf8_lossy(&output.stderr);
+        // Containers often run under a user id that has no name.
+        let advice = if reason.contains("could not look up effective user ID") {
+            ". Postgres needs a name for its user: add a line for this id to /etc/passwd, or run \
+             varve with nss_wrapper"
+        } else {
+            ""
+        };
+        bail!("{}{advice}", reason.trim())
+    }
+
+    fn pack(&self) -> anyhow::Result<Vec<u8>> {
+        let mut tar = tar::Builder::new(Vec::new());
+        tar.mode(tar::HeaderMode::Deterministic);
+        tar.append_dir_all(".", self.data())?;
+        Ok(tar.into_inner()?)
+    }
+
+    fn unpack(&self, tar: File) -> anyhow::Result<()> {
+        make_private_dir(&self.data(), self.ids)?;
+        let mut archive = tar::Archive::new(std::io::BufReader::with_capacity(1 << 20, tar));
+        for entry in archive.entries()? {
+            let mut entry = entry?;
+            let path = self.data().join(entry.path()?);
+            if entry.header().entry_type().is_dir() {
+                fs::create_dir_all(&path)?;
+            } else {
+                std::io::copy(&mut entry, &mut File::create(&path)?)?;
+            }
+            self.hand_over(&path)?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Scratch<'_> {
+    fn drop(&mut self) {
+        // If the directory stays, its next user clears it.
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}

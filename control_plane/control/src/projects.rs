@@ -1,0 +1,393 @@
+//! Making, changing, deleting and recovering projects.
+//!
+//! Each is one change of the catalog. The planner does what follows from it: it stops the endpoints of
+//! a deleted project, and deletes its data when its time is over.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use catalog::branch::Stage;
+use catalog::project::{DatabaseSystem, Limits, Origin, Project};
+use catalog::roles::EndpointKind;
+use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN, branch_name};
+use jiff::Timestamp;
+use node::shared::blocking::internal;
+use node::shared::state::SharedState;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use types::{Major, TimelineId};
+use wire::http::{ApiError, ErrorCode};
+
+use crate::branches::retention_settings::{self, check_seconds};
+use crate::branches::{branch_reconciler, expiry, first_data, from_now};
+use crate::endpoints;
+
+/// How long a deleted project can be recovered.
+const RECOVERY_SECONDS: u64 = 7 * 24 * 3600;
+/// How long a request to delete a project for good waits for its name to be free.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// What `initdb` chooses.
+const WAL_SEGMENT_SIZE: u32 = 16 << 20;
+/// Extensions that many applications need, and that Postgres does not mark as trusted.
+const EXTENSIONS: [&str; 3] = ["pg_stat_statements", "postgis", "vector"];
+const EXTENSIONS_MAX: usize = 1000;
+/// Longest name of a role or an extension, as in Postgres.
+const NAME_LEN_MAX: usize = 63;
+
+/// What a new project should be.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewProject {
+    /// Its name.
+    pub name: String,
+    /// Its major of Postgres; the first project's if absent.
+    #[serde(default)]
+    #[schema(value_type = Option<u32>)]
+    pub postgres_version: Option<Major>,
+    /// Whether pages carry checksums.
+    #[serde(default)]
+    pub data_checksums: bool,
+    /// A locale that every host has, for example `de_DE.UTF-8`. Without one, text sorts by code
+    /// point.
+    #[serde(default)]
+    pub locale: Option<String>,
+    /// The role that owns the database `postgres`; `owner` if absent.
+    #[serde(default)]
+    pub owner: Option<String>,
+    /// Whether that role is a superuser, who can run programs on the host.
+    #[serde(default)]
+    pub superuser: bool,
+    /// Its retention period in seconds; the first project's present one if absent.
+    #[serde(default)]
+    pub history_seconds: Option<u64>,
+    /// As in a change of a project.
+    #[serde(default)]
+    pub extensions: Option<BTreeSet<String>>,
+    /// As in a change of a project.
+    #[serde(default)]
+    pub limits: Limits,
+}
+
+/// A change of a project. What is absent stays. Endpoints take it at their next start.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ChangeProject {
+    /// The extensions that the owner may create, beside those that Postgres trusts.
+    #[serde(default)]
+    pub extensions: Option<BTreeSet<String>>,
+    /// New limits; 0 removes one.
+    #[serde(default)]
+    pub limits: Limits,
+}
+
+/// Where a project is in its life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ProjectState {
+    /// It has no storage yet.
+    Unused,
+    /// It has been used.
+    Active,
+    /// It is closed, and can be recovered.
+    Deleted,
+    /// Its data is being deleted.
+    Purging,
+}
+
+/// One project.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ProjectInfo {
+    /// Its name.
+    pub name: String,
+    /// Where it is in its life.
+    pub state: ProjectState,
+    /// Its major of Postgres.
+    #[schema(value_type = u32)]
+    pub postgres_version: Major,
+    /// When it was made.
+    #[schema(value_type = String)]
+    pub created_at: Timestamp,
+    /// The role that owns it.
+    pub owner: String,
+    /// Whether that role was made a superuser.
+    pub superuser: bool,
+    /// Whether pages carry checksums.
+    pub data_checksums: bool,
+    /// The locale that it was made with, if any.
+    pub locale: Option<String>,
+    /// The retention period of those of its branches that have none of their own.
+    pub history_seconds: u64,
+    /// The extensions that the owner may create, beside those that Postgres trusts.
+    pub extensions: BTreeSet<String>,
+    /// What it may use.
+    pub limits: Limits,
+    /// How many branches it has.
+    pub branches: u64,
+    /// If it is deleted: until when it can be recovered.
+    #[schema(value_type = Option<String>)]
+    pub recoverable_until: Option<Timestamp>,
+    /// The owner's password. Only the answer to its creation has this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+}
+
+/// The project `name`, also if it is deleted.
+pub fn describe(
+    state: &SharedState,
+    catalog: &Catalog,
+    name: &str,
+) -> Result<ProjectInfo, ApiError> {
+    let (project, main) = (catalog.projects.get(name), catalog.main_of(name));
+    let first = main.and_then(|main| catalog.branches.lineage(main).last());
+    let created_at = project.map(|own| own.created_at).or(first.map(|first| first.created_at));
+    let created_at = created_at.ok_or_else(|| CatalogError::NoProject(name.into()))?;
+
+    let origin = project.map(|project| &project.origin);
+    let system = catalog.system(name);
+    Ok(ProjectInfo {
+        name: name.into(),
+        state: match main {
+            None => ProjectState::Purging,
+            Some(_) if catalog.check_project(name).is_err() => ProjectState::Deleted,
+            Some(main) if main.stage == Stage::Empty => ProjectState::Unused,
+            Some(_) => ProjectState::Active,
+        },
+        postgres_version: system.postgres_version,
+        created_at,
+        owner: catalog.owner_of(name).into(),
+        superuser: origin.is_none_or(|origin| origin.owner_is_superuser),
+        data_checksums: origin
+            .map_or(state.node.roster.get().data_checksums, |origin| origin.data_checksums),
+        locale: origin.and_then(|origin| origin.locale.clone()),
+        history_seconds: retention_settings::of_project(state, catalog, name).seconds,
+        extensions: project.map(|project| project.extensions.clone()).unwrap_or_default(),
+        limits: system.limits,
+        branches: catalog.live_branches_of(name).count() as u64,
+        recoverable_until: main.and_then(|main| main.expires_at),
+        password: None,
+    })
+}
+
+/// The names of all projects that sort at or after `first`, deleted ones included.
+pub fn names<'a>(catalog: &'a Catalog, first: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    let further = |first| catalog.projects.starting_at(first).map(|project| project.name.as_str());
+    let before = further(first).take_while(|name| *name < DEFAULT_PROJECT);
+    let own = (first <= DEFAULT_PROJECT).then_some(DEFAULT_PROJECT);
+    before.chain(own).chain(further(first.max(DEFAULT_PROJECT)))
+}
+
+/// Makes a project. Its storage is made when it is first used.
+pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo, ApiError> {
+    let project = plan_project(state, &*state.catalog.get().await?, new)?;
+    let (name, major) = (&project.name, project.system.postgres_version);
+    if first_data::nodes_with(state, major).is_empty() {
+        // It may have been installed a moment ago.
+        first_data::find_postgres(state, major).await?;
+    }
+
+    let (password, stored) = state.node.generate_password().map_err(internal)?;
+    let timeline_id = TimelineId(rand::random());
+    let add = |catalog: &mut Catalog| {
+        state.require_projects(catalog)?;
+        Ok(catalog.add_project(project.clone(), timeline_id, stored.clone())?)
+    };
+    state.catalog.update(add).await?;
+
+    // Only `initdb` can tell whether a locale is usable.
+    if project.origin.locale.is_some()
+        && let Err(error) = make_storage(state, name).await
+    {
+        delete(state, name, true).await?;
+        return Err(invalid(format!("the project was not made: {error}")));
+    }
+
+    let made = describe(state, &*state.catalog.get().await?, name)?;
+    Ok(ProjectInfo { password: Some(password), ..made })
+}
+
+/// Makes the storage of a project's `main`, unless that has it.
+pub async fn make_storage(state: &SharedState, name: &str) -> Result<(), ApiError> {
+    branch_reconciler::await_storage(state, &branch_name::full(name, MAIN)).await
+}
+
+fn invalid(message: String) -> ApiError {
+    ApiError::bad_request(ErrorCode::ProjectInvalid, message)
+}
+
+/// The catalog's record for `new`, without its number.
+fn plan_project(
+    state: &SharedState,
+    catalog: &Catalog,
+    new: NewProject,
+) -> Result<Project, ApiError> {
+    check_seconds(new.history_seconds)?;
+    let origin = Origin {
+        owner: new.owner.unwrap_or_else(|| "owner".into()),
+        owner_is_superuser: new.superuser,
+        data_checksums: new.data_checksums,
+        locale: new.locale,
+    };
+    check_origin(&origin)?;
+    let extensions = new.extensions.unwrap_or_else(|| EXTENSIONS.map(String::from).into());
+    check_extensions(&extensions)?;
+
+    let created_at = Timestamp::now();
+    let system = DatabaseSystem {
+        // As in Postgres, the upper half tells when the system was made.
+        system_id: (created_at.as_second() as u64) << 32 | u64::from(rand::random::<u32>()),
+        wal_segment_size: WAL_SEGMENT_SIZE,
+        postgres_version: new.postgres_version.unwrap_or(catalog.first.postgres_version),
+        settings: Default::default(),
+        limits: Limits::default().changed_by(new.limits).map_err(invalid)?,
+    };
+    Ok(Project {
+        name: new.name,
+        number: 0,
+        created_at,
+        system,
+        origin,
+        history_seconds: new
+            .history_seconds
+            .unwrap_or(retention_settings::of_cluster(state).seconds),
+        extensions,
+        deleted_at: None,
+        unknown: Default::default(),
+    })
+}
+
+/// Whether `name` is short, begins with a letter, and has only letters, digits and these `signs`.
+fn is_plain(name: &str, signs: &str) -> bool {
+    name.len() <= NAME_LEN_MAX
+        && name.starts_with(|letter: char| letter.is_ascii_alphabetic())
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || signs.contains(letter))
+}
+
+fn check_origin(Origin { owner, locale, .. }: &Origin) -> Result<(), ApiError> {
+    let is_reserved =
+        owner.starts_with("pg_") || ["public", "none", compute_ctl::OWN_ROLE].contains(&&**owner);
+    if is_reserved {
+        return Err(invalid(format!("the role '{owner}' is reserved: choose another owner")));
+    }
+    if !is_plain(owner, "_-") {
+        return Err(invalid(format!(
+            "'{owner}' cannot be the owner's name: use up to {NAME_LEN_MAX} letters, digits, '_' \
+             and '-', and begin with a letter"
+        )));
+    }
+
+    match locale.as_ref().filter(|locale| !is_plain(locale, "_-.@")) {
+        Some(locale) => Err(invalid(format!("'{locale}' is not a locale: 'locale -a' shows all"))),
+        None => Ok(()),
+    }
+}
+
+fn check_extensions(names: &BTreeSet<String>) -> Result<(), ApiError> {
+    if names.len() > EXTENSIONS_MAX {
+        return Err(invalid(format!("a project may list {EXTENSIONS_MAX} extensions")));
+    }
+    match names.iter().find(|name| !is_plain(name, "_-")) {
+        Some(name) => Err(invalid(format!("'{name}' cannot be the name of an extension"))),
+        None => Ok(()),
+    }
+}
+
+/// Changes the extensions or the limits of a project.
+pub async fn change(
+    state: &SharedState,
+    name: &str,
+    change: &ChangeProject,
+) -> Result<ProjectInfo, ApiError> {
+    change.extensions.iter().try_for_each(check_extensions)?;
+    let set = |catalog: &mut Catalog| {
+        if let Some(extensions) = &change.extensions {
+            catalog.change_project(name, |project| project.extensions.clone_from(extensions))?;
+        }
+
+        let limits = catalog.system(name).limits.changed_by(change.limits).map_err(invalid)?;
+        if !limits.is_empty() {
+            state.require_projects(catalog)?;
+        }
+        catalog.change_system(name, |system| system.limits = limits)?;
+        describe(state, catalog, name)
+    };
+    state.catalog.update(set).await
+}
+
+/// Closes a project, and returns once its endpoints have stopped. Its data stays for a week, unless
+/// it is to go `now`. Deleting a deleted project again does not change that time.
+pub async fn delete(state: &SharedState, name: &str, now: bool) -> Result<ProjectInfo, ApiError> {
+    let changing = state.locks.project(name).await;
+    let close = |catalog: &mut Catalog| {
+        if catalog.projects.get(name).is_none_or(|project| project.deleted_at.is_none()) {
+            catalog.delete_project(name, Timestamp::now(), from_now(RECOVERY_SECONDS))?;
+        }
+        if now && !catalog.is_purged(name) {
+            catalog.purge_project(name)?;
+        }
+        Ok((describe(state, catalog, name)?, catalog.clone()))
+    };
+    let (deleted, catalog) = state.catalog.update(close).await?;
+    catalog.main_of(name).inspect(|main| expiry::note(state, main));
+
+    for branch in catalog.live_branches_of(name) {
+        for kind in [EndpointKind::Replica, EndpointKind::Primary] {
+            endpoints::stop(state, &branch.name, kind).await?;
+        }
+    }
+    drop(changing);
+
+    if now {
+        state.update_view().await;
+        let is_gone = state
+            .node
+            .until(|view| view.catalog.as_ref()?.projects.get(name).is_none().then_some(()));
+        let _ = timeout(PURGE_TIMEOUT, is_gone).await;
+    }
+    Ok(deleted)
+}
+
+/// Opens a deleted project again. Its endpoints stay stopped until they are started.
+pub async fn recover(state: &SharedState, name: &str) -> Result<ProjectInfo, ApiError> {
+    let _changing = state.locks.project(name).await;
+    let open = |catalog: &mut Catalog| {
+        catalog.recover_project(name)?;
+        describe(state, catalog, name)
+    };
+    state.catalog.update(open).await
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::testing::{add_project, catalog};
+
+    use super::*;
+
+    #[test]
+    fn the_first_project_is_listed_in_its_place() {
+        let mut catalog = catalog();
+        add_project(&mut catalog, "shop", TimelineId([10; 16])).unwrap();
+        add_project(&mut catalog, "blog", TimelineId([11; 16])).unwrap();
+
+        let from = |first| names(&catalog, first).collect::<Vec<_>>().join(" ");
+        assert_eq!([from(""), from("c"), from("e")], ["blog default shop", "default shop", "shop"]);
+    }
+
+    #[test]
+    fn no_owner_or_locale_gets_in_that_would_need_quotes() {
+        let check = |owner: &str, locale: &str| {
+            let (owner, locale) = (owner.into(), Some(locale.into()));
+            check_origin(&Origin {
+                owner,
+                locale,
+                owner_is_superuser: false,
+                data_checksums: false,
+            })
+        };
+
+        check("Shop_app-1", "de_DE.UTF-8@euro").unwrap();
+        for owner in ["", "a\"b", "a\nb", "pg_monitor", "varve_compute", &"a".repeat(64)] {
+            assert!(check(owner, "C").is_err(), "{owner}");
+        }
+        assert!(check("a", "../C").is_err());
+    }
+}

@@ -1,0 +1,77 @@
+//! Keeps the changes that one node makes from crossing each other: no child appears under a branch
+//! that is being deleted, for example. Changes of different projects do not wait for each other
+//! (hazard H-V8).
+//!
+//! Between nodes only the catalog's conditional puts decide. No lock may be taken twice by one task.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+/// Locks by name, each of which exists while it is held or waited for.
+#[derive(Default)]
+pub struct NamedLocks(Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>);
+
+impl NamedLocks {
+    /// The lock with this name.
+    pub fn get(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.0.lock();
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        locks.entry(name.into()).or_default().clone()
+    }
+}
+
+/// The locks of all projects.
+#[derive(Default)]
+pub struct ChangeLocks {
+    all: RwLock<()>,
+    projects: NamedLocks,
+    /// Held while the pageserver is told of retention. It is taken after any other lock.
+    pub retention: tokio::sync::Mutex<()>,
+}
+
+/// The lock of one project, until this is dropped.
+pub struct ProjectLock<'a> {
+    _project: OwnedMutexGuard<()>,
+    _all: RwLockReadGuard<'a, ()>,
+}
+
+impl ChangeLocks {
+    /// Waits for the lock of one project.
+    pub async fn project(&self, name: &str) -> ProjectLock<'_> {
+        let _project = self.projects.get(name).lock_owned().await;
+        ProjectLock { _project, _all: self.all.read().await }
+    }
+
+    /// The lock of one project, if it is free.
+    pub fn try_project(&self, name: &str) -> Option<ProjectLock<'_>> {
+        let _project = self.projects.get(name).try_lock_owned().ok()?;
+        Some(ProjectLock { _project, _all: self.all.try_read().ok()? })
+    }
+
+    /// Waits for the locks of all projects, also of those that are yet to be made.
+    pub async fn all(&self) -> RwLockWriteGuard<'_, ()> {
+        self.all.write().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_project_holds_up_only_itself_and_changes_of_the_whole_cluster() {
+        let locks = ChangeLocks::default();
+        let shop = locks.project("shop").await;
+        assert!(locks.try_project("blog").is_some());
+        assert!(locks.try_project("shop").is_none() && locks.all().now_or_never().is_none());
+
+        drop(shop);
+        let _all = locks.all().await;
+        assert!(locks.try_project("blog").is_none());
+    }
+}

@@ -1,0 +1,288 @@
+//! `varve project`
+
+use std::collections::BTreeSet;
+
+use catalog::project::Limits;
+use catalog::{DEFAULT_PROJECT, MAIN};
+use clap::{Args, Subcommand};
+use control::projects::{ChangeProject, NewProject, ProjectInfo, ProjectState};
+use indicatif::BinaryBytes;
+use types::Major;
+
+use crate::cli::{
+    Options, Session, confirm, duration, history, moment, print, print_json, print_table,
+    project_path, size, warn, word,
+};
+
+/// Subcommands of `varve project`.
+#[derive(Subcommand)]
+pub enum Project {
+    /// Make a project with a branch 'main', and print its owner's password.
+    ///
+    /// Its storage is made at its first connection.
+    Create {
+        /// The new project's name.
+        name: String,
+        /// Its major of Postgres, which a node must have [default: the first project's]
+        #[arg(long, value_name = "MAJOR")]
+        postgres_version: Option<Major>,
+        /// Give its pages checksums.
+        #[arg(long)]
+        data_checksums: bool,
+        /// The locale of its databases, such as de_DE.UTF-8. Every host needs it, with the same
+        /// version of the C library [default: text sorts by code point]
+        #[arg(long)]
+        locale: Option<String>,
+        /// The role that owns it [default: owner]
+        #[arg(long, value_name = "ROLE")]
+        owner: Option<String>,
+        /// Make that role a superuser, who can run programs on the hosts.
+        #[arg(long)]
+        superuser: bool,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    /// List all projects.
+    List {
+        /// Only those whose names begin with this.
+        #[arg(long, value_name = "TEXT")]
+        prefix: Option<String>,
+    },
+    /// Change a project's retention period, extensions or limits.
+    ///
+    /// Endpoints take extensions and limits at their next start. 'none' removes a limit.
+    #[command(mut_group("Settings", |group| group.required(true)))]
+    Set {
+        /// The project.
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    /// Close a project, and delete its data after 7 days.
+    Delete {
+        /// The project.
+        name: String,
+        /// Delete its data at once and for good, which frees its name.
+        #[arg(long)]
+        now: bool,
+    },
+    /// Bring a deleted project back.
+    Recover {
+        /// The project.
+        name: String,
+    },
+}
+
+/// Settings of a project, given at its creation or later.
+#[derive(Args)]
+pub struct Settings {
+    /// How far back its branches can be read and restored: 12h, 30d. A new project begins with the
+    /// first one's period.
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+    history: Option<u64>,
+    /// The extensions that its owner may create, beside those that Postgres trusts. A new project
+    /// begins with pg_stat_statements,postgis,vector.
+    #[arg(long, value_name = "NAME,...|none", value_parser = extensions)]
+    extensions: Option<BTreeSet<String>>,
+    /// The most branches that it may have.
+    #[arg(long, value_name = "COUNT", value_parser = limit(count))]
+    max_branches: Option<u64>,
+    /// The most clients of each endpoint.
+    #[arg(long, value_name = "COUNT", value_parser = limit(count))]
+    max_connections: Option<u64>,
+    /// The most that the tables and indexes of each branch may take: 10GB.
+    #[arg(long, value_name = "SIZE", value_parser = limit(size::bytes))]
+    max_size: Option<u64>,
+    /// The most local disk for each endpoint.
+    #[arg(long, value_name = "SIZE", value_parser = limit(size::bytes))]
+    max_local_disk: Option<u64>,
+    /// The most memory for each endpoint.
+    #[arg(long, value_name = "SIZE", value_parser = limit(size::bytes))]
+    max_memory: Option<u64>,
+    /// The most processor time for each endpoint: 2, 0.5.
+    #[arg(long, value_name = "CORES", value_parser = limit(size::millicores))]
+    max_cpu: Option<u64>,
+}
+
+/// Reads a limit as the API takes it, with 0 for `none`.
+fn limit(read: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    move |text| if text.eq_ignore_ascii_case("none") { Ok(0) } else { read(text) }
+}
+
+fn count(text: &str) -> Result<u64, String> {
+    let count = text.trim().parse().ok().filter(|count| *count > 0);
+    count.ok_or_else(|| "give a number above 0, or 'none' for no limit".into())
+}
+
+fn extensions(text: &str) -> Result<BTreeSet<String>, String> {
+    let names = text.split(',').map(str::trim).filter(|name| !["", "none"].contains(name));
+    Ok(names.map(Into::into).collect())
+}
+
+impl Settings {
+    fn limits(&self) -> Limits {
+        Limits {
+            branches: self.max_branches,
+            connections: self.max_connections,
+            size_bytes: self.max_size,
+            local_disk_bytes: self.max_local_disk,
+            memory_bytes: self.max_memory,
+            cpu_millicores: self.max_cpu,
+        }
+    }
+}
+
+impl Project {
+    /// Runs the subcommand.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let session = Session::open(options)?;
+        let (project, text) = match self {
+            Project::List { prefix } => return list(&session, prefix, options.json),
+            Project::Create {
+                name,
+                postgres_version,
+                data_checksums,
+                locale,
+                owner,
+                superuser,
+                settings,
+            } => {
+                let new = NewProject {
+                    name,
+                    postgres_version,
+                    data_checksums,
+                    locale,
+                    owner,
+                    superuser,
+                    history_seconds: settings.history,
+                    limits: settings.limits(),
+                    extensions: settings.extensions,
+                };
+                create(&session, &new)?
+            }
+            Project::Set { name, settings } => set(&session, &name, settings, options)?,
+            Project::Delete { name, now } => delete(&session, &name, now, options)?,
+            Project::Recover { name } => {
+                let path = format!("{}/recover", project_path(&name)?);
+                let project = session.wait(session.api.post(&path, &()))?;
+                (
+                    project,
+                    format!("Project '{name}' is back. Connect with: varve psql {name}:{MAIN}"),
+                )
+            }
+        };
+        if options.json { print_json(&project) } else { print(text) }
+    }
+}
+
+fn create(session: &Session, new: &NewProject) -> anyhow::Result<(ProjectInfo, String)> {
+    let project: ProjectInfo = session.wait(session.api.post("/v1/projects", new))?;
+    let ProjectInfo { name, postgres_version, owner, password, .. } = &project;
+    let text = format!(
+        "Project '{name}' has PostgreSQL {postgres_version}. Its owner is the role '{owner}', with \
+         the password {}. Connect with: varve psql {name}:{MAIN}",
+        password.as_deref().unwrap_or_default()
+    );
+    Ok((project, text))
+}
+
+fn set(
+    session: &Session,
+    name: &str,
+    settings: Settings,
+    options: &Options,
+) -> anyhow::Result<(ProjectInfo, String)> {
+    if let Some(seconds) = settings.history {
+        history::set(session, name, seconds, options)?;
+    }
+
+    let change = ChangeProject { limits: settings.limits(), extensions: settings.extensions };
+    let project: ProjectInfo = session.wait(session.api.put(&project_path(name)?, &change))?;
+    if change.extensions.is_some() || !(Limits { branches: None, ..change.limits }).is_empty() {
+        warn("endpoints that run keep their extensions and limits until 'varve endpoint restart'");
+    }
+
+    let mut text = format!(
+        "Project '{name}' keeps {} of history.",
+        duration::in_words(project.history_seconds)
+    );
+    if !project.limits.is_empty() {
+        text += &format!(" Its limits: {}.", limits_in_words(project.limits));
+    }
+    if !project.extensions.is_empty() {
+        let names = Vec::from_iter(project.extensions.iter().cloned());
+        text += &format!(" Its list of extensions: {}.", names.join(", "));
+    }
+    Ok((project, text))
+}
+
+fn delete(
+    session: &Session,
+    name: &str,
+    now: bool,
+    options: &Options,
+) -> anyhow::Result<(ProjectInfo, String)> {
+    let path = project_path(name)?;
+    confirm::ask(options, || {
+        let ProjectInfo { branches, .. } = session.wait(session.api.get(&path, &[]))?;
+        let when = if now { "now, and for good" } else { "in 7 days, unless it is recovered" };
+        // The API refuses to delete the first project.
+        Ok((name != DEFAULT_PROJECT).then(|| {
+            format!(
+                "This closes the project '{name}', and deletes its branches ({branches}) with all \
+                 their data {when}."
+            )
+        }))
+    })?;
+
+    let project: ProjectInfo =
+        session.wait(session.api.delete_json(&format!("{path}?now={now}")))?;
+    let text = match project.recoverable_until {
+        Some(time) => format!(
+            "Project '{name}' is deleted. Until {}, 'varve project recover {name}' brings it back.",
+            moment::in_words(time)
+        ),
+        None => format!("Project '{name}' is gone."),
+    };
+    Ok((project, text))
+}
+
+fn limits_in_words(limits: Limits) -> String {
+    let size =
+        |bytes: Option<u64>, what| bytes.map(|bytes| format!("{} {what}", BinaryBytes(bytes)));
+    let parts = [
+        limits.branches.map(|count| format!("{count} branches")),
+        limits.connections.map(|count| format!("{count} connections")),
+        size(limits.size_bytes, "of data"),
+        size(limits.local_disk_bytes, "of local disk"),
+        size(limits.memory_bytes, "of memory"),
+        limits.cpu_millicores.map(|share| format!("{} cores", share as f64 / 1000.0)),
+    ];
+    Vec::from_iter(parts.into_iter().flatten()).join(", ")
+}
+
+fn list(session: &Session, prefix: Option<String>, json: bool) -> anyhow::Result<()> {
+    let query = Vec::from_iter(prefix.map(|prefix| ("prefix", prefix)));
+    let projects: Vec<ProjectInfo> = session.wait(session.api.get("/v1/projects", &query))?;
+    if json {
+        return print_json(&projects);
+    }
+
+    let rows = projects.into_iter().map(|project| {
+        let state = match (project.state, project.recoverable_until) {
+            (ProjectState::Deleted, Some(time)) => format!("deleted, kept until {time:.0}"),
+            (state, _) => word(state),
+        };
+        vec![
+            project.name,
+            project.postgres_version.to_string(),
+            state,
+            project.owner,
+            project.branches.to_string(),
+            duration::in_words(project.history_seconds),
+            limits_in_words(project.limits),
+        ]
+    });
+    let header = ["PROJECT", "POSTGRES", "STATE", "OWNER", "BRANCHES", "HISTORY", "LIMITS"];
+    print_table(&header, &rows.collect::<Vec<_>>())
+}
