@@ -133,7 +133,7 @@ impl Safekeepers {
     /// What an operator can do when there is no quorum.
     pub fn next_step(&self) -> &'static str {
         if self.refusing.is_empty() {
-            "Start the missing safekeepers; if all of them run, 'varve status' says what they lack"
+            "Start the missing safekeepers. If they run, see the problems that are named for them"
         } else {
             "Commits resume once the causes are fixed: if a disk is full, free some space"
         }

@@ -58,6 +58,11 @@ pub fn safekeeper_id(node_id: NodeId) -> String {
     format!("{SAFEKEEPER_PREFIX}{node_id}")
 }
 
+/// The inverse of [`safekeeper_id`].
+pub fn safekeeper_of(id: &str) -> Option<NodeId> {
+    id.strip_prefix(SAFEKEEPER_PREFIX)?.parse().ok().map(NodeId)
+}
+
 /// Whether `id` may be a pageserver's, a safekeeper's or an endpoint's: those have a directory
 /// each.
 pub fn has_directory(id: &str) -> bool {

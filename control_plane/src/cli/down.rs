@@ -1,7 +1,7 @@
 //! `varve down`
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
 use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
@@ -18,6 +18,8 @@ use crate::cli::{Options, confirm, print, print_json, warn};
 
 /// Longest that a process may take to stop before it is killed.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// A process that takes longer than this to stop is named.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Options of `varve down`.
 #[derive(Args)]
@@ -216,6 +218,15 @@ fn stop_together(processes: &Processes, ids: &[String]) -> anyhow::Result<()> {
     std::thread::scope(|scope| {
         let stops: Vec<_> =
             ids.iter().map(|id| scope.spawn(|| processes.stop(id, TIMEOUT))).collect();
+        let began = Instant::now();
+        while began.elapsed() < SILENCE_MAX && stops.iter().any(|stop| !stop.is_finished()) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        for (id, _) in ids.iter().zip(&stops).filter(|(_, stop)| !stop.is_finished()) {
+            let left = (TIMEOUT - SILENCE_MAX).as_secs();
+            warn(format_args!("still waiting for {id} to stop: it is killed in {left} s"));
+        }
+
         stops
             .into_iter()
             .try_for_each(|stop| stop.join().unwrap_or_else(|_| bail!("stopping a process failed")))

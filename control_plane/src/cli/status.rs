@@ -1,9 +1,12 @@
 //! `varve status`
 
+use std::collections::BTreeSet;
+
+use catalog::roles;
 use catalog::roster::NodeState;
 use control::status::nodes::NodeStatus;
 use control::status::{BranchStatus, ClusterStatus};
-use types::Lsn;
+use types::{Lsn, NodeId};
 use wire::cache::ProcessCache;
 
 use crate::cli::{Options, Session, print, print_json, print_table};
@@ -27,6 +30,10 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         )?;
         print("")?;
     }
+
+    let listed = status.processes.iter().filter_map(|one| roles::safekeeper_of(&one.record.id));
+    let answering = status.timelines.iter().flat_map(|one| &one.safekeepers).map(|one| one.node_id);
+    let safekeepers: BTreeSet<NodeId> = listed.chain(answering).collect();
 
     let processes = status.processes.iter().map(|process| {
         let record = &process.record;
@@ -53,7 +60,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
             "IN LOCAL LAYERS",
             "IN OBJECT STORE",
         ],
-        &status.timelines.iter().map(timeline_row).collect::<Vec<_>>(),
+        &status.timelines.iter().map(|one| timeline_row(one, &safekeepers)).collect::<Vec<_>>(),
     )?;
     if !status.caches.is_empty() {
         print("")?;
@@ -117,10 +124,13 @@ fn cache_row(ProcessCache { process, node, running, status }: &ProcessCache) -> 
     ]
 }
 
-fn timeline_row(timeline: &BranchStatus) -> Vec<String> {
+/// `safekeepers` are the numbers of all that there are.
+fn timeline_row(timeline: &BranchStatus, safekeepers: &BTreeSet<NodeId>) -> Vec<String> {
     let text = |lsn: Option<Lsn>| lsn.map_or_else(|| "?".into(), |lsn| lsn.to_string());
-    let flushed: Vec<String> =
-        timeline.safekeepers.iter().map(|member| member.flush_lsn.to_string()).collect();
+    let flush_lsn = |id: &NodeId| {
+        text(timeline.safekeepers.iter().find(|one| one.node_id == *id).map(|one| one.flush_lsn))
+    };
+    let flushed: Vec<String> = safekeepers.iter().map(flush_lsn).collect();
     let pages = timeline.positions();
     let of_pages = |lsn| if timeline.asleep { "asleep".into() } else { text(lsn) };
     vec![

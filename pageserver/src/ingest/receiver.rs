@@ -31,7 +31,7 @@ use crate::rules::source::{self, Failures, Leave, Offer};
 use crate::shared::context::Context;
 use crate::shared::safekeepers::{ANSWER_TIMEOUT, AskError, Candidate};
 use crate::timeline::resume_point::ResumePoint;
-use crate::timeline::{ReceiverStatus, StopReason, Timeline};
+use crate::timeline::{ReceiverStatus, StopReason, Timeline, waiters};
 
 /// A safekeeper sends a keepalive at least every ten seconds; this allows for three of them.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -40,6 +40,8 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 /// A stream that has brought no WAL for this long may come from a safekeeper that has lost its
 /// leader: then a waiting reader ends it.
 const QUIET_AFTER: Duration = Duration::from_millis(400);
+/// The same if the safekeeper has more WAL to send. One message may take seconds on a slow link.
+const QUIET_AFTER_IF_MORE: Duration = Duration::from_secs(4);
 /// The safekeepers are compared this often while another one may be better than the stream's.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
 /// They are also compared when a reader has waited this long.
@@ -119,7 +121,7 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
             Err(StreamEnd::Stop(reason)) => return timeline.stop_ingest(reason),
             Err(StreamEnd::Retry { safekeeper, message }) => {
                 tracing::info!(timeline = %timeline.id, %message, "WAL stream ended");
-                if let Some(failed) = safekeeper.or(timeline.receiver_status().safekeeper) {
+                if let Some(failed) = safekeeper {
                     failures.note(failed, timeline.ingest_lsn());
                 }
                 timeline.set_receiver_status(ReceiverStatus {
@@ -168,13 +170,16 @@ async fn receive(
         "START_REPLICATION PHYSICAL {from} TIMELINE {}",
         timeline.attributes.pg_timeline_id
     );
-    let (reader, writer) =
-        timeout(ANSWER_TIMEOUT, client.copy_both(&command)).await.map_err(|_| {
-            StreamEnd::Retry {
-                safekeeper: Some(node.node_id),
-                message: format!("safekeeper {} does not begin to send WAL", node.node_id),
-            }
-        })??;
+    let blame = |end| match end {
+        StreamEnd::Retry { message, .. } => {
+            StreamEnd::Retry { safekeeper: Some(node.node_id), message }
+        }
+        stop => stop,
+    };
+    let is_late =
+        |_| StreamEnd::retry(format!("safekeeper {} does not begin to send WAL", node.node_id));
+    let begun = timeout(ANSWER_TIMEOUT, client.copy_both(&command)).await.map_err(is_late);
+    let (reader, writer) = begun.and_then(|begun| Ok(begun?)).map_err(blame)?;
     timeline.set_receiver_status(ReceiverStatus { safekeeper: Some(node.node_id), trouble: None });
 
     let mut stream = WalStream {
@@ -185,7 +190,7 @@ async fn receive(
         ingester: Some(ingester),
         acknowledged: Default::default(),
     };
-    stream.follow(another_is_better(context, timeline, &node, failures)).await
+    stream.follow(another_is_better(context, timeline, &node, failures)).await.map_err(blame)
 }
 
 /// The best safekeeper that has at least all that was ingested.
@@ -219,7 +224,7 @@ async fn choose_safekeeper(
         }
     }
 
-    let awaited_lsn = *timeline.awaited_lsn.borrow();
+    let awaited_lsn = timeline.waiters.first_after(from).unwrap_or_default();
     match source::choose(&offers(context, &candidates, failures, from), from, awaited_lsn) {
         Some(index) => Ok(candidates.swap_remove(index)),
         None => Err(StreamEnd::retry(troubles.join("; "))),
@@ -256,13 +261,15 @@ async fn another_is_better(
         })
     };
 
-    let mut awaited_lsn = timeline.awaited_lsn.subscribe();
-    awaited_lsn.mark_changed();
+    let mut awaited = timeline.waiters.subscribe();
     loop {
-        let _ = timeout(COMPARISON_INTERVAL - OVERDUE_AFTER, awaited_lsn.changed()).await;
-        let overdue = *awaited_lsn.borrow_and_update();
+        if awaited.borrow_and_update().is_empty() {
+            let _ = timeout(COMPARISON_INTERVAL - OVERDUE_AFTER, awaited.changed()).await;
+        }
+        let waiting = awaited.borrow().clone();
         tokio::time::sleep(OVERDUE_AFTER).await;
         let from = timeline.ingest_lsn();
+        let overdue = waiters::first_after(&waiting, from).unwrap_or_default();
         if from >= overdue && (safekeepers.is_local(current) || !local_can_send(from).await) {
             continue;
         }
@@ -272,8 +279,9 @@ async fn another_is_better(
         let offers = offers(context, &answers, failures, from);
         match index.and_then(|index| source::leave(&offers, index, from, overdue)) {
             Some(Leave::ItLags) => {
-                let message = format!("safekeeper {node_id} lags behind the others");
-                return Err(StreamEnd::Retry { safekeeper: Some(node_id), message });
+                return Err(StreamEnd::retry(format!(
+                    "safekeeper {node_id} lags behind the others"
+                )));
             }
             Some(Leave::ForLocal) => {
                 tracing::info!(timeline = %timeline.id, "changing to the safekeeper on this host");
@@ -302,6 +310,8 @@ struct Batch {
     /// WAL, each piece with the LSN of its first byte.
     pieces: Vec<(Lsn, Bytes)>,
     wal_bytes: usize,
+    /// The safekeeper has said that more WAL follows.
+    has_more: bool,
     /// The safekeeper wants to hear how far ingest has come.
     wants_reply: bool,
 }
@@ -314,12 +324,13 @@ impl WalStream<'_> {
     ) -> Result<(), StreamEnd> {
         let mut better = std::pin::pin!(better);
         let mut last_wal_at = Instant::now();
-        let mut awaited_lsn = self.timeline.awaited_lsn.subscribe();
+        let mut quiet_after = QUIET_AFTER;
+        let mut awaited = self.timeline.waiters.subscribe();
         loop {
             let message = tokio::select! {
                 message = timeout(SILENCE_MAX, self.reader.next()) => {
                     message.map_err(|_| {
-                        WireError::Protocol(format!(
+                        StreamEnd::retry(format!(
                             "the safekeeper was silent for {} seconds",
                             SILENCE_MAX.as_secs()
                         ))
@@ -327,13 +338,13 @@ impl WalStream<'_> {
                 }
                 () = following_becomes(self.timeline, false) => return Ok(()),
                 end = &mut better => return end,
-                Ok(()) = awaited_lsn.changed() => {
+                Ok(()) = awaited.changed() => {
                     self.acknowledge(true).await?;
                     continue;
                 }
                 // While WAL is coming, no other safekeeper would serve the waiting reader faster.
                 () = self.timeline.wal_wanted.notified() => {
-                    if last_wal_at.elapsed() < QUIET_AFTER { continue } else { return Ok(()) }
+                    if last_wal_at.elapsed() < quiet_after { continue } else { return Ok(()) }
                 }
             };
 
@@ -341,6 +352,7 @@ impl WalStream<'_> {
             let batch = self.gather(message)?;
             if !batch.pieces.is_empty() {
                 last_wal_at = Instant::now();
+                quiet_after = if batch.has_more { QUIET_AFTER_IF_MORE } else { QUIET_AFTER };
                 self.ingest(batch.pieces).await?;
                 self.context.metrics.wal_bytes.inc_by(batch.wal_bytes as u64);
             }
@@ -358,6 +370,7 @@ impl WalStream<'_> {
                 FromSender::Wal { start, end_lsn, wal } => {
                     self.timeline.learn_commit_lsn(end_lsn);
                     batch.wal_bytes += wal.len();
+                    batch.has_more = start.0 + (wal.len() as u64) < end_lsn.0;
                     batch.pieces.push((start, wal));
                 }
                 FromSender::Keepalive { end_lsn, reply } => {
@@ -437,7 +450,7 @@ impl WalStream<'_> {
         self.acknowledged = (ingest_lsn, remote_consistent_lsn);
         // A safekeeper gathers WAL for a while before it sends it, unless it is asked for an
         // answer.
-        let reply = *self.timeline.awaited_lsn.borrow() > ingest_lsn;
+        let reply = self.timeline.waiters.first_after(ingest_lsn).is_some();
         let status = StandbyStatus {
             written_lsn: ingest_lsn,
             flushed_lsn: remote_consistent_lsn,

@@ -45,8 +45,8 @@ impl Failures {
     }
 }
 
-/// The index of the best offer for a stream that begins at `from`; among equals the first. A reader
-/// waits for the WAL up to `awaited`.
+/// The index of the best offer for a stream that begins at `from`; among equals the first. The first
+/// reader in line waits for the WAL up to `awaited`.
 pub fn choose(offers: &[Offer], from: Lsn, awaited: Lsn) -> Option<usize> {
     let newest = offers.iter().map(|offer| offer.commit_lsn).max().filter(|lsn| *lsn >= from)?;
     let rank = |(index, offer): &(usize, &Offer)| {
@@ -55,7 +55,8 @@ pub fn choose(offers: &[Offer], from: Lsn, awaited: Lsn) -> Option<usize> {
         let keeps_up =
             lsn == newest || (lsn > from && lsn >= awaited && newest.bytes_since(lsn) <= LAG_MAX);
         let is_preferred = offer.is_local && keeps_up && offer.failures == 0;
-        (is_preferred, lsn, Reverse(offer.failures), Reverse(*index))
+        let can_serve = (lsn >= from, lsn > from);
+        (is_preferred, can_serve, Reverse(offer.failures), lsn, Reverse(*index))
     };
     offers.iter().enumerate().max_by_key(rank).map(|(index, _)| index)
 }
@@ -122,7 +123,8 @@ mod tests {
         assert_eq!(chosen(100, 0, 200, 0), Some("remote"), "it has nothing new");
         assert_eq!(chosen(150, 0, 200 + LAG_MAX, 0), Some("remote"));
         assert_eq!(chosen(200, 1, 200, 0), Some("remote"));
-        assert_eq!(chosen(200, 1, 150, 0), Some("local"), "only it has that WAL");
+        assert_eq!(chosen(200, 1, 150, 0), Some("remote"), "it may have the next record");
+        assert_eq!(chosen(200, 1, 100, 0), Some("local"), "only it has more WAL");
         assert_eq!(chosen(50, 0, 90, 0), None);
     }
 

@@ -4,13 +4,15 @@
 //! Each question opens a connection to each safekeeper. The receiver then streams WAL over the
 //! one that it chooses.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::timeout;
-use types::{Lsn, Term, TimelineId};
+use types::{Lsn, NodeId, Term, TimelineId};
 use wire::client::{Client, Row};
 use wire::frame::WireError;
 use wire::nodes::{Node, Nodes};
@@ -20,6 +22,11 @@ use wire::sockets::{Sockets, request};
 /// Questions and answers are a few bytes: a safekeeper that has not answered by then counts as
 /// down.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A safekeeper that has not answered in time gets only this long for further questions, so that one
+/// which hangs does not delay them all.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(250);
+/// After this time it gets the whole timeout again.
+const SILENT_FOR: Duration = Duration::from_secs(30);
 /// SQLSTATE `undefined_object`: the safekeeper does not have the timeline.
 const UNDEFINED_OBJECT: &str = "42704";
 
@@ -30,7 +37,7 @@ pub enum AskError {
     #[error("it has no such timeline")]
     NoTimeline,
     /// It did not answer in time.
-    #[error("no answer in {} seconds", ANSWER_TIMEOUT.as_secs())]
+    #[error("no answer in time")]
     Timeout,
     /// The connection failed, or the safekeeper refused it.
     #[error(transparent)]
@@ -98,6 +105,8 @@ pub struct Safekeepers {
     nodes: Nodes,
     token_file: PathBuf,
     sockets: Sockets,
+    /// When each safekeeper let the whole timeout pass, unless it has answered since.
+    silences: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 /// A safekeeper that has answered.
@@ -113,18 +122,31 @@ pub struct Candidate {
 impl Safekeepers {
     /// Opens no connection yet.
     pub fn new(nodes: Nodes, token_file: PathBuf, sockets: Sockets) -> Safekeepers {
-        Safekeepers { nodes, token_file, sockets }
+        Safekeepers { nodes, token_file, sockets, silences: Mutex::default() }
     }
 
     /// Asks all safekeepers at once what they know of a timeline's WAL. One result for each.
     pub async fn ask_all(&self, id: TimelineId) -> Vec<Result<Candidate, (Node, AskError)>> {
-        join_all(self.nodes.all().into_iter().map(async |node| {
-            let answer = timeout(ANSWER_TIMEOUT, self.ask(&node, id))
-                .await
-                .unwrap_or(Err(AskError::Timeout));
-            answer.map_err(|error| (node, error))
+        let nodes = self.nodes.all();
+        // If a majority is silent, they are needed, and the trouble may be this host's.
+        let is_minority =
+            2 * nodes.iter().filter(|node| self.is_silent(node)).count() < nodes.len();
+        join_all(nodes.into_iter().map(async |node| {
+            let is_short = is_minority && self.is_silent(&node);
+            let limit = if is_short { SHORT_TIMEOUT } else { ANSWER_TIMEOUT };
+            let answer = timeout(limit, self.ask(&node, id)).await;
+            match answer {
+                Ok(_) => _ = self.silences.lock().remove(&node.node_id),
+                Err(_) if is_short => {}
+                Err(_) => _ = self.silences.lock().insert(node.node_id, Instant::now()),
+            }
+            answer.unwrap_or(Err(AskError::Timeout)).map_err(|error| (node, error))
         }))
         .await
+    }
+
+    fn is_silent(&self, node: &Node) -> bool {
+        self.silences.lock().get(&node.node_id).is_some_and(|at| at.elapsed() < SILENT_FOR)
     }
 
     /// Whether a safekeeper runs on this host.
@@ -177,7 +199,9 @@ impl Safekeepers {
     /// The last end of a WAL record at or below `lsn`, from the first safekeeper that can tell.
     pub async fn record_boundary(&self, id: TimelineId, lsn: Lsn) -> Result<Boundary, AskError> {
         let mut last_error = AskError::Http("no safekeepers are configured".into());
-        for node in self.nodes.all() {
+        let mut nodes = self.nodes.all();
+        nodes.sort_by_key(|node| self.is_silent(node));
+        for node in nodes {
             match self.record_boundary_from(&node, id, lsn).await {
                 Ok(boundary) => return Ok(boundary),
                 Err(error) => last_error = error,

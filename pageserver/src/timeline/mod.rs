@@ -13,6 +13,7 @@ pub mod reading;
 pub mod resume_point;
 pub mod snapshot;
 pub mod status;
+pub mod waiters;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -151,9 +152,8 @@ pub struct Timeline {
     /// Notified when a reader waits for WAL that does not come: the receiver then looks for a
     /// safekeeper that has more.
     pub wal_wanted: Notify,
-    /// The end of the WAL that a reader most recently started to wait for. While that is not
-    /// ingested, the receiver asks its safekeeper to hurry.
-    pub awaited_lsn: watch::Sender<Lsn>,
+    /// The readers that wait for WAL. While there are any, the receiver asks its safekeeper to hurry.
+    pub waiters: waiters::Waiters,
     /// Sets of replication slots are stored in the order of their arrival. Otherwise one that its
     /// compute has given up could still replace the next.
     pub keeping_slots: tokio::sync::Mutex<()>,
@@ -205,7 +205,7 @@ impl Timeline {
             store,
             closing,
             wal_wanted: Notify::new(),
-            awaited_lsn: watch::Sender::new(Lsn::INVALID),
+            waiters: waiters::Waiters::default(),
             keeping_slots: tokio::sync::Mutex::default(),
             following: watch::Sender::new(false),
             receiving: tokio::sync::Mutex::default(),
@@ -378,11 +378,12 @@ impl Timeline {
 
     /// Returns once everything up to `lsn` can be read. Holds nothing meanwhile.
     pub async fn wait_for(&self, lsn: Lsn) -> Result<(), ReadError> {
-        if self.ingest_lsn() < lsn {
-            self.check_visible()?;
-            self.set_following(true);
-            self.awaited_lsn.send_replace(lsn);
+        if self.ingest_lsn() >= lsn {
+            return Ok(());
         }
+        self.check_visible()?;
+        self.set_following(true);
+        let _waiting = self.waiters.add(lsn);
 
         let mut progress = self.progress.subscribe();
         let deadline = Instant::now() + WAIT_MAX;

@@ -98,14 +98,16 @@ pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, Ap
         .map(|branch| branch.timeline_id)
         .collect();
 
-    let deadline = Instant::now() + TIMEOUT;
+    let began = Instant::now();
     loop {
         let catalog = state.catalog.get().await?;
         let is_done = ids
             .iter()
             .filter_map(|id| catalog.branches.get(*id))
             .all(|branch| Step::of(&catalog, branch).is_none());
-        if is_done || Instant::now() > deadline {
+        // A deletion needs every safekeeper.
+        let is_blocked = state.storage.has_silent_safekeeper() && began.elapsed() > TIMEOUT / 10;
+        if is_done || is_blocked || began.elapsed() > TIMEOUT {
             return Ok(is_done);
         }
         sleep(Duration::from_millis(5)).await;

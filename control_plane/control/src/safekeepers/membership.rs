@@ -434,7 +434,7 @@ pub async fn announce(
     applied: Option<Applied>,
 ) -> Vec<Report> {
     let tell = |members: Vec<Member>, donor: Option<NodeId>| async move {
-        let answers = members.into_iter().map(|member| async move {
+        let call = |member: Member| async move {
             let answer =
                 state.storage.set_membership(member.node_id, branch, quorum, donor, applied).await;
             if let Err(error) = &answer {
@@ -447,13 +447,11 @@ pub async fn announce(
                 );
             }
             (member, answer)
-        });
-        // A copy takes its time, and after the loss of a quorum every member is needed.
-        let is_enough = |answers: &[(Member, Result<TimelineState, ApiError>)]| {
-            let knows = |one| answers.iter().any(|(from, answer)| *from == one && answer.is_ok());
-            donor.is_none() && applied.is_none() && quorum.has_majority(knows)
         };
-        until_enough(answers, is_enough).await
+        let calls =
+            members.iter().map(|member| (call(*member), state.storage.silence(member.node_id)));
+        // After the loss of a quorum every member is needed.
+        until_enough(calls, |answers| applied.is_none() && 2 * answers.len() > members.len()).await
     };
 
     let answers = tell(quorum.voters(), None).await;
@@ -520,7 +518,7 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
             .members
             .iter()
             .filter_map(|member| report(*member))
-            .any(|report| report.lacks(branch.timeline_id))
+            .any(|report| report.is_empty || report.lacks(branch.timeline_id))
             && quorum.has_majority(|member| {
                 report(member)
                     .is_some_and(|report| report.timelines.contains_key(&branch.timeline_id))

@@ -46,12 +46,18 @@ impl Findings {
 
     /// Adds that a running process did not answer in time.
     pub fn add_no_answer(&mut self, process: &str, error: &CallError) {
-        self.add(
-            process,
-            ProblemCode::NoAnswer,
-            "",
-            format!("it runs and does not answer: {error}. Its log may tell why"),
+        // Among nodes the address is a relay's, which means nothing to users.
+        let reason = match error {
+            CallError::Unreachable { address, .. } => {
+                error.to_string().replacen(&format!("{address} does not answer: "), "", 1)
+            }
+            CallError::Refused { .. } => error.to_string(),
+        };
+        let message = format!(
+            "it runs and does not answer: {reason}. Its log may tell why. 'varve down PROCESS' on \
+             its host ends a process that hangs, and 'varve up' starts it again"
         );
+        self.add(process, ProblemCode::NoAnswer, "", message);
     }
 
     /// The problems for people: with names of branches instead of timeline ids, and once for all

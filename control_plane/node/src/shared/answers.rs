@@ -4,27 +4,40 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
-/// How much later than the others a busy safekeeper may answer, and still be waited for.
+/// How long one safekeeper may take before the next one is asked too.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// Makes all calls at once, and returns their answers in the order of arrival. Once the answers are
-/// `enough`, the other calls get a short time more, and are then abandoned.
+/// Makes all calls at once, and returns their answers in the order of arrival.
+///
+/// Each call comes with a future that ends if its safekeeper is found to be silent. Once the answers
+/// are `enough`, the calls to silent ones are abandoned. A safekeeper that is only slow or far away
+/// is waited for: it would miss every request otherwise.
 pub async fn until_enough<T>(
-    calls: impl IntoIterator<Item = impl Future<Output = T>>,
+    calls: impl IntoIterator<Item = (impl Future<Output = T>, impl Future<Output = ()>)>,
     enough: impl Fn(&[T]) -> bool,
 ) -> Vec<T> {
-    let mut calls: FuturesUnordered<_> = calls.into_iter().collect();
-    let mut answers = Vec::new();
-    while !enough(&answers) {
-        let Some(answer) = calls.next().await else { return answers };
-        answers.push(answer);
-    }
+    let has_enough = &CancellationToken::new();
+    let calls = calls.into_iter().map(|(call, silence)| async move {
+        let giving_up = async {
+            has_enough.cancelled().await;
+            silence.await;
+        };
+        tokio::select! {
+            answer = call => Some(answer),
+            () = giving_up => None,
+        }
+    });
 
-    let deadline = Instant::now() + GRACE;
-    while let Ok(Some(answer)) = timeout_at(deadline, calls.next()).await {
-        answers.push(answer);
+    let mut calls: FuturesUnordered<_> = calls.collect();
+    let mut answers = Vec::new();
+    while let Some(answer) = calls.next().await {
+        answers.extend(answer);
+        if enough(&answers) {
+            has_enough.cancel();
+        }
     }
     answers
 }
@@ -60,10 +73,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_safekeeper_that_is_needed_is_waited_for_long() {
-        let two_of =
-            |times: [u64; 3]| until_enough(times.map(|t| after(t, t)), |all| all.len() > 1);
-        assert_eq!(two_of([400, 1, 2]).await, [1, 2, 400]);
+    async fn a_silent_safekeeper_is_waited_for_only_if_it_is_needed() {
+        // Those that take over 10 s are found to be silent after 2.
+        let call = |time| (after(time, time), after(if time > 10_000 { 2000 } else { 99_000 }, ()));
+        let two_of = |times: [u64; 3]| until_enough(times.map(call), |all| all.len() > 1);
+        assert_eq!(two_of([9000, 1, 2]).await, [1, 2, 9000]);
         assert_eq!(two_of([30_000, 1, 2]).await, [1, 2]);
         assert_eq!(two_of([30_000, 1, 20_000]).await, [1, 20_000]);
     }

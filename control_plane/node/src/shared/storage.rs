@@ -1,6 +1,7 @@
 //! What the control plane asks of safekeepers and the pageserver.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -9,7 +10,9 @@ use catalog::branch::Branch;
 use consensus::{Configuration, Member, PeerState, commit_lsn_without_leader};
 use futures::future::join_all;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde::de::IgnoredAny;
+use tokio::time::{Instant, sleep};
 use types::Generation;
 use types::{Lsn, NodeId, Term, TimelineId};
 use wire::http::{ApiError, ErrorCode};
@@ -29,6 +32,14 @@ use crate::shared::answers::{first_success, until_enough};
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A call that has taken this long may be one to a silent safekeeper.
+const LATE: Duration = Duration::from_millis(100);
+/// How long a safekeeper counts as silent after it has not told its status in time.
+const SILENT_FOR: Duration = Duration::from_secs(5);
+
+/// When each safekeeper last failed to tell its status, unless it has told it since.
+type Silences = Arc<Mutex<BTreeMap<NodeId, Instant>>>;
+
 /// How many timelines one request asks about when checking which are deleted. The pageserver may
 /// have to read a manifest for each.
 const LOOKUP_STEP: usize = 64;
@@ -41,6 +52,8 @@ pub struct SafekeeperReport {
     pub status: Result<safekeeper::Status, CallError>,
     /// Its timelines; none if it does not answer.
     pub timelines: BTreeMap<TimelineId, TimelineState>,
+    /// It has answered that it has no timeline at all.
+    pub is_empty: bool,
 }
 
 impl SafekeeperReport {
@@ -90,12 +103,14 @@ pub struct SafekeeperClient {
     /// The safekeeper's number and addresses.
     pub node: Node,
     api: ApiClient,
+    silences: Silences,
 }
 
 /// Clients of all storage roles of a cluster.
 pub struct Storage {
     nodes: Nodes,
     pageserver: ApiClient,
+    silences: Silences,
 }
 
 /// Turns a failed call to a storage role into the control plane's own answer.
@@ -128,6 +143,7 @@ impl Storage {
         Storage {
             nodes: cluster.safekeepers.clone(),
             pageserver: ApiClient::new(&cluster.settings.pageserver.listen_http, cluster, TIMEOUT),
+            silences: Silences::default(),
         }
     }
 
@@ -136,7 +152,11 @@ impl Storage {
         self.nodes
             .all()
             .into_iter()
-            .map(|node| SafekeeperClient { api: self.pageserver.at(&node.listen_http), node })
+            .map(|node| SafekeeperClient {
+                api: self.pageserver.at(&node.listen_http),
+                node,
+                silences: self.silences.clone(),
+            })
             .collect()
     }
 
@@ -194,6 +214,20 @@ impl Storage {
         })
     }
 
+    /// Returns once the safekeeper `node_id` is found not to answer at all. For [`until_enough`].
+    pub async fn silence(&self, node_id: NodeId) {
+        sleep(LATE).await;
+        let Ok(safekeeper) = self.safekeeper(node_id) else { return };
+        while !safekeeper.is_silent() && safekeeper.status().await.is_ok() {
+            sleep(10 * LATE).await;
+        }
+    }
+
+    /// Whether some safekeeper has lately failed to answer.
+    pub fn has_silent_safekeeper(&self) -> bool {
+        self.safekeepers().iter().any(SafekeeperClient::is_silent)
+    }
+
     /// The newest generation of a timeline's endpoint that an answering safekeeper knows.
     pub async fn newest_generation(&self, id: TimelineId) -> Option<Generation> {
         let asked = self.safekeepers().into_iter().map(async |one| one.timeline(id).await.ok());
@@ -204,12 +238,10 @@ impl Storage {
     pub async fn safekeeper_reports(&self) -> Vec<SafekeeperReport> {
         let asked = self.safekeepers().into_iter().map(async |safekeeper| {
             let status = safekeeper.status().await;
-            let timelines = if status.is_ok() {
-                safekeeper.timelines().await.unwrap_or_default()
-            } else {
-                BTreeMap::new()
-            };
-            SafekeeperReport { node_id: safekeeper.node.node_id, status, timelines }
+            let listed = if status.is_ok() { safekeeper.timelines().await.ok() } else { None };
+            let is_empty = listed.as_ref().is_some_and(BTreeMap::is_empty);
+            let timelines = listed.unwrap_or_default();
+            SafekeeperReport { node_id: safekeeper.node.node_id, status, timelines, is_empty }
         });
         join_all(asked).await
     }
@@ -241,7 +273,10 @@ impl Storage {
             has_majority(&states) && states.iter().all(|state| state.flush_lsn <= end)
         };
 
-        let ask = async |one: SafekeeperClient| Some(one.timeline(id).await.ok()?.peer_state());
+        let ask = |one: SafekeeperClient| {
+            let silence = self.silence(one.node.node_id);
+            (async move { Some(one.timeline(id).await.ok()?.peer_state()) }, silence)
+        };
         let answers = until_enough(self.safekeepers().into_iter().map(ask), is_certain).await;
         let states: Vec<PeerState> = answers.into_iter().flatten().collect();
         if !has_majority(&states) {
@@ -261,7 +296,9 @@ impl Storage {
     pub async fn boundary(&self, id: TimelineId, lsn: Lsn) -> Result<Boundary, ApiError> {
         let (path, query) = (format!("/v1/timelines/{id}/boundary"), [("lsn", lsn.to_string())]);
         let ask = async |one: SafekeeperClient| one.api.get(&path, &query).await.map_err(relay);
-        first_success(self.safekeepers().into_iter().map(ask)).await.map_err(|errors| {
+        let mut safekeepers = self.safekeepers();
+        safekeepers.sort_by_key(SafekeeperClient::is_silent);
+        first_success(safekeepers.into_iter().map(ask)).await.map_err(|errors| {
             // "The WAL has expired" says more than "another safekeeper is down".
             let telling = errors.into_iter().max_by_key(|error| error.status == StatusCode::GONE);
             telling.unwrap_or(ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers"))
@@ -437,10 +474,11 @@ impl Storage {
         let path =
             format!("/v1/timelines/{}?catalog_version={}", branch.timeline_id, catalog.version);
 
-        let puts = members.iter().map(async |member| {
-            let api = self.safekeeper(member.node_id)?.api;
+        let put = async |node_id| {
+            let api = self.safekeeper(node_id)?.api;
             api.put::<serde_json::Value>(&path, &body).await.map_err(relay)
-        });
+        };
+        let puts = members.iter().map(|member| (put(member.node_id), self.silence(member.node_id)));
 
         let has_majority =
             |answers: &[Result<_, ApiError>]| answers.iter().flatten().count() > members.len() / 2;
@@ -505,10 +543,13 @@ impl Storage {
         // The pageserver first: it refuses while children need the timeline.
         deleted(self.pageserver.delete_data(&path).await)?;
 
-        let safekeepers = self.safekeepers();
-        let deletions =
-            join_all(safekeepers.iter().map(|safekeeper| safekeeper.api.delete_data(&path))).await;
-        deletions.into_iter().try_for_each(deleted)
+        let delete = async |safekeeper: SafekeeperClient| {
+            tokio::select! {
+                outcome = safekeeper.api.delete_data(&path) => deleted(outcome),
+                () = self.silence(safekeeper.node.node_id) => Err(safekeeper.does_not_answer()),
+            }
+        };
+        join_all(self.safekeepers().into_iter().map(delete)).await.into_iter().collect()
     }
 }
 
@@ -521,13 +562,38 @@ impl SafekeeperClient {
     /// The safekeeper as a member of a quorum: its number with the disk that it has now. Waits for
     /// a busy one.
     pub async fn member(&self) -> Result<Member, ApiError> {
-        let status: safekeeper::Status = self.api.get("/v1/status", &[]).await.map_err(relay)?;
+        let status = self.api.get::<safekeeper::Status>("/v1/status", &[]).await;
+        let status = status.map_err(|error| match error {
+            CallError::Unreachable { .. } => self.does_not_answer(),
+            refused => relay(refused),
+        })?;
         Ok(Member { node_id: self.node.node_id, incarnation: status.incarnation })
     }
 
     /// `GET /v1/status`, which a healthy safekeeper answers at once.
     pub async fn status(&self) -> Result<safekeeper::Status, CallError> {
-        self.api.get_quickly("/v1/status").await
+        let status = self.api.get_quickly("/v1/status").await;
+        let mut silences = self.silences.lock();
+        match status {
+            Err(CallError::Unreachable { .. }) => {
+                silences.insert(self.node.node_id, Instant::now())
+            }
+            _ => silences.remove(&self.node.node_id),
+        };
+        status
+    }
+
+    fn is_silent(&self) -> bool {
+        self.silences.lock().get(&self.node.node_id).is_some_and(|at| at.elapsed() < SILENT_FOR)
+    }
+
+    fn does_not_answer(&self) -> ApiError {
+        let message = format!(
+            "safekeeper {} does not answer. 'varve status' shows what is down or cut off, and what \
+             to do",
+            self.node.node_id
+        );
+        ApiError::unavailable(ErrorCode::StorageUnreachable, message)
     }
 
     /// All its timelines. Parsing thousands of them takes a while, and must not block other calls.

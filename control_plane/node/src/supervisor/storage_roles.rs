@@ -7,6 +7,7 @@ use anyhow::bail;
 use catalog::roles::{PAGESERVER, Role, safekeeper_id};
 use catalog::store::catalog_store::UNREAD;
 use futures::future::join_all;
+use jiff::Timestamp;
 use planner::host::duties;
 use tokio::time::{Instant, sleep};
 use wire::auth::Scope;
@@ -23,6 +24,8 @@ use crate::supervisor::process_start;
 /// Longest that a storage role may take until its API answers. It replays what it has on disk
 /// first.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest that a role may take to answer if its start is long over.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Longest that the pageserver may take to stop before it is killed; killing it loses nothing.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -194,7 +197,13 @@ fn pageserver_config(
 async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result<()> {
     let id = role.id();
     let api = ApiClient::new(role.listen_http(), &state.cluster, Duration::from_secs(2));
-    let deadline = Instant::now() + START_TIMEOUT;
+    let running = state.processes.find(&id).filter(|process| process.running);
+    let uptime = running
+        .and_then(|process| process.record.started_at)
+        .map(|at| Timestamp::now().duration_since(at));
+    let has_started_long_ago = uptime.is_some_and(|uptime| uptime.unsigned_abs() > START_TIMEOUT);
+    let deadline =
+        Instant::now() + if has_started_long_ago { ANSWER_TIMEOUT } else { START_TIMEOUT };
     let mut tried_again = false;
     loop {
         if api.get_bytes("/healthz", &[]).await.is_ok() {
@@ -202,6 +211,9 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
         }
 
         let is_running = state.processes.is_running(&id);
+        if Instant::now() > deadline && has_started_long_ago && is_running {
+            bail!("{id} runs and does not answer: 'varve down {id}' ends it");
+        }
         if Instant::now() > deadline || (!is_running && tried_again) {
             bail!("{id} does not start:\n{}", start_failure(&state.cluster.process_log(&id)));
         }
