@@ -70,8 +70,8 @@ enum Command {
     ConnectionString(cli::endpoint::ConnectionString),
     /// Open psql on a branch, or on its past.
     ///
-    /// It needs no password. In a further project it logs in as the owner, with the generated password
-    /// unless PGPASSWORD is set; -U varve_compute logs in as a superuser. Everything after -- goes to psql as it is.
+    /// It needs no password, except for a further project's owner who has changed the generated one:
+    /// give that in PGPASSWORD. There, -U varve_compute logs in as a superuser. Everything after -- goes to psql as it is.
     Psql(cli::psql::Psql),
     /// Print the log of a branch's Postgres, wherever it runs.
     Logs(cli::logs::Logs),

@@ -13,7 +13,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use control::api::BranchLsn;
 use control::branches::restore::{Rename, Reset, Restore, Switched};
 use control::branches::retention_settings::Period;
-use control::branches::{Deleted, Expiry, NewBranch, Protection};
+use control::branches::{Created, Deleted, Expiry, NewBranch, Protection};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
@@ -256,6 +256,9 @@ fn create(
     }
     if let Some((seconds, time)) = new.expires_seconds.zip(branch.expires_at) {
         text += &format!(". It is deleted {}", expiry_in_words(seconds, time));
+    }
+    if let Some(password) = new_password {
+        text += &format!(". Its owner's password is {password}");
     }
     print(format_args!("{text}. Connect with: varve psql {name}"))
 }

@@ -230,12 +230,26 @@ fn prepare_connection(
         .env("PGDATABASE", "postgres");
 
     if branch_name::project(branch) != DEFAULT_PROJECT {
-        let login: Login =
-            session.wait(session.api.get(&format!("{}/login", path_of(branch)?), &[]))?;
-        let password = std::env::var_os("PGPASSWORD").or(login.password.map(Into::into));
-        command.env("PGUSER", login.user).envs(password.map(|password| ("PGPASSWORD", password)));
+        let path = format!("{}/login", path_of(branch)?);
+        log_in_as_owner(command, session.wait(session.api.get(&path, &[]))?);
     }
     Ok(route)
+}
+
+/// Makes psql log in to a further project as its owner, unless its arguments name another user.
+/// Without the owner's password it logs in as Varve's own superuser, and takes the owner's role.
+fn log_in_as_owner(command: &mut Command, Login { user, password }: Login) {
+    let password = std::env::var_os("PGPASSWORD").or(password.map(Into::into));
+    let names_user = command.get_args().any(|argument| {
+        ["-U", "--user"].iter().any(|option| argument.as_encoded_bytes().starts_with(option.as_bytes()))
+    });
+
+    if let Some(password) = password {
+        command.env("PGUSER", user).env("PGPASSWORD", password);
+    } else if !names_user {
+        let options = std::env::var("PGOPTIONS").unwrap_or_default();
+        command.env("PGUSER", compute_ctl::OWN_ROLE).env("PGOPTIONS", format!("{options} -c role={user}"));
+    }
 }
 
 /// Starts an endpoint if needed, and returns a relay to it if it is on another host.

@@ -19,6 +19,7 @@ mod old_disks;
 mod owners;
 mod pages;
 mod postgres;
+mod projects;
 mod released;
 mod restore;
 mod retention;

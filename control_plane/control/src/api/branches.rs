@@ -10,7 +10,7 @@ use super::scope::{BranchName, InProject, Page, shown};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
 use crate::branches::retention_settings::Period;
-use crate::branches::{self, Deleted, Expiry, NewBranch, Protection};
+use crate::branches::{self, Created, Deleted, Expiry, NewBranch, Protection};
 use crate::endpoints::{self, Login};
 
 /// How a branch is deleted.
@@ -58,11 +58,9 @@ pub async fn create_branch(
     InProject(project): InProject,
     State(state): Shared,
     Json(new): Json<NewBranch>,
-) -> Answer<Branch> {
-    to_the_end(async move { branches::create(&state, &project, &new).await })
-        .await
-        .map(shown)
-        .map(Json)
+) -> Answer<Created> {
+    let created = to_the_end(async move { branches::create(&state, &project, &new).await }).await?;
+    Ok(Json(Created { branch: shown(created.branch), ..created }))
 }
 
 /// Deletes a branch and its data.

@@ -72,6 +72,17 @@ pub struct NewBranch {
     pub new_passwords: bool,
 }
 
+/// A branch that has just been made.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Created {
+    /// The branch.
+    #[serde(flatten)]
+    pub branch: Branch,
+    /// Its owner's password, if it was to get a new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_password: Option<String>,
+}
+
 /// Whether a branch is to be protected.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -98,7 +109,7 @@ pub async fn create(
     state: &SharedState,
     project: &str,
     new: &NewBranch,
-) -> Result<Branch, ApiError> {
+) -> Result<Created, ApiError> {
     check_seconds(new.history_seconds)?;
     check_seconds(new.expires_seconds)?;
     let name = branch_name::full(project, &new.name);
@@ -117,7 +128,7 @@ pub async fn create(
     let (ancestor, start) = history::branch_point(state, &parent, moment).await?;
     endpoint_files::delete_leftovers(state, &name).await?;
     let password = new.new_passwords.then(|| state.node.generate_password());
-    let password = password.transpose().map_err(internal)?.map(|(_, stored)| stored);
+    let (new_password, password) = password.transpose().map_err(internal)?.unzip();
 
     let timeline_id = TimelineId(rand::random());
     let _operation = state.node.begin_operation(timeline_id);
@@ -144,7 +155,7 @@ pub async fn create(
         Ok(branch)
     };
     let branch = state.catalog.update(add).await?;
-    make_storage(state, branch).await
+    Ok(Created { branch: make_storage(state, branch).await?, new_password })
 }
 
 /// The branch `name`, once it has its storage. Needs the lock of its project.

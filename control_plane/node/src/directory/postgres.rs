@@ -1,6 +1,6 @@
 //! Finds a stock Postgres on this machine that Varve can run.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -150,14 +150,14 @@ pub fn choose(
 pub struct Majors {
     /// Each directory that was checked, and when its program was changed last.
     programs: Vec<(PathBuf, SystemTime)>,
-    found: BTreeSet<Major>,
+    found: BTreeMap<Major, PathBuf>,
 }
 
 impl Majors {
-    /// The major in `own_dir`, and all that [`find`] would find for `user`.
-    pub fn find(&mut self, own_dir: &Path, user: Option<(u32, u32)>) -> BTreeSet<Major> {
+    /// The installation in `own_dir`, and for each other major the one that [`find`] would find.
+    pub fn find(&mut self, own_dir: &Path, user: Option<(u32, u32)>) -> BTreeMap<Major, PathBuf> {
         let named = std::env::var_os("VARVE_POSTGRES").map(PathBuf::from);
-        let dirs = candidates().into_iter().chain(named).chain([own_dir.to_owned()]);
+        let dirs = [own_dir.to_owned()].into_iter().chain(named).chain(candidates());
         let with_time = |dir: PathBuf| {
             let changed_at = std::fs::metadata(dir.join("bin/postgres")).ok()?.modified().ok()?;
             is_reachable(&dir, user).then_some((dir, changed_at))
@@ -166,7 +166,7 @@ impl Majors {
         let programs: Vec<(PathBuf, SystemTime)> = dirs.filter_map(with_time).collect();
         if programs != self.programs {
             let usable = programs.iter().filter_map(|(dir, _)| check(dir, None).ok());
-            self.found = usable.map(|found| found.version.major).collect();
+            self.found = usable.rev().map(|found| (found.version.major, found.dir)).collect();
             self.programs = programs;
         }
         self.found.clone()

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use catalog::branch::Branch;
+use catalog::project::Limits;
 use catalog::roles::{EndpointKind, Role};
 use catalog::{Catalog, branch_name};
 
@@ -148,9 +149,12 @@ async fn spawn_compute(
             listen_http: replica.record.listen_http,
             local_dir: replica.record.local_dir,
         }),
-        new_password: None,
-        project: None,
-        limits: compute_ctl::Limits::default(),
+        new_password: new_password(catalog, branch),
+        project: catalog.projects.get(branch.project()).map(|project| compute_ctl::Project {
+            number: project.number,
+            extensions: project.extensions.clone(),
+        }),
+        limits: compute_limits(catalog.system_of(branch).limits),
         settings: BTreeMap::new(),
     };
 
@@ -171,6 +175,23 @@ fn superuser(catalog: &Catalog, branch: &Branch) -> String {
     match catalog.projects.get(branch.project()) {
         Some(_) => compute_ctl::OWN_ROLE.into(),
         None => compute_ctl::Config::default_superuser(),
+    }
+}
+
+/// The password that the next start has to put in the place of all others, if any.
+fn new_password(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassword> {
+    let verifier = branch.password.as_ref().filter(|_| branch.resets_passwords)?.verifier.clone();
+    Some(compute_ctl::NewPassword { role: catalog.owner_of(branch.project()).into(), verifier })
+}
+
+fn compute_limits(limits: Limits) -> compute_ctl::Limits {
+    let small = |limit: Option<u64>| limit.map(|limit| limit.try_into().unwrap_or(u32::MAX));
+    compute_ctl::Limits {
+        memory_bytes: limits.memory_bytes,
+        cpu_millicores: small(limits.cpu_millicores),
+        connections: small(limits.connections),
+        size_bytes: limits.size_bytes,
+        local_disk_bytes: limits.local_disk_bytes,
     }
 }
 

@@ -17,7 +17,7 @@ use consensus::Member;
 use parking_lot::Mutex;
 use planner::host::duties;
 use planner::host::health::{self, LATE, PROBE_INTERVAL, Silence};
-use planner::observed::report::Health;
+use planner::observed::report::{Health, major_suffix};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 use types::{DiskSpace, Major, NodeId};
@@ -125,16 +125,17 @@ fn keep_probing(state: &SharedState, findings: &Weak<Mutex<Findings>>) {
         let disks = disks(state);
         let installed = check_postgres(state, &mut checked);
         let majors = find_majors(state, &mut majors);
+        let further = further_extensions(state, majors.iter().flatten());
 
         let mut found = findings.lock();
-        found.majors = majors;
+        found.majors = majors.map(|majors| majors.into_keys().collect());
         found.has_written |= written.is_ok() || has_no_room;
         let was_full = found.disk_is_full;
         found.disk_is_full =
             has_no_room || disks.iter().any(|disk| health::is_full(*disk, was_full));
         if let Some(installed) = installed {
             found.lacks_postgres = installed.is_err();
-            found.extensions = installed.ok().flatten().map(Arc::new);
+            found.extensions = installed.ok().flatten().map(|first| Arc::new(&first | &further));
         }
 
         drop(found);
@@ -159,10 +160,27 @@ fn disks(state: &SharedState) -> Vec<DiskSpace> {
 }
 
 /// The majors with which this host could start an endpoint, if it runs endpoints.
-fn find_majors(state: &SharedState, known: &mut postgres::Majors) -> Option<BTreeSet<Major>> {
+fn find_majors(state: &SharedState, known: &mut postgres::Majors) -> Option<BTreeMap<Major, PathBuf>> {
     let settings = settings::read(&state.cluster.dir).ok()?;
     let user = state.cluster.postgres_ids().ok()?;
     state.node.entry.is(NodeRole::Compute).then(|| known.find(&settings.postgres_dir, user))
+}
+
+/// The extensions of other majors than the first project's, once the cluster has projects.
+fn further_extensions<'a>(
+    state: &SharedState,
+    installations: impl Iterator<Item = (&'a Major, &'a PathBuf)>,
+) -> BTreeSet<String> {
+    let catalog = state.node.view().catalog.filter(|catalog| catalog.requires_projects());
+    let is_further =
+        |major| catalog.as_ref().is_some_and(|catalog| catalog.first.postgres_version != major);
+
+    let mut all = BTreeSet::new();
+    for (major, dir) in installations.filter(|(major, _)| is_further(**major)) {
+        let names = postgres::extensions(dir, *major).into_iter().flatten();
+        all.extend(names.map(|name| name + &major_suffix(*major)));
+    }
+    all
 }
 
 /// An installation that has passed the check, and when its program was changed last.

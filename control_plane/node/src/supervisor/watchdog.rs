@@ -8,11 +8,12 @@ use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use catalog::branch_name;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use planner::host::duties;
 use planner::host::health::{ELECTION_TIMEOUT, HUNG, LATE, PROBE_INTERVAL, Silence};
-use planner::observed::report::EndpointReport;
+use planner::observed::report::{EndpointReport, major_suffix};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use types::Term;
 use wire::client::{ask_for_tls, connect_unix};
@@ -40,7 +41,7 @@ pub async fn watch(
     let id = endpoint.process_id();
     tokio::select! {
         never = keep_probing(state, &id, endpoint.kind, &report) => never,
-        never = keep_listing_extensions(state, &id, &report) => never,
+        never = keep_listing_extensions(state, endpoint, &report) => never,
     }
 }
 
@@ -127,9 +128,16 @@ async fn takes_connection(record: &ProcessRecord, postmaster: &mut Option<u32>) 
 /// Reports which of the extensions that some node lacks the compute uses.
 async fn keep_listing_extensions(
     state: &SharedState,
-    id: &str,
+    endpoint: &SeenEndpoint,
     report: &impl Fn(Change<'_>),
 ) -> Infallible {
+    let id = &endpoint.process_id();
+    let further_major = state.node.view().catalog.and_then(|catalog| {
+        let major = catalog.system(branch_name::project(&endpoint.branch)).postgres_version;
+        (major != catalog.first.postgres_version).then_some(major)
+    });
+    let suffix = further_major.map(major_suffix).unwrap_or_default();
+
     let mut last: Option<(BTreeSet<String>, Instant)> = None;
     loop {
         sleep(PROBE_INTERVAL).await;
@@ -142,6 +150,7 @@ async fn keep_listing_extensions(
 
         let api = ApiClient::new(&record.listen_http, &state.cluster, EXTENSIONS_INTERVAL);
         if let Ok(used) = api.get::<BTreeSet<String>>("/v1/extensions", &[]).await {
+            let used: BTreeSet<String> = used.into_iter().map(|name| name + &suffix).collect();
             report(&|report| report.extensions = &used & &disputed);
         }
         last = Some((disputed, Instant::now()));

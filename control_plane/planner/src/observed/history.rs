@@ -159,12 +159,8 @@ impl History {
             let is_failing =
                 report.is_some_and(|report| report.is_failing) && view.has_pageserver();
             past.observe(branch.placement(kind).node_id, is_failing, &self.boot_ids, now);
-            // Nodes list the extensions of one major only.
-            let is_comparable = view.catalog.as_ref().is_some_and(|catalog| {
-                catalog.system_of(branch).postgres_version == catalog.first.postgres_version
-            });
-            let used = report.filter(|_| is_comparable).map(|report| &report.extensions);
-            past.extensions.extend(used.into_iter().flatten().cloned());
+            past.extensions
+                .extend(report.iter().flat_map(|report| report.extensions.iter().cloned()));
             self.work.insert(work, past);
         }
     }

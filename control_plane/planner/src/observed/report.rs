@@ -54,8 +54,8 @@ pub struct Report {
     pub disks: Option<Vec<Member>>,
     /// The majors of Postgres that it has; absent if it runs no endpoints, or has not looked yet.
     pub majors: Option<BTreeSet<Major>>,
-    /// The extensions that its Postgres of the first project's major can load; absent if it runs no
-    /// endpoints.
+    /// The extensions that its Postgres can load; absent if it runs no endpoints. Those of other
+    /// majors than the first project's end in their [`major_suffix`].
     pub extensions: Option<Arc<BTreeSet<String>>>,
     /// Whether it has a pageserver process, even one that is stopping.
     pub runs_pageserver: bool,
@@ -74,6 +74,11 @@ pub struct Report {
     pub renewals: BTreeMap<BranchId, u64>,
     /// The endpoints that it runs, starts or stops, by the ids of their processes.
     pub endpoints: BTreeMap<String, EndpointReport>,
+}
+
+/// What tells an extension of a further major from the first project's of the same name.
+pub fn major_suffix(major: Major) -> String {
+    format!(" (for {major})")
 }
 
 /// The nodes of a quorum's members.

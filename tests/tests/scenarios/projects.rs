@@ -1,0 +1,202 @@
+//! Several projects in one cluster.
+
+use std::collections::BTreeSet;
+
+use harness::{Cluster, Hosts, eventually, in_own_network, query};
+use serde_json::Value;
+
+/// The major of the distribution's Postgres. On Debian 12 that is not the first project's.
+fn other_major() -> String {
+    let dir = std::env::var("VARVE_TEST_DISTRIBUTION_POSTGRES").expect(
+        "VARVE_TEST_DISTRIBUTION_POSTGRES names the distribution's Postgres: ./test sets it",
+    );
+    dir.rsplit('/').next().expect("a directory named after its major").to_owned()
+}
+
+fn names(list: &Value) -> Vec<&str> {
+    list.as_array().expect("a list").iter().filter_map(|one| one["name"].as_str()).collect()
+}
+
+/// Hazards H-V2 and H-V15.
+#[test]
+fn every_operation_stays_in_its_project() {
+    let cluster = Cluster::start(&[]);
+    let major = other_major();
+    cluster.varve(&["project", "create", "shop", "--postgres-version", &major, "--history", "3d"]);
+    cluster.varve(&["project", "create", "blog", "--data-checksums"]);
+    cluster.varve(&["project", "create", "news", "--data-checksums"]);
+    assert_eq!(cluster.json(&["project", "list"])[0]["state"], "unused");
+
+    let projects = ["default", "shop", "blog"];
+    let within =
+        |project, arguments: &[&str]| cluster.varve(&[arguments, &["--project", project]].concat());
+    let rows = |project: &str, branch: &str| {
+        cluster.sql(&format!("{project}:{branch}"), "SELECT string_agg(v, ' ') FROM t")
+    };
+    let mut moments = Vec::new();
+    for project in projects {
+        let main = format!("{project}:main");
+        cluster.sql(&main, &format!("CREATE TABLE t AS SELECT '{project}' AS v"));
+        moments.push(within(project, &["lsn"]));
+        within(project, &["branch", "create", "dev"]);
+        cluster.sql(&format!("{project}:dev"), "INSERT INTO t VALUES ('dev')");
+        cluster.sql(&main, "INSERT INTO t VALUES ('later')");
+    }
+
+    within("shop", &["branch", "reset", "dev"]);
+    within("shop", &["branch", "restore", "main", "--at", &moments[1], "--keep-as", "old"]);
+    within("shop", &["config", "set", "work_mem", "7MB"]);
+    within("blog", &["branch", "rename", "dev", "qa"]);
+    assert_eq!(cluster.sql_at("blog:main", &moments[2], "TABLE t"), "blog");
+    cluster.varve(&["down"]);
+    cluster.varve(&["up"]);
+
+    let expected = [
+        ("default", "main", "default later"),
+        ("default", "dev", "default dev"),
+        ("shop", "main", "shop"),
+        ("shop", "old", "shop later"),
+        ("shop", "dev", "shop later"),
+        ("blog", "main", "blog later"),
+        ("blog", "qa", "blog dev"),
+    ];
+    assert_eq!(
+        expected.map(|(project, branch, _)| (project, branch, rows(project, branch))),
+        expected.map(|(project, branch, rows)| (project, branch, rows.to_owned()))
+    );
+    assert_eq!(
+        cluster.varve(&["psql", "blog:qa", "--replica", "-XAtc", "SELECT count(*) FROM t"]),
+        "2"
+    );
+
+    within("shop", &["branch", "delete", "dev"]);
+    assert_eq!(names(&cluster.json(&["branch", "list"])), ["dev", "main"]);
+    assert_eq!(names(&cluster.json(&["branch", "list", "--project", "shop"])), ["main", "old"]);
+    assert_eq!(cluster.refused(&["branch", "rename", "shop:old", "blog:old"]).0, 1);
+
+    let settings = "SELECT current_setting('server_version_num')::int / 10000, \
+                    current_setting('work_mem'), current_setting('data_checksums')";
+    assert_eq!(cluster.sql("shop:main", settings), format!("{major}|7MB|off"));
+    assert!(cluster.sql("blog:main", settings).ends_with("|4MB|on"));
+    assert_eq!(
+        cluster.json(&["branch", "space", "shop:main"])[0]["history"]["seconds"],
+        3 * 86_400
+    );
+    within("shop", &["history", "5d"]);
+    assert_eq!(cluster.json(&["branch", "space", "shop:old"])[0]["history"]["seconds"], 5 * 86_400);
+
+    // The last two come from one run of initdb.
+    let identifier = |main| cluster.sql(main, "SELECT system_identifier FROM pg_control_system()");
+    assert_eq!(BTreeSet::from(["main", "blog:main", "news:main"].map(identifier)).len(), 3);
+    assert_eq!(cluster.problems(), "[]");
+}
+
+/// Hazard H-V18.
+#[test]
+fn a_deleted_project_is_closed_and_comes_back_until_it_is_purged() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop", "--max-branches", "2"]);
+    cluster.sql("shop:main", "CREATE TABLE t AS SELECT 1 AS v");
+    cluster.varve(&["branch", "create", "shop:dev"]);
+    assert!(cluster.refused(&["branch", "create", "shop:third"]).1.contains("--max-branches"));
+
+    cluster.varve(&["branch", "set", "shop:dev", "--protected"]);
+    for loss in [
+        &["project", "delete", "shop"][..],
+        &["branch", "delete", "shop:dev"],
+        &["branch", "reset", "shop:dev"],
+        &["branch", "restore", "shop:dev", "--at", "now"],
+        &["branch", "set", "shop:dev", "--expires", "1h"],
+    ] {
+        assert!(cluster.refused(loss).1.contains("is protected"), "{loss:?}");
+    }
+    cluster.varve(&["branch", "set", "shop:dev", "--protected=false"]);
+
+    cluster.varve(&["project", "delete", "shop"]);
+    assert_eq!(cluster.process("endpoint-shop%3Amain")["running"], false);
+    let (code, message) = cluster.refused(&["psql", "shop:main"]);
+    assert!(code == 3 && message.contains("project recover shop"), "{message}");
+    assert!(cluster.refused(&["project", "create", "shop"]).1.contains("--now"));
+
+    cluster.varve(&["project", "recover", "shop"]);
+    assert_eq!(cluster.sql("shop:dev", "TABLE t"), "1");
+
+    cluster.varve(&["project", "delete", "shop", "--now"]);
+    eventually("its name is free", || names(&cluster.json(&["project", "list"])) == ["default"]);
+    cluster.varve(&["project", "create", "shop"]);
+    assert_eq!(cluster.sql("shop:main", "SELECT to_regclass('t')"), "");
+
+    let (_, message) = cluster.refused(&["project", "create", "odd", "--locale", "xx_XX.UTF-8"]);
+    assert!(message.contains("xx_XX"), "{message}");
+    eventually("it leaves nothing", || names(&cluster.json(&["project", "list"])).len() == 2);
+}
+
+#[test]
+fn a_branch_with_new_passwords_never_has_those_of_its_parent() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE ROLE app LOGIN PASSWORD 'production'");
+    let passwords = |branch| {
+        let all = cluster.sql(branch, "SELECT rolpassword FROM pg_authid WHERE rolpassword <> ''");
+        BTreeSet::from_iter(all.lines().map(str::to_owned))
+    };
+    let of_main = passwords("main");
+    let check = |branch, count| {
+        let own = passwords(branch);
+        assert!(own.len() == count && own.is_disjoint(&of_main), "{branch}: {own:?}");
+        assert_eq!(query(&cluster.url(branch), "SELECT current_user"), "postgres");
+    };
+
+    let start = cluster.json(&["branch", "create", "ci", "--new-passwords"])["start_lsn"].clone();
+    cluster.varve(&["branch", "create", "unstarted", "--from", "ci"]);
+    check("unstarted", 1);
+    check("ci", 1);
+
+    cluster.sql("ci", "ALTER ROLE app PASSWORD 'test'");
+    cluster.varve(&["endpoint", "restart", "ci"]);
+    cluster.varve(&["branch", "create", "child", "--from", "ci"]);
+    check("ci", 2);
+    check("child", 2);
+
+    cluster.varve(&["branch", "restore", "child", "--at", start.as_str().expect("an LSN")]);
+    cluster.varve(&["branch", "reset", "ci"]);
+    check("child", 1);
+    check("ci", 1);
+    assert_eq!(passwords("main"), of_main);
+}
+
+#[test]
+fn a_project_outlives_its_host_and_its_log_follows_it() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_with_folder(3);
+        let away = [1, 2, 3].into_iter().find(|host| *host != hosts.host_of("pageserver"));
+        let away = away.expect("a host");
+        let asked = away % 3 + 1;
+        hosts.kill(away);
+        // Hazard H-V2: it may come back with an earlier version.
+        eventually("the node is missed", || {
+            let status = hosts.output(asked, &["status", "--json"]).stdout;
+            let status: Value = serde_json::from_slice(&status).unwrap_or_default();
+            status["nodes"][away - 1]["running"] == false
+        });
+        assert!(hosts.refused(asked, &["project", "create", "shop"]).contains("does not answer"));
+        hosts.boot(away);
+        hosts.await_ready();
+
+        hosts.varve(1, &["project", "create", "shop", "--postgres-version", &other_major()]);
+        let sql =
+            |hosts: &Hosts, host, sql| hosts.varve(host, &["psql", "shop:main", "-XAtqc", sql]);
+        sql(&hosts, 2, "CREATE TABLE t AS SELECT 7 AS v");
+
+        let home = hosts.host_of("endpoint-shop%3Amain");
+        let other = home % 3 + 1;
+        hosts.kill(home);
+        eventually("it serves again", || {
+            hosts.output(other, &["psql", "shop:main", "-XAtqc", "TABLE t"]).stdout == b"7\n"
+        });
+
+        sql(&hosts, other, "DO $$ BEGIN RAISE LOG 'on its new host'; END $$");
+        for host in hosts.running() {
+            assert!(hosts.varve(host, &["logs", "--project", "shop"]).contains("on its new host"));
+        }
+    });
+}
