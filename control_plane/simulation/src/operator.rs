@@ -347,7 +347,10 @@ impl World {
         }
 
         let fenced = self.fence(id, &branch)?;
-        let keep_as = self.random.random::<bool>().then(|| branch_name::full(branch.project(), &format!("old{}", self.now.as_millis())));
+        let keep_as = self
+            .random
+            .random::<bool>()
+            .then(|| branch_name::full(branch.project(), &format!("old{}", self.now.as_millis())));
         self.backup = None;
         self.change_catalog(id, |catalog| {
             catalog

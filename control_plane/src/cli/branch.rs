@@ -240,12 +240,13 @@ fn create(
         history_seconds: settings.history.and_then(|choice| choice.0),
         expires_seconds: settings.expires.as_ref().and_then(|expires| expires.seconds),
     };
-    let branch: BranchRecord =
-        session.wait(session.api.post(&path_in(project, "branches")?, &new))?;
+    let created: Created =
+        session.wait(session.api.post(&path_in(project, "branches?wait=true")?, &new))?;
     if options.json {
-        return print_json(&branch);
+        return print_json(&created);
     }
 
+    let Created { branch, new_password } = created;
     let mut text =
         format!("Branch '{}' branches off '{from}' at {}", branch.name, branch.start_lsn);
     if let At::Time(_) = at {

@@ -241,14 +241,18 @@ fn prepare_connection(
 fn log_in_as_owner(command: &mut Command, Login { user, password }: Login) {
     let password = std::env::var_os("PGPASSWORD").or(password.map(Into::into));
     let names_user = command.get_args().any(|argument| {
-        ["-U", "--user"].iter().any(|option| argument.as_encoded_bytes().starts_with(option.as_bytes()))
+        ["-U", "--user"]
+            .iter()
+            .any(|option| argument.as_encoded_bytes().starts_with(option.as_bytes()))
     });
 
     if let Some(password) = password {
         command.env("PGUSER", user).env("PGPASSWORD", password);
     } else if !names_user {
         let options = std::env::var("PGOPTIONS").unwrap_or_default();
-        command.env("PGUSER", compute_ctl::OWN_ROLE).env("PGOPTIONS", format!("{options} -c role={user}"));
+        command
+            .env("PGUSER", compute_ctl::OWN_ROLE)
+            .env("PGOPTIONS", format!("{options} -c role={user}"));
     }
 }
 

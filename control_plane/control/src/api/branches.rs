@@ -13,6 +13,15 @@ use crate::branches::retention_settings::Period;
 use crate::branches::{self, Created, Deleted, Expiry, NewBranch, Protection};
 use crate::endpoints::{self, Login};
 
+/// How a branch is made. Unknown parameters are ignored, for compatibility.
+#[derive(Deserialize, IntoParams)]
+pub struct CreateQuery {
+    /// Answer only when its storage exists. Otherwise that may follow a moment later, and the first
+    /// request that needs it waits for it.
+    #[serde(default)]
+    wait: bool,
+}
+
 /// How a branch is deleted.
 #[derive(Deserialize, IntoParams)]
 pub struct DeleteQuery {
@@ -46,9 +55,10 @@ pub async fn list_branches(
 #[utoipa::path(
     post,
     path = "/v1/branches",
+    params(CreateQuery),
     request_body = NewBranch,
     responses(
-        (status = 200, body = Branch),
+        (status = 200, body = Created),
         (status = 400, body = ErrorBody),
         (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody)
@@ -57,9 +67,11 @@ pub async fn list_branches(
 pub async fn create_branch(
     InProject(project): InProject,
     State(state): Shared,
+    Query(CreateQuery { wait }): Query<CreateQuery>,
     Json(new): Json<NewBranch>,
 ) -> Answer<Created> {
-    let created = to_the_end(async move { branches::create(&state, &project, &new).await }).await?;
+    let created =
+        to_the_end(async move { branches::create(&state, &project, &new, wait).await }).await?;
     Ok(Json(Created { branch: shown(created.branch), ..created }))
 }
 

@@ -37,11 +37,12 @@ pub async fn attempt_in_background(
 ) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let Some(branch) = catalog.branches.get(id) else { return Ok(()) };
-    // These two may take long, and concern nothing that users can still change.
-    let _changing = if matches!(step, Step::Delete | Step::Reduce) {
-        None
-    } else {
-        Some(state.locks.project(branch.project()).await)
+    let (_quorum, _changing) = match step {
+        // These two may take long, and concern nothing that users can still change.
+        Step::Delete | Step::Reduce => (None, None),
+        // The next branch need not wait for the storage of this one.
+        Step::Complete => (Some(state.locks.shared().await), None),
+        _ => (None, Some(state.locks.project(branch.project()).await)),
     };
     attempt(state, id, step).await
 }
@@ -117,6 +118,8 @@ pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, Ap
 /// Runs a step if it is still the branch's next one. A failure is listed as a problem of the
 /// cluster until the step succeeds.
 async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), ApiError> {
+    // A creation that came after the deletion would leave a timeline behind.
+    let _turn = state.process_lock(&format!("timeline {id}")).lock_owned().await;
     let catalog = state.catalog.get().await?;
     let Some(branch) =
         catalog.branches.get(id).filter(|branch| Step::of(&catalog, branch) == Some(step))

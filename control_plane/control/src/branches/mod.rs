@@ -31,6 +31,12 @@ use wire::http::{ApiError, ErrorCode};
 use crate::branches::history::Moment;
 use crate::branches::retention_settings::check_seconds;
 
+/// The shortest retention period of a parent whose child may get its storage later, in seconds.
+/// Retention advances only while the pageserver runs, and then the storage is made within seconds.
+const UNPINNED_RETENTION_MIN: u64 = 6 * 3600;
+/// While this many branches lack their storage, requests for further ones wait for theirs.
+const INCOMPLETE_MAX: usize = 64;
+
 /// What became of a deletion.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Deleted {
@@ -102,13 +108,17 @@ pub struct Expiry {
 
 /// Creates a branch.
 ///
-/// After a failure the branch is deleted again. If the control plane dies before the branch's
-/// storage exists, or if the object store is unreachable, the catalog may have an incomplete
+/// A branch from the present is one put, and the planner makes its storage, unless the caller
+/// `waits` for that.
+///
+/// Otherwise the branch is deleted again after a failure. If the control plane dies before the
+/// branch's storage exists, or if the object store is unreachable, the catalog may have an incomplete
 /// branch, now or once the store is back: [`branch_reconciler`] completes it.
 pub async fn create(
     state: &SharedState,
     project: &str,
     new: &NewBranch,
+    waits: bool,
 ) -> Result<Created, ApiError> {
     check_seconds(new.history_seconds)?;
     check_seconds(new.expires_seconds)?;
@@ -131,7 +141,8 @@ pub async fn create(
     let (new_password, password) = password.transpose().map_err(internal)?.unzip();
 
     let timeline_id = TimelineId(rand::random());
-    let _operation = state.node.begin_operation(timeline_id);
+    let waits = waits || moment.is_some() || !can_follow(state, &parent);
+    let _operation = waits.then(|| state.node.begin_operation(timeline_id));
     let add = |catalog: &mut Catalog| {
         check(catalog)?;
         if new.new_passwords {
@@ -155,7 +166,19 @@ pub async fn create(
         Ok(branch)
     };
     let branch = state.catalog.update(add).await?;
-    Ok(Created { branch: make_storage(state, branch).await?, new_password })
+    let branch = if waits { make_storage(state, branch).await? } else { branch };
+    expiry::note(state, &branch);
+    Ok(Created { branch, new_password })
+}
+
+/// Whether the storage of a child that leaves `parent` now can be made later. The branch point is not
+/// pinned until then, so it must stay within the parent's retention period (hazard H-D8).
+fn can_follow(state: &SharedState, parent: &Branch) -> bool {
+    let view = state.node.view();
+    let period = parent.known_retention().map(|known| known.length(view.roster.history_seconds));
+    let watched = view.catalog.iter().flat_map(|catalog| catalog.branches.watched());
+    let incomplete = watched.filter(|branch| branch.stage == Stage::Incomplete).count();
+    view.has_pageserver() && period >= Some(UNPINNED_RETENTION_MIN) && incomplete < INCOMPLETE_MAX
 }
 
 /// The branch `name`, once it has its storage. Needs the lock of its project.
@@ -188,8 +211,6 @@ async fn make_storage(state: &SharedState, branch: Branch) -> Result<Branch, Api
     branch_reconciler::advance(state, branch.timeline_id, Stage::Incomplete, Stage::Complete)
         .await
         .map_err(not_stored)?;
-    expiry::note(state, &branch);
-
     Ok(Branch { stage: Stage::Complete, ..branch })
 }
 

@@ -6,11 +6,11 @@ use catalog::roles::CONTROL_PLANE;
 use catalog::roster::{NodeEntry, NodeRole, NodeState};
 use planner::observed::history::History;
 use planner::observed::report::Report;
+use planner::observed::report::major_suffix;
 use planner::observed::view::View;
 use serde::{Deserialize, Serialize};
-use types::NodeId;
-use planner::observed::report::major_suffix;
 use types::Major;
+use types::NodeId;
 use wire::problems::ProblemCode;
 
 use crate::status::findings::Findings;
@@ -173,7 +173,8 @@ fn check_health(
     let lacking = report.extensions.iter().flat_map(|offered| disputed.difference(offered));
     // A node need not have every major.
     let has_major = |major: &Major| report.majors.iter().flatten().any(|own| own == major);
-    let absent = Vec::from_iter(Major::ALL.into_iter().filter(|major| !has_major(major)).map(major_suffix));
+    let absent =
+        Vec::from_iter(Major::ALL.into_iter().filter(|major| !has_major(major)).map(major_suffix));
     let lacking = lacking.filter(|name| !absent.iter().any(|suffix| name.ends_with(suffix)));
     let is_used = |name: &&String| {
         let mut endpoints = view.reports.values().flat_map(|report| report.endpoints.values());

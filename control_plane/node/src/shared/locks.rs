@@ -51,6 +51,11 @@ impl ChangeLocks {
         Some(ProjectLock { _project, _all: self.all.try_read().ok()? })
     }
 
+    /// Keeps out only changes of the whole cluster.
+    pub async fn shared(&self) -> RwLockReadGuard<'_, ()> {
+        self.all.read().await
+    }
+
     /// Waits for the locks of all projects, also of those that are yet to be made.
     pub async fn all(&self) -> RwLockWriteGuard<'_, ()> {
         self.all.write().await

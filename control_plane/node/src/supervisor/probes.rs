@@ -160,7 +160,10 @@ fn disks(state: &SharedState) -> Vec<DiskSpace> {
 }
 
 /// The majors with which this host could start an endpoint, if it runs endpoints.
-fn find_majors(state: &SharedState, known: &mut postgres::Majors) -> Option<BTreeMap<Major, PathBuf>> {
+fn find_majors(
+    state: &SharedState,
+    known: &mut postgres::Majors,
+) -> Option<BTreeMap<Major, PathBuf>> {
     let settings = settings::read(&state.cluster.dir).ok()?;
     let user = state.cluster.postgres_ids().ok()?;
     state.node.entry.is(NodeRole::Compute).then(|| known.find(&settings.postgres_dir, user))

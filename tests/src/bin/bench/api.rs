@@ -33,6 +33,11 @@ impl Api {
             .await
     }
 
+    pub async fn create_project(&self, name: &str) -> Duration {
+        time(self.request(Method::POST, "/v1/projects").json(&serde_json::json!({ "name": name })))
+            .await
+    }
+
     pub async fn delete_branch(&self, name: &str) -> Duration {
         time(self.request(Method::DELETE, &format!("/v1/branches/{name}"))).await
     }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
 use harness::{Cluster, disk_bytes};
 
 use crate::api::Api;
@@ -148,6 +149,50 @@ pub async fn create_tables(url: &str, numbers: std::ops::Range<usize>) {
                 .collect();
             client.batch_execute(&statements.join(";")).await.expect("tables");
         }
+    }
+}
+
+/// Projects at each of the rising `counts`. Only a few of them are ever used.
+pub async fn projects(counts: &[usize]) {
+    let cluster = Cluster::start(&[]);
+    let mut figures = Figures::default();
+    let memory = || usage(pid(&cluster, "control-plane")).0;
+    let without_projects = memory();
+
+    for &count in counts {
+        println!("\n{count} projects");
+        let before = std::mem::replace(&mut figures.count, count);
+        let api = &Api::of(&cluster);
+        let create = async |number| api.create_project(&format!("p{number}")).await;
+        let last = count.saturating_sub(LAST_BRANCHES).max(before)..count;
+
+        let start = Instant::now();
+        let others = futures::stream::iter(before..last.start);
+        others.for_each_concurrent(16, async |number| _ = create(number).await).await;
+        if last.start > before {
+            let each = start.elapsed() / (last.start - before) as u32;
+            figures.time("create a project, of 16 clients at once", each);
+        }
+        let times = futures::stream::iter(last.clone()).then(create).collect().await;
+        figures.time("create a project", median(times));
+
+        let used = |number| format!("p{}:main", last.start + number);
+        let first_query = async |number| _ = cluster.sql(&used(number), "SELECT 1");
+        figures.time("its first query", median_of(first_query).await);
+        (0..REPEATS).for_each(|number| _ = cluster.varve(&["endpoint", "stop", &used(number)]));
+
+        let mut times = Vec::new();
+        for number in 0..REPEATS * REPEATS {
+            times.push(api.create_branch(&format!("b{count}-{number}")).await);
+        }
+        figures.time("create a branch", median(times));
+
+        figures.command(&cluster, &["down"]);
+        figures.command(&cluster, &["up"]);
+        figures.command(&cluster, &["status"]);
+        figures.command(&cluster, &["project", "list"]);
+        let each = memory().saturating_sub(without_projects) as f64 / count as f64;
+        figures.print("control plane: memory for each project", each / 1024.0, "KiB");
     }
 }
 

@@ -98,6 +98,8 @@ enum Part {
     Relations,
     /// How costs grow up to 10,000 branches.
     Branches,
+    /// How costs grow up to 10,000 projects.
+    Projects,
     /// How costs grow in a test suite that restores its database before each test.
     Restores,
 }
@@ -185,6 +187,9 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         })),
         Part::Branches => bench
             .block_on(growth::branches(if is_tiny { &[5] } else { &[100, 1000, 10_000] }, size)),
+        Part::Projects => {
+            bench.block_on(growth::projects(if is_tiny { &[5] } else { &[100, 1000, 10_000] }))
+        }
         Part::Restores => {
             let earlier = [50, 500].into_iter().filter(|count| *count < size.restores);
             bench.block_on(growth::restores(&earlier.chain([size.restores]).collect::<Vec<_>>()));
