@@ -280,7 +280,9 @@ fn set_new_password(
     );
     let endpoints: Vec<Endpoint> = session.wait(session.api.get("/v1/endpoints", &[]))?;
 
-    for Branch { name, .. } in branches(session)? {
+    // A branch with passwords of its own must not get that of `main`.
+    let sharing = branches(session)?.into_iter().filter(|branch| !branch.has_own_passwords);
+    for Branch { name, .. } in sharing {
         match psql::run_sql(session, &name, &sql) {
             Err(error) if name != MAIN => {
                 warn(format_args!("'{name}' keeps the old password: {error:#}"))

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use harness::{Cluster, Hosts, eventually, in_own_network, query};
-use serde_json::Value;
+use reqwest::Method;
+use serde_json::{Value, json};
 
 /// The major of the distribution's Postgres. On Debian 12 that is not the first project's.
 fn other_major() -> String {
@@ -17,7 +18,7 @@ fn names(list: &Value) -> Vec<&str> {
     list.as_array().expect("a list").iter().filter_map(|one| one["name"].as_str()).collect()
 }
 
-/// Hazards H-V2 and H-V15.
+/// Hazards H-V2, H-V6 and H-V15.
 #[test]
 fn every_operation_stays_in_its_project() {
     let cluster = Cluster::start(&[]);
@@ -84,6 +85,10 @@ fn every_operation_stays_in_its_project() {
     );
     within("shop", &["history", "5d"]);
     assert_eq!(cluster.json(&["branch", "space", "shop:old"])[0]["history"]["seconds"], 5 * 86_400);
+
+    let as_owner = ["psql", "blog:main", "-Xwc", "SELECT"];
+    let guess = cluster.command(&as_owner).env("PGPASSWORD", "wrong").output().expect("varve runs");
+    assert!(String::from_utf8_lossy(&guess.stderr).contains("password authentication failed"));
 
     // The last two come from one run of initdb.
     let identifier = |main| cluster.sql(main, "SELECT system_identifier FROM pg_control_system()");
@@ -199,4 +204,40 @@ fn a_project_outlives_its_host_and_its_log_follows_it() {
             assert!(hosts.varve(host, &["logs", "--project", "shop"]).contains("on its new host"));
         }
     });
+}
+
+/// The API answers before the storage exists, so each kind of request may be the first to need it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_branch_can_be_used_as_soon_as_it_is_in_the_catalog() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS v");
+    let api = cluster.json(&["status"])["api"].as_str().expect("an address").to_owned();
+    let (http, token) = (reqwest::Client::new(), cluster.varve(&["token"]));
+    let call = async |method, path: &str, body: Value| {
+        let request = http.request(method, format!("{api}/v1/{path}")).bearer_auth(&token);
+        let answer = request.json(&body).send().await.expect("an answer");
+        assert!(answer.status().is_success(), "{path}: {:?}", answer.text().await);
+        answer.json::<Value>().await.expect("JSON")
+    };
+
+    let mut stages = BTreeSet::new();
+    for (name, method, path, body) in [
+        ("a", Method::POST, "endpoints/a/start", json!({})),
+        ("b", Method::GET, "branches/b/history", json!({})),
+        ("c", Method::GET, "branches/c/lsn", json!({})),
+        ("d", Method::POST, "branches", json!({ "name": "child", "from": "d" })),
+        ("e", Method::POST, "branches/e/reset", json!({})),
+        ("f", Method::DELETE, "branches/f", json!({})),
+    ] {
+        stages.insert(
+            call(Method::POST, "branches", json!({ "name": name })).await["stage"].to_string(),
+        );
+        call(method, path, body).await;
+    }
+    assert!(stages.contains("\"incomplete\""), "{stages:?}");
+
+    assert_eq!(["a", "child", "e"].map(|branch| cluster.sql(branch, "TABLE t")), ["1"; 3]);
+    let page = call(Method::GET, "branches?after=b&limit=3", json!({})).await;
+    assert_eq!(names(&page), ["c", "child", "d"]);
+    eventually("nothing is left to do", || cluster.problems() == "[]");
 }

@@ -86,6 +86,27 @@ fn a_takeover_leaves_no_password_in_the_store() {
     assert_eq!(search.status.code(), Some(1), "{}", String::from_utf8_lossy(&search.stdout));
 }
 
+/// `tests/released/make-projects` has made these projects.
+#[test]
+fn stored_projects_keep_all_that_was_set() {
+    let (cluster, facts) = open_with_facts("projects-1");
+    // Its 7 days are over, but a cluster that has just started grants some minutes more.
+    cluster.varve(&["project", "recover", "deleted"]);
+
+    let shop = &cluster.json(&["project", "list", "--prefix", "shop"])[0];
+    assert_eq!(
+        [&shop["history_seconds"], &shop["limits"], &shop["extensions"]],
+        [&json!(30 * 86_400), &json!({ "branches": 5 }), &json!(["bloom"])]
+    );
+    assert!(cluster.refused(&["project", "delete", "shop"]).1.contains("is protected"));
+    assert_eq!(cluster.sql("unused:main", "SHOW data_checksums"), "on");
+
+    let sql = "SELECT v, current_user, current_setting('work_mem') FROM t";
+    let mut psql = cluster.command(&["psql", "shop:ci", "-XAtc", sql]);
+    let output = psql.env("PGPASSWORD", &facts["password"]).output().expect("varve runs");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "1|app|9MB\n");
+}
+
 /// What is stored only after rare events. `tests/released/make-extras` says how each came about.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_rare_events_have_stored_is_understood() {
