@@ -114,6 +114,7 @@ fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
         report("installed", Outcome::Ok(describe_installed(cluster)));
         report("FUSE", check_fuse(cluster));
         report("isolation", check_isolation(cluster));
+        report("projects", check_projects(cluster));
     }
 
     report("disk", check_disk(&cluster.dir));
@@ -248,6 +249,41 @@ fn check_isolation(cluster: &Cluster) -> Outcome {
              namespaces for users are forbidden here ({reason})"
         )),
     }
+}
+
+/// What this host does to keep further projects apart.
+fn check_projects(cluster: &Cluster) -> Outcome {
+    let abilities = local_dirs::of_endpoints(cluster).and_then(|dir| {
+        let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(&dir);
+        let settings = &cluster.settings;
+        compute_ctl::host_abilities(dir, &settings.postgres_dir, &settings.postgres_user)
+    });
+    let host = match abilities {
+        Ok(host) => host,
+        Err(error) => return Outcome::Note(format!("not checked: {error:#}")),
+    };
+
+    let cgroups = match &host.cgroup_version {
+        Ok(version) => format!("limits on memory and CPU (cgroups {version})"),
+        Err(_) => "limits on memory and CPU".into(),
+    };
+    let all = [
+        ("its own user", host.own_uids),
+        ("its own /tmp", host.private_tmp),
+        ("a view of only its own processes", host.private_processes),
+        ("a ban on listening at other ports", host.landlock_ports),
+        ("its list of extensions", host.listed_extensions),
+        (&cgroups, host.cgroup_version.map(drop)),
+    ];
+    let given = Vec::from_iter(all.iter().filter(|(_, has)| has.is_ok()).map(|(what, _)| *what));
+    let lacking =
+        all.iter().filter_map(|(what, has)| Some(format!("{what} ({})", has.as_ref().err()?)));
+    let lacking = Vec::from_iter(lacking);
+
+    if lacking.is_empty() {
+        return Outcome::Ok(format!("each further project gets {}", given.join(", ")));
+    }
+    Outcome::Note(format!("this host cannot give a further project {}", lacking.join("; ")))
 }
 
 fn check_fuse(cluster: &Cluster) -> Outcome {

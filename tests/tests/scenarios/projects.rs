@@ -241,3 +241,30 @@ async fn a_branch_can_be_used_as_soon_as_it_is_in_the_catalog() {
     assert_eq!(names(&page), ["c", "child", "d"]);
     eventually("nothing is left to do", || cluster.problems() == "[]");
 }
+
+/// Hazards H-V1 and H-V10. `compute_ctl` tests each limit by itself.
+#[test]
+fn a_project_neither_reads_nor_starves_its_neighbour() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop", "--extensions", "bloom"]);
+    cluster.varve(&["project", "create", "hog", "--superuser", "--max-local-disk", "128MB"]);
+    cluster.varve(&["project", "set", "hog", "--max-connections", "7"]);
+    cluster.sql("shop:main", "CREATE EXTENSION bloom; CREATE TABLE t AS SELECT 'secret' AS v");
+    let refusal = |branch, sql: &str| cluster.refused(&["psql", branch, "-XAtqc", sql]).1;
+    for sql in ["CREATE EXTENSION dblink", "COPY t TO PROGRAM 'true'"] {
+        assert!(refusal("shop:main", sql).contains("ERROR"), "{sql}");
+    }
+
+    let file = "SELECT current_setting('data_directory') || '/' || pg_relation_filepath('t')";
+    let file = cluster.varve(&["psql", "shop:main", "-U", "varve_compute", "-XAtc", file]);
+    let key = cluster.dir.join("auth.key").display().to_string();
+    for path in [file, key] {
+        let message = refusal("hog:main", &format!("SELECT pg_read_binary_file('{path}')"));
+        assert!(message.contains("could not open file"), "{message}");
+    }
+
+    let sort = "SET temp_file_limit = -1; SELECT count(*) FROM generate_series(1, 2000000000)";
+    assert!(refusal("hog:main", sort).contains("File too large"));
+    assert_eq!(cluster.sql("hog:main", "SHOW max_connections"), "12");
+    cluster.sql("shop:main", "INSERT INTO t VALUES ('more')");
+}

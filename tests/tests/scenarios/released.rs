@@ -90,7 +90,7 @@ fn a_takeover_leaves_no_password_in_the_store() {
 #[test]
 fn stored_projects_keep_all_that_was_set() {
     let (cluster, facts) = open_with_facts("projects-1");
-    // Its 7 days are over, but a cluster that has just started grants some minutes more.
+    // Its 7 days may be over, but a cluster that has just started grants some minutes more.
     cluster.varve(&["project", "recover", "deleted"]);
 
     let shop = &cluster.json(&["project", "list", "--prefix", "shop"])[0];

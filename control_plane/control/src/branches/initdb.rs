@@ -4,7 +4,8 @@
 //! has no password, and each project gets its own identity and its owner (hazard H-V15).
 //!
 //! # Crash story
-//! A copy gets its name only when it is whole and on disk. The next run clears the scratch directory.
+//! A copy ends in its checksum, and one that is unfinished or damaged is made again. The next run
+//! clears the scratch directory.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -26,6 +27,8 @@ use types::Major;
 
 /// Where the first page of a WAL segment has the system identifier (`XLogLongPageHeaderData`).
 const SYSTEM_ID_IN_SEGMENT: u64 = 24;
+/// The directories of `template1` and `template0`, in every major.
+const TEMPLATE_DATABASES: [&str; 2] = ["base/1", "base/4"];
 
 /// A directory in which Postgres's programs make a data directory. A node has one, so its users take
 /// turns.
@@ -48,7 +51,7 @@ pub fn for_cluster(cluster: &Cluster, roster: &Roster) -> anyhow::Result<Vec<u8>
     options.extend(checksum_option(major, roster.data_checksums));
     options.extend(["--username=postgres".into(), format!("--pwfile={}", password_file.display())]);
     scratch.initdb(&options)?;
-    scratch.pack()
+    scratch.pack(Vec::new())
 }
 
 /// The data directory of a further project, whose owner has a password with this `verifier`.
@@ -60,20 +63,23 @@ pub fn for_project(
 ) -> anyhow::Result<Vec<u8>> {
     let scratch = Scratch::new(cluster, postgres_dir)?;
     let copy = copy_path(cluster, postgres_dir, project)?;
-    // A copy that is missing or damaged is made again.
-    if File::open(&copy).map_err(Into::into).and_then(|tar| scratch.unpack(tar)).is_err() {
-        let _ = fs::remove_dir_all(scratch.data());
-        scratch.initdb(&project_options(postgres_dir, project))?;
-        if let Err(error) = keep_copy(&copy, &scratch.pack()?) {
-            tracing::warn!("the next project runs initdb again: {error:#}");
+    let tar = match read_copy(&copy) {
+        Some(tar) => tar,
+        None => {
+            scratch.initdb(&project_options(postgres_dir, project))?;
+            let tar = scratch.pack(Vec::new())?;
+            fs::remove_dir_all(scratch.data())?;
+            if let Err(error) = keep_copy(&copy, &tar) {
+                tracing::warn!("the next project runs initdb again: {error:#}");
+            }
+            tar
         }
-    }
+    };
 
-    let major = project.system.postgres_version;
-    let made = set_identity(&scratch.data(), project.system.system_id)
-        .and_then(|()| scratch.run_sql(&owner_sql(&project.origin, major, verifier)));
-    made.inspect_err(|_| drop(fs::remove_file(&copy)))?;
-    scratch.pack()
+    let untouched = scratch.unpack(&tar)?;
+    set_identity(&scratch.data(), project.system.system_id)?;
+    scratch.run_sql(&owner_sql(&project.origin, project.system.postgres_version, verifier))?;
+    scratch.pack(untouched)
 }
 
 fn checksum_option(major: Major, has_checksums: bool) -> Option<String> {
@@ -106,7 +112,7 @@ fn copy_path(cluster: &Cluster, postgres_dir: &Path, project: &Project) -> anyho
     Ok(cluster.dir.join(local_dirs::TEMPLATES).join(name))
 }
 
-/// Stores a copy in the place of those that other releases have made.
+/// Stores a copy with its checksum, in the place of those that other releases have made.
 fn keep_copy(path: &Path, tar: &[u8]) -> anyhow::Result<()> {
     let dir = path.parent().context("a copy has a folder")?;
     make_private_dir(dir, None)?;
@@ -116,10 +122,20 @@ fn keep_copy(path: &Path, tar: &[u8]) -> anyhow::Result<()> {
         }
     }
 
-    let unfinished = path.with_extension("new");
-    let mut file = File::create(&unfinished)?;
-    file.write_all(tar).and_then(|()| file.sync_all())?;
-    Ok(fs::rename(unfinished, path)?)
+    let mut file = File::create(path)?;
+    file.write_all(tar)?;
+    Ok(file.write_all(&crc32c::crc32c(tar).to_le_bytes())?)
+}
+
+/// A copy without its checksum, unless it is missing or damaged.
+fn read_copy(path: &Path) -> Option<Vec<u8>> {
+    let mut bytes = fs::read(path).ok()?;
+    let (tar, checksum) = bytes.split_last_chunk()?;
+    if crc32c::crc32c(tar) != u32::from_le_bytes(*checksum) {
+        return None;
+    }
+    bytes.truncate(tar.len());
+    Some(bytes)
 }
 
 /// Gives a data directory another system identifier, and a new nonce for unknown users.
@@ -222,27 +238,38 @@ impl<'a> Scratch<'a> {
         bail!("{}{advice}", reason.trim())
     }
 
-    fn pack(&self) -> anyhow::Result<Vec<u8>> {
-        let mut tar = tar::Builder::new(Vec::new());
+    /// Adds the data directory to the tar entries in `begun`.
+    fn pack(&self, begun: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+        let mut tar = tar::Builder::new(begun);
         tar.mode(tar::HeaderMode::Deterministic);
         tar.append_dir_all(".", self.data())?;
         Ok(tar.into_inner()?)
     }
 
-    fn unpack(&self, tar: File) -> anyhow::Result<()> {
+    /// Unpacks all that making the owner needs. Returns the tar entries of the rest, which is most
+    /// of the files.
+    fn unpack(&self, tar: &[u8]) -> anyhow::Result<Vec<u8>> {
         make_private_dir(&self.data(), self.ids)?;
-        let mut archive = tar::Archive::new(std::io::BufReader::with_capacity(1 << 20, tar));
-        for entry in archive.entries()? {
-            let mut entry = entry?;
-            let path = self.data().join(entry.path()?);
+        let mut untouched = Vec::with_capacity(tar.len());
+        for entry in tar::Archive::new(tar).entries()? {
+            let entry = entry?;
+            let (name, start) = (entry.path()?, entry.raw_file_position() as usize);
+            let end = start + entry.size() as usize;
+            let whole = tar.get(entry.raw_header_position() as usize..end.next_multiple_of(512));
+            let whole = whole.context("the copy of initdb's result ends too early")?;
+
+            let path = self.data().join(&name);
             if entry.header().entry_type().is_dir() {
                 fs::create_dir_all(&path)?;
+            } else if TEMPLATE_DATABASES.iter().any(|dir| name.starts_with(dir)) {
+                untouched.extend_from_slice(whole);
+                continue;
             } else {
-                std::io::copy(&mut entry, &mut File::create(&path)?)?;
+                fs::write(&path, &tar[start..end])?;
             }
             self.hand_over(&path)?;
         }
-        Ok(())
+        Ok(untouched)
     }
 }
 
@@ -250,5 +277,24 @@ impl Drop for Scratch<'_> {
     fn drop(&mut self) {
         // If the directory stays, its next user clears it.
         let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_newest_copy_stays_and_a_damaged_one_is_not_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new, other] =
+            ["17-C.UTF-8.a", "17-C.UTF-8.b", "18-C.UTF-8.a"].map(|name| dir.path().join(name));
+        for path in [&old, &other, &new] {
+            keep_copy(path, b"content").unwrap();
+        }
+        assert_eq!([&old, &new, &other].map(|path| read_copy(path).is_some()), [false, true, true]);
+
+        File::options().write(true).open(&new).unwrap().write_all(b"x").unwrap();
+        assert_eq!(read_copy(&new), None);
     }
 }
