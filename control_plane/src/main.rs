@@ -1,7 +1,7 @@
 //! The `varve` binary: the command line, and every role of a cluster.
 //!
-//! Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no such project, branch or page; 4 the cluster, or a part
-//! that was needed, is not running.
+//! Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no such project, branch or page; 4 the cluster,
+//! or a part that was needed, is not running.
 //!
 //! The control plane itself is in the crates beside this one: `catalog` says what should be,
 //! `planner` decides, `node` runs one host, and `control` acts on the whole cluster.
@@ -54,7 +54,8 @@ enum Command {
     /// The exit code is 1 if something stays damaged. The scrub goes on if this command is
     /// interrupted.
     Scrub(cli::scrub::Scrub),
-    /// Make, list, change, delete and recover projects: database systems with branches of their own.
+    /// Make, list, change, delete and recover projects: database systems with branches of their
+    /// own.
     #[command(subcommand)]
     Project(cli::project::Project),
     /// Make, list, restore and delete branches.
@@ -70,8 +71,9 @@ enum Command {
     ConnectionString(cli::endpoint::ConnectionString),
     /// Open psql on a branch, or on its past.
     ///
-    /// It needs no password, except for a further project's owner who has changed the generated one:
-    /// give that in PGPASSWORD. There, -U varve_compute logs in as a superuser. Everything after -- goes to psql as it is.
+    /// It needs no password, except for a further project's owner who has changed the generated
+    /// one: give that in PGPASSWORD. There, -U varve_compute logs in as a superuser. Everything
+    /// after -- goes to psql as it is.
     Psql(cli::psql::Psql),
     /// Print the log of a branch's Postgres, wherever it runs.
     Logs(cli::logs::Logs),

@@ -208,8 +208,8 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore, value_type = Object)]
     pub password: Option<Password>,
-    /// Its data may have other passwords than `password`. Until a start has confirmed it, each start
-    /// gives the owner that one, and takes theirs from all other roles.
+    /// Its data may have other passwords than `password`. Until a start has confirmed it, each
+    /// start gives the owner that one, and takes theirs from all other roles.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub resets_passwords: bool,
@@ -306,8 +306,8 @@ impl Branch {
         if self.protected { Err(CatalogError::Protected(self.name.clone())) } else { Ok(()) }
     }
 
-    /// Whether a timeline that is made from this branch, as it is now or as it was in the past, must
-    /// replace its passwords in order to have `password`.
+    /// Whether a timeline that is made from this branch, as it is now or as it was in the past,
+    /// must replace its passwords in order to have `password`.
     pub fn needs_password_reset(&self, password: Option<&Password>, is_past: bool) -> bool {
         self.password.as_ref() != password
             || self.resets_passwords

@@ -14,8 +14,8 @@ pub const MAIN: &str = "main";
 /// Stands between project and branch in a full name. No name that a user can choose contains it.
 const SEPARATOR: char = ':';
 
-/// Longest [encoded](encode) full name. With its prefixes and suffixes, such a name still fits into a
-/// file name and into a relay's service name.
+/// Longest [encoded](encode) full name. With its prefixes and suffixes, such a name still fits into
+/// a file name and into a relay's service name.
 const ENCODED_LEN_MAX: usize = 200;
 /// Longest [plain](is_plain) name.
 const PLAIN_LEN_MAX: usize = 63;
@@ -26,8 +26,8 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 pub const RULE: &str = "use letters, digits and the signs -_./+@#=, as in feature/x-123, and \
                         begin with a letter or digit. A name may take 200 characters in a URL";
 
-/// The full name of what a user of `project` calls `name`, with or without that project as a prefix.
-/// Whatever `name` is, the result belongs to `project`.
+/// The full name of what a user of `project` calls `name`, with or without that project as a
+/// prefix. Whatever `name` is, the result belongs to `project`.
 pub fn full(project: &str, name: &str) -> String {
     let own = name.strip_prefix(project).and_then(|rest| rest.strip_prefix(SEPARATOR));
     let name = own.unwrap_or(name);

@@ -31,7 +31,8 @@ pub struct BranchTree {
     changed: BTreeSet<TimelineId>,
 }
 
-/// A full name with its project, even if that is the first. A project's branches then sort together.
+/// A full name with its project, even if that is the first. A project's branches then sort
+/// together.
 fn name_key(name: &str) -> String {
     format!("{}:{}", branch_name::project(name), branch_name::short(name))
 }

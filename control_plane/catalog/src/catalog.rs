@@ -1,5 +1,5 @@
-//! What the cluster consists of, as a value: projects, branches, their endpoints, the quorum's members. No
-//! IO: `catalog_store` keeps it in the object store.
+//! What the cluster consists of, as a value: projects, branches, their endpoints, the quorum's
+//! members. No IO: `catalog_store` keeps it in the object store.
 
 use consensus::{Configuration, ConfigurationError, Member};
 use jiff::Timestamp;

@@ -9,7 +9,10 @@ use crate::{branch_name, project};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CatalogError {
     /// No branch has that name.
-    #[error("there is no branch '{0}': 'varve branch list{option}' shows all", option = project_option(.0))]
+    #[error(
+        "there is no branch '{0}': 'varve branch list{option}' shows all",
+        option = project_option(.0)
+    )]
     NoBranch(String),
     /// The name is taken.
     #[error("there is a branch '{0}' already")]

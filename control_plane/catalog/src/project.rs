@@ -1,4 +1,5 @@
-//! What the catalog knows of a project: a database system of its own, with a tree of branches. No IO.
+//! What the catalog knows of a project: a database system of its own, with a tree of branches. No
+//! IO.
 //!
 //! The first project, `default`, is older than the others. The catalog has its [`DatabaseSystem`]
 //! where released versions read it, and no [`Project`] for it.

@@ -1,9 +1,9 @@
-//! The changes of the catalog that make, delete and recover projects, and what a branch has from its
-//! project. No IO.
+//! The changes of the catalog that make, delete and recover projects, and what a branch has from
+//! its project. No IO.
 //!
 //! ```text
-//!   made ── first use ──► has storage ── delete ──► deleted ── `main` expires ──► purged ──► forgotten
-//!                                 ▲─────── recover ────┘
+//! made ─ first use ─► active ── delete ──► deleted ─ `main` expires ─► purged ──► forgotten
+//!                       ▲────── recover ──────┘
 //! ```
 //! Each arrow is one change of the catalog. A purged project's branches are deleted as all branches
 //! are, and the project is forgotten with the last of them.
@@ -158,8 +158,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Closes a project. The planner stops its endpoints, and its data stays until `purge_at` (hazard
-    /// H-V18).
+    /// Closes a project. The planner stops its endpoints, and its data stays until `purge_at`
+    /// (hazard H-V18).
     pub fn delete_project(
         &mut self,
         name: &str,

@@ -1,5 +1,5 @@
-//! What is done for the whole cluster: operations on projects, branches, endpoints and the quorum, the
-//! status, and the management API.
+//! What is done for the whole cluster: operations on projects, branches, endpoints and the quorum,
+//! the status, and the management API.
 //!
 //! [`agent`] runs all of it on one node. Commands come in through [`api`]. What happens by itself
 //! is decided by [`planner::plan`], and carried out by [`executor`] on the node that is in control.

@@ -1,7 +1,7 @@
 //! Making, changing, deleting and recovering projects.
 //!
-//! Each is one change of the catalog. The planner does what follows from it: it stops the endpoints of
-//! a deleted project, and deletes its data when its time is over.
+//! Each is one change of the catalog. The planner does what follows from it: it stops the endpoints
+//! of a deleted project, and deletes its data when its time is over.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -22,6 +22,8 @@ mod node;
 mod operator;
 
 mod run;
+#[cfg(test)]
+mod scale;
 
 pub use rules::{Flaw, Invariant, Violation};
 pub use run::{Run, simulate};

@@ -217,7 +217,8 @@ impl World {
     fn delete_project(&mut self, id: NodeId, name: &str) -> Option<()> {
         let clock = self.clocks(id).clock;
         let time_left = Duration::from_secs(self.random.random_range(20..100));
-        // As for the expiry of a branch. An earlier deletion, which was taken back, had its own time.
+        // As for the expiry of a branch. An earlier deletion, which was taken back, had its own
+        // time.
         let main = self.node(id)?.view.catalog.as_ref()?.main_of(name)?.branch_id;
         let is_first_time = self.ledger.deleted_projects.insert(main);
         self.ledger.expiries.remove(&main);

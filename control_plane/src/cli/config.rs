@@ -22,8 +22,8 @@ pub enum Config {
         #[command(flatten)]
         scope: Scope,
     },
-    /// Remove a setting. A branch then has its project's value, and a project that of the host's files
-    /// or Postgres's default.
+    /// Remove a setting. A branch then has its project's value, and a project that of the host's
+    /// files or Postgres's default.
     Unset {
         /// Its name.
         name: String,

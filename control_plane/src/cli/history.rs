@@ -8,7 +8,8 @@ use crate::cli::{Options, Session, confirm, duration, path_in, print, print_json
 /// Options of `varve history`.
 #[derive(Args)]
 pub struct History {
-    /// The new retention period: 12h, 30d. In the first project, setting it restarts the pageserver.
+    /// The new retention period: 12h, 30d. In the first project, setting it restarts the
+    /// pageserver.
     #[arg(value_name = "DURATION", value_parser = duration::seconds)]
     seconds: Option<u64>,
 }

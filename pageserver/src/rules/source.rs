@@ -45,8 +45,8 @@ impl Failures {
     }
 }
 
-/// The index of the best offer for a stream that begins at `from`; among equals the first. The first
-/// reader in line waits for the WAL up to `awaited`.
+/// The index of the best offer for a stream that begins at `from`; among equals the first. The
+/// first reader in line waits for the WAL up to `awaited`.
 pub fn choose(offers: &[Offer], from: Lsn, awaited: Lsn) -> Option<usize> {
     let newest = offers.iter().map(|offer| offer.commit_lsn).max().filter(|lsn| *lsn >= from)?;
     let rank = |(index, offer): &(usize, &Offer)| {

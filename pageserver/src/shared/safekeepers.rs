@@ -22,8 +22,8 @@ use wire::sockets::{Sockets, request};
 /// Questions and answers are a few bytes: a safekeeper that has not answered by then counts as
 /// down.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// A safekeeper that has not answered in time gets only this long for further questions, so that one
-/// which hangs does not delay them all.
+/// A safekeeper that has not answered in time gets only this long for further questions, so that
+/// one which hangs does not delay them all.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(250);
 /// After this time it gets the whole timeout again.
 const SILENT_FOR: Duration = Duration::from_secs(30);

@@ -152,7 +152,8 @@ pub struct Timeline {
     /// Notified when a reader waits for WAL that does not come: the receiver then looks for a
     /// safekeeper that has more.
     pub wal_wanted: Notify,
-    /// The readers that wait for WAL. While there are any, the receiver asks its safekeeper to hurry.
+    /// The readers that wait for WAL. While there are any, the receiver asks its safekeeper to
+    /// hurry.
     pub waiters: waiters::Waiters,
     /// Sets of replication slots are stored in the order of their arrival. Otherwise one that its
     /// compute has given up could still replace the next.

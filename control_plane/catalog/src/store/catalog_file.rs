@@ -1,8 +1,9 @@
 //! One version of the catalog as an object in the bucket: JSON that later versions of Varve may add
 //! to.
 //!
-//! A *snapshot* has all projects and branches. An *edit* has those that changed since the previous version, and
-//! names that version's checksum, so a lost or substituted edit is detected (hazard H-S12).
+//! A *snapshot* has all projects and branches. An *edit* has those that changed since the previous
+//! version, and names that version's checksum, so a lost or substituted edit is detected (hazard
+//! H-S12).
 //!
 //! ```text
 //! {"checksum":"1a2b3c4d",   CRC-32C of everything after this comma, in hexadecimal

@@ -417,7 +417,8 @@ impl CatalogStore {
             match result {
                 Ok(_) => *batch.after.lock() = next,
                 Err(_) if Arc::strong_count(&batch) == 1 => return result,
-                // The refusal may be due to another change of the batch, and holds only if that does.
+                // The refusal may be due to another change of the batch, and holds only if that
+                // does.
                 Err(_) => {}
             }
             drop(writer);

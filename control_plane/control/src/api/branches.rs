@@ -199,7 +199,8 @@ pub async fn renew_branch(
         .map(Json)
 }
 
-/// Protects a branch against the loss of its data, or lifts that. A protected branch does not expire.
+/// Protects a branch against the loss of its data, or lifts that. A protected branch does not
+/// expire.
 #[utoipa::path(
     put,
     path = "/v1/branches/{name}/protection",

@@ -94,8 +94,8 @@ pub async fn cluster_history(
     Ok(Json(retention_settings::of_project(&state, &*state.catalog.get().await?, &project)))
 }
 
-/// Sets the project's retention period, and answers once it is in effect. For the first project that
-/// restarts the pageserver.
+/// Sets the project's retention period, and answers once it is in effect. For the first project
+/// that restarts the pageserver.
 #[utoipa::path(
     put,
     path = "/v1/history",

@@ -16,7 +16,7 @@ use axum::routing::{get, post, put};
 use node::shared::state::SharedState;
 use utoipa::OpenApi;
 use wire::auth::Verifier;
-use wire::http::{ApiError, Conventions, ErrorBody, Json, common_routes, with_errors};
+use wire::http::{ApiError, Conventions, ErrorBody, Json, Monitor, common_routes, with_errors};
 
 pub use self::history::BranchLsn;
 use self::scope::PROJECT_PREFIX;
@@ -56,8 +56,8 @@ async fn to_the_end<T: Send + 'static>(
 #[openapi(
     info(
         title = "Varve control plane",
-        description = "Projects, branches, endpoints and the state of a cluster. Every call needs a token: \
-                       `Authorization: Bearer ...`."
+        description = "Projects, branches, endpoints and the state of a cluster. Every call needs \
+                       a token: `Authorization: Bearer ...`."
     ),
     paths(
         cluster::status,
@@ -151,6 +151,7 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         )
         .route("/v1/projects/{project}/recover", post(projects::recover_project))
         .route("/v1/projects/{project}/storage", post(projects::make_storage))
+        .route("/metrics/node", get(node_metrics))
         .route("/v1/machine", get(cluster::machine))
         .route("/v1/up", post(cluster::up))
         .route("/v1/scrub", get(cluster::get_scrub).post(cluster::begin_scrub))
@@ -197,4 +198,8 @@ fn project_routes() -> Router<AppState> {
 
 async fn metrics(app: AppState) -> Result<String, ApiError> {
     status::metrics(&app.shared).await
+}
+
+async fn node_metrics(_: Monitor, State(state): Shared) -> Result<String, ApiError> {
+    status::node_metrics::collect(&state).await
 }

@@ -1,7 +1,7 @@
 //! Finds the project of a request, and the branch that it names there.
 //!
-//! Routes below `/v1` mean the first project, and the same routes below `/v1/projects/{project}` any
-//! project. Handlers get full names, which cannot lead into another project (hazard H-V12).
+//! Routes below `/v1` mean the first project, and the same routes below `/v1/projects/{project}`
+//! any project. Handlers get full names, which cannot lead into another project (hazard H-V12).
 
 use std::collections::BTreeMap;
 

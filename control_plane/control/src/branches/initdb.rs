@@ -1,7 +1,7 @@
 //! Makes new data directories with the stock programs, as tar files of some 40 MB.
 //!
-//! `initdb` takes most of a second, so a node keeps what it has made for further projects. That copy
-//! has no password, and each project gets its own identity and its owner (hazard H-V15).
+//! `initdb` takes most of a second, so a node keeps what it has made for further projects. That
+//! copy has no password, and each project gets its own identity and its owner (hazard H-V15).
 //!
 //! # Crash story
 //! A copy ends in its checksum, and one that is unfinished or damaged is made again. The next run
@@ -30,8 +30,8 @@ const SYSTEM_ID_IN_SEGMENT: u64 = 24;
 /// The directories of `template1` and `template0`, in every major.
 const TEMPLATE_DATABASES: [&str; 2] = ["base/1", "base/4"];
 
-/// A directory in which Postgres's programs make a data directory. A node has one, so its users take
-/// turns.
+/// A directory in which Postgres's programs make a data directory. A node has one, so its users
+/// take turns.
 struct Scratch<'a> {
     dir: PathBuf,
     postgres_dir: &'a Path,

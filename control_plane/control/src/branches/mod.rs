@@ -112,8 +112,8 @@ pub struct Expiry {
 /// `waits` for that.
 ///
 /// Otherwise the branch is deleted again after a failure. If the control plane dies before the
-/// branch's storage exists, or if the object store is unreachable, the catalog may have an incomplete
-/// branch, now or once the store is back: [`branch_reconciler`] completes it.
+/// branch's storage exists, or if the object store is unreachable, the catalog may have an
+/// incomplete branch, now or once the store is back: [`branch_reconciler`] completes it.
 pub async fn create(
     state: &SharedState,
     project: &str,
@@ -171,8 +171,8 @@ pub async fn create(
     Ok(Created { branch, new_password })
 }
 
-/// Whether the storage of a child that leaves `parent` now can be made later. The branch point is not
-/// pinned until then, so it must stay within the parent's retention period (hazard H-D8).
+/// Whether the storage of a child that leaves `parent` now can be made later. The branch point is
+/// not pinned until then, so it must stay within the parent's retention period (hazard H-D8).
 fn can_follow(state: &SharedState, parent: &Branch) -> bool {
     let view = state.node.view();
     let period = parent.known_retention().map(|known| known.length(view.roster.history_seconds));

@@ -1,10 +1,10 @@
 //! Retention periods: how far back history reaches, in a project and in single branches.
 //! `retention` turns them into what each timeline keeps.
 //!
-//! The first project's period is the cluster's. It is in the roster, and the pageserver's node restarts the pageserver when it
-//! changes. Where `cluster.toml` has the period too, that file is changed first, and `varve up`
-//! copies it into the roster. All other periods are in the catalog. Either way, the caller gets its
-//! answer only once the new period is in effect.
+//! The first project's period is the cluster's. It is in the roster, and the pageserver's node
+//! restarts the pageserver when it changes. Where `cluster.toml` has the period too, that file is
+//! changed first, and `varve up` copies it into the roster. All other periods are in the catalog.
+//! Either way, the caller gets its answer only once the new period is in effect.
 
 use std::time::Duration;
 

@@ -46,8 +46,8 @@ pub struct BranchSpace {
     /// Its objects in the store, to the byte. Also there if it has `trouble`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<StoredBytes>,
-    /// The whole cluster's objects. Only the entry of the first project's `main` has this, and only if all branches
-    /// were asked for.
+    /// The whole cluster's objects. Only the entry of the first project's `main` has this, and only
+    /// if all branches were asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterBytes>,
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod findings;
 pub mod machine_status;
+pub(crate) mod node_metrics;
 pub mod nodes;
 pub mod plan;
 
@@ -72,8 +73,8 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// The same with the timelines of one project only, by their short names. Processes and problems
-    /// are those of the whole cluster.
+    /// The same with the timelines of one project only, by their short names. Processes and
+    /// problems are those of the whole cluster.
     pub fn for_project(mut self, project: &str) -> ClusterStatus {
         self.timelines.retain(|timeline| branch_name::project(&timeline.branch) == project);
         for timeline in &mut self.timelines {

@@ -12,9 +12,9 @@ const GRACE: Duration = Duration::from_millis(500);
 
 /// Makes all calls at once, and returns their answers in the order of arrival.
 ///
-/// Each call comes with a future that ends if its safekeeper is found to be silent. Once the answers
-/// are `enough`, the calls to silent ones are abandoned. A safekeeper that is only slow or far away
-/// is waited for: it would miss every request otherwise.
+/// Each call comes with a future that ends if its safekeeper is found to be silent. Once the
+/// answers are `enough`, the calls to silent ones are abandoned. A safekeeper that is only slow or
+/// far away is waited for: it would miss every request otherwise.
 pub async fn until_enough<T>(
     calls: impl IntoIterator<Item = (impl Future<Output = T>, impl Future<Output = ()>)>,
     enough: impl Fn(&[T]) -> bool,

@@ -2,7 +2,8 @@
 //! that is being deleted, for example. Changes of different projects do not wait for each other
 //! (hazard H-V8).
 //!
-//! Between nodes only the catalog's conditional puts decide. No lock may be taken twice by one task.
+//! Between nodes only the catalog's conditional puts decide. No lock may be taken twice by one
+//! task.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -154,8 +154,8 @@ impl SharedState {
         Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
     }
 
-    /// Lets a change raise the catalog to the format with projects. That is refused while a node may
-    /// run a version that cannot read it (hazard H-V2).
+    /// Lets a change raise the catalog to the format with projects. That is refused while a node
+    /// may run a version that cannot read it (hazard H-V2).
     pub fn require_projects(&self, catalog: &mut Catalog) -> Result<(), ApiError> {
         let view = self.node.view();
         let may_be_old = |node: &&NodeEntry| {

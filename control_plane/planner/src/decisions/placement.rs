@@ -398,7 +398,8 @@ impl<'a> Placer<'a> {
     }
 
     /// Whether a node could not start an endpoint of `branch`, for lack of its major. A further
-    /// major that is missing for a moment, as during an upgrade, moves no endpoint that `is_serving`.
+    /// major that is missing for a moment, as during an upgrade, moves no endpoint that
+    /// `is_serving`.
     fn lacks_major(&self, branch: &Branch, report: &Report, is_serving: bool) -> bool {
         let Some(catalog) = &self.view.catalog else { return false };
         let major = catalog.system_of(branch).postgres_version;
