@@ -246,6 +246,29 @@ impl Catalog {
         }
     }
 
+    /// Lets a branch whose branch point is lost begin again, with the timeline `id` that leaves
+    /// `ancestor` at `start`. The planner makes its storage.
+    pub fn begin_again(
+        &mut self,
+        seen: &Branch,
+        id: TimelineId,
+        ancestor: TimelineId,
+        start: Boundary,
+        now: Timestamp,
+    ) -> Result<(), CatalogError> {
+        let mut draft = self.next_branch(&seen.name, id, ancestor, start, now);
+        draft.hide();
+        (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
+        draft.resets_passwords = seen.has_own_passwords;
+        self.branches.put(draft);
+
+        let unprotected = self.change_branch(seen, |branch| branch.protected = false)?;
+        self.switch_timeline(&unprotected, id, None)?;
+        self.branches
+            .change(id, |new| (new.stage, new.protected) = (Stage::Incomplete, seen.protected));
+        Ok(())
+    }
+
     /// Gives the branch `seen` the timeline of a draft, whose storage is complete, and returns it.
     /// Its old timeline becomes the branch `keep_as`, or is deleted. Refused if its endpoint was
     /// started since it was seen, because the endpoint may be writing.

@@ -122,3 +122,48 @@ async fn commits_go_on_while_the_object_store_is_away() {
         .expect("the object store is back");
     ledger.check(&url).await;
 }
+
+/// Hazard H-D90.
+#[test]
+fn a_branch_whose_branch_point_is_lost_does_not_read_its_parents_future() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 'kept' AS v");
+    cluster.varve(&["down"]);
+    let copy = |from: &str, to: &str| {
+        let mut copy = std::process::Command::new("cp");
+        assert!(
+            copy.current_dir(&cluster.dir).args(["-aT", from, to]).status().expect("cp").success()
+        );
+    };
+    let store = std::fs::read_dir(cluster.dir.join("objects")).expect("a store").flatten();
+    let store = store.map(|entry| entry.path()).find(|path| path.join("wal").exists());
+    cluster.varve(&["up"]);
+    let wal = store.expect("the cluster's folder").join("wal").join(cluster.timeline_of("main"));
+    let wal = wal.display().to_string();
+    copy(&wal, "../wal");
+
+    cluster.sql("main", "INSERT INTO t SELECT 'lost' FROM generate_series(1, 1000)");
+    cluster.varve(&["branch", "create", "child"]);
+    cluster.varve(&["branch", "create", "grandchild", "--from", "child"]);
+    cluster.signal_all("", libc::SIGSTOP);
+    cluster.signal_all("", libc::SIGKILL);
+    eventually("all processes have ended", || cluster.processes_in("").is_empty());
+    // As if the last WAL had not been archived yet.
+    std::fs::remove_dir_all(&wal).expect("an archive");
+    copy("../wal", &wal);
+    for number in 1..=3 {
+        std::fs::remove_dir_all(cluster.dir.join(format!("safekeeper-{number}/data")))
+            .expect("a disk");
+    }
+
+    cluster.refused(&["up"]);
+    let recovered = cluster.json(&["safekeeper", "recover"]);
+    let ends = [0, 1, 2].map(|index| recovered[index]["lsn"].as_str().expect("an LSN"));
+    assert_eq!(ends, [ends[2]; 3], "each resumes where main does: {recovered}");
+    cluster.varve(&["up"]);
+    cluster.sql("main", "INSERT INTO t SELECT 'future' FROM generate_series(1, 5000)");
+    for branch in ["child", "grandchild"] {
+        assert_eq!(cluster.sql(branch, "SELECT min(v) FROM t"), "kept");
+    }
+    eventually("the lost timelines are deleted", || cluster.problems() == "[]");
+}

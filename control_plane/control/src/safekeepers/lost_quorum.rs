@@ -6,24 +6,30 @@
 //! branch that is the newest log that can be found: on members that are left, in the archive, in
 //! old copies, or as far as the pageserver has applied it.
 //!
+//! A branch whose branch point lies beyond what is left of its parent begins again where the parent
+//! now ends. The parent will write other WAL there, which the branch would take for its own past.
+//!
 //! A crash at any point is harmless: safekeepers get the timelines first, in a quorum that no
 //! catalog names yet, and the catalog comes last. A repeated recovery finds those timelines. Disks
 //! may have changed by then, so each attempt's quorum has its own generation, which the catalog
 //! records before any safekeeper sees it.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use catalog::Catalog;
-use catalog::branch::{Branch, Stage};
+use catalog::branch::{Branch, Position, Stage};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, safekeeper_id};
 use consensus::{Configuration, Member};
+use jiff::Timestamp;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
-use types::{Lsn, Term};
+use types::{Lsn, Term, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Applied;
+use wire::safekeeper::{Boundary, TimelineState};
 
 use crate::safekeepers::membership::{announce, knows_quorum};
 
@@ -91,33 +97,15 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     }
 
     let planned = plan_quorum(state).await?;
-    let mut recovered = Vec::new();
-    let mut terms = Vec::new();
-    for branch in planned.needed_branches() {
-        match recover_branch(state, &planned, branch).await {
-            Ok((lsn, term)) => {
-                tracing::warn!(
-                    branch = branch.name,
-                    %lsn,
-                    "recovered from what was left of its quorum"
-                );
-                terms.push((branch.timeline_id, term));
-                recovered.extend(
-                    (!branch.deleting).then(|| Recovered { branch: branch.name.clone(), lsn }),
-                );
-            }
-            // This deleted parent's children have their pages in the object store, and must not
-            // stay down because its WAL is lost.
-            Err(error) if branch.stage == Stage::Reduced => {
-                tracing::error!(
-                    branch = branch.name,
-                    "no branch can begin in this deleted parent's part of history any more: \
-                     {error}"
-                );
-            }
-            Err(error) => return Err(error),
-        }
+    let Remains { mut recovered, terms, lost } = recover_all(state, &planned).await?;
+    let mut new_starts = Vec::new();
+    for (branch, at) in lost.into_iter().filter(|(branch, _)| !branch.deleting) {
+        tracing::warn!(branch = branch.name, lsn = %at.lsn, "its branch point is lost");
+        let start = last_boundary(state, at).await?;
+        recovered.push(Recovered { branch: branch.name.clone(), lsn: start.lsn });
+        new_starts.push((branch, TimelineId(rand::random()), at.timeline_id, start));
     }
+    recovered.sort_by(|one, other| one.branch.cmp(&other.branch));
 
     state
         .catalog
@@ -131,10 +119,83 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
             for (id, term) in &terms {
                 catalog.branches.change(*id, |branch| branch.quorum_term = *term);
             }
+            for (branch, id, ancestor, start) in &new_starts {
+                catalog.begin_again(branch, *id, *ancestor, *start, Timestamp::now())?;
+            }
             restart_replicas(catalog)
         })
         .await?;
     Ok(recovered)
+}
+
+/// The record boundary at the end of a recovered timeline. Its last WAL may be lost while the
+/// pageserver has the pages.
+async fn last_boundary(state: &SharedState, end: Position) -> Result<Boundary, ApiError> {
+    let applied = state.storage.applied_wal(end.timeline_id).await;
+    match applied.ok().filter(|applied| applied.lsn == end.lsn) {
+        Some(Applied { lsn, prev_record_lsn, .. }) => Ok(Boundary { lsn, prev_record_lsn }),
+        None => state.storage.boundary(end.timeline_id, end.lsn).await,
+    }
+}
+
+/// What is left of all branches.
+#[derive(Default)]
+struct Remains<'a> {
+    recovered: Vec<Recovered>,
+    /// The highest term of each timeline that goes on.
+    terms: Vec<(TimelineId, Term)>,
+    /// The branches whose branch points are lost, each with the end of what is left of its past.
+    lost: Vec<(&'a Branch, Position)>,
+}
+
+async fn recover_all<'a>(
+    state: &SharedState,
+    planned: &'a Catalog,
+) -> Result<Remains<'a>, ApiError> {
+    let mut branches = Vec::from_iter(planned.needed_branches());
+    // Ancestors first.
+    branches.sort_by_key(|branch| branch.pg_timeline_id);
+
+    let mut remains = Remains::default();
+    // For a timeline that may be written again: how far its WAL is left, and where a child that
+    // leaves it later has to begin instead.
+    let mut ends: BTreeMap<TimelineId, (Lsn, Position)> = BTreeMap::new();
+    for branch in branches {
+        let timeline_id = branch.timeline_id;
+        let beyond =
+            |at: Position| ends.get(&at.timeline_id).filter(|(end, _)| at.lsn > *end).copied();
+        if let Some((_, instead)) = branch.ancestor.and_then(beyond) {
+            ends.insert(timeline_id, (Lsn::INVALID, instead));
+            remains.lost.push((branch, instead));
+            continue;
+        }
+
+        match recover_branch(state, planned, branch).await {
+            Ok((made, term)) => {
+                let lsn = made.commit_lsn;
+                tracing::warn!(branch = branch.name, %lsn, "recovered from what was left");
+                remains.terms.push((timeline_id, term));
+                if !branch.deleting {
+                    ends.insert(timeline_id, (made.flush_lsn, Position { timeline_id, lsn }));
+                    remains.recovered.push(Recovered { branch: branch.name.clone(), lsn });
+                }
+            }
+            // This deleted parent's children have their pages in the object store, and must not
+            // stay down because its WAL is lost.
+            Err(error) if branch.stage == Stage::Reduced => {
+                tracing::error!(
+                    branch = branch.name,
+                    "no branch can begin in this deleted parent's part of history any more: \
+                     {error}"
+                );
+            }
+            Err(error) => {
+                let message = format!("'{}' is not recovered: {error}", branch.name_for_users());
+                return Err(ApiError { message, ..error });
+            }
+        }
+    }
+    Ok(remains)
 }
 
 /// Takes all replicas from their nodes, so that they start again. They may have replayed WAL that
@@ -167,17 +228,22 @@ async fn plan_quorum(state: &SharedState) -> Result<Catalog, ApiError> {
         .await
 }
 
-/// Lets the member with the newest remains make the timeline, and the others copy it. Returns where
-/// the timeline ends, and the highest term that a member knows.
+/// Lets the member with the newest remains make the timeline, and the others copy it. Returns the
+/// timeline, and the highest term that a member knows.
 async fn recover_branch(
     state: &SharedState,
     planned: &Catalog,
     branch: &Branch,
-) -> Result<(Lsn, Term), ApiError> {
+) -> Result<(TimelineState, Term), ApiError> {
     let quorum = &planned.quorum;
+    // The pageserver applies no more WAL of a deleted parent, and may not have a new branch yet.
+    // Whatever is left of those will do.
+    let has_none = |error: &ApiError| match error.status {
+        StatusCode::GONE => branch.deleting,
+        status => status == StatusCode::NOT_FOUND && branch.stage == Stage::Incomplete,
+    };
     let applied = match state.storage.applied_wal(branch.timeline_id).await {
-        // The pageserver applies no more WAL of a deleted parent: whatever is left will do.
-        Err(error) if branch.deleting && error.status == StatusCode::GONE => Applied {
+        Err(error) if has_none(&error) => Applied {
             lsn: branch.start_lsn,
             prev_record_lsn: branch.prev_record_lsn,
             term: Term(0),
@@ -222,7 +288,7 @@ async fn recover_branch(
         );
         return Err(ApiError::unavailable(ErrorCode::NoQuorum, message));
     }
-    Ok((made.commit_lsn, reports.iter().map(|report| report.term).max().unwrap_or_default()))
+    Ok((made, reports.iter().map(|report| report.term).max().unwrap_or_default()))
 }
 
 #[cfg(test)]
