@@ -167,6 +167,11 @@ impl Up {
             ));
         }
 
+        let details = status.problem_details.iter();
+        for silent in details.filter(|found| found.problem.code == ProblemCode::NoAnswer) {
+            report(&format!("{}: {}", silent.process, silent.problem.message));
+        }
+
         spinner.set_message("starting Postgres");
         let main = session.block_on(waiting::with_reports(
             &session.api,

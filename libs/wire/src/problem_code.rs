@@ -71,7 +71,7 @@ problem_codes! {
             "fix the cause that the message names";
         NoAnswer = "no-answer":
             "a process is running but does not answer",
-            "see its log; stop it with `varve down PROCESS`, then `varve up`";
+            "see its log. If it hangs, end it with `kill -9`, and it is started again";
         TokensNotRenewed = "tokens-not-renewed":
             "the processes' tokens expire within days",
             "check `auth.key`, and the free space in the cluster's directory";

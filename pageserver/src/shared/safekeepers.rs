@@ -6,12 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use types::{Lsn, NodeId, Term, TimelineId};
 use wire::client::{Client, Row};
 use wire::frame::WireError;
@@ -22,8 +24,8 @@ use wire::sockets::{Sockets, request};
 /// Questions and answers are a few bytes: a safekeeper that has not answered by then counts as
 /// down.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// A safekeeper that has not answered in time gets only this long for further questions, so that
-/// one which hangs does not delay them all.
+/// A safekeeper that has not answered in time is waited for only this long after a majority has
+/// answered, so that one which hangs does not delay all questions.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(250);
 /// After this time it gets the whole timeout again.
 const SILENT_FOR: Duration = Duration::from_secs(30);
@@ -128,21 +130,30 @@ impl Safekeepers {
     /// Asks all safekeepers at once what they know of a timeline's WAL. One result for each.
     pub async fn ask_all(&self, id: TimelineId) -> Vec<Result<Candidate, (Node, AskError)>> {
         let nodes = self.nodes.all();
-        // If a majority is silent, they are needed, and the trouble may be this host's.
-        let is_minority =
-            2 * nodes.iter().filter(|node| self.is_silent(node)).count() < nodes.len();
-        join_all(nodes.into_iter().map(async |node| {
-            let is_short = is_minority && self.is_silent(&node);
-            let limit = if is_short { SHORT_TIMEOUT } else { ANSWER_TIMEOUT };
-            let answer = timeout(limit, self.ask(&node, id)).await;
+        let silent = Vec::from_iter(nodes.iter().map(|node| self.is_silent(node)));
+        let (answered, has_majority) = (AtomicUsize::new(0), CancellationToken::new());
+
+        let ask = async |(node, is_silent): (&Node, &bool)| {
+            let giving_up = async {
+                has_majority.cancelled().await;
+                sleep(SHORT_TIMEOUT).await;
+            };
+            let answer = tokio::select! {
+                answer = timeout(ANSWER_TIMEOUT, self.ask(node, id)) => answer,
+                () = giving_up, if *is_silent => return Err((node.clone(), AskError::Timeout)),
+            };
+
             match answer {
-                Ok(_) => _ = self.silences.lock().remove(&node.node_id),
-                Err(_) if is_short => {}
-                Err(_) => _ = self.silences.lock().insert(node.node_id, Instant::now()),
+                Ok(_) => self.silences.lock().remove(&node.node_id),
+                Err(_) => self.silences.lock().insert(node.node_id, Instant::now()),
+            };
+            let counts = matches!(answer, Ok(Ok(_)));
+            if counts && 2 * (answered.fetch_add(1, Ordering::Relaxed) + 1) > nodes.len() {
+                has_majority.cancel();
             }
-            answer.unwrap_or(Err(AskError::Timeout)).map_err(|error| (node, error))
-        }))
-        .await
+            answer.unwrap_or(Err(AskError::Timeout)).map_err(|error| (node.clone(), error))
+        };
+        join_all(Vec::from_iter(nodes.iter().zip(&silent).map(ask))).await
     }
 
     fn is_silent(&self, node: &Node) -> bool {

@@ -236,6 +236,14 @@ async fn a_branch_can_be_used_as_soon_as_it_is_in_the_catalog() {
     }
     assert!(stages.contains("\"incomplete\""), "{stages:?}");
 
+    // The planner cannot make this storage while the quorum changes.
+    let create = |number| call(Method::POST, "branches", json!({ "name": format!("q{number}") }));
+    let change = async {
+        create(0).await;
+        call(Method::POST, "safekeepers", json!({})).await
+    };
+    tokio::join!(change, futures::future::join_all((1..20).map(create)));
+
     assert_eq!(["a", "child", "e"].map(|branch| cluster.sql(branch, "TABLE t")), ["1"; 3]);
     let page = call(Method::GET, "branches?after=b&limit=3", json!({})).await;
     assert_eq!(names(&page), ["c", "child", "d"]);

@@ -63,6 +63,17 @@ pub async fn await_storage(state: &SharedState, name: &str) -> Result<(), ApiErr
     complete(state, branch.timeline_id).await
 }
 
+/// Completes the new branches of a project before a retention period changes, since nothing pins
+/// their branch points yet. One that cannot be completed is a problem of the cluster, and prevents
+/// nothing.
+pub async fn pin_new_branches(state: &SharedState, project: &str) {
+    let Ok(catalog) = state.catalog.get().await else { return };
+    let is_own = |id| catalog.branches.get(id).is_some_and(|branch| branch.project() == project);
+    for (id, _) in due(&catalog).into_iter().filter(|(id, _)| is_own(*id)) {
+        let _ = attempt(state, id, Step::Complete).await;
+    }
+}
+
 /// As [`complete`], for all branches that need it, and gives all timelines their retention. What
 /// fails stays a problem of the cluster.
 pub async fn complete_all(state: &SharedState, catalog: &Catalog) {

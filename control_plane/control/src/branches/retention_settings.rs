@@ -66,11 +66,14 @@ pub async fn set_for_project(
     check_seconds(Some(period.seconds))?;
     if project == DEFAULT_PROJECT {
         let _changing = state.locks.all().await;
+        branch_reconciler::pin_new_branches(state, project).await;
         change_for_cluster(state, period.seconds).await?;
         return Ok(of_cluster(state));
     }
 
-    let _changing = (state.locks.project(project).await, state.locks.retention.lock().await);
+    let _changing = state.locks.project(project).await;
+    branch_reconciler::pin_new_branches(state, project).await;
+    let _telling = state.locks.retention.lock().await;
     let cluster_seconds = retention_reconciler::cluster_seconds(state);
     retention_reconciler::set_project_period(state, project, period.seconds, cluster_seconds)
         .await?;
@@ -152,6 +155,7 @@ pub async fn set_for_branch(
     branch_reconciler::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id)
         .await?;
 
+    branch_reconciler::pin_new_branches(state, branch_name::project(name)).await;
     let _telling = state.locks.retention.lock().await;
     // The planner finishes or undoes what a failure leaves.
     retention_reconciler::set_period(

@@ -252,6 +252,7 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
             .filter(|branch| !is_known(&safekeepers, quorum, branch))
             .collect();
         for some in branches.chunks(PARALLEL) {
+            create_pending_timelines(state, &catalog, some).await;
             let answers =
                 join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await;
             for (branch, reports) in some.iter().zip(answers) {
@@ -274,6 +275,13 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     } else {
         Ok(())
     }
+}
+
+/// Makes the timelines of those `branches` that are incomplete. The planner would do that only
+/// after the change of the quorum, which waits for them. That change also reports what fails here.
+async fn create_pending_timelines(state: &SharedState, catalog: &Catalog, branches: &[&Branch]) {
+    let incomplete = branches.iter().filter(|branch| branch.stage == Stage::Incomplete);
+    join_all(incomplete.map(|branch| create_missing_timelines(state, catalog, branch))).await;
 }
 
 /// Whether a majority of the members has a branch's timeline with this quorum, and so have all
@@ -304,6 +312,7 @@ async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> 
     let branches: Vec<&Branch> = catalog.needed_branches().collect();
     let mut terms = BTreeMap::new();
     for some in branches.chunks(PARALLEL) {
+        create_pending_timelines(state, catalog, some).await;
         let outcomes =
             join_all(some.iter().map(|branch| await_handover(state, catalog, branch))).await;
         for (branch, term) in some.iter().zip(outcomes) {
@@ -492,14 +501,14 @@ pub async fn create_missing_timelines(
 ) -> Result<(), ApiError> {
     let members = &catalog.quorum.members;
     if catalog.quorum.generation.0 > 1 {
-        let answers = join_all(
-            members
-                .iter()
-                .map(|member| state.storage.lacks_timeline(member.node_id, branch.timeline_id)),
-        )
-        .await;
-        let lacking = answers.into_iter().filter(|lacks_it| *lacks_it).count();
-        if lacking <= members.len() / 2 {
+        let ask = |member: &Member| {
+            let lacks = state.storage.lacks_timeline(member.node_id, branch.timeline_id);
+            (lacks, state.storage.silence(member.node_id))
+        };
+        let most_lack_it = |answers: &[bool]| {
+            answers.iter().filter(|lacks_it| **lacks_it).count() > members.len() / 2
+        };
+        if !most_lack_it(&until_enough(members.iter().map(ask), most_lack_it).await) {
             return Ok(());
         }
     }

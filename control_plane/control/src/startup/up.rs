@@ -33,9 +33,10 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node would do most of that by itself. This waits for it, returns its errors, and also starts
 /// what was stopped on purpose.
 pub async fn up(state: &SharedState) -> Result<(), ApiError> {
-    let _changing = state.locks.all().await;
     refuse_older_store(state).await?;
+    // A role that hangs must not hold up other commands.
     storage_roles::start_all(state, &storage_roles::all(state)).await?;
+    let _changing = state.locks.all().await;
     if following::read_now(state).await? {
         storage_roles::start_all(state, &storage_roles::all(state)).await?;
     }

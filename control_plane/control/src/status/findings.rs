@@ -54,8 +54,8 @@ impl Findings {
             CallError::Refused { .. } => error.to_string(),
         };
         let message = format!(
-            "it runs and does not answer: {reason}. Its log may tell why. 'varve down PROCESS' on \
-             its host ends a process that hangs, and 'varve up' starts it again"
+            "it runs and does not answer: {reason}. Its log may tell why. If it hangs, end it with \
+             kill -9, and it is started again"
         );
         self.add(process, ProblemCode::NoAnswer, "", message);
     }

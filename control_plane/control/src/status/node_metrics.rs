@@ -1,5 +1,5 @@
-//! The metrics of all processes on this host in one answer, so that monitoring needs one address for
-//! each node. An endpoint's own address changes with each start.
+//! The metrics of all processes on this host in one answer, so that monitoring needs one address
+//! for each node. An endpoint's own address changes with each start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -201,9 +201,9 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
     let uptime = running
         .and_then(|process| process.record.started_at)
         .map(|at| Timestamp::now().duration_since(at));
-    let has_started_long_ago = uptime.is_some_and(|uptime| uptime.unsigned_abs() > START_TIMEOUT);
-    let deadline =
-        Instant::now() + if has_started_long_ago { ANSWER_TIMEOUT } else { START_TIMEOUT };
+    let time_left = START_TIMEOUT.saturating_sub(uptime.unwrap_or_default().unsigned_abs());
+    let has_started_long_ago = time_left < ANSWER_TIMEOUT;
+    let deadline = Instant::now() + time_left.max(ANSWER_TIMEOUT);
     let mut tried_again = false;
     loop {
         if api.get_bytes("/healthz", &[]).await.is_ok() {
@@ -212,7 +212,7 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
 
         let is_running = state.processes.is_running(&id);
         if Instant::now() > deadline && has_started_long_ago && is_running {
-            bail!("{id} runs and does not answer: 'varve down {id}' ends it");
+            bail!("{id} runs and does not answer: end it with kill -9, and it is started again");
         }
         if Instant::now() > deadline || (!is_running && tried_again) {
             bail!("{id} does not start:\n{}", start_failure(&state.cluster.process_log(&id)));
