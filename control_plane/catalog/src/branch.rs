@@ -287,7 +287,7 @@ impl Branch {
         Boundary { lsn: self.start_lsn, prev_record_lsn: self.prev_record_lsn }
     }
 
-    /// Whether its endpoints get ports. Only those of the first project do (hazard H-V13).
+    /// Whether its endpoints get ports. Only those of the first project do.
     pub fn has_ports(&self) -> bool {
         self.project() == DEFAULT_PROJECT
     }

@@ -51,13 +51,13 @@ pub enum CatalogError {
     /// The branch is protected.
     #[error(
         "the branch '{0}' is protected against the loss of its data: 'varve branch set {0} \
-         --protected=false' lifts that"
+         --protected=false' lifts that. A restore with --keep-as loses nothing, and is allowed"
     )]
     Protected(String),
     /// The project has all the branches that it may have.
     #[error(
-        "the project '{project}' may have {limit} branches: delete one, or raise the limit with \
-         'varve project set {project} --max-branches'"
+        "the project '{project}' has reached its limit of branches, {limit}: delete one, or raise \
+         the limit with 'varve project set {project} --max-branches'"
     )]
     TooManyBranches {
         /// The name of the project.
@@ -66,10 +66,7 @@ pub enum CatalogError {
         limit: u64,
     },
     /// The `main` of this further project cannot be deleted or renamed.
-    #[error(
-        "the branch 'main' stays for as long as its project: 'varve project delete {0}' deletes \
-         the whole project"
-    )]
+    #[error("the branch 'main' stays, with this name, for as long as the project '{0}'")]
     ProjectMainStays(String),
     /// No project has that name.
     #[error("there is no project '{0}': 'varve project list' shows all")]
@@ -92,10 +89,16 @@ pub enum CatalogError {
     /// The name breaks the rule for project names.
     #[error("'{0}' cannot be a project's name: {rule}", rule = project::NAME_RULE)]
     BadProjectName(String),
+    /// The name belongs to a project whose data is being deleted.
+    #[error(
+        "the name '{0}' is free once the data of the deleted project is gone. That needs all \
+         safekeepers and the pageserver: 'varve status' shows what it waits for"
+    )]
+    NameOfPurgedProject(String),
     /// The change is possible only in further projects.
     #[error(
-        "the project 'default' stays for as long as the cluster, and its owner is a superuser who \
-         needs no list of extensions"
+        "that is not possible in the project 'default', which stays for as long as the cluster and \
+         is owned by a superuser"
     )]
     FirstProject,
 }
@@ -124,9 +127,9 @@ impl CatalogError {
             Error::NoProject(_) => (StatusCode::NOT_FOUND, Code::ProjectNotFound),
             Error::ProjectDeleted(_) => (StatusCode::NOT_FOUND, Code::ProjectDeleted),
             Error::ProjectNotDeleted(_) => conflict(Code::ProjectNotDeleted),
-            Error::ProjectExists(_) | Error::NameOfDeletedProject(_) => {
-                conflict(Code::ProjectExists)
-            }
+            Error::ProjectExists(_)
+            | Error::NameOfDeletedProject(_)
+            | Error::NameOfPurgedProject(_) => conflict(Code::ProjectExists),
             Error::BadProjectName(_) => (StatusCode::BAD_REQUEST, Code::ProjectInvalid),
             Error::FirstProject => conflict(Code::ProjectIsFirst),
         }

@@ -79,38 +79,50 @@ impl Limits {
     /// Postgres could not work within one of them.
     pub fn changed_by(self, change: Limits) -> Result<Limits, String> {
         const MIB: u64 = 1 << 20;
-        let pick = |old, new: Option<u64>, what: &str, range: RangeInclusive<u64>| match new {
+        let pick = |old, new: Option<u64>, range: RangeInclusive<u64>, rule: &str| match new {
             None => Ok(old),
             Some(0) => Ok(None),
             Some(value) if range.contains(&value) => Ok(new),
-            Some(value) => {
-                let (least, most) = range.into_inner();
-                Err(format!("{value} cannot be the limit of {what}: give {least} to {most}"))
-            }
+            Some(_) => Err(format!("the limit on {rule}")),
         };
 
-        let bytes = |least_mib| least_mib * MIB..=1 << 60;
+        let from_mib = |least| least * MIB..=1 << 60;
         Ok(Limits {
-            branches: pick(self.branches, change.branches, "branches", 1..=1_000_000)?,
-            connections: pick(self.connections, change.connections, "connections", 1..=100_000)?,
-            size_bytes: pick(self.size_bytes, change.size_bytes, "the size in bytes", bytes(32))?,
+            branches: pick(
+                self.branches,
+                change.branches,
+                1..=1_000_000,
+                "branches is a million at most",
+            )?,
+            connections: pick(
+                self.connections,
+                change.connections,
+                1..=10_000,
+                "connections is 10,000 at most",
+            )?,
+            size_bytes: pick(
+                self.size_bytes,
+                change.size_bytes,
+                from_mib(32),
+                "the size is 32 MiB at least",
+            )?,
             local_disk_bytes: pick(
                 self.local_disk_bytes,
                 change.local_disk_bytes,
-                "the local disk in bytes",
-                bytes(128),
+                from_mib(128),
+                "the local disk is 128 MiB at least",
             )?,
             memory_bytes: pick(
                 self.memory_bytes,
                 change.memory_bytes,
-                "the memory in bytes",
-                bytes(64),
+                from_mib(128),
+                "memory is 128 MiB at least",
             )?,
             cpu_millicores: pick(
                 self.cpu_millicores,
                 change.cpu_millicores,
-                "the thousandths of a core",
                 50..=1_000_000,
+                "the CPU lies between 0.05 and 1000 cores",
             )?,
         })
     }

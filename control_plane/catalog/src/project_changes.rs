@@ -85,6 +85,9 @@ impl Catalog {
             return Err(CatalogError::BadProjectName(name.clone()));
         }
         match self.projects.get(name) {
+            Some(_) if self.is_purged(name) => {
+                return Err(CatalogError::NameOfPurgedProject(name.clone()));
+            }
             Some(other) if other.deleted_at.is_some() => {
                 return Err(CatalogError::NameOfDeletedProject(name.clone()));
             }

@@ -13,7 +13,8 @@ use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::timeout;
 use types::{Major, TimelineId};
 use wire::http::{ApiError, ErrorCode};
@@ -64,7 +65,7 @@ pub struct NewProject {
     #[serde(default)]
     pub extensions: Option<BTreeSet<String>>,
     /// As in a change of a project.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "known_limits")]
     pub limits: Limits,
 }
 
@@ -76,8 +77,19 @@ pub struct ChangeProject {
     #[serde(default)]
     pub extensions: Option<BTreeSet<String>>,
     /// New limits; 0 removes one.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "known_limits")]
     pub limits: Limits,
+}
+
+/// Reads limits, and refuses a misspelt one, which would leave the project without it.
+fn known_limits<'de, D: Deserializer<'de>>(input: D) -> Result<Limits, D::Error> {
+    let given = serde_json::Map::deserialize(input)?;
+    let limits = Limits::deserialize(given.clone()).map_err(D::Error::custom)?;
+    let known = serde_json::to_value(limits).map_err(D::Error::custom)?;
+    match given.iter().find(|(name, value)| !value.is_null() && known.get(name).is_none()) {
+        Some((name, _)) => Err(D::Error::custom(format!("there is no limit `{name}`"))),
+        None => Ok(limits),
+    }
 }
 
 /// Where a project is in its life.
@@ -182,7 +194,10 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
     let (name, major) = (&project.name, project.system.postgres_version);
     if first_data::nodes_with(state, major).is_empty() {
         // It may have been installed a moment ago.
-        first_data::find_postgres(state, major).await?;
+        first_data::find_postgres(state, major).await.map_err(|error| {
+            let message = format!("no node has PostgreSQL {major}: install postgresql-{major}");
+            ApiError { message, ..error }
+        })?;
     }
 
     let (password, stored) = state.node.generate_password().map_err(internal)?;
@@ -198,7 +213,9 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
         && let Err(error) = make_storage(state, name).await
     {
         delete(state, name, true).await?;
-        return Err(invalid(format!("the project was not made: {error}")));
+        let message = format!("the project was not made: {error}");
+        let is_refused = error.message.contains("initdb failed");
+        return Err(if is_refused { invalid(message) } else { ApiError { message, ..error } });
     }
 
     let made = describe(state, &*state.catalog.get().await?, name)?;
@@ -370,6 +387,14 @@ mod tests {
 
         let from = |first| names(&catalog, first).collect::<Vec<_>>().join(" ");
         assert_eq!([from(""), from("c"), from("e")], ["blog default shop", "default shop", "shop"]);
+    }
+
+    #[test]
+    fn a_misspelt_limit_is_refused() {
+        let read =
+            |limits| serde_json::from_str::<ChangeProject>(&format!(r#"{{"limits":{limits}}}"#));
+        assert_eq!(read(r#"{"branches":2,"size_bytes":null}"#).unwrap().limits.branches, Some(2));
+        assert!(read(r#"{"max_branches":2}"#).is_err());
     }
 
     #[test]

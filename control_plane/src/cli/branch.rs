@@ -491,8 +491,9 @@ fn query_for(at: At) -> Vec<(&'static str, String)> {
 }
 
 fn list(session: &Session, prefix: Option<String>, options: &Options) -> anyhow::Result<()> {
-    let path = path_in(options.project(), "branches")?;
-    let prefix = prefix.unwrap_or_default();
+    let prefix = options.branch(&prefix.unwrap_or_default());
+    let path = path_in(branch_name::project(&prefix), "branches")?;
+    let prefix = branch_name::short(&prefix).to_owned();
     // The table names parents, which may have other prefixes.
     let query = Vec::from_iter(options.json.then(|| ("prefix", prefix.clone())));
     let branches: Vec<BranchRecord> = session.wait(session.api.get(&path, &query))?;

@@ -74,7 +74,8 @@ impl Config {
             (None, None) => print(format_args!("{name} was not set for {whom}."))?,
         }
 
-        let mut branches = changed.needs_restart;
+        let full_name = |name: &String| branch_name::full(&project, name);
+        let mut branches = Vec::from_iter(changed.needs_restart.iter().map(full_name));
         if branches.len() > NAMED_MAX {
             let more = branches.split_off(NAMED_MAX).len();
             branches.push(format!("{more} more"));

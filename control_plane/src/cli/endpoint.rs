@@ -91,8 +91,12 @@ impl Endpoint {
         };
         let address = endpoint.connection_string.unwrap_or_default();
         print(
-            format!("The {kind} of '{}' is {}. {address}", endpoint.branch, word(endpoint.state))
-                .trim_end(),
+            format!(
+                "The {kind} of '{}' is {}. {address}",
+                options.branch(&name.branch),
+                word(endpoint.state)
+            )
+            .trim_end(),
         )
     }
 }

@@ -207,7 +207,7 @@ fn set(
         duration::in_words(project.history_seconds)
     );
     if !project.limits.is_empty() {
-        text += &format!(" Its limits: {}.", limits_in_words(project.limits));
+        text += &format!(" Its limits are {}.", limits_in_words(project.limits));
     }
     if !project.extensions.is_empty() {
         let names = Vec::from_iter(project.extensions.iter().cloned());
@@ -242,21 +242,27 @@ fn delete(
             "Project '{name}' is deleted. Until {}, 'varve project recover {name}' brings it back.",
             moment::in_words(time)
         ),
-        None => format!("Project '{name}' is gone."),
+        None if session.wait(session.api.get::<ProjectInfo>(&path, &[])).is_err() => {
+            format!("Project '{name}' is gone.")
+        }
+        None => format!(
+            "Project '{name}' is deleted for good. Its name is free once its data is gone: 'varve \
+             status' shows what that waits for."
+        ),
     };
     Ok((project, text))
 }
 
 fn limits_in_words(limits: Limits) -> String {
     let size =
-        |bytes: Option<u64>, what| bytes.map(|bytes| format!("{} {what}", BinaryBytes(bytes)));
+        |bytes: Option<u64>, what| bytes.map(|bytes| format!("{what}: {}", BinaryBytes(bytes)));
     let parts = [
-        limits.branches.map(|count| format!("{count} branches")),
-        limits.connections.map(|count| format!("{count} connections")),
-        size(limits.size_bytes, "of data"),
-        size(limits.local_disk_bytes, "of local disk"),
-        size(limits.memory_bytes, "of memory"),
-        limits.cpu_millicores.map(|share| format!("{} cores", share as f64 / 1000.0)),
+        limits.branches.map(|count| format!("branches: {count}")),
+        limits.connections.map(|count| format!("connections: {count}")),
+        size(limits.size_bytes, "size"),
+        size(limits.local_disk_bytes, "local disk"),
+        size(limits.memory_bytes, "memory"),
+        limits.cpu_millicores.map(|share| format!("cores: {}", share as f64 / 1000.0)),
     ];
     Vec::from_iter(parts.into_iter().flatten()).join(", ")
 }

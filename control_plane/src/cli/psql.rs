@@ -28,7 +28,7 @@ use wire::client::{ask_for_tls, connect_unix};
 
 use crate::cli::branch::path_of;
 use crate::cli::moment::At;
-use crate::cli::{Options, Session, endpoint, path_in};
+use crate::cli::{Options, Session, endpoint, path_in, warn};
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
@@ -249,6 +249,10 @@ fn log_in_as_owner(command: &mut Command, Login { user, password }: Login) {
     if let Some(password) = password {
         command.env("PGUSER", user).env("PGPASSWORD", password);
     } else if !names_user {
+        warn(format_args!(
+            "no node can decrypt the password of '{user}', so this is a superuser's session with \
+             that role, and without its settings. Set PGPASSWORD to log in as '{user}'"
+        ));
         let options = std::env::var("PGOPTIONS").unwrap_or_default();
         command
             .env("PGUSER", compute_ctl::OWN_ROLE)

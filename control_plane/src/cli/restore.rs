@@ -15,9 +15,10 @@ use catalog::branch_name::encode;
 use catalog::roster::SAFEKEEPERS_MIN;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::store::roster_store::RosterStore;
-use catalog::{Catalog, MAIN};
+use catalog::{Catalog, DEFAULT_PROJECT, MAIN, branch_name};
 use control::api::BranchLsn;
 use control::endpoints::Endpoint;
+use control::projects::{ProjectInfo, ProjectState};
 use control::safekeepers::lost_quorum::Recovered;
 use control::status::ClusterStatus;
 use jiff::Timestamp;
@@ -33,7 +34,9 @@ use types::{Lsn, TenantId};
 use wire::http::ErrorCode;
 use wire::pageserver::History;
 
+use crate::cli::branch::path_of;
 use crate::cli::node::tell_own_node;
+use crate::cli::path_in;
 use crate::cli::{Options, Session, block_on, confirm, moment, print, print_table, psql, warn};
 
 /// Exists in the cluster's directory until the restore is finished.
@@ -237,9 +240,15 @@ fn recover(session: &Session) -> anyhow::Result<Vec<RestoredBranch>> {
     };
 
     let mut restored = Vec::new();
-    for branch in branches(session)? {
+    let projects: Vec<ProjectInfo> = session.wait(session.api.get("/v1/projects", &[]))?;
+    let mut all = Vec::new();
+    for project in projects.iter().filter(|project| project.state == ProjectState::Active) {
+        all.extend(branches(session, &project.name)?);
+    }
+
+    for branch in all {
         // Asking for a time makes the pageserver apply all WAL first.
-        let path = format!("/v1/branches/{}", encode(&branch.name));
+        let path = path_of(&branch.name)?;
         let _ = session.wait(
             session
                 .api
@@ -255,9 +264,12 @@ fn recover(session: &Session) -> anyhow::Result<Vec<RestoredBranch>> {
     Ok(restored)
 }
 
-fn branches(session: &Session) -> anyhow::Result<Vec<Branch>> {
-    let mut all: Vec<Branch> = session.wait(session.api.get("/v1/branches", &[]))?;
+/// The lasting branches of a project, with their full names.
+fn branches(session: &Session, project: &str) -> anyhow::Result<Vec<Branch>> {
+    let mut all: Vec<Branch> =
+        session.wait(session.api.get(&path_in(project, "branches")?, &[]))?;
     all.retain(|branch| !branch.ephemeral);
+    all.iter_mut().for_each(|branch| branch.name = branch_name::full(project, &branch.name));
     Ok(all)
 }
 
@@ -271,7 +283,8 @@ fn set_new_password(
 ) -> anyhow::Result<()> {
     warn(
         "the key of the old password is not here, so the user postgres gets a new password on each \
-         branch",
+         branch that shares it. Projects and branches with passwords of their own keep those, and \
+         Varve cannot print them any more",
     );
     let password = password::generate();
     let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
@@ -281,7 +294,8 @@ fn set_new_password(
     let endpoints: Vec<Endpoint> = session.wait(session.api.get("/v1/endpoints", &[]))?;
 
     // A branch with passwords of its own must not get that of `main`.
-    let sharing = branches(session)?.into_iter().filter(|branch| !branch.has_own_passwords);
+    let sharing =
+        branches(session, DEFAULT_PROJECT)?.into_iter().filter(|branch| !branch.has_own_passwords);
     for Branch { name, .. } in sharing {
         match psql::run_sql(session, &name, &sql) {
             Err(error) if name != MAIN => {

@@ -66,6 +66,7 @@ pub async fn get_project(
 #[utoipa::path(
     put,
     path = "/v1/projects/{project}",
+    params(("project" = String, Path)),
     request_body = ChangeProject,
     responses((status = 200, body = ProjectInfo), (status = 409, body = ErrorBody))
 )]

@@ -21,6 +21,8 @@ use wire::http::{ApiError, ErrorCode};
 
 /// Most bytes in one answer.
 const BYTES_MAX: u64 = 1 << 20;
+/// How far back a reader goes in another file than its last one: the endpoint has moved, say.
+const LINES_AFTER_MOVE: usize = 1000;
 /// Longest wait for another node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -75,12 +77,11 @@ async fn ask(
     name: &str,
     query: LogQuery,
 ) -> Result<Log, ApiError> {
-    let unreachable = |reason: &dyn std::fmt::Display| {
-        let message = format!("the log is on {}: {reason}", state.node.roster.get().name_of(id));
-        ApiError::unavailable(ErrorCode::NoNode, message)
-    };
     let address = state.node.routes_to_apis.lock().get(&id).cloned();
-    let address = address.ok_or_else(|| unreachable(&"it is no longer in the cluster"))?;
+    let address = address.ok_or_else(|| {
+        let message = format!("the log is on node {id}, which is not in the cluster");
+        ApiError::not_found(ErrorCode::NodeNotFound, message)
+    })?;
 
     let (project, branch) = (branch_name::project(name), branch_name::short(name));
     let path = format!("/v1/projects/{project}/endpoints/{}/log", branch_name::encode(branch));
@@ -88,7 +89,10 @@ async fn ask(
     parameters.extend(query.lines.map(|lines| ("lines", lines.to_string())));
     parameters.extend(query.after.map(|after| ("after", after)));
     let api = ApiClient::new(&address, &state.cluster, NODE_TIMEOUT);
-    api.get(&path, &parameters).await.map_err(|error| unreachable(&error))
+    api.get(&path, &parameters).await.map_err(|error| {
+        let message = format!("the log is on {}: {error}", state.node.roster.get().name_of(id));
+        ApiError::unavailable(ErrorCode::NoNode, message)
+    })
 }
 
 /// The plain file in `dir` that was written last, if that was after `since`.
@@ -121,7 +125,11 @@ fn read_part(path: &Path, node_id: NodeId, query: &LogQuery) -> io::Result<Log> 
     let last_break = bytes[..count].iter().rposition(|byte| *byte == b'\n');
     bytes.truncate(last_break.map_or(if is_full { count } else { 0 }, |at| at + 1));
 
-    let lines = if offset.is_some() { usize::MAX } else { query.lines.unwrap_or(100) as usize };
+    let lines = match (offset, &query.after) {
+        (Some(_), _) => usize::MAX,
+        (None, Some(_)) => LINES_AFTER_MOVE,
+        (None, None) => query.lines.unwrap_or(100) as usize,
+    };
     let wanted = bytes.split_inclusive(|byte| *byte == b'\n').rev().take(lines);
     let from = bytes.len() - wanted.map(<[u8]>::len).sum::<usize>();
     Ok(Log {

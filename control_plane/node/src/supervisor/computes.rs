@@ -167,6 +167,12 @@ async fn spawn_compute(
         let size = format!("{}MB", cluster.budget()?.max_wal_mib());
         config.settings.insert("max_wal_size".into(), size);
     }
+    let has_buffers =
+        config.settings.keys().any(|name| name.eq_ignore_ascii_case("shared_buffers"));
+    if let Some(memory) = config.limits.memory_bytes.filter(|_| !has_buffers) {
+        // Postgres's default of 128 MB would take all of a small limit.
+        config.settings.insert("shared_buffers".into(), format!("{}MB", (memory >> 22).min(128)));
+    }
     process_start::start_as_given(state, Role::Compute, &id, &config).await
 }
 
