@@ -6,6 +6,7 @@
 //!
 //! Every length that arrives is checked against a limit before anything is allocated for it.
 
+pub mod answers;
 pub mod auth;
 pub mod blocking;
 pub mod cache;

@@ -6,15 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use types::{Lsn, NodeId, Term, TimelineId};
+use wire::answers::until_enough;
 use wire::client::{Client, Row};
 use wire::frame::WireError;
 use wire::nodes::{Node, Nodes};
@@ -130,30 +128,29 @@ impl Safekeepers {
     /// Asks all safekeepers at once what they know of a timeline's WAL. One result for each.
     pub async fn ask_all(&self, id: TimelineId) -> Vec<Result<Candidate, (Node, AskError)>> {
         let nodes = self.nodes.all();
-        let silent = Vec::from_iter(nodes.iter().map(|node| self.is_silent(node)));
-        let (answered, has_majority) = (AtomicUsize::new(0), CancellationToken::new());
-
-        let ask = async |(node, is_silent): (&Node, &bool)| {
-            let giving_up = async {
-                has_majority.cancelled().await;
-                sleep(SHORT_TIMEOUT).await;
+        let calls = nodes.iter().enumerate().map(|(index, node)| {
+            let call = async move {
+                let answer = timeout(ANSWER_TIMEOUT, self.ask(node, id)).await;
+                match answer {
+                    Ok(_) => self.silences.lock().remove(&node.node_id),
+                    Err(_) => self.silences.lock().insert(node.node_id, Instant::now()),
+                };
+                (index, answer.unwrap_or(Err(AskError::Timeout)))
             };
-            let answer = tokio::select! {
-                answer = timeout(ANSWER_TIMEOUT, self.ask(node, id)) => answer,
-                () = giving_up, if *is_silent => return Err((node.clone(), AskError::Timeout)),
-            };
-
-            match answer {
-                Ok(_) => self.silences.lock().remove(&node.node_id),
-                Err(_) => self.silences.lock().insert(node.node_id, Instant::now()),
-            };
-            let counts = matches!(answer, Ok(Ok(_)));
-            if counts && 2 * (answered.fetch_add(1, Ordering::Relaxed) + 1) > nodes.len() {
-                has_majority.cancel();
-            }
-            answer.unwrap_or(Err(AskError::Timeout)).map_err(|error| (node.clone(), error))
+            let wait = if self.is_silent(node) { SHORT_TIMEOUT } else { 2 * ANSWER_TIMEOUT };
+            (call, async move { sleep(wait).await })
+        });
+        let is_majority = |answers: &[(usize, Result<Candidate, AskError>)]| {
+            2 * answers.iter().filter(|(_, answer)| answer.is_ok()).count() > nodes.len()
         };
-        join_all(Vec::from_iter(nodes.iter().zip(&silent).map(ask))).await
+
+        let mut answers =
+            BTreeMap::from_iter(until_enough(Vec::from_iter(calls), is_majority).await);
+        let results = nodes.iter().enumerate().map(|(index, node)| {
+            let answer = answers.remove(&index).unwrap_or(Err(AskError::Timeout));
+            answer.map_err(|error| (node.clone(), error))
+        });
+        results.collect()
     }
 
     fn is_silent(&self, node: &Node) -> bool {

@@ -1,6 +1,5 @@
 //! What all parts of a running node share. [`state`] holds all of it.
 
-pub mod answers;
 pub mod blocking;
 pub mod clock;
 pub mod lag;

@@ -15,6 +15,7 @@ use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
 use types::Generation;
 use types::{Lsn, NodeId, Term, TimelineId};
+use wire::answers::{first_success, until_enough};
 use wire::http::{ApiError, ErrorCode};
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space, TimelineIds};
@@ -27,7 +28,6 @@ use wire::scrub::Scrub;
 
 use crate::directory::cluster::Cluster;
 use crate::processes::api_client::{ApiClient, CallError};
-use crate::shared::answers::{first_success, until_enough};
 
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
 const TIMEOUT: Duration = Duration::from_secs(30);
