@@ -33,8 +33,10 @@ use crate::shared::safekeepers::{ANSWER_TIMEOUT, AskError, Candidate};
 use crate::timeline::resume_point::ResumePoint;
 use crate::timeline::{ReceiverStatus, StopReason, Timeline, waiters};
 
-/// A safekeeper sends a keepalive at least every ten seconds; this allows for three of them.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// A safekeeper that has nothing to send sends a keepalive every five seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(7);
+/// One that has more WAL may have to fetch it from the archive first.
+const SILENCE_MAX_IF_MORE: Duration = Duration::from_secs(30);
 /// Delays between attempts that bring no WAL. A reader that waits for WAL cuts them short.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 /// A stream that has brought no WAL for this long may come from a safekeeper that has lost its
@@ -325,14 +327,15 @@ impl WalStream<'_> {
         let mut better = std::pin::pin!(better);
         let mut last_wal_at = Instant::now();
         let mut quiet_after = QUIET_AFTER;
+        let mut silence_max = SILENCE_MAX_IF_MORE;
         let mut awaited = self.timeline.waiters.subscribe();
         loop {
             let message = tokio::select! {
-                message = timeout(SILENCE_MAX, self.reader.next()) => {
+                message = timeout(silence_max, self.reader.next()) => {
                     message.map_err(|_| {
                         StreamEnd::retry(format!(
                             "the safekeeper was silent for {} seconds",
-                            SILENCE_MAX.as_secs()
+                            silence_max.as_secs()
                         ))
                     })??
                 }
@@ -356,6 +359,8 @@ impl WalStream<'_> {
                 self.ingest(batch.pieces).await?;
                 self.context.metrics.wal_bytes.inc_by(batch.wal_bytes as u64);
             }
+            let has_all = self.timeline.ingest_lsn() >= self.timeline.commit_lsn();
+            silence_max = if has_all { SILENCE_MAX } else { SILENCE_MAX_IF_MORE };
 
             self.acknowledge(batch.wants_reply).await?;
         }

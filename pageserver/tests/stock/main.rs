@@ -421,6 +421,32 @@ async fn ingest_leaves_a_safekeeper_that_gets_no_more_wal() {
         safekeeper.state.send_modify(|state| (state.commit_lsn, state.cuts) = (end, cuts));
         pageserver.wait_for(end).await;
     }
+
+    stock.run("CREATE TABLE after_a_hang ()");
+    let end = stock.end_lsn();
+    safekeeper.state.send_modify(|state| (state.commit_lsn, state.hangs) = (end, 1));
+    let ingested = tokio::time::timeout(Duration::from_secs(25), pageserver.wait_for(end));
+    ingested.await.expect("a stream without keepalives is left, although no reader waits");
+    pageserver.stop().await;
+}
+
+/// A new stream begins at the start of the record, so the record would never arrive whole.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_does_not_interrupt_a_large_record_on_a_slow_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let issuer = Issuer::generate();
+    let (stock, safekeeper, config) = setting(dir.path(), &issuer).await;
+    let pageserver = Pageserver::start(config, &issuer).await;
+    pageserver.import(&stock).await;
+    let _compute = pageserver.page_stream().await;
+
+    stock.run("SELECT pg_logical_emit_message(true, 'large', repeat('x', 300000))");
+    let end = stock.end_lsn();
+    safekeeper.state.send_modify(|state| {
+        (state.commit_lsn, state.piece_time) = (end, Duration::from_millis(900));
+    });
+    let files = pageserver.get(&format!("v1/timelines/{TIMELINE}/files?lsn={end}")).await;
+    assert!(files.is_some(), "the record has not come");
     pageserver.stop().await;
 }
 

@@ -29,6 +29,11 @@ pub struct State {
     /// A change leaves the streams that have begun with keepalives only, as if their safekeeper had
     /// been cut off from the compute.
     pub cuts: u32,
+    /// A change leaves the streams that have begun without any message, as if their safekeeper
+    /// hung.
+    pub hangs: u32,
+    /// How long each piece of WAL takes to send.
+    pub piece_time: Duration,
 }
 
 pub struct FakeSafekeeper {
@@ -47,6 +52,8 @@ impl FakeSafekeeper {
         let state = State {
             commit_lsn: start_lsn,
             cuts: 0,
+            hangs: 0,
+            piece_time: Duration::ZERO,
             history: format!(r#"[{{"term":1,"lsn":"{start_lsn}"}}]"#),
         };
         let state = watch::Sender::new(state);
@@ -110,9 +117,12 @@ impl FakeSafekeeper {
         let mut at = from;
         let mut state = self.state.subscribe();
         let history = state.borrow_and_update().history.clone();
-        let cuts = state.borrow().cuts;
+        let (cuts, hangs) = (state.borrow().cuts, state.borrow().hangs);
 
         while at.bytes_since(from) < STREAM_BYTES && state.borrow().history == history {
+            if state.borrow().hangs != hangs {
+                return std::future::pending().await;
+            }
             if state.borrow().cuts != cuts {
                 writer.put(b'd', |out| {
                     FromSender::Keepalive { end_lsn: at, reply: false }.encode(out)
@@ -150,6 +160,8 @@ impl FakeSafekeeper {
             if writer.flush().await.is_err() {
                 return;
             }
+            let piece_time = state.borrow().piece_time;
+            tokio::time::sleep(piece_time).await;
         }
     }
 
