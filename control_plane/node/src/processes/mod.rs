@@ -440,8 +440,11 @@ impl Processes {
                 return Ok(());
             };
             let pid = i32::try_from(process.record.pid).context("an invalid process id")?;
-            // SAFETY: plain system call; the pid is the lock holder's.
-            unsafe { libc::kill(pid, signal) };
+            // A process that was suspended must run again to act on the signal.
+            for signal in [signal, libc::SIGCONT] {
+                // SAFETY: plain system call; the pid is the lock holder's.
+                unsafe { libc::kill(pid, signal) };
+            }
 
             let deadline = Instant::now() + timeout;
             while Instant::now() < deadline {
