@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
 use tokio::sync::watch;
 use types::{Lsn, Term};
-use wire::compute::{State, Status, Step};
+use wire::compute::{State, Status, Step, WAITING_FOR_QUORUM};
 use wire::problems::{self, Problems};
 
 use crate::Config;
@@ -81,7 +81,7 @@ impl Board {
             (status.term, status.commit_lsn) = (*term.borrow(), *commit_lsn.borrow());
         }
         if let (None, Some(waiting)) = (&status.reason, &*self.waiting.borrow()) {
-            status.reason = Some(format!("waiting for a quorum of safekeepers: {waiting}"));
+            status.reason = Some(format!("{WAITING_FOR_QUORUM}: {waiting}"));
         }
         status.needs_all_votes = self.waiting.borrow().as_deref() == Some(UNDECIDED);
         status.cache = (status.hydrate.as_deref() == Some("lazy")).then(|| self.cache.status());

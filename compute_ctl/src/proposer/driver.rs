@@ -23,6 +23,7 @@ use super::background::{Background, Report};
 use super::gathering::Gathering;
 use super::postgres::StreamRequest;
 use super::safekeepers::{SILENCE_MAX, Safekeepers};
+use super::stalls::{STALL_MIN, Stalls};
 use super::standby::{FromPostgres, Standby};
 use super::{Config, ProposerError};
 use crate::endpoint::standstill::StandstillDetector;
@@ -127,6 +128,7 @@ pub struct Driver {
     safekeepers: Safekeepers,
     standby: Standby,
     gathering: Gathering,
+    stalls: Stalls,
     outlets: Outlets,
     /// The configuration's channel, which gets the same values as `outlets.waiting`.
     waiting: Option<watch::Sender<Option<String>>>,
@@ -156,6 +158,7 @@ impl Driver {
             safekeepers: Safekeepers::new(config.safekeepers.clone(), background.clone()),
             standby: Standby::new(&config, background.clone(), outlets.log_end.clone()),
             gathering: Gathering::default(),
+            stalls: Stalls::default(),
             background,
             outlets,
             waiting: config.waiting,
@@ -458,6 +461,7 @@ impl Driver {
             self.safekeepers.on_awakened(now);
         } else {
             self.report_quorum();
+            self.report_stalls(now);
         }
 
         for node_id in self.safekeepers.silent(now) {
@@ -505,6 +509,15 @@ impl Driver {
         // Without a majority no safekeeper was asked, and the term is the same.
         self.campaigns += u32::from(self.core.term() > term);
         outcome
+    }
+
+    fn report_stalls(&mut self, now: Instant) {
+        let Some(configuration) = self.core.configuration() else { return };
+        self.stalls.observe(now, self.safekeepers.holding_up(configuration, STALL_MIN));
+        match self.stalls.problem() {
+            Some(message) => _ = self.problems.set(ProblemCode::QuorumStalling, "", message),
+            None => self.problems.clear(ProblemCode::QuorumStalling, ""),
+        }
     }
 
     /// Publishes what is missing for a quorum, or that nothing is.

@@ -28,6 +28,7 @@
 //! background   slow work beside the loop: connecting, fetching old WAL
 //! standby      takes WAL from Postgres, and acknowledges it
 //! safekeepers  all links, and whether they make up a quorum
+//! stalls       how often that quorum has been slow
 //! driver       the loop
 //! leader       the handle for the rest of compute_ctl
 //! ```
@@ -46,6 +47,7 @@ mod postgres;
 mod replicas;
 mod safekeepers;
 mod spill;
+mod stalls;
 mod standby;
 mod window;
 mod witnesses;

@@ -166,6 +166,16 @@ impl Safekeepers {
         ))
     }
 
+    /// The safekeepers that have been silent for `time`, if the others are no majority.
+    pub fn holding_up(&self, configuration: &Configuration, time: Duration) -> Vec<NodeId> {
+        let (late, answering): (Vec<&Link>, Vec<&Link>) =
+            self.links.values().partition(|link| link.is_silent(Instant::now(), time));
+        if configuration.has_majority(|member| answering.iter().any(|link| link.member == member)) {
+            return Vec::new();
+        }
+        late.iter().map(|link| link.member.node_id).collect()
+    }
+
     /// Queues a message for a safekeeper. The WAL of an append comes from what was fetched for that
     /// safekeeper, or from the `window`.
     pub fn send(&mut self, to: NodeId, request: Request, window: &Window) {

@@ -116,3 +116,6 @@ pub struct HandedFile {
     /// Start and end of each range of bytes that the replica never had.
     pub remote: Vec<[u64; 2]>,
 }
+
+/// How a compute's [`Status::reason`] begins while it has no quorum.
+pub const WAITING_FOR_QUORUM: &str = "waiting for a quorum of safekeepers";

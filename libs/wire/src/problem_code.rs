@@ -101,6 +101,9 @@ problem_codes! {
             "the object store cannot confirm that this disk is not an old copy",
             "check the object store, and restart no safekeeper meanwhile. If the store was \
              restored from a copy, start each endpoint once, then restart the safekeepers in turn";
+        QuorumStalling = "quorum-stalling":
+            "again and again, commits wait a second or more for the safekeepers",
+            "check the disks, the load and the network of the safekeepers that the message names";
         QuorumBehind = "quorum-behind":
             "Postgres writes WAL faster than the safekeepers take it, so commits wait for seconds",
             "check their disks and the network, or slow down \

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use node::processes::api_client::CallError;
 use serde::{Deserialize, Serialize};
+use wire::compute::WAITING_FOR_QUORUM;
 use wire::problems::{Problem, ProblemCode};
 
 /// One thing that is wrong, and who says so.
@@ -67,7 +68,7 @@ impl Findings {
     pub fn in_words(&self, branches: &BTreeMap<String, &str>) -> Vec<String> {
         let mut texts: Vec<(String, Vec<&str>)> = Vec::new();
         let mut indexes = BTreeMap::new();
-        for ClusterProblem { process, problem } in &self.0 {
+        for ClusterProblem { process, problem } in self.0.iter().filter(|one| !self.repeats(one)) {
             let message = &problem.message;
             let text = match branches.get(&problem.subject) {
                 Some(branch) if !message.contains(&format!("'{branch}'")) => {
@@ -97,6 +98,17 @@ impl Findings {
         };
         texts.into_iter().map(sentence).collect()
     }
+
+    /// Whether `found` says what another problem says too. An endpoint without a quorum reports
+    /// that under two codes, and programs may rely on either.
+    fn repeats(&self, found: &ClusterProblem) -> bool {
+        let is_cause = |other: &ClusterProblem| {
+            other.process == found.process && other.problem.code == ProblemCode::NoQuorum
+        };
+        found.problem.code == ProblemCode::Waiting
+            && found.problem.message.starts_with(WAITING_FOR_QUORUM)
+            && self.0.iter().any(is_cause)
+    }
 }
 
 #[cfg(test)]
@@ -112,13 +124,16 @@ mod tests {
         findings.add("pageserver", ProblemCode::Waiting, "", "it lags");
         findings.add("safekeeper-1", ProblemCode::Waiting, "", "it lags");
         findings.add("pageserver", ProblemCode::Waiting, "abc", "'main' is stuck");
+        findings.add("endpoint-main", ProblemCode::Waiting, "", WAITING_FOR_QUORUM);
+        findings.add("endpoint-main", ProblemCode::NoQuorum, "", "commits wait");
         let words = findings.in_words(&[("abc".to_owned(), "main")].into());
         assert_eq!(
             words,
             [
                 "safekeeper-1, safekeeper-2 ('main'): no room",
                 "each of pageserver, safekeeper-1 lags",
-                "pageserver: 'main' is stuck"
+                "pageserver: 'main' is stuck",
+                "endpoint-main: commits wait"
             ]
         );
     }
