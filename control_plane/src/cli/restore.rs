@@ -37,6 +37,7 @@ use wire::pageserver::History;
 use crate::cli::branch::path_of;
 use crate::cli::node::tell_own_node;
 use crate::cli::path_in;
+use crate::cli::safekeeper::warn_of_new_beginnings;
 use crate::cli::{Options, Session, block_on, confirm, moment, print, print_table, psql, warn};
 
 /// Exists in the cluster's directory until the restore is finished.
@@ -233,7 +234,8 @@ fn recover(session: &Session) -> anyhow::Result<Vec<RestoredBranch>> {
     let up = || session.block_on(session.api.post::<ClusterStatus>("/v1/up", &()));
     match up() {
         Err(error) if is_lost(&error) => {
-            session.wait(session.api.post::<Vec<Recovered>>("/v1/safekeepers/recover", &()))?;
+            let recovering = session.api.post::<Vec<Recovered>>("/v1/safekeepers/recover", &());
+            warn_of_new_beginnings(&session.wait(recovering)?);
             up()?
         }
         outcome => outcome?,

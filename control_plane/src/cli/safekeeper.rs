@@ -5,7 +5,7 @@ use control::safekeepers::lost_quorum::Recovered;
 use control::safekeepers::membership::{MEMBERS_MIN, Safekeeper as SafekeeperRecord};
 use types::NodeId;
 
-use crate::cli::{Options, Session, confirm, print, print_json, print_table, word};
+use crate::cli::{Options, Session, confirm, print, print_json, print_table, warn, word};
 
 /// Subcommands of `varve safekeeper`.
 #[derive(Subcommand)]
@@ -87,9 +87,9 @@ fn recover(session: &Session, json: bool) -> anyhow::Result<()> {
         return print_json(&branches);
     }
 
-    let rows =
-        branches.into_iter().map(|recovered| vec![recovered.branch, recovered.lsn.to_string()]);
+    let rows = branches.iter().map(|one| vec![one.branch.clone(), one.lsn.to_string()]);
     print_table(&["BRANCH", "RESUMES AT"], &rows.collect::<Vec<_>>())?;
+    warn_of_new_beginnings(&branches);
 
     let start = if session.cluster.settings.node.is_some() {
         "'varve endpoint start'"
@@ -97,6 +97,16 @@ fn recover(session: &Session, json: bool) -> anyhow::Result<()> {
         "'varve up'"
     };
     print(format_args!("What was committed later is lost. {start} starts the branch main."))
+}
+
+/// Names the branches that have lost more than their last commits.
+pub fn warn_of_new_beginnings(branches: &[Recovered]) {
+    for Recovered { branch, .. } in branches.iter().filter(|one| one.begins_again) {
+        warn(format_args!(
+            "'{branch}' was made at a point that is lost. It has lost all its own changes, and \
+             begins again where its parent ends"
+        ));
+    }
 }
 
 /// Prints the outcome of a change, if there was one, and all safekeepers after it.

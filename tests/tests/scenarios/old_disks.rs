@@ -160,6 +160,10 @@ fn a_branch_whose_branch_point_is_lost_does_not_read_its_parents_future() {
     let recovered = cluster.json(&["safekeeper", "recover"]);
     let ends = [0, 1, 2].map(|index| recovered[index]["lsn"].as_str().expect("an LSN"));
     assert_eq!(ends, [ends[2]; 3], "each resumes where main does: {recovered}");
+    assert_eq!(
+        [0, 1, 2].map(|index| recovered[index]["begins_again"] == true),
+        [true, true, false]
+    );
     cluster.varve(&["up"]);
     cluster.sql("main", "INSERT INTO t SELECT 'future' FROM generate_series(1, 5000)");
     for branch in ["child", "grandchild"] {

@@ -41,6 +41,10 @@ pub struct Recovered {
     /// Where its history ends now. What was committed later is lost.
     #[schema(value_type = String)]
     pub lsn: Lsn,
+    /// Its branch point was lost. It has lost all its own changes, and begins again where its parent
+    /// ends.
+    #[serde(default)]
+    pub begins_again: bool,
 }
 
 /// What people should know if too few members of the quorum are left. `disks` are those that the
@@ -102,7 +106,8 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     for (branch, at) in lost.into_iter().filter(|(branch, _)| !branch.deleting) {
         tracing::warn!(branch = branch.name, lsn = %at.lsn, "its branch point is lost");
         let start = last_boundary(state, at).await?;
-        recovered.push(Recovered { branch: branch.name.clone(), lsn: start.lsn });
+        let (name, lsn) = (branch.name.clone(), start.lsn);
+        recovered.push(Recovered { branch: name, lsn, begins_again: true });
         new_starts.push((branch, TimelineId(rand::random()), at.timeline_id, start));
     }
     recovered.sort_by(|one, other| one.branch.cmp(&other.branch));
@@ -157,8 +162,8 @@ async fn recover_all<'a>(
     branches.sort_by_key(|branch| branch.pg_timeline_id);
 
     let mut remains = Remains::default();
-    // For a timeline that may be written again: how far its WAL is left, and where a child that
-    // leaves it later has to begin instead.
+    // For each timeline: how far its WAL is left, and where a child that leaves it later has to
+    // begin instead.
     let mut ends: BTreeMap<TimelineId, (Lsn, Position)> = BTreeMap::new();
     for branch in branches {
         let timeline_id = branch.timeline_id;
@@ -170,14 +175,24 @@ async fn recover_all<'a>(
             continue;
         }
 
-        match recover_branch(state, planned, branch).await {
-            Ok((made, term)) => {
+        let recovering = async {
+            let applied = applied_wal(state, branch).await?;
+            let (made, term) = recover_branch(state, planned, branch, applied).await?;
+            Ok::<_, ApiError>((made, term, applied))
+        };
+        match recovering.await {
+            Ok((made, term, applied)) => {
                 let lsn = made.commit_lsn;
                 tracing::warn!(branch = branch.name, %lsn, "recovered from what was left");
                 remains.terms.push((timeline_id, term));
-                if !branch.deleting {
+                // The pageserver lets go of a deleted parent only when it has the pages at all
+                // branch points.
+                if !branch.deleting || applied.is_some() {
                     ends.insert(timeline_id, (made.flush_lsn, Position { timeline_id, lsn }));
-                    remains.recovered.push(Recovered { branch: branch.name.clone(), lsn });
+                }
+                if !branch.deleting {
+                    let branch = branch.name.clone();
+                    remains.recovered.push(Recovered { branch, lsn, begins_again: false });
                 }
             }
             // This deleted parent's children have their pages in the object store, and must not
@@ -228,28 +243,34 @@ async fn plan_quorum(state: &SharedState) -> Result<Catalog, ApiError> {
         .await
 }
 
-/// Lets the member with the newest remains make the timeline, and the others copy it. Returns the
-/// timeline, and the highest term that a member knows.
-async fn recover_branch(
-    state: &SharedState,
-    planned: &Catalog,
-    branch: &Branch,
-) -> Result<(TimelineState, Term), ApiError> {
-    let quorum = &planned.quorum;
-    // The pageserver applies no more WAL of a deleted parent, and may not have a new branch yet.
-    // Whatever is left of those will do.
+/// How far the pageserver has applied a branch's WAL. It applies no more WAL of a deleted parent
+/// that it has hidden, and may not have a new branch yet.
+async fn applied_wal(state: &SharedState, branch: &Branch) -> Result<Option<Applied>, ApiError> {
     let has_none = |error: &ApiError| match error.status {
         StatusCode::GONE => branch.deleting,
         status => status == StatusCode::NOT_FOUND && branch.stage == Stage::Incomplete,
     };
-    let applied = match state.storage.applied_wal(branch.timeline_id).await {
-        Err(error) if has_none(&error) => Applied {
-            lsn: branch.start_lsn,
-            prev_record_lsn: branch.prev_record_lsn,
-            term: Term(0),
-        },
-        applied => applied?,
-    };
+    match state.storage.applied_wal(branch.timeline_id).await {
+        Err(error) if has_none(&error) => Ok(None),
+        applied => applied.map(Some),
+    }
+}
+
+/// Lets the member with the newest remains make the timeline, and the others copy it. Returns the
+/// timeline, and the highest term that a member knows. If nothing was `applied`, whatever is left
+/// will do.
+async fn recover_branch(
+    state: &SharedState,
+    planned: &Catalog,
+    branch: &Branch,
+    applied: Option<Applied>,
+) -> Result<(TimelineState, Term), ApiError> {
+    let quorum = &planned.quorum;
+    let applied = applied.unwrap_or(Applied {
+        lsn: branch.start_lsn,
+        prev_record_lsn: branch.prev_record_lsn,
+        term: Term(0),
+    });
 
     let mut candidates = Vec::new();
     for member in quorum.voters() {
