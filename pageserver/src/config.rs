@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bucket::guard::Guard;
 use serde::{Deserialize, Serialize};
-use types::{NodeId, TenantId};
+use types::{NodeId, PageserverId, TenantId};
 use wire::sockets::Sockets;
 
 /// The directory in [`Config::data_dir`] that has the local files of layers.
@@ -14,8 +14,11 @@ pub const LAYERS_DIR: &str = "layers";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// This pageserver's number in its cluster. Its status shows it.
+    /// The number of its node. Its status shows it.
     pub node_id: NodeId,
+    /// Its own number. It serves the timelines that were made under that number.
+    #[serde(default, skip_serializing_if = "PageserverId::is_first")]
+    pub pageserver_id: PageserverId,
     /// The tenant whose timelines it serves.
     pub tenant_id: TenantId,
     /// Ed25519 public key that checks the token of every client: 64 hexadecimal digits.
@@ -63,6 +66,11 @@ impl Config {
     /// How it listens, and reaches other roles.
     pub fn sockets(&self) -> Sockets {
         Sockets::new(self.socket_dir.clone())
+    }
+
+    /// Its own folder in the object store.
+    pub fn folder(&self) -> String {
+        self.pageserver_id.folder(self.tenant_id)
     }
 
     /// What keeps it away from an object store that is not mounted, or is an old copy.

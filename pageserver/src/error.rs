@@ -57,6 +57,7 @@ impl From<StorageError> for ReadError {
                 return ReadError::unreadable(format!("{error}; 'varve scrub' may repair it"));
             }
             StorageError::Conflict(_) | StorageError::Invalid(_) => Reason::Invalid,
+            StorageError::Foreign { .. } => Reason::Invalid,
         };
         ReadError::new(reason, error.to_string())
     }

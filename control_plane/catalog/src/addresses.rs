@@ -6,14 +6,16 @@
 //!                           7433     its safekeeper, for stock standbys
 //!                           7600...  Postgres: the other endpoints
 //! at its loopback address   7400...  its own roles, and the routes to the management API and
-//!                                    the pageserver
+//!                                    the first pageserver
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::ensure;
-use types::{NodeId, TenantId};
+use types::{NodeId, PageserverId, TenantId};
 use wire::nodes::Node;
+
+use crate::roles::pageserver_id;
 
 /// Where clients reach the endpoint of `main`.
 pub const POSTGRES_PORT: u16 = 5432;
@@ -52,6 +54,13 @@ pub fn socket_service(id: &str) -> String {
 /// One node's own management API.
 pub fn api_service(node_id: NodeId) -> String {
     format!("node-{node_id}/http")
+}
+
+/// The addresses of a pageserver other than the first, or of the node's route to it. They have no
+/// ports, so they name only sockets in the node's folder.
+pub fn further_pageserver(node_id: NodeId, id: PageserverId, is_route: bool) -> Node {
+    let name = format!("{}{}", if is_route { "to-" } else { "" }, pageserver_id(id));
+    Node { node_id, listen_pg: format!("{name}.pg"), listen_http: format!("{name}.http") }
 }
 
 /// `host:port`, with brackets around an IPv6 address.
@@ -129,12 +138,12 @@ impl Loopback {
         self.role_at(7402)
     }
 
-    /// The node's own pageserver.
+    /// The first pageserver, while it runs on this node.
     pub fn pageserver(self) -> Node {
         self.role_at(7404)
     }
 
-    /// Leads to the pageserver, wherever it is.
+    /// Leads to the first pageserver, wherever it is.
     pub fn route_to_pageserver(self) -> Node {
         self.role_at(7406)
     }

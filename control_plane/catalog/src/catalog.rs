@@ -18,6 +18,8 @@ use crate::roles::EndpointKind;
 /// The format of a catalog that has had a further project, a limit, a protected branch or a branch
 /// with passwords of its own. Earlier versions would drop or ignore those (hazard H-V2).
 pub const FORMAT_WITH_PROJECTS: u64 = 5;
+/// The format of a catalog in which some project has another pageserver than the first.
+pub const FORMAT_WITH_PAGESERVERS: u64 = 6;
 
 /// What the cluster consists of. Cheap to copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -93,6 +95,11 @@ impl Catalog {
     /// Whether only versions that know projects can read this catalog.
     pub fn requires_projects(&self) -> bool {
         self.format_min >= Some(FORMAT_WITH_PROJECTS)
+    }
+
+    /// Whether only versions that know several pageservers can read this catalog.
+    pub fn requires_pageservers(&self) -> bool {
+        self.format_min >= Some(FORMAT_WITH_PAGESERVERS)
     }
 
     /// Keeps versions that know no projects from reading this catalog, from now on.

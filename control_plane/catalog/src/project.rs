@@ -11,7 +11,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use types::Major;
+use types::{Major, PageserverId};
 
 /// Longest name of a project. With the name of a branch it still fits into a label of a host name.
 const NAME_LEN_MAX: usize = 40;
@@ -135,6 +135,9 @@ pub struct Project {
     pub name: String,
     /// Its number, which no other project has or had.
     pub number: u32,
+    /// The pageserver that has all its timelines. Never changes.
+    #[serde(default, skip_serializing_if = "PageserverId::is_first")]
+    pub pageserver: PageserverId,
     /// When it was made.
     pub created_at: Timestamp,
     /// What its branches share.
@@ -170,6 +173,8 @@ pub struct Origin {
 #[derive(Clone, Debug, Default)]
 pub struct Projects {
     by_name: OrdMap<Arc<str>, Arc<Project>>,
+    /// How many of them each pageserver has.
+    counts: OrdMap<PageserverId, usize>,
     /// Put or removed since [`Projects::take_changed`].
     changed: BTreeSet<String>,
 }
@@ -177,13 +182,33 @@ pub struct Projects {
 impl Projects {
     /// Adds a project, or replaces the one with its name.
     pub fn put(&mut self, project: Project) {
+        self.remove(&project.name);
         self.changed.insert(project.name.clone());
+        *self.counts.entry(project.pageserver).or_default() += 1;
         self.by_name.insert(project.name.as_str().into(), Arc::new(project));
     }
 
     /// Forgets a project, if it is there.
     pub fn remove(&mut self, name: &str) {
-        self.changed.extend(self.by_name.remove(name).map(|_| name.to_owned()));
+        let Some(project) = self.by_name.remove(name) else { return };
+        self.changed.insert(name.to_owned());
+        if let Some(others) = self.counts.remove(&project.pageserver).filter(|count| *count > 1) {
+            self.counts.insert(project.pageserver, others - 1);
+        }
+    }
+
+    /// The pageservers that have some of them.
+    pub fn pageservers(&self) -> impl Iterator<Item = PageserverId> {
+        self.counts.keys().copied()
+    }
+
+    /// Of the first `count` pageservers, the one with the fewest projects, the first project
+    /// included.
+    pub fn emptiest_pageserver(&self, count: u32) -> PageserverId {
+        let projects = |id: &PageserverId| {
+            self.counts.get(id).copied().unwrap_or_default() + usize::from(id.is_first())
+        };
+        (0..count).map(PageserverId).min_by_key(projects).unwrap_or_default()
     }
 
     /// The names of the projects that were put or removed since the last call.

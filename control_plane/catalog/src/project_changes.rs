@@ -9,11 +9,12 @@
 //! are, and the project is forgotten with the last of them.
 
 use jiff::Timestamp;
-use types::{PgTimelineId, TimelineId};
+use types::{PageserverId, PgTimelineId, TimelineId};
 use wire::safekeeper::Boundary;
 
 use crate::branch::{Branch, BranchId, Password, Stage};
 use crate::branch_name::{self, DEFAULT_PROJECT};
+use crate::catalog::FORMAT_WITH_PAGESERVERS;
 use crate::project::{self, DatabaseSystem, Project};
 use crate::{Catalog, CatalogError, MAIN};
 
@@ -26,6 +27,11 @@ impl Catalog {
     /// What a branch shares with the others of its project.
     pub fn system_of(&self, branch: &Branch) -> &DatabaseSystem {
         self.system(branch.project())
+    }
+
+    /// The pageserver that has a branch.
+    pub fn pageserver_of(&self, branch: &Branch) -> PageserverId {
+        self.projects.get(branch.project()).map(|project| project.pageserver).unwrap_or_default()
     }
 
     /// The role that owns a project.
@@ -106,6 +112,9 @@ impl Catalog {
             password: Some(password),
             ..Branch::new(main, timeline_id, PgTimelineId(1), nowhere, project.created_at)
         });
+        if !project.pageserver.is_first() {
+            self.format_min = self.format_min.max(Some(FORMAT_WITH_PAGESERVERS));
+        }
         self.projects.put(project);
         self.require_projects();
         Ok(())

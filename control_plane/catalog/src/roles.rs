@@ -1,17 +1,17 @@
 //! The roles that the processes of a cluster have, and what each process is called.
 //!
-//! The id of a process is unique in its cluster: `control-plane`, `pageserver`, `safekeeper-1`,
-//! `endpoint-main`, `replica-main`. `varve status` shows it, and it names the process's directory
+//! The id of a process is unique in its cluster: `control-plane`, `pageserver`, `pageserver-1`,
+//! `safekeeper-1`, `endpoint-main`, `replica-main`. `varve status` shows it, and it names the process's directory
 //! and its files in `run/` (see `processes`).
 
 use serde::{Deserialize, Serialize};
-use types::NodeId;
+use types::{NodeId, PageserverId};
 
 use crate::branch_name;
 
 /// The id of the control plane.
 pub const CONTROL_PLANE: &str = "control-plane";
-/// The id of the pageserver.
+/// The id of the first pageserver, and what those of the others begin with.
 pub const PAGESERVER: &str = "pageserver";
 const SAFEKEEPER_PREFIX: &str = "safekeeper-";
 
@@ -53,6 +53,11 @@ impl Role {
     }
 }
 
+/// The id of a pageserver's process.
+pub fn pageserver_id(number: PageserverId) -> String {
+    if number.is_first() { PAGESERVER.into() } else { format!("{PAGESERVER}-{number}") }
+}
+
 /// The id of a safekeeper.
 pub fn safekeeper_id(node_id: NodeId) -> String {
     format!("{SAFEKEEPER_PREFIX}{node_id}")
@@ -66,7 +71,9 @@ pub fn safekeeper_of(id: &str) -> Option<NodeId> {
 /// Whether `id` may be a pageserver's, a safekeeper's or an endpoint's: those have a directory
 /// each.
 pub fn has_directory(id: &str) -> bool {
-    id == PAGESERVER || id.starts_with(SAFEKEEPER_PREFIX) || EndpointKind::of_process(id).is_some()
+    let number = id.strip_prefix(PAGESERVER).and_then(|rest| rest.strip_prefix('-'));
+    let is_pageserver = id == PAGESERVER || number.is_some_and(|text| text.parse::<u32>().is_ok());
+    is_pageserver || id.starts_with(SAFEKEEPER_PREFIX) || EndpointKind::of_process(id).is_some()
 }
 
 /// A branch may have two endpoints: one that writes, and a read replica.
@@ -128,7 +135,9 @@ mod tests {
 
         assert_eq!(EndpointKind::of_process("safekeeper-1"), None);
         assert!(
-            ["pageserver", "safekeeper-1", "replica-main"].into_iter().all(has_directory)
+            ["pageserver", "pageserver-2", "safekeeper-1", "replica-main"]
+                .into_iter()
+                .all(has_directory)
                 && !has_directory(CONTROL_PLANE)
         );
     }

@@ -7,13 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, bail, ensure};
 use relay::{Peer, PublicKey};
 use serde::{Deserialize, Serialize};
-use types::{NodeId, TenantId};
+use types::{NodeId, PageserverId, TenantId};
 
 use crate::addresses::{self, FIRST_BRANCH_PORT, NODE_PORT, PORTS_PER_NODE};
 use crate::branch_name;
 
 /// Fewer safekeepers do not survive the loss of one.
 pub const SAFEKEEPERS_MIN: usize = 3;
+/// A project stays with its pageserver, and only whole pageservers move. With two for each node,
+/// the work of a lost node is shared by two others, and a new node can take some over.
+const PAGESERVERS_PER_NODE: u32 = 2;
 /// Every node talks to every other one several times a second.
 const NODES_MAX: usize = 100;
 
@@ -35,7 +38,7 @@ const NODES_MAX: usize = 100;
 pub enum NodeRole {
     /// It is a member of the WAL quorum.
     Safekeeper,
-    /// It may be the one that serves pages.
+    /// It may run pageservers.
     Pageserver,
     /// It may run endpoints.
     #[value(alias = "computes")]
@@ -54,7 +57,7 @@ pub enum NodeRole {
 pub enum NodeState {
     /// It does all that its roles say.
     Active,
-    /// Endpoints and the pageserver leave it. Its safekeeper stays.
+    /// Endpoints and pageservers leave it. Its safekeeper stays.
     Drained,
     /// Its safekeeper leaves too, and then it is forgotten.
     Leaving,
@@ -179,10 +182,12 @@ pub struct Roster {
     pub nodes: Vec<NodeEntry>,
     /// The highest number that a node ever got.
     pub node_id_last: NodeId,
-    /// The node whose pageserver serves the branches. They all descend from `main`, and a tree has
-    /// one owner.
+    /// The node of the first pageserver. Use [`Roster::node_of_pageserver`].
     pub pageserver: Option<NodeId>,
-    /// Endpoints are to move until the nodes have about the same number.
+    /// The nodes of the other pageservers.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub further_pageservers: BTreeMap<PageserverId, NodeId>,
+    /// Endpoints and pageservers are to move until the nodes have about the same number.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rebalancing: bool,
     /// The generation of keys with which all nodes are to sign tokens.
@@ -206,6 +211,7 @@ impl Roster {
             nodes: vec![],
             node_id_last: NodeId(0),
             pageserver: None,
+            further_pageservers: BTreeMap::new(),
             encrypted_password: None,
             data_checksums: false,
             is_rebalancing: false,
@@ -218,6 +224,40 @@ impl Roster {
     /// The node with this number.
     pub fn node(&self, id: NodeId) -> Option<&NodeEntry> {
         self.nodes.iter().find(|node| node.node_id == id)
+    }
+
+    /// The node that a pageserver is given to.
+    pub fn node_of_pageserver(&self, id: PageserverId) -> Option<NodeId> {
+        if id.is_first() { self.pageserver } else { self.further_pageservers.get(&id).copied() }
+    }
+
+    /// Gives a pageserver to a node, or takes it from its node.
+    pub fn place_pageserver(&mut self, id: PageserverId, node_id: Option<NodeId>) {
+        match node_id {
+            _ if id.is_first() => self.pageserver = node_id,
+            Some(node_id) => _ = self.further_pageservers.insert(id, node_id),
+            None => _ = self.further_pageservers.remove(&id),
+        }
+    }
+
+    /// The pageservers that have a node, each with that node.
+    pub fn pageservers(&self) -> impl Iterator<Item = (PageserverId, NodeId)> {
+        let first = self.pageserver.map(|node_id| (PageserverId::FIRST, node_id));
+        first.into_iter().chain(self.further_pageservers.iter().map(|(id, node)| (*id, *node)))
+    }
+
+    /// The pageservers that are given to a node.
+    pub fn pageservers_on(&self, node_id: NodeId) -> impl Iterator<Item = PageserverId> {
+        self.pageservers().filter(move |(_, owner)| *owner == node_id).map(|(id, _)| id)
+    }
+
+    /// Over how many pageservers new projects are spread.
+    pub fn pageservers_max(&self) -> u32 {
+        let is_host = |node: &&NodeEntry| node.is(NodeRole::Pageserver) && node.key.is_some();
+        match self.nodes.iter().filter(is_host).count() as u32 {
+            0 | 1 => 1,
+            hosts => PAGESERVERS_PER_NODE * hosts,
+        }
     }
 
     /// Whether the cluster is one node that no other can call.

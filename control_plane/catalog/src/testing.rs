@@ -4,7 +4,7 @@
 use clap::ValueEnum as _;
 use consensus::Configuration;
 use jiff::Timestamp;
-use types::{Generation, Lsn, Major, NodeId, PgTimelineId, TenantId, TimelineId};
+use types::{Generation, Lsn, Major, NodeId, PageserverId, PgTimelineId, TenantId, TimelineId};
 use wire::safekeeper::Boundary;
 
 use crate::CatalogError;
@@ -64,6 +64,16 @@ pub fn add_project(
     name: &str,
     main: TimelineId,
 ) -> Result<(), CatalogError> {
+    add_project_on(catalog, name, main, PageserverId::FIRST)
+}
+
+/// As [`add_project`], on the given pageserver.
+pub fn add_project_on(
+    catalog: &mut Catalog,
+    name: &str,
+    main: TimelineId,
+    pageserver: PageserverId,
+) -> Result<(), CatalogError> {
     let origin = Origin {
         owner: "owner".into(),
         owner_is_superuser: false,
@@ -73,6 +83,7 @@ pub fn add_project(
     let project = Project {
         name: name.into(),
         number: 0,
+        pageserver,
         created_at: Timestamp::UNIX_EPOCH,
         system: system(),
         origin,

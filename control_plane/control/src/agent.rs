@@ -16,7 +16,7 @@ use node::shared::threads::Threads;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
-use catalog::roles::{CONTROL_PLANE, PAGESERVER, safekeeper_id};
+use catalog::roles::{CONTROL_PLANE, safekeeper_id};
 use node::directory::config::NodeConfig;
 use node::peers::joining::{self, Joined};
 use node::peers::polling::{REGISTRATION_INTERVAL, SHORT_INTERVAL, must_list_registrations};
@@ -26,7 +26,9 @@ use node::processes::{CLUSTER, Processes};
 use node::shared::blocking;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
-use node::supervisor::{caches, computes, hosting, pages, probes, supervision, tokens};
+use node::supervisor::{
+    caches, computes, hosting, pages, probes, storage_roles, supervision, tokens,
+};
 use planner::observed::view::View;
 use safekeeper::{Registration, Verdict};
 use tokio::task::JoinSet;
@@ -255,7 +257,8 @@ async fn stop(state: &SharedState) -> anyhow::Result<()> {
 
     let processes = state.processes.clone();
     let safekeepers = state.own_safekeepers().into_iter().map(|own| safekeeper_id(own.node_id));
-    let ids: Vec<String> = std::iter::once(PAGESERVER.to_owned()).chain(safekeepers).collect();
+    let ids: Vec<String> =
+        storage_roles::running_pageservers(state).into_iter().chain(safekeepers).collect();
     let stop = move || {
         processes.keep_stopped(CLUSTER)?;
         ids.iter().try_for_each(|id| processes.stop(id, STORAGE_TIMEOUT))

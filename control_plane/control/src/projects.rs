@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use catalog::branch::Stage;
 use catalog::project::{DatabaseSystem, Limits, Origin, Project};
-use catalog::roles::EndpointKind;
+use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
@@ -133,6 +133,9 @@ pub struct ProjectInfo {
     pub extensions: BTreeSet<String>,
     /// What it may use.
     pub limits: Limits,
+    /// The process that serves its pages.
+    #[serde(default)]
+    pub pageserver: String,
     /// How many branches it has.
     pub branches: u64,
     /// If it is deleted: until when it can be recovered.
@@ -174,6 +177,7 @@ pub fn describe(
         history_seconds: retention_settings::of_project(state, catalog, name).seconds,
         extensions: project.map(|project| project.extensions.clone()).unwrap_or_default(),
         limits: system.limits,
+        pageserver: pageserver_id(project.map(|project| project.pageserver).unwrap_or_default()),
         branches: catalog.live_branches_of(name).count() as u64,
         recoverable_until: main.and_then(|main| main.expires_at),
         password: None,
@@ -204,7 +208,12 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
     let timeline_id = TimelineId(rand::random());
     let add = |catalog: &mut Catalog| {
         state.require_projects(catalog)?;
-        Ok(catalog.add_project(project.clone(), timeline_id, stored.clone())?)
+        let pageserver = state.pageserver_for_new_project(catalog);
+        Ok(catalog.add_project(
+            Project { pageserver, ..project.clone() },
+            timeline_id,
+            stored.clone(),
+        )?)
     };
     state.catalog.update(add).await?;
 
@@ -231,7 +240,7 @@ fn invalid(message: String) -> ApiError {
     ApiError::bad_request(ErrorCode::ProjectInvalid, message)
 }
 
-/// The catalog's record for `new`, without its number.
+/// The catalog's record for `new`, without its number and its pageserver.
 fn plan_project(
     state: &SharedState,
     catalog: &Catalog,
@@ -260,6 +269,7 @@ fn plan_project(
     Ok(Project {
         name: new.name,
         number: 0,
+        pageserver: Default::default(),
         created_at,
         system,
         origin,

@@ -6,7 +6,7 @@ use catalog::placement::SeenEndpoint;
 use catalog::roster::{NodeState, Roster};
 use catalog::{Catalog, CatalogError};
 use consensus::{Configuration, Member};
-use types::{Generation, NodeId, TimelineId};
+use types::{Generation, NodeId, PageserverId, TimelineId};
 
 /// What is to be done now, and what has to wait.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,8 +87,10 @@ pub enum CatalogChange {
 /// A change that needs nothing but the roster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RosterChange {
-    /// Gives the pageserver to another node, or takes it away for a clean stop.
+    /// Gives a pageserver to another node, or takes it away for a clean stop.
     MovePageserver {
+        /// Which one.
+        id: PageserverId,
         /// The node that had it.
         from: Option<NodeId>,
         /// The node that gets it.
@@ -96,7 +98,7 @@ pub enum RosterChange {
     },
     /// Takes a node that has left off the roster. From then on no node accepts its keys.
     Forget(NodeId),
-    /// Notes that the endpoints are spread evenly.
+    /// Notes that pageservers and endpoints are spread evenly.
     EndRebalancing,
 }
 
@@ -201,13 +203,14 @@ impl RosterChange {
     /// Makes the change, unless the roster is no longer as the planner saw it.
     pub fn apply(&self, roster: &mut Roster) {
         match *self {
-            RosterChange::MovePageserver { from, to } => {
-                if roster.pageserver == from && to.is_none_or(|id| roster.node(id).is_some()) {
-                    roster.pageserver = to;
+            RosterChange::MovePageserver { id, from, to } => {
+                let has_target = to.is_none_or(|node_id| roster.node(node_id).is_some());
+                if roster.node_of_pageserver(id) == from && has_target {
+                    roster.place_pageserver(id, to);
                 }
             }
             RosterChange::Forget(id) => {
-                if roster.pageserver != Some(id) {
+                if roster.pageservers_on(id).next().is_none() {
                     roster
                         .nodes
                         .retain(|node| node.node_id != id || node.state != NodeState::Leaving);

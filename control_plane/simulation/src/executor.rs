@@ -13,7 +13,7 @@ use planner::decisions::branches::cluster_retention;
 use planner::decisions::placement::Placer;
 use planner::decisions::{quorum, retention};
 use rand::Rng as _;
-use types::{Generation, NodeId, TimelineId};
+use types::{Generation, NodeId, PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 
 use crate::rules::{Flaw, Invariant};
@@ -202,10 +202,14 @@ impl World {
             StorageWork::Branch(timeline_id, step) => self.take_step(id, *timeline_id, *step),
             StorageWork::Expire(branch_id) => self.expire(id, *branch_id),
             StorageWork::SetRetention => {
-                let seconds =
-                    cluster_retention(&self.node(id).filter(|_| self.has_pageserver(id))?.view);
+                let (catalog, seconds) = (catalog?, cluster_retention(&self.node(id)?.view));
+                let mut updates = retention::updates(&catalog, seconds);
+                let has_pages = |timeline: &Branch| self.has_pages(id, timeline);
+                updates
+                    .retain(|timeline, _| catalog.branches.get(*timeline).is_some_and(has_pages));
+                (!updates.is_empty()).then_some(())?;
                 self.change_catalog(id, |catalog| {
-                    for (id, retention) in retention::updates(catalog, seconds) {
+                    for (id, retention) in updates.clone() {
                         catalog
                             .branches
                             .change(id, |timeline| timeline.note_retention(Some(retention)));
@@ -228,7 +232,7 @@ impl World {
 
         let quorum = Configuration::new(Generation(1), members.to_vec()).ok()?;
         let catalog = Catalog::new(TENANT, quorum, model.first, main.clone());
-        self.has_pageserver(id).then_some(())?;
+        self.has_pageserver(id, PageserverId::FIRST).then_some(())?;
         self.timelines.entry(main.timeline_id).or_default();
 
         let node = self.node_mut(id)?;
@@ -285,13 +289,14 @@ impl World {
 
     fn take_step(&mut self, id: NodeId, timeline_id: TimelineId, mut step: Step) -> Option<()> {
         let catalog = self.node(id)?.view.catalog.clone()?;
-        (Step::of(&catalog, catalog.branches.get(timeline_id)?) == Some(step)).then_some(())?;
+        let branch = catalog.branches.get(timeline_id)?;
+        (Step::of(&catalog, branch) == Some(step)).then_some(())?;
         if step == Step::Reduce && self.has(Flaw::ParentGoesAtOnce) {
             step = Step::Delete;
         }
 
         let needs_storage = matches!(step, Step::Complete | Step::Reduce | Step::Delete);
-        (!needs_storage || (self.has_pageserver(id) && self.has_quorum(id))).then_some(())?;
+        (!needs_storage || (self.has_pages(id, branch) && self.has_quorum(id))).then_some(())?;
         match step {
             Step::Complete => _ = self.timelines.entry(timeline_id).or_default(),
             Step::Delete => self.delete_timeline(timeline_id),

@@ -166,6 +166,14 @@ impl World {
 
     fn note_cuts(&mut self) {
         let (roster, now) = (self.roster.clone(), Some(self.now));
+        let reaches_all = |id| {
+            let is_cut =
+                |owner| self.cuts.contains(&(id, owner)) || self.cuts.contains(&(owner, id));
+            self.is_healthy(id) && !roster.pageservers().any(|(_, owner)| is_cut(owner))
+        };
+        let has_controller =
+            roster.nodes.iter().any(|node| node.is(NodeRole::Control) && reaches_all(node.node_id));
+
         for id in roster.nodes.iter().map(|node| node.node_id) {
             let has_reader = |role| {
                 let is_avoided = |other| role == NodeRole::Compute && self.is_avoided(other);
@@ -174,11 +182,12 @@ impl World {
                     self.is_healthy(other) && !is_avoided(other) && self.is_linked(id, other)
                 })
             };
-            let has_readers = has_reader(NodeRole::Compute) && has_reader(NodeRole::Control);
+            let has_readers =
+                has_reader(NodeRole::Compute) && has_reader(NodeRole::Control) && has_controller;
             let is_cut =
                 |other| self.cuts.contains(&(id, other)) || self.cuts.contains(&(other, id));
             let lacks_readers = !has_readers && self.hosts.keys().copied().any(is_cut);
-            let lacks_pageserver = roster.pageserver.is_some_and(is_cut);
+            let lacks_pageserver = roster.pageservers().any(|(_, owner)| is_cut(owner));
 
             let host = self.host(id);
             host.without_readers_at = now.filter(|_| lacks_readers).or(host.without_readers_at);
@@ -210,6 +219,9 @@ impl World {
 
         for planned in actions {
             let origin = match &planned.action {
+                Action::Roster(RosterChange::MovePageserver { to: None, .. }) if is_rebalancing => {
+                    None
+                }
                 Action::Roster(RosterChange::MovePageserver { from, .. }) => {
                     from.inspect(|from| self.check_flush(id, *from, planned))
                 }
@@ -275,7 +287,7 @@ impl World {
         }
     }
 
-    /// Checks a move of the pageserver from the node `origin`, which the node `id` has planned.
+    /// Checks a move of a pageserver from the node `origin`, which the node `id` has planned.
     fn check_flush(&mut self, id: NodeId, origin: NodeId, planned: &Planned) {
         let (Some(planner), Some(node)) = (self.node(id), self.node(origin)) else { return };
         let drain = Condition::PageserverIsDrained(origin);

@@ -13,11 +13,11 @@ use catalog::store::roster_store::RosterStore;
 use planner::host::{duties, health};
 use planner::observed::heartbeat::SILENCE_MAX;
 use planner::observed::history::History;
-use planner::observed::report::{EndpointReport, Health, Report};
+use planner::observed::report::{EndpointReport, Health, PageserverReport, Report};
 use planner::observed::storage::StorageReport;
 use planner::observed::view::View;
 use rand::Rng as _;
-use types::{Generation, NodeId};
+use types::{Generation, NodeId, PageserverId};
 
 use crate::rules::{Flaw, Invariant};
 use crate::store::finish;
@@ -51,8 +51,8 @@ impl World {
             nodes_without_store: 0,
             heard_at: BTreeMap::new(),
             computes: BTreeMap::new(),
-            pageserver: None,
-            silent_since: None,
+            pageservers: BTreeMap::new(),
+            silent_since: BTreeMap::new(),
             flushed_at: None,
             slow_actions: vec![],
         });
@@ -163,7 +163,7 @@ impl World {
         }
 
         if !self.hangs(id) {
-            self.run_pageserver(id);
+            self.run_pageservers(id);
             self.run_computes(id);
         }
 
@@ -177,9 +177,8 @@ impl World {
             .restore
             .iter()
             .filter(|restore| restore.node_id == id && !self.has(Flaw::OperationsAreNotShared));
-        let answers = node.pageserver.is_some_and(|since| since <= self.now) && self.can_write(id);
 
-        let report = Report {
+        let mut report = Report {
             roster_version: view.roster.version,
             catalog_version: view.catalog.as_ref().map_or(0, |catalog| catalog.version),
             is_cut_from_pageserver: duties::is_cut_from_pageserver(view, &node.history, now),
@@ -192,15 +191,7 @@ impl World {
                 BTreeSet::from_iter(self.hosts[&id].has_other_major.then_some(OTHER_MAJOR))
             }),
             extensions: offers.then(|| Arc::new(extensions)),
-            runs_pageserver: node.pageserver.is_some(),
-            history_seconds: if self.hangs(id) {
-                own.history_seconds
-            } else {
-                answers.then_some(view.roster.history_seconds)
-            },
-            is_pageserver_failing: node
-                .silent_since
-                .is_some_and(|since| self.now - since > PAGESERVER_SILENCE_MAX),
+            further_pageservers: BTreeMap::new(),
             must_flush: node.flushed_at.is_none_or(|at| self.now < at)
                 && !self.hosts[&id].has_earlier_version
                 && !self.has(Flaw::DrainDoesNotWait),
@@ -218,6 +209,9 @@ impl World {
             renewals: BTreeMap::new(),
             ..*own
         };
+        for pageserver in view.pageservers().into_iter().chain(node.pageservers.keys().copied()) {
+            report.set_pageserver(pageserver, self.pageserver_report(id, node, pageserver));
+        }
         if report != *own
             && let Some(node) = self.node_mut(id)
         {
@@ -226,32 +220,56 @@ impl World {
         }
     }
 
-    fn run_pageserver(&mut self, id: NodeId) {
+    fn pageserver_report(
+        &self,
+        id: NodeId,
+        node: &Node,
+        pageserver: PageserverId,
+    ) -> Option<PageserverReport> {
+        let (since, silent) =
+            (node.pageservers.get(&pageserver), node.silent_since.get(&pageserver));
+        let history_seconds = if self.hangs(id) {
+            node.view.own().pageserver(pageserver).and_then(|own| own.history_seconds)
+        } else {
+            let answers = since.is_some_and(|since| *since <= self.now) && self.can_write(id);
+            answers.then_some(node.view.roster.history_seconds)
+        };
+        let is_failing = silent.is_some_and(|since| self.now - *since > PAGESERVER_SILENCE_MAX);
+        (since.is_some() || is_failing).then_some(PageserverReport { history_seconds, is_failing })
+    }
+
+    fn run_pageservers(&mut self, id: NodeId) {
         let (now, can_write) = (self.now, self.can_write(id));
         let blames_outage = self.has(Flaw::OutageBlamesPageserver);
         let has_store = self.hosts[&id].store.works();
         let Some(node) = self.node_mut(id) else { return };
 
-        let (is_ours, may_start) =
-            (node.view.pageserver() == Some(id), duties::may_start_pageserver(&node.view));
-        if !is_ours {
-            node.pageserver = None;
-        } else if may_start && node.pageserver.is_none() {
-            node.pageserver = has_store.then_some(now + Duration::from_millis(500));
-            node.must_read |= !has_store;
+        let mut ours = node.view.pageservers();
+        ours.retain(|pageserver| node.view.node_of_pageserver(*pageserver) == Some(id));
+        node.pageservers.retain(|pageserver, _| ours.contains(pageserver));
+        let earlier_silences = std::mem::take(&mut node.silent_since);
+        for pageserver in ours {
+            let may_start = duties::may_start_pageserver(&node.view, pageserver);
+            if may_start && !node.pageservers.contains_key(&pageserver) {
+                let since = has_store.then_some(now + Duration::from_millis(500));
+                node.pageservers.extend(since.map(|since| (pageserver, since)));
+                node.must_read |= !has_store;
+            }
+
+            let is_up = node.pageservers.get(&pageserver).is_some_and(|since| *since <= now);
+            let is_silent = if may_start { !can_write || !is_up } else { blames_outage };
+            if is_silent {
+                let since = earlier_silences.get(&pageserver).copied().unwrap_or(now);
+                node.silent_since.insert(pageserver, since);
+            }
         }
 
         // One flush in eight takes longer than a drain waits.
         let seconds = [0, 0, 1, 1, 2, 3, 8, 600][node.view.own().boot_id as usize % 8];
         let flushed_at = node.flushed_at.unwrap_or(now + Duration::from_secs(seconds));
-        node.flushed_at = (node.view.drained_pageserver() == Some(id)).then_some(flushed_at);
-
-        let is_silent = match may_start {
-            true => !can_write || node.pageserver.is_none_or(|since| since > now),
-            false => is_ours && blames_outage,
-        };
-        node.silent_since = is_silent.then(|| node.silent_since.unwrap_or(now));
-        self.is_busy |= is_silent && can_write;
+        node.flushed_at = node.view.has_pageserver_to_drain(id).then_some(flushed_at);
+        let is_starting = !node.silent_since.is_empty() && can_write;
+        self.is_busy |= is_starting;
     }
 
     fn run_computes(&mut self, id: NodeId) {
@@ -384,7 +402,7 @@ impl World {
             }
         }
 
-        if self.has_pageserver(id) {
+        if self.has_pages(id, branch) {
             compute.phase = Phase::Running;
             self.is_busy = true;
         }

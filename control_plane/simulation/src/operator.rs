@@ -7,7 +7,7 @@ use catalog::branch::{Branch, Stage};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState, Roster};
-use catalog::testing::{add_project, new_node, roster_of};
+use catalog::testing::{add_project_on, new_node, roster_of};
 use catalog::{MAIN, branch_name};
 use rand::Rng as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
@@ -201,10 +201,12 @@ impl World {
     /// Makes a project, and uses it at once.
     pub fn create_project(&mut self, id: NodeId) -> Option<()> {
         let (timeline_id, is_other) = (TimelineId(self.random.random()), self.random.random());
+        let pageservers = if self.is_mixed() { 1 } else { self.roster.pageservers_max() };
         let name = self.change_catalog(id, |catalog| {
             let prefix = if is_other { OTHER_MAJOR_PREFIX } else { "p" };
             let name = format!("{prefix}{}", catalog.pg_timeline_id_last.0 + 1);
-            add_project(catalog, &name, timeline_id)?;
+            let pageserver = catalog.projects.emptiest_pageserver(pageservers);
+            add_project_on(catalog, &name, timeline_id, pageserver)?;
             if is_other {
                 catalog.change_system(&name, |system| system.postgres_version = OTHER_MAJOR)?;
             }
@@ -270,7 +272,7 @@ impl World {
     fn begin_restore(&mut self, id: NodeId, branch: &Branch) -> Option<()> {
         let is_possible = self.restore.is_none()
             && branch.stage == Stage::Complete
-            && self.has_pageserver(id)
+            && self.has_pages(id, branch)
             && self.has_quorum(id);
         let (draft, clock) = (TimelineId(self.random.random()), self.clocks(id).clock);
         let is_calm = self.is_without_faults()

@@ -141,7 +141,9 @@ impl World {
             self.create_branch(NodeId(1), &main);
         }
         if self.random.random_ratio(1, 4) && !self.is_mixed() {
-            self.create_project(NodeId(1));
+            for _ in 0..self.random.random_range(1..=4) {
+                self.create_project(NodeId(1));
+            }
         }
 
         self.run_until(8 * STEP, |_| false);

@@ -21,7 +21,7 @@ use planner::observed::report::EndpointReport;
 use planner::observed::storage::StorageReport;
 use planner::observed::view::View;
 use rand::rngs::StdRng;
-use types::{Generation, Incarnation, NodeId, TenantId, TimelineId};
+use types::{Generation, Incarnation, NodeId, PageserverId, TenantId, TimelineId};
 use wire::http::ApiError;
 
 use crate::rules::{Flaw, Invariant, Violation};
@@ -65,7 +65,7 @@ pub struct Host {
     pub node: Option<Node>,
     /// When it last had some trouble that is a reason for all work to leave it.
     pub troubled_at: Option<Duration>,
-    /// When it last could not reach the pageserver.
+    /// When it last could not reach some pageserver.
     pub without_pageserver_at: Option<Duration>,
     /// When a pageserver on it last would have had no healthy readers.
     pub without_readers_at: Option<Duration>,
@@ -85,11 +85,11 @@ pub struct Node {
     pub nodes_without_store: usize,
     pub heard_at: BTreeMap<NodeId, Duration>,
     pub computes: BTreeMap<String, Compute>,
-    /// From when its pageserver answers.
-    pub pageserver: Option<Duration>,
-    /// Since when its pageserver should answer and does not.
-    pub silent_since: Option<Duration>,
-    /// When its pageserver will have flushed for a drain.
+    /// From when each of its pageservers answers.
+    pub pageservers: BTreeMap<PageserverId, Duration>,
+    /// Since when each pageserver that should answer here does not.
+    pub silent_since: BTreeMap<PageserverId, Duration>,
+    /// When its pageservers will have flushed for a drain.
     pub flushed_at: Option<Duration>,
     /// Actions that were planned in the last step, and are slow.
     pub slow_actions: Vec<Planned>,
@@ -282,11 +282,18 @@ impl World {
         self.catalog.as_ref().is_some_and(|catalog| catalog.quorum.has_majority(works))
     }
 
-    /// Whether the pageserver that a node believes in answers it.
-    pub fn has_pageserver(&self, from: NodeId) -> bool {
-        let owner = self.node(from).and_then(|node| node.view.pageserver());
+    /// Whether the pageserver of a branch answers a node, on the host where that believes it to be.
+    pub fn has_pages(&self, from: NodeId, branch: &Branch) -> bool {
+        self.node(from)
+            .is_some_and(|node| self.has_pageserver(from, node.view.pageserver_of(branch)))
+    }
+
+    /// The same for the pageserver with this number.
+    pub fn has_pageserver(&self, from: NodeId, pageserver: PageserverId) -> bool {
+        let owner = self.node(from).and_then(|node| node.view.node_of_pageserver(pageserver));
         let answers = |id| {
-            self.node(id).and_then(|node| node.pageserver).is_some_and(|since| since <= self.now)
+            let since = self.node(id).and_then(|node| node.pageservers.get(&pageserver));
+            since.is_some_and(|since| *since <= self.now)
         };
         owner.is_some_and(|id| answers(id) && self.can_write(id) && self.is_linked(from, id))
     }
@@ -318,7 +325,7 @@ impl World {
         compute.seen.timeline_id == branch.timeline_id
             && (leads || kind == EndpointKind::Replica)
             && self.can_write(id)
-            && self.has_pageserver(id)
+            && self.has_pages(id, branch)
     }
 
     /// Brings [`World::roster`] and [`World::catalog`] up to date.

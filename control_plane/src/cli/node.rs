@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use catalog::branch::Branch;
-use catalog::roles::EndpointKind;
+use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::roster::{NewNode, NodeRole, NodeState};
 use catalog::roster::{NodeEntry, Roster};
 use catalog::store::catalog_store::CatalogStore;
@@ -350,7 +350,7 @@ impl Named {
         let id = store.update(|roster| roster.set_state(name, state)).await?;
 
         let outcome = match state {
-            NodeState::Active => "takes endpoints and the pageserver again",
+            NodeState::Active => "takes endpoints and pageservers again",
             NodeState::Drained => {
                 await_nodes(async || {
                     Ok(work_left(&store, &catalog, id)
@@ -386,8 +386,9 @@ async fn work_left(
     catalog: &CatalogStore,
     id: NodeId,
 ) -> anyhow::Result<Option<String>> {
-    if store.refresh().await?.pageserver == Some(id) {
-        return Ok(Some("the pageserver".into()));
+    let roster = store.refresh().await?;
+    if let Some(pageserver) = roster.pageservers_on(id).next() {
+        return Ok(Some(pageserver_id(pageserver)));
     }
 
     catalog.catch_up().await?;

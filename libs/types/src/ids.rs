@@ -101,9 +101,31 @@ counter! {
     NodeId, u32
 }
 counter! {
+    /// The number of a pageserver. It stays the same when the pageserver moves to another node.
+    PageserverId, u32
+}
+counter! {
     /// Postgres's own timeline id (`TimeLineID`), the first eight digits of a WAL segment's name.
     /// Every branch has its own (hazard H-P8).
     PgTimelineId, u32
+}
+
+impl PageserverId {
+    /// The pageserver that every cluster has. It serves the first project.
+    pub const FIRST: PageserverId = PageserverId(0);
+
+    /// Whether this is [`PageserverId::FIRST`], which stored data leaves unnamed.
+    pub fn is_first(&self) -> bool {
+        *self == PageserverId::FIRST
+    }
+
+    /// The folder in the object store, with a final slash, for what only this pageserver writes.
+    pub fn folder(self, tenant_id: TenantId) -> String {
+        match self {
+            PageserverId::FIRST => format!("{tenant_id}/"),
+            _ => format!("{tenant_id}/pageservers/{self}/"),
+        }
+    }
 }
 
 impl Term {

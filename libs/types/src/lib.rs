@@ -15,7 +15,10 @@ mod value;
 
 pub use backoff::Backoff;
 pub use disk::{Budget, DiskSpace};
-pub use ids::{Generation, IdError, Incarnation, NodeId, PgTimelineId, TenantId, Term, TimelineId};
+pub use ids::{
+    Generation, IdError, Incarnation, NodeId, PageserverId, PgTimelineId, TenantId, Term,
+    TimelineId,
+};
 pub use key::{Key, KeyKind};
 pub use lsn::{Lsn, LsnError};
 pub use major::{Major, UnknownMajor};

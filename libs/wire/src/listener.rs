@@ -184,8 +184,8 @@ impl Drop for SocketFile {
     }
 }
 
-/// The caller holds the TCP port after which `path` is named, so a file that is there already
-/// belongs to a process that has ended.
+/// The caller holds the TCP port after which `path` is named, or is the only one to use that name.
+/// So a file that is there already belongs to a process that has ended.
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     match DirBuilder::new().mode(0o700).create(dir) {
@@ -209,7 +209,7 @@ pub struct Listener {
     direct: Option<SocketFile>,
     /// The key of a role that accepts them.
     identity: Option<Arc<Identity>>,
-    tcp: TcpListener,
+    tcp: Option<TcpListener>,
     address: String,
     configure: fn(&TcpStream) -> io::Result<()>,
     tcp_logins: Logins,
@@ -220,7 +220,7 @@ pub struct Listener {
 
 impl Listener {
     /// Listens at `address`, which is `host:port`, and in `sockets`. With port 0 the kernel chooses
-    /// one.
+    /// one. An address without a port names only a socket.
     pub async fn bind(address: &str, sockets: &Sockets) -> io::Result<Listener> {
         Listener::bind_with(address, sockets, None).await
     }
@@ -235,11 +235,14 @@ impl Listener {
             io::Error::new(error.kind(), format!("cannot listen on {location}: {error}"))
         };
 
-        let tcp = TcpListener::bind(address).await.map_err(|error| named(&address, error))?;
-        let address = if address.ends_with(":0") {
-            tcp.local_addr()?.to_string()
+        let tcp = if address.contains(':') || sockets.file(address).is_none() {
+            Some(TcpListener::bind(address).await.map_err(|error| named(&address, error))?)
         } else {
-            address.to_owned()
+            None
+        };
+        let address = match &tcp {
+            Some(tcp) if address.ends_with(":0") => tcp.local_addr()?.to_string(),
+            _ => address.to_owned(),
         };
         let bind_file = |path: PathBuf| {
             SocketFile::bind(path.clone()).map_err(|error| named(&path.display(), error))
@@ -312,9 +315,10 @@ impl Listener {
     }
 
     async fn accept_tcp(&self) -> io::Result<(Socket, Peer)> {
+        let Some(tcp) = &self.tcp else { return std::future::pending().await };
         loop {
             self.tcp_logins.room().await;
-            let (stream, peer) = self.tcp.accept().await?;
+            let (stream, peer) = tcp.accept().await?;
             // This fails for a client that has left already.
             if (self.configure)(&stream).is_ok() {
                 return Ok((Transport::Tcp(stream).into(), Peer::Tcp(peer)));

@@ -23,10 +23,31 @@ pub struct Scrub {
     pub finished_at: Option<u64>,
     /// Why it does not advance at the moment.
     pub trouble: Option<String>,
-    /// What is damaged now: at most 1000.
+    /// What is damaged now: at most 1000 for each pageserver.
     pub damaged: Vec<Damage>,
-    /// What it has repaired: at most 1000.
+    /// What it has repaired: at most 1000 for each pageserver.
     pub repaired: Vec<Damage>,
+}
+
+impl Scrub {
+    /// One result for the scrubs of two pageservers, each of which checks its own timelines.
+    pub fn merge(self, other: Scrub) -> Scrub {
+        let is_running = self.is_running || other.is_running;
+        let bytes = self.bytes + other.bytes;
+        Scrub {
+            number: self.number + other.number,
+            is_running,
+            is_requested: self.is_requested && other.is_requested,
+            objects: self.objects + other.objects,
+            bytes,
+            // Each estimate is the size of the whole cluster.
+            total_bytes: if is_running { self.total_bytes.max(other.total_bytes) } else { bytes },
+            finished_at: self.finished_at.into_iter().chain(other.finished_at).min(),
+            trouble: self.trouble.or(other.trouble),
+            damaged: [self.damaged, other.damaged].concat(),
+            repaired: [self.repaired, other.repaired].concat(),
+        }
+    }
 }
 
 /// Stored data that was not as it was written.

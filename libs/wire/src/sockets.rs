@@ -9,7 +9,7 @@
 //! DIR/sockets/127.0.0.1:7676
 //! ```
 //! Configurations and `safekeepers.toml` name only TCP addresses, and callers derive the file from
-//! them.
+//! them. A listener that no user calls may have a name without a port, and then only the file.
 
 use std::fs::OpenOptions;
 use std::io;

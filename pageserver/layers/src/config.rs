@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use types::TenantId;
+use types::{PageserverId, TenantId};
 
 /// Settings of [`crate::Storage`].
 #[derive(Clone, Debug)]
@@ -13,6 +13,8 @@ pub struct StorageConfig {
     pub dir: PathBuf,
     /// Objects are stored below `TENANT_ID/timelines/`.
     pub tenant_id: TenantId,
+    /// New timelines get this number, and those with another one are refused.
+    pub pageserver: PageserverId,
     /// Memory for versions that are in no file yet, over all timelines.
     pub memory_bytes: usize,
     /// Memory for blocks and indexes of layer files.
@@ -47,6 +49,7 @@ impl StorageConfig {
         StorageConfig {
             dir,
             tenant_id,
+            pageserver: PageserverId::FIRST,
             memory_bytes: 512 << 20,
             cache_bytes: 256 << 20,
             disk_bytes: 10 << 30,

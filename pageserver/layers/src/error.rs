@@ -1,7 +1,7 @@
 //! What can go wrong, by what the caller must do about it.
 
 use bucket::BucketError;
-use types::{Lsn, TimelineId};
+use types::{Lsn, PageserverId, TimelineId};
 
 /// What every message about [`StorageError::Corrupt`] contains, also where it is only quoted.
 pub const DAMAGED: &str = "stored data is damaged";
@@ -35,6 +35,14 @@ pub enum StorageError {
         timeline: TimelineId,
         /// What showed it.
         reason: String,
+    },
+    /// The timeline belongs to a pageserver with another number.
+    #[error("timeline {timeline} belongs to pageserver {owner}: ask that one")]
+    Foreign {
+        /// The timeline that was asked for.
+        timeline: TimelineId,
+        /// The number in its manifest.
+        owner: PageserverId,
     },
     /// Stored bytes are not what was written. Only this read fails; nothing is guessed.
     #[error("{DAMAGED}: {0}")]

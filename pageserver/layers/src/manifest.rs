@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use types::{Lsn, TimelineId};
+use types::{Lsn, PageserverId, TimelineId};
 
 use crate::key_lsn::KeyLsn;
 use crate::layer_meta::LayerName;
@@ -70,6 +70,9 @@ pub enum Overlap {
 /// The few values that every manifest repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
+    /// The only pageserver that may open the timeline (hazard H-V7). Never changes.
+    #[serde(default, skip_serializing_if = "PageserverId::is_first")]
+    pub pageserver: PageserverId,
     /// Where the timeline began. Never changes.
     pub origin: Origin,
     /// Where a read continues if it finds nothing in this timeline. The same as `origin`, until the
@@ -118,6 +121,7 @@ impl Content {
     /// A timeline without any versions.
     pub fn empty(origin: Origin, attributes: serde_json::Value) -> Content {
         let head = Head {
+            pageserver: PageserverId::FIRST,
             origin,
             base: origin,
             remote_consistent_lsn: origin.lsn(),

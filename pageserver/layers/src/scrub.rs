@@ -3,7 +3,7 @@
 //!
 //! # Crash story
 //! An object cannot be overwritten, so a repair deletes it and puts it again. Before that, the
-//! intact bytes are put under `TENANT/repairs/TIMELINE/LAYER`. After a crash at any point,
+//! intact bytes are put under `repairs/TIMELINE/LAYER` in the pageserver's folder. After a crash at any point,
 //! [`Scrubber::finish_repairs`] finds them there. They stay until that later call has seen the
 //! layer intact, because a deletion that had timed out may still land after the put.
 
@@ -145,7 +145,7 @@ impl Scrubber {
     }
 
     fn repairs_folder(&self) -> String {
-        format!("{}/repairs/", self.0.config.tenant_id)
+        format!("{}repairs/", self.0.config.pageserver.folder(self.0.config.tenant_id))
     }
 
     fn repair_key(&self, layer: &StoredLayer) -> String {

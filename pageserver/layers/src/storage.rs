@@ -16,7 +16,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, RwLock};
-use types::{Lsn, TimelineId};
+use types::{Lsn, PageserverId, TimelineId};
 
 use self::local_copies::Dormant;
 use self::sleep::Sleeper;
@@ -116,6 +116,20 @@ impl Storage {
 
     async fn newest_manifest(&self, id: TimelineId) -> Result<Option<Manifest>, StorageError> {
         sequence::read_newest(&*self.context.bucket, &self.context.prefix(id)).await
+    }
+
+    /// Refuses a timeline of another pageserver, which would be fenced if it were opened here.
+    fn check_pageserver(&self, id: TimelineId, newest: &Manifest) -> Result<(), StorageError> {
+        match (newest.content.head.pageserver, self.context.config.pageserver) {
+            (owner, own) if owner == own => Ok(()),
+            (owner, _) => Err(StorageError::Foreign { timeline: id, owner }),
+        }
+    }
+
+    /// The pageserver that a timeline belongs to, also if it is deleted; `None` if it has no
+    /// manifest. Opens nothing.
+    pub async fn owner(&self, id: TimelineId) -> Result<Option<PageserverId>, StorageError> {
+        Ok(self.newest_manifest(id).await?.map(|newest| newest.content.head.pageserver))
     }
 
     /// The timelines that have objects in the object store, found with one listing. This includes
@@ -251,6 +265,7 @@ impl Storage {
                 let kept = self.kept_manifest(id).await;
                 let is_kept = kept.is_some();
                 let newest = if is_kept { kept } else { self.newest_manifest(id).await? };
+                newest.iter().try_for_each(|newest| self.check_pageserver(id, newest))?;
                 let newest = newest
                     .filter(|manifest| !manifest.content.head.deleted)
                     .ok_or(StorageError::NotFound(id))?;
@@ -356,7 +371,8 @@ impl Storage {
             }
         };
 
-        let content = Content::empty(origin, attributes);
+        let mut content = Content::empty(origin, attributes);
+        content.head.pageserver = self.context.config.pageserver;
         let manifests =
             ManifestSequence::begin(self.context.bucket.clone(), self.context.prefix(id), content)
                 .await?;

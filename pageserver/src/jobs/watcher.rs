@@ -31,7 +31,7 @@ pub fn start(timelines: &Arc<Timelines>) {
     context.spawn(watch(timelines.clone()));
     context.spawn(save_age(context.clone()));
     context.spawn(watch_disk(context.clone()));
-    if !context.agenda.was_complete {
+    if context.id.is_first() && !context.agenda.was_complete {
         context.spawn(complete_agenda(context.clone()));
     }
 }

@@ -2,13 +2,13 @@
 //! sleep (hazard H-S19).
 //!
 //! ```text
-//! TENANT/agenda/TIMELINE.AGE.RETENTION.NONCE
+//! FOLDER/agenda/TIMELINE.AGE.RETENTION.NONCE
 //!     empty: wake the timeline when the cluster has this age. RETENTION is the cluster's
 //!     retention period when the note was written, in seconds
-//! TENANT/agenda/complete
+//! FOLDER/agenda/complete
 //!     empty: timelines of the first release, which had no agenda, are on it
 //! ```
-//! The names hold all information, so one listing reads a thousand notes, and a change costs the
+//! `FOLDER` is the pageserver's own. The names hold all information, so one listing reads a thousand notes, and a change costs the
 //! same however many there are. A branch that was never used has no note.
 //!
 //! Crash story: a note is written before work is created, and a new note before the old ones are
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use types::{TenantId, TimelineId};
+use types::TimelineId;
 
 /// The age in the note of a timeline that is at work.
 const AT_WORK: u64 = 0;
@@ -53,10 +53,10 @@ impl Agenda {
     /// `history_seconds` are due.
     pub async fn load(
         bucket: Arc<dyn Bucket>,
-        tenant_id: TenantId,
+        own_folder: &str,
         history_seconds: u64,
     ) -> Result<Agenda, BucketError> {
-        let folder = format!("{tenant_id}/agenda/");
+        let folder = format!("{own_folder}agenda/");
         let keys = bucket.list(&folder, usize::MAX).await?;
         let parse = |key: &String| {
             let mut parts = key.strip_prefix(&folder)?.split('.');
@@ -173,9 +173,7 @@ mod tests {
     async fn the_next_start_knows_what_is_due() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
-        let load = async |retention| {
-            Agenda::load(bucket.clone(), TenantId([1; 16]), retention).await.unwrap()
-        };
+        let load = async |retention| Agenda::load(bucket.clone(), "own/", retention).await.unwrap();
         let [working, sleeping, done, upgraded] = [1, 2, 3, 4].map(|byte| TimelineId([byte; 16]));
 
         let agenda = load(60).await;

@@ -2,8 +2,10 @@
 //! H-S18).
 //!
 //! ```text
-//! TENANT/age/SECONDS     empty; the highest number counts
+//! FOLDER/age/SECONDS     empty; the highest number counts
 //! ```
+//! `FOLDER` is the pageserver's own, so each pageserver counts for its timelines.
+//!
 //! A crash loses the seconds since the last save, so history is kept that much longer. A crash
 //! between storing a number and deleting the lower ones leaves those to the next save.
 
@@ -13,7 +15,6 @@ use std::time::Duration;
 
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
-use types::TenantId;
 
 /// The most that one step adds to the age. A longer step means that the machine was suspended, and
 /// history could not be read meanwhile.
@@ -37,11 +38,11 @@ impl ClusterAge {
     /// Resumes from what was saved last.
     pub async fn load(
         bucket: Arc<dyn Bucket>,
-        tenant_id: TenantId,
+        own_folder: &str,
     ) -> Result<ClusterAge, BucketError> {
         let age = ClusterAge {
             bucket,
-            folder: format!("{tenant_id}/age/"),
+            folder: format!("{own_folder}age/"),
             milliseconds: AtomicU64::new(0),
         };
         let saved = age.saved().await?.into_iter().max().unwrap_or(0);
@@ -92,7 +93,7 @@ mod tests {
     async fn only_time_in_which_the_cluster_runs_counts() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
-        let load = async || ClusterAge::load(bucket.clone(), TenantId([1; 16])).await.unwrap();
+        let load = async || ClusterAge::load(bucket.clone(), "own/").await.unwrap();
 
         let age = load().await;
         for elapsed in [4, 365 * 24 * 3600, 2] {

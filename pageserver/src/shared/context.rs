@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use layers::{Storage, StorageConfig};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use types::{Backoff, Lsn, NodeId, TenantId};
+use types::{Backoff, Lsn, NodeId, PageserverId, TenantId};
 use wire::auth::Verifier;
 use wire::nodes::Nodes;
 use wire::problems::Problems;
@@ -37,8 +37,10 @@ pub const OBJECT_STORE_BACKOFF: Backoff =
 
 /// What all timelines and listeners share.
 pub struct Context {
-    /// This pageserver's number in its cluster.
+    /// The number of this pageserver's node.
     pub node_id: NodeId,
+    /// Its own number.
+    pub id: PageserverId,
     /// The cluster's folder in the object store.
     pub tenant_id: TenantId,
     /// The object store.
@@ -89,7 +91,7 @@ impl Context {
     /// Opens the object store. One that does not answer is waited for; one that does not keep its
     /// promises is refused (hazard H-D11).
     pub async fn open(config: Config, stopping: CancellationToken) -> anyhow::Result<Arc<Context>> {
-        let sockets = config.sockets();
+        let (sockets, folder) = (config.sockets(), config.folder());
         let scratch_dir = config.data_dir.join("scratch");
         // Archives that a killed process was unpacking.
         let _ = std::fs::remove_dir_all(&scratch_dir);
@@ -103,6 +105,7 @@ impl Context {
 
         Ok(Arc::new(Context {
             node_id: config.node_id,
+            id: config.pageserver_id,
             verifier: Verifier::from_hex(&config.auth_public_key, config.tenant_id)
                 .context("auth_public_key")?
                 .with_keys_file(config.auth_keys_file),
@@ -115,7 +118,7 @@ impl Context {
             idle_time: Duration::from_secs(config.limits.idle_seconds.into()),
             replication_slots: KeptFiles::slots(bucket.clone(), config.tenant_id),
             working_sets: KeptFiles::working_sets(bucket.clone(), config.tenant_id),
-            scrub: ScrubState::new(bucket.clone(), config.tenant_id),
+            scrub: ScrubState::new(bucket.clone(), &folder),
             scrub_interval_seconds: config.limits.scrub_interval_seconds.into(),
             scrub_mib_per_second: config.limits.scrub_mib_per_second,
             tenant_id: config.tenant_id,
@@ -148,6 +151,7 @@ impl Context {
 fn storage_config(config: &Config) -> StorageConfig {
     let bytes = |mib: u32| (mib as usize) << 20;
     StorageConfig {
+        pageserver: config.pageserver_id,
         memory_bytes: bytes(config.limits.open_layers_mib),
         cache_bytes: bytes(config.limits.blocks_mib),
         layer_bytes: bytes(config.limits.layer_mib),
@@ -163,7 +167,7 @@ fn storage_config(config: &Config) -> StorageConfig {
 }
 
 async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, ClusterAge, Agenda)> {
-    let url = &config.object_store;
+    let (url, folder) = (&config.object_store, &config.folder());
     let mut backoff = OBJECT_STORE_BACKOFF;
     loop {
         let probed = async {
@@ -172,9 +176,8 @@ async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, Cluste
             if !config.object_store_is_probed {
                 bucket::probe(&*bucket).await?;
             }
-            let agenda = Agenda::load(bucket.clone(), config.tenant_id, config.history_seconds);
-            let (age, agenda) =
-                tokio::try_join!(ClusterAge::load(bucket.clone(), config.tenant_id), agenda)?;
+            let agenda = Agenda::load(bucket.clone(), folder, config.history_seconds);
+            let (age, agenda) = tokio::try_join!(ClusterAge::load(bucket.clone(), folder), agenda)?;
             Ok((bucket, age, agenda))
         };
 

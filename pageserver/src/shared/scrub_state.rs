@@ -2,9 +2,9 @@
 //! loses it.
 //!
 //! ```text
-//! TENANT/scrub/NUMBER     JSON; 16 hexadecimal digits, and the highest number counts
+//! FOLDER/scrub/NUMBER     JSON; 16 hexadecimal digits, and the highest number counts
 //! ```
-//! A crash loses what was checked since the last save, which is checked again. A crash between
+//! `FOLDER` is the pageserver's own. A crash loses what was checked since the last save, which is checked again. A crash between
 //! storing a new object and deleting the older ones leaves those to the next save.
 
 use std::sync::Arc;
@@ -12,7 +12,6 @@ use std::sync::Arc;
 use bucket::{Bucket, BucketError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell};
-use types::TenantId;
 use wire::scrub::Scrub;
 
 use crate::rules::scrub::Progress;
@@ -28,8 +27,8 @@ pub struct ScrubState {
 
 impl ScrubState {
     /// Reads nothing yet.
-    pub fn new(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> ScrubState {
-        let folder = format!("{tenant_id}/scrub/");
+    pub fn new(bucket: Arc<dyn Bucket>, own_folder: &str) -> ScrubState {
+        let folder = format!("{own_folder}scrub/");
         ScrubState { bucket, folder, progress: OnceCell::new(), has_begun: Notify::new() }
     }
 

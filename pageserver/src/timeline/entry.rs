@@ -35,6 +35,8 @@ pub struct EntryState {
     pub trouble: Option<String>,
     /// It cannot be opened, because another pageserver has taken it over while it slept.
     pub is_moved: bool,
+    /// It belongs to a pageserver with another number.
+    pub is_foreign: bool,
     /// Replication slots that keep WAL from before the retention period, with what to do about
     /// each.
     pub lagging_slots: Vec<String>,

@@ -221,6 +221,11 @@ impl Timelines {
         }
 
         let found = match self.context.storage.is_deleted(id).await {
+            // This process would not learn of its deletion.
+            Err(StorageError::Foreign { .. }) => {
+                self.not_deleted().remove(&id);
+                return Ok(false);
+            }
             // Its users hear of the damage. It must not keep the answer about other timelines from
             // the caller.
             Err(StorageError::Corrupt(_)) => Ok(false),
@@ -323,11 +328,11 @@ impl Timelines {
         entry.closing.cancel();
     }
 
-    /// The entry's timeline, which is opened if it is not open yet. Without such a timeline the
-    /// entry ends. Needs the gate.
+    /// The entry's timeline, which is opened if it is not open yet. If this pageserver has no
+    /// such timeline, the entry ends. Needs the gate.
     pub async fn open_or_forget(&self, entry: &Arc<Entry>) -> Result<Arc<Timeline>, ReadError> {
         self.open(entry).await.inspect_err(|error| {
-            if error.reason == Reason::NotFound {
+            if error.reason == Reason::NotFound || entry.state().is_foreign {
                 self.forget(entry);
             } else {
                 tracing::warn!(timeline = %entry.id, %error, "cannot open a timeline");
@@ -375,6 +380,11 @@ impl Timelines {
         let opened = self.context.storage.open_timeline(id).await;
         entry.state().is_moved = matches!(opened, Err(StorageError::Fenced { .. }));
         let store = match opened {
+            Err(error @ StorageError::Foreign { .. }) => {
+                entry.state().is_foreign = true;
+                self.context.agenda.set(id, None).await?;
+                return Err(error.into());
+            }
             // This must not look as if the timeline itself had been deleted.
             Err(StorageError::NotFound(ancestor)) if ancestor != id => {
                 return Err(ReadError::unreadable(format!(

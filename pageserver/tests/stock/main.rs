@@ -82,6 +82,7 @@ impl Pageserver {
 
         Config {
             node_id: NodeId(9),
+            pageserver_id: Default::default(),
             tenant_id: TENANT,
             auth_public_key: issuer.verifier(TENANT).to_hex(),
             auth_keys_file: None,

@@ -27,11 +27,11 @@ use types::TimelineId;
 
 use crate::branch::{Branch, BranchId, Stage};
 use crate::branch_tree::BranchTree;
-use crate::catalog::{Catalog, FORMAT_WITH_PROJECTS};
+use crate::catalog::{Catalog, FORMAT_WITH_PAGESERVERS};
 use crate::project::{Project, Projects};
 
 /// The newest format that this program understands.
-pub const FORMAT: u64 = FORMAT_WITH_PROJECTS;
+pub const FORMAT: u64 = FORMAT_WITH_PAGESERVERS;
 /// It has no new fields, and keeps earlier versions of `varve up` away from a cluster whose
 /// endpoints the catalog places (hazard H-N16).
 pub const FORMAT_WITH_PLACEMENTS: u64 = 4;
@@ -427,6 +427,7 @@ impl Unknown {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use crate::catalog::FORMAT_WITH_PROJECTS;
     use serde_json::json;
 
     use super::*;

@@ -1,6 +1,8 @@
 //! Routes to the state of the whole cluster: its status, its space and its scrub.
 
 use axum::extract::State;
+use futures::future::try_join_all;
+use node::shared::pageserver_client::PageserverClient;
 use serde::Deserialize;
 use types::NodeId;
 use utoipa::IntoParams;
@@ -109,11 +111,15 @@ pub async fn cluster_space(
 /// The newest scrub, and all damage that is known in the object store.
 #[utoipa::path(get, path = "/v1/scrub", responses((status = 200, body = Scrub)))]
 pub async fn get_scrub(_: Admin, State(state): Shared) -> Answer<Scrub> {
-    state.storage.scrub().await.map(Json)
+    of_all(try_join_all(state.pageservers().iter().map(PageserverClient::scrub)).await?)
 }
 
 /// Begins a scrub at full speed, unless such a scrub is under way. Does not wait for its end.
 #[utoipa::path(post, path = "/v1/scrub", responses((status = 200, body = Scrub)))]
 pub async fn begin_scrub(_: Admin, State(state): Shared) -> Answer<Scrub> {
-    state.storage.begin_scrub().await.map(Json)
+    of_all(try_join_all(state.pageservers().iter().map(PageserverClient::begin_scrub)).await?)
+}
+
+fn of_all(scrubs: Vec<Scrub>) -> Answer<Scrub> {
+    Ok(Json(scrubs.into_iter().reduce(Scrub::merge).unwrap_or_default()))
 }

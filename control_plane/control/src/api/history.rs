@@ -161,7 +161,8 @@ pub async fn branch_page(
 
     let position = find_position(&state, &name, query.at.as_deref()).await?;
     let page = state
-        .storage
+        .pageserver_of(position.timeline_id)
+        .await?
         .page(position.timeline_id, &file.to_string(), query.block, Some(position.lsn))
         .await?;
 

@@ -170,7 +170,7 @@ async fn perform(
             state.catalog.update_branch(id, Branch::hide).await
         }
         Step::Delete => {
-            state.storage.delete_timeline(id).await?;
+            state.storage.delete_timeline(catalog, branch).await?;
             let forget = |catalog: &mut Catalog| {
                 catalog.forget_branch(id);
                 Ok(())
@@ -178,14 +178,14 @@ async fn perform(
             state.catalog.update(forget).await
         }
         Step::Complete => {
-            state.storage.create_on_pageserver(branch).await?;
+            state.storage.pageserver_of(catalog, branch).create_timeline(branch).await?;
             membership::create_missing_timelines(state, catalog, branch).await?;
             // Answers only if a majority has the timeline.
             state.storage.commit_lsn(id, &catalog.quorum).await?;
             advance(state, id, Stage::Incomplete, Stage::Complete).await
         }
         Step::Reduce => {
-            state.storage.hide(id).await?;
+            state.storage.hide(catalog, branch).await?;
             advance(state, id, Stage::Complete, Stage::Reduced).await
         }
         Step::MergeGone => {

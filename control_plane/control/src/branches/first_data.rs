@@ -18,7 +18,7 @@ use node::processes::api_client::{ApiClient, CallError};
 use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::de::IgnoredAny;
-use types::{Major, NodeId, TimelineId};
+use types::{Major, NodeId, PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::Boundary;
 
@@ -26,6 +26,8 @@ use crate::branches::initdb;
 
 /// Longest that another node may take to make the first data.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest wait for a new pageserver to be placed and started.
+const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes the first data of the timeline `id`, if it [has none](Stage::Empty). A node that lacks the
 /// project's major asks one that has it. Needs the lock of the project.
@@ -78,12 +80,14 @@ async fn import(
     postgres_dir: PathBuf,
 ) -> Result<(), ApiError> {
     let id = main.timeline_id;
-    let start = match state.storage.applied_wal(id).await {
+    let pageserver = state.storage.pageserver_of(catalog, main);
+    await_pageserver(state, pageserver.id).await;
+    let start = match pageserver.applied_wal(id).await {
         Ok(applied) => Boundary { lsn: applied.lsn, prev_record_lsn: applied.prev_record_lsn },
         Err(error) if error.status == StatusCode::NOT_FOUND => {
             let project = catalog.live_project(main.project())?.clone();
             let tar = data_directory(state, postgres_dir, project, main).await?;
-            let imported = state.storage.import(id, tar.into()).await?;
+            let imported = pageserver.import(id, tar.into()).await?;
             Boundary { lsn: imported.lsn, prev_record_lsn: imported.prev_record_lsn }
         }
         Err(error) => return Err(error),
@@ -94,6 +98,14 @@ async fn import(
         Ok(())
     };
     state.catalog.update(note).await
+}
+
+/// Waits for a pageserver that is being started for its first project. If it does not come, the
+/// next call says so.
+async fn await_pageserver(state: &SharedState, id: PageserverId) {
+    state.update_view().await;
+    let answers = state.node.until(|view| view.has_pageserver(id).then_some(()));
+    let _ = tokio::time::timeout(PAGESERVER_TIMEOUT, answers).await;
 }
 
 async fn data_directory(

@@ -20,7 +20,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use node::shared::state::SharedState;
 use node::shared::storage::SafekeeperClient;
 
-use types::{Lsn, TenantId, TimelineId};
+use types::{Lsn, PageserverId, TenantId, TimelineId};
 
 use wire::safekeeper::{ForgetTombstones, Tombstones};
 
@@ -36,12 +36,12 @@ const PARALLEL: usize = 16;
 /// (hazard H-S58).
 pub async fn delete_dropped_parent(state: &SharedState, id: TimelineId) -> anyhow::Result<()> {
     let catalog = state.catalog.get().await?;
-    state.storage.delete_timeline(id).await?;
+    let Some(parent) = catalog.branches.get(id) else { return Ok(()) };
+    state.storage.delete_timeline(&catalog, parent).await?;
 
     // A recovery of a descendant from the archive must hear that this WAL has expired, not that the
     // archive ends here.
     let archive = archive::Archive::new(state.bucket.clone(), catalog.tenant_id);
-    let Some(parent) = catalog.branches.get(id) else { return Ok(()) };
     archive.trim(id, Lsn::MAX, catalog.system_of(parent).wal_segment_size).await?;
     Ok(state.catalog.update_branch(id, |parent| parent.stage = Stage::Gone).await?)
 }
@@ -123,7 +123,8 @@ async fn remove_from_store(
     let catalog = state.catalog.get().await?;
     let unknown: Vec<TimelineId> =
         stored.into_iter().filter(|id| catalog.branches.get(*id).is_none()).collect();
-    let deleted = state.storage.deleted_on_pageserver(&unknown).await?;
+    // Any pageserver can read their manifests.
+    let deleted = state.storage.pageserver(PageserverId::FIRST).deleted(&unknown).await?;
 
     let bucket = &*state.bucket;
     let removals = futures::stream::iter(deleted)

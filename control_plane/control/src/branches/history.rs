@@ -57,7 +57,8 @@ pub async fn position_at(
             return Err(ApiError::bad_request(ErrorCode::LsnInFuture, message));
         }
         Some(Moment::Lsn(lsn)) => {
-            let history = state.storage.history(branch.timeline_id).await?;
+            let history =
+                state.storage.pageserver_of(&catalog, branch).history(branch.timeline_id).await?;
             if lsn < history.oldest_lsn {
                 return Err(ApiError::new(
                     StatusCode::GONE,
@@ -95,11 +96,12 @@ async fn lsn_at(
     time: Timestamp,
     beginning: Timestamp,
 ) -> Result<Lsn, ApiError> {
+    let pageserver = state.pageserver_of(branch.timeline_id).await?;
     let Err(mut error) = check_time(time, beginning, Timestamp::now()) else {
-        return state.storage.lsn_at(branch.timeline_id, time).await;
+        return pageserver.lsn_at(branch.timeline_id, time).await;
     };
     if time < beginning
-        && let Ok(history) = state.storage.history(branch.timeline_id).await
+        && let Ok(history) = pageserver.history(branch.timeline_id).await
     {
         error.message = format!("{error}, and {}", oldest_moment(branch, &history));
     }

@@ -178,7 +178,9 @@ fn can_follow(state: &SharedState, parent: &Branch) -> bool {
     let period = parent.known_retention().map(|known| known.length(view.roster.history_seconds));
     let watched = view.catalog.iter().flat_map(|catalog| catalog.branches.watched());
     let incomplete = watched.filter(|branch| branch.stage == Stage::Incomplete).count();
-    view.has_pageserver() && period >= Some(UNPINNED_RETENTION_MIN) && incomplete < INCOMPLETE_MAX
+    view.has_pageserver(view.pageserver_of(parent))
+        && period >= Some(UNPINNED_RETENTION_MIN)
+        && incomplete < INCOMPLETE_MAX
 }
 
 /// The branch `name`, once it has its storage. Needs the lock of its project.

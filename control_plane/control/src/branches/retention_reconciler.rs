@@ -76,7 +76,8 @@ impl Backend for SharedState {
         retention: Retention,
         catalog_version: u64,
     ) -> Result<(), ApiError> {
-        let outcome = self.storage.set_history(id, retention.seconds, Some(catalog_version)).await;
+        let pageserver = self.pageserver_of(id).await?;
+        let outcome = pageserver.set_history(id, retention.seconds, Some(catalog_version)).await;
         if !outcome.as_ref().is_err_and(|error| error.code == ErrorCode::OldCatalog) {
             return outcome;
         }
@@ -87,7 +88,7 @@ impl Backend for SharedState {
         }
 
         // There is no newer catalog: it was restored from a copy.
-        self.storage.set_history(id, retention.seconds, None).await
+        pageserver.set_history(id, retention.seconds, None).await
     }
 }
 
@@ -303,15 +304,21 @@ async fn apply(
 
     let catalog = backend.catalog().await?;
     let mut failures = Failures::new();
+    let pageserver_of = |id| catalog.branches.get(id).map(|one| catalog.pageserver_of(one));
     for (id, retention) in &updates {
+        if failures.contains_key(id) {
+            continue;
+        }
         let Err(error) = backend.set_retention(*id, *retention, catalog_version).await else {
             continue;
         };
         if error.code == ErrorCode::StorageUnreachable {
-            // Each further request would wait as long, and all commands with it: the caller holds
-            // the change lock.
-            failures.extend(updates.range(*id..).map(|(id, _)| (*id, error.clone())));
-            break;
+            // Each further request to that pageserver would wait as long, and all commands with
+            // it: the caller holds the change lock.
+            let later = updates.range(*id..).map(|(later, _)| *later);
+            let same = later.filter(|later| pageserver_of(*later) == pageserver_of(*id));
+            failures.extend(same.map(|later| (later, error.clone())));
+            continue;
         }
 
         // The pageserver deletes a hidden timeline by itself once nothing stands on it.

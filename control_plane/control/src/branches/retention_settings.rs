@@ -13,6 +13,7 @@ use node::directory::cluster::history_in;
 use node::shared::blocking::internal;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
+use types::PageserverId;
 
 use serde::{Deserialize, Serialize};
 use wire::http::{ApiError, ErrorCode};
@@ -126,7 +127,7 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
     set.await.map_err(internal)?;
 
     let counts = node.until(|view| {
-        (view.reports.get(&view.roster.pageserver?)?.history_seconds == Some(seconds)).then_some(())
+        (view.pageserver(PageserverId::FIRST)?.history_seconds == Some(seconds)).then_some(())
     });
     let late = |_| {
         ApiError::unavailable(
@@ -140,7 +141,7 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
 /// A branch's retention period, and the oldest moment that can be read.
 pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiError> {
     let id = state.catalog.get().await?.live_branch(name)?.timeline_id;
-    state.storage.history(id).await
+    state.pageserver_of(id).await?.history(id).await
 }
 
 /// Sets a branch's retention period, or makes it follow its project's. This also applies to the

@@ -162,7 +162,8 @@ async fn describe(
     branch: &Branch,
 ) -> Result<Option<BranchSpace>, ApiError> {
     let timeline_id = branch.timeline_id;
-    let (space, trouble) = match state.storage.space(timeline_id).await {
+    let pageserver = state.storage.pageserver_of(catalog, branch);
+    let (space, trouble) = match pageserver.space(timeline_id).await {
         Ok(space) => (Some(space), None),
         Err(error) if branch.deleting && error.status == StatusCode::NOT_FOUND => return Ok(None),
         Err(error) if error.code == ErrorCode::StorageUnreachable => return Err(error),
@@ -172,7 +173,7 @@ async fn describe(
     let history = if branch.deleting || space.is_none() {
         None
     } else {
-        state.storage.history(timeline_id).await.ok()
+        pageserver.history(timeline_id).await.ok()
     };
 
     let kept_for = super::descendants(catalog, branch);

@@ -257,7 +257,7 @@ async fn check_start(
     // Each start changes the catalog, so test that with an empty change.
     state.catalog.update(|catalog| Ok(catalog.live_branch(branch).map(drop)?)).await?;
     state.storage.commit_lsn(timeline_id, &catalog.quorum).await?;
-    state.storage.applied_wal(timeline_id).await.map(drop)
+    state.pageserver_of(timeline_id).await?.applied_wal(timeline_id).await.map(drop)
 }
 
 /// Stops a branch's computes for good, and deletes their files.

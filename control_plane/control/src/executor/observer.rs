@@ -1,6 +1,7 @@
 //! Asks the storage roles what the planner has to know about them. They answer from memory, so this
 //! costs no request to the object store.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catalog::branch::Stage;
@@ -63,8 +64,16 @@ async fn watch_garbage(state: &SharedState) {
         if let Ok(catalog) = state.catalog.get().await {
             let reduced =
                 catalog.branches.watched().filter(|branch| branch.stage == Stage::Reduced);
-            let reduced: Vec<TimelineId> = reduced.map(|branch| branch.timeline_id).collect();
-            let dropped = state.storage.deleted_on_pageserver(&reduced).await.unwrap_or_default();
+            let mut parents: BTreeMap<_, Vec<TimelineId>> = BTreeMap::new();
+            for parent in reduced {
+                parents.entry(catalog.pageserver_of(parent)).or_default().push(parent.timeline_id);
+            }
+            let mut dropped = Vec::new();
+            for (id, parents) in parents {
+                dropped.extend(
+                    state.storage.pageserver(id).deleted(&parents).await.unwrap_or_default(),
+                );
+            }
             let has_old_tombstones = garbage::has_old_tombstones(state).await;
 
             let mut storage = state.node.storage.lock();

@@ -136,7 +136,7 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
 /// The record boundary at the end of a recovered timeline. Its last WAL may be lost while the
 /// pageserver has the pages.
 async fn last_boundary(state: &SharedState, end: Position) -> Result<Boundary, ApiError> {
-    let applied = state.storage.applied_wal(end.timeline_id).await;
+    let applied = state.pageserver_of(end.timeline_id).await?.applied_wal(end.timeline_id).await;
     match applied.ok().filter(|applied| applied.lsn == end.lsn) {
         Some(Applied { lsn, prev_record_lsn, .. }) => Ok(Boundary { lsn, prev_record_lsn }),
         None => state.storage.boundary(end.timeline_id, end.lsn).await,
@@ -250,7 +250,7 @@ async fn applied_wal(state: &SharedState, branch: &Branch) -> Result<Option<Appl
         StatusCode::GONE => branch.deleting,
         status => status == StatusCode::NOT_FOUND && branch.stage == Stage::Incomplete,
     };
-    match state.storage.applied_wal(branch.timeline_id).await {
+    match state.pageserver_of(branch.timeline_id).await?.applied_wal(branch.timeline_id).await {
         Err(error) if has_none(&error) => Ok(None),
         applied => applied.map(Some),
     }

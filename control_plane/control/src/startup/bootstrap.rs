@@ -13,7 +13,7 @@ use node::directory::password;
 use node::peers::founding;
 use node::shared::blocking::{self, internal};
 use node::shared::state::SharedState;
-use types::{Generation, PgTimelineId, TimelineId};
+use types::{Generation, PageserverId, PgTimelineId, TimelineId};
 use wire::http::ApiError;
 use wire::safekeeper::Boundary;
 
@@ -35,7 +35,8 @@ pub async fn create_unless_done(state: &SharedState, members: Vec<Member>) -> Re
     let tar = blocking::run(move || initdb::for_cluster(&cluster, &roster)).await?;
 
     let timeline_id = TimelineId(rand::random());
-    let imported = state.storage.import(timeline_id, tar.into()).await?;
+    let imported =
+        state.storage.pageserver(PageserverId::FIRST).import(timeline_id, tar.into()).await?;
     let start = Boundary { lsn: imported.lsn, prev_record_lsn: imported.prev_record_lsn };
 
     let mut main = Branch::new(MAIN.into(), timeline_id, PgTimelineId(1), start, Timestamp::now());

@@ -138,8 +138,8 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
         };
 
         let has_pages = branch.ancestor.is_none() || stored.contains(&branch.timeline_id);
-        let pages =
-            if has_pages { Ok(()) } else { state.storage.create_on_pageserver(branch).await };
+        let pageserver = state.storage.pageserver_of(&catalog, branch);
+        let pages = if has_pages { Ok(()) } else { pageserver.create_timeline(branch).await };
 
         match pages.and(created) {
             Ok(()) => state.problems.clear(ProblemCode::BranchIncomplete, name),

@@ -6,26 +6,28 @@ pub(crate) mod node_metrics;
 pub mod nodes;
 pub mod plan;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 
 use std::time::Instant;
 
 use catalog::branch::{Branch, Stage};
-use catalog::roles::{CONTROL_PLANE, PAGESERVER, safekeeper_id};
+use catalog::roles::{CONTROL_PLANE, pageserver_id, safekeeper_id};
 use catalog::{Catalog, MAIN, branch_name};
 use consensus::Member;
+use futures::future::join_all;
 use node::directory::advice::Deployment;
 use node::processes::Process;
 use node::shared::lag::Follower;
+use node::shared::pageserver_client::PageserverStatus;
 use node::shared::state::SharedState;
-use node::shared::storage::{PageserverReport, SafekeeperReport};
+use node::shared::storage::SafekeeperReport;
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use types::{Lsn, Major, TimelineId};
+use types::{Lsn, Major, PageserverId, TimelineId};
 use wire::http::ApiError;
 use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
@@ -98,7 +100,11 @@ pub struct BranchStatus {
     pub postgres_version: Major,
     /// Each safekeeper that answers.
     pub safekeepers: Vec<safekeeper::TimelineState>,
-    /// The pageserver, if it answers and is not just opening the timeline.
+    /// The number of its pageserver.
+    #[serde(default)]
+    #[schema(value_type = u32)]
+    pub pageserver_id: PageserverId,
+    /// That pageserver, if it answers and is not just opening the timeline.
     pub pageserver: Option<pageserver::TimelineStatus>,
     /// The pageserver answers, and does not have the timeline open.
     #[serde(default)]
@@ -174,7 +180,8 @@ async fn collect_with(
     let catalog = state.catalog.get().await.ok();
     let asking_storage = async {
         catalog.as_ref()?;
-        Some(tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report()))
+        let asked = state.pageservers().into_iter().map(async |one| (one.id, one.status().await));
+        Some(tokio::join!(state.storage.safekeeper_reports(), join_all(asked)))
     };
     let (MachineStatus { processes, caches, problems, notices }, storage) =
         tokio::join!(machine_status::collect_all(state), asking_storage);
@@ -185,8 +192,9 @@ async fn collect_with(
 
     let mut timelines = Vec::new();
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.first.wal_segment_size);
-    if let (Some(catalog), Some((safekeepers, pageserver))) = (&catalog, storage) {
-        timelines = describe_timelines(catalog, &safekeepers, pageserver.as_ref().ok());
+    if let (Some(catalog), Some((safekeepers, pageservers))) = (&catalog, storage) {
+        let answers = pageservers.iter().filter_map(|(id, one)| Some((*id, one.as_ref().ok()?)));
+        timelines = describe_timelines(catalog, &safekeepers, &answers.collect());
         check_missing_wal(
             state.cluster.deployment(),
             catalog,
@@ -196,12 +204,15 @@ async fn collect_with(
         );
         check_safekeepers(state, catalog, safekeepers, &processes, &mut findings);
 
-        match pageserver {
-            Ok(report) => findings.add_all(PAGESERVER, report.problems),
-            Err(error) if should_answer(state, &processes, PAGESERVER) => {
-                findings.add_no_answer(PAGESERVER, &error)
+        for (id, status) in pageservers {
+            let id = pageserver_id(id);
+            match status {
+                Ok(status) => findings.add_all(&id, status.problems),
+                Err(error) if should_answer(state, &processes, &id) => {
+                    findings.add_no_answer(&id, &error)
+                }
+                Err(_) => {}
             }
-            Err(_) => {}
         }
 
         check_timelines(&timelines, &mut findings);
@@ -317,12 +328,14 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
 fn describe_timelines(
     catalog: &Catalog,
     safekeepers: &[SafekeeperReport],
-    pageserver: Option<&PageserverReport>,
+    pageservers: &BTreeMap<PageserverId, &PageserverStatus>,
 ) -> Vec<BranchStatus> {
     let stored = catalog.live_branches().filter(|branch| branch.stage != Stage::Empty);
     let timelines = stored.map(|branch| {
-        let id = branch.timeline_id;
+        let (id, number) = (branch.timeline_id, catalog.pageserver_of(branch));
+        let pageserver = pageservers.get(&number);
         let mut timeline = BranchStatus {
+            pageserver_id: number,
             branch: branch.name.clone(),
             timeline_id: id,
             postgres_version: catalog.system_of(branch).postgres_version,
@@ -462,16 +475,17 @@ fn check_missing_wal(
 fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
     for timeline in timelines {
         let subject = timeline.timeline_id.to_string();
+        let process = pageserver_id(timeline.pageserver_id);
         if let Some(reason) =
             timeline.pageserver.as_ref().and_then(|pageserver| pageserver.unreadable.clone())
         {
-            findings.add(PAGESERVER, ProblemCode::Unreadable, &subject, reason);
+            findings.add(&process, ProblemCode::Unreadable, &subject, reason);
         }
 
         if let Some(reason) =
             timeline.pageserver.as_ref().and_then(|pageserver| pageserver.trouble.clone())
         {
-            findings.add(PAGESERVER, ProblemCode::TimelineTrouble, &subject, reason);
+            findings.add(&process, ProblemCode::TimelineTrouble, &subject, reason);
         }
 
         let trouble = timeline
@@ -536,14 +550,15 @@ fn check_lags(
             };
 
         if let Some(pages) = timeline.positions() {
+            let process = pageserver_id(timeline.pageserver_id);
             let consequence = "endpoints and branches that start now wait for it. Its log tells \
                                why it makes no progress";
-            check_lag(Follower::Ingest, PAGESERVER, pages.ingest_lsn, commit_lsn, consequence);
+            check_lag(Follower::Ingest, &process, pages.ingest_lsn, commit_lsn, consequence);
             let consequence = "the object store may not answer; until it does, what is missing \
                                there exists only here and in the WAL";
             check_lag(
                 Follower::Upload,
-                PAGESERVER,
+                &process,
                 pages.remote_consistent_lsn,
                 pages.ingest_lsn,
                 consequence,

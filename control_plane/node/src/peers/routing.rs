@@ -12,7 +12,7 @@ use catalog::MAIN;
 use catalog::addresses::{
     API, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port,
 };
-use catalog::roles::{EndpointKind, PAGESERVER, safekeeper_id};
+use catalog::roles::{EndpointKind, pageserver_id, safekeeper_id};
 use catalog::roster::NodeRole;
 use planner::host::duties;
 use planner::observed::deadlines::Now;
@@ -35,7 +35,7 @@ use crate::shared::state::SharedState;
 
 /// How long a client is held while its endpoint starts or moves.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a role is held while the pageserver starts or moves. Connections to an unreachable
+/// How long a role is held while a pageserver starts or moves. Connections to an unreachable
 /// safekeeper are not held at all.
 const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between two attempts to get a port that another program has.
@@ -68,8 +68,10 @@ fn routes(state: &SharedState, view: &View) -> Routes {
     for (node_id, id) in other_safekeepers(view) {
         add_role(&safekeeper_id(id), node_id, None);
     }
-    if let Some(node_id) = view.pageserver() {
-        add_role(PAGESERVER, node_id, Some(&state.own_pageserver()));
+    for id in view.pageservers() {
+        if let Some(node_id) = view.node_of_pageserver(id) {
+            add_role(&pageserver_id(id), node_id, Some(&state.own_pageserver(id)));
+        }
     }
 
     for node in &view.roster.nodes {
@@ -154,18 +156,15 @@ fn wanted_role_ports(state: &SharedState, view: &View) -> BTreeSet<Port> {
     if !is_direct {
         ports.insert(role_port(&settings.api, API.into(), CLIENT_TIMEOUT));
     }
-    // A pageserver that listens directly has these addresses itself, until it has stopped.
-    if !is_direct || (view.pageserver() != Some(view.own_id) && !view.own().runs_pageserver) {
-        ports.insert(role_port(
-            &settings.pageserver.listen_pg,
-            pg_service(PAGESERVER),
-            PAGESERVER_TIMEOUT,
-        ));
-        ports.insert(role_port(
-            &settings.pageserver.listen_http,
-            http_service(PAGESERVER),
-            PAGESERVER_TIMEOUT,
-        ));
+    for id in view.pageservers() {
+        // A pageserver that listens directly has these addresses itself, until it has stopped.
+        let is_here =
+            view.node_of_pageserver(id) == Some(view.own_id) || view.own().pageserver(id).is_some();
+        if !is_direct || !is_here {
+            let (route, name) = (state.storage.route_to_pageserver(id), pageserver_id(id));
+            ports.insert(role_port(&route.listen_pg, pg_service(&name), PAGESERVER_TIMEOUT));
+            ports.insert(role_port(&route.listen_http, http_service(&name), PAGESERVER_TIMEOUT));
+        }
     }
 
     for other in

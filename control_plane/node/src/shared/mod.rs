@@ -5,6 +5,7 @@ pub mod clock;
 pub mod lag;
 pub mod locks;
 pub mod node;
+pub mod pageserver_client;
 pub mod state;
 pub mod storage;
 pub mod threads;

@@ -78,6 +78,7 @@ impl Node {
             boot_id: rand::random(),
             has_planner: true,
             knows_projects: true,
+            knows_pageservers: true,
             ..Report::default()
         };
         Node {

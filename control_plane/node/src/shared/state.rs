@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bucket::{Bucket, BucketError};
-use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::roster::NodeEntry;
 use catalog::store::catalog_store::CatalogStore;
+use catalog::{Catalog, addresses};
 use parking_lot::Mutex;
+use types::{PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::Problems;
 
@@ -18,6 +19,7 @@ use crate::processes::Processes;
 use crate::shared::lag::Lags;
 use crate::shared::locks::{ChangeLocks, NamedLocks};
 use crate::shared::node::Node;
+use crate::shared::pageserver_client::PageserverClient;
 use crate::shared::storage::Storage;
 
 /// Longest wait for the object store's answer to a check.
@@ -31,7 +33,7 @@ pub struct SharedState {
     pub node: Arc<Node>,
     /// The cluster's processes on this machine.
     pub processes: Processes,
-    /// Clients of the safekeepers and the pageserver.
+    /// Clients of the safekeepers and the pageservers.
     pub storage: Storage,
     /// The object store.
     pub bucket: Arc<dyn Bucket>,
@@ -89,13 +91,45 @@ impl SharedState {
         }
     }
 
-    /// Where the pageserver listens while it runs on this node.
-    pub fn own_pageserver(&self) -> wire::nodes::Node {
+    /// Where a pageserver listens while it runs on this node.
+    pub fn own_pageserver(&self, id: PageserverId) -> wire::nodes::Node {
         if self.profile().listens_directly {
-            self.cluster.settings.pageserver.clone()
-        } else {
+            self.storage.route_to_pageserver(id)
+        } else if id.is_first() {
             self.node.loopback.pageserver()
+        } else {
+            addresses::further_pageserver(self.node.id(), id, false)
         }
+    }
+
+    /// The pageserver that has a timeline of the catalog.
+    pub async fn pageserver_of(&self, id: TimelineId) -> Result<PageserverClient, ApiError> {
+        let catalog = self.catalog.get().await?;
+        let timeline = catalog.branches.get(id).ok_or_else(|| {
+            ApiError::not_found(ErrorCode::BranchNotFound, format!("timeline {id} was deleted"))
+        })?;
+        Ok(self.storage.pageserver_of(&catalog, timeline))
+    }
+
+    /// All pageservers that should run.
+    pub fn pageservers(&self) -> Vec<PageserverClient> {
+        self.node.view().pageservers().into_iter().map(|id| self.storage.pageserver(id)).collect()
+    }
+
+    /// The pageserver for a new project. That is the first one while a node may run a version that
+    /// knows no other.
+    pub fn pageserver_for_new_project(&self, catalog: &Catalog) -> PageserverId {
+        let view = self.node.view();
+        let knows = |node: &NodeEntry| {
+            let report = view.reports.get(&node.node_id);
+            node.key.is_none() || report.is_some_and(|report| report.knows_pageservers)
+        };
+        let may_spread = catalog.requires_pageservers() || view.roster.nodes.iter().all(knows);
+        catalog.projects.emptiest_pageserver(if may_spread {
+            view.roster.pageservers_max()
+        } else {
+            1
+        })
     }
 
     /// The safekeepers of this node, as `safekeepers.toml` listed them when it was last read.

@@ -1,33 +1,32 @@
-//! What the control plane asks of safekeepers and the pageserver.
+//! What the control plane asks of the safekeepers, and what it asks of them and a pageserver
+//! together.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use catalog::Catalog;
 use catalog::branch::Branch;
+use catalog::{Catalog, addresses};
 use consensus::{Configuration, Member, PeerState, commit_lsn_without_leader};
 use futures::future::join_all;
-use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
-use types::Generation;
+use types::{Generation, PageserverId};
 use types::{Lsn, NodeId, Term, TimelineId};
 use wire::answers::{first_success, until_enough};
 use wire::http::{ApiError, ErrorCode};
 use wire::nodes::{Node, Nodes};
-use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space, TimelineIds};
-use wire::problems::Problem;
+use wire::pageserver::Applied;
 use wire::safekeeper::{
     self, Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, TimelineState,
     Tombstones,
 };
-use wire::scrub::Scrub;
 
 use crate::directory::cluster::Cluster;
 use crate::processes::api_client::{ApiClient, CallError};
+use crate::shared::pageserver_client::PageserverClient;
 
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,10 +38,6 @@ const SILENT_FOR: Duration = Duration::from_secs(5);
 
 /// When each safekeeper last failed to tell its status, unless it has told it since.
 type Silences = Arc<Mutex<BTreeMap<NodeId, Instant>>>;
-
-/// How many timelines one request asks about when checking which are deleted. The pageserver may
-/// have to read a manifest for each.
-const LOOKUP_STEP: usize = 64;
 
 /// What one safekeeper reports about itself and its timelines.
 pub struct SafekeeperReport {
@@ -74,14 +69,6 @@ impl SafekeeperReport {
     }
 }
 
-/// What the pageserver reports.
-pub struct PageserverReport {
-    /// The timelines that are awake, or being woken.
-    pub timelines: BTreeMap<TimelineId, pageserver::TimelineStatus>,
-    /// What needs attention there.
-    pub problems: Vec<Problem>,
-}
-
 /// What a safekeeper needs to know to make a branch's timeline.
 fn new_timeline(catalog: &Catalog, branch: &Branch) -> NewTimeline {
     let system = catalog.system_of(branch);
@@ -109,7 +96,11 @@ pub struct SafekeeperClient {
 /// Clients of all storage roles of a cluster.
 pub struct Storage {
     nodes: Nodes,
-    pageserver: ApiClient,
+    /// The pattern for all clients.
+    api: ApiClient,
+    /// How the first pageserver is reached.
+    first_pageserver: Node,
+    listens_directly: bool,
     silences: Silences,
 }
 
@@ -126,25 +117,34 @@ fn relay(error: CallError) -> ApiError {
     }
 }
 
-/// As [`relay()`], without the address. That means nothing to users: among nodes it is a relay's.
-fn of_pageserver(error: CallError) -> ApiError {
-    let CallError::Unreachable { address, .. } = &error else { return relay(error) };
-    let message = format!(
-        "{}. If it is moving to another host, try again. 'varve status' shows what is down or cut \
-         off, and what to do",
-        error.to_string().replacen(address, "the pageserver", 1)
-    );
-    ApiError::unavailable(ErrorCode::StorageUnreachable, message)
-}
-
 impl Storage {
     /// Clients for the roles in the cluster's settings.
     pub fn new(cluster: &Cluster) -> Storage {
         Storage {
             nodes: cluster.safekeepers.clone(),
-            pageserver: ApiClient::new(&cluster.settings.pageserver.listen_http, cluster, TIMEOUT),
+            api: ApiClient::new("", cluster, TIMEOUT),
+            first_pageserver: cluster.settings.pageserver.clone(),
+            listens_directly: cluster.settings.profile().listens_directly,
             silences: Silences::default(),
         }
+    }
+
+    /// Where the roles of this node reach a pageserver, wherever that runs.
+    pub fn route_to_pageserver(&self, id: PageserverId) -> Node {
+        if id.is_first() {
+            return self.first_pageserver.clone();
+        }
+        addresses::further_pageserver(self.first_pageserver.node_id, id, !self.listens_directly)
+    }
+
+    /// The pageserver with this number.
+    pub fn pageserver(&self, id: PageserverId) -> PageserverClient {
+        PageserverClient { id, api: self.api.at(&self.route_to_pageserver(id).listen_http) }
+    }
+
+    /// The pageserver that has a branch.
+    pub fn pageserver_of(&self, catalog: &Catalog, branch: &Branch) -> PageserverClient {
+        self.pageserver(catalog.pageserver_of(branch))
     }
 
     /// All safekeepers that there are now, whether they belong to the quorum or not.
@@ -153,7 +153,7 @@ impl Storage {
             .all()
             .into_iter()
             .map(|node| SafekeeperClient {
-                api: self.pageserver.at(&node.listen_http),
+                api: self.api.at(&node.listen_http),
                 node,
                 silences: self.silences.clone(),
             })
@@ -246,14 +246,6 @@ impl Storage {
         join_all(asked).await
     }
 
-    /// What the pageserver reports.
-    pub async fn pageserver_report(&self) -> Result<PageserverReport, CallError> {
-        let status: pageserver::Status = self.pageserver.get_quickly("/v1/status").await?;
-        let timelines =
-            status.timelines.into_iter().map(|timeline| (timeline.timeline_id, timeline)).collect();
-        Ok(PageserverReport { timelines, problems: status.problems })
-    }
-
     /// The committed end of a timeline's WAL.
     ///
     /// When a compute is killed, no safekeeper may have learned yet that its last commits have a
@@ -305,121 +297,18 @@ impl Storage {
         })
     }
 
-    /// The position in WAL at which stock recovery to the time `at` would stop.
-    pub async fn lsn_at(&self, id: TimelineId, at: Timestamp) -> Result<Lsn, ApiError> {
-        let found: AtLsn = self
-            .pageserver
-            .get(&format!("/v1/timelines/{id}/lsn"), &[("at", at.to_string())])
-            .await
-            .map_err(of_pageserver)?;
-        Ok(found.lsn)
-    }
-
-    /// A timeline's retention period, and the oldest moment that can be read.
-    pub async fn history(&self, id: TimelineId) -> Result<History, ApiError> {
-        self.pageserver
-            .get(&format!("/v1/timelines/{id}/history"), &[])
-            .await
-            .map_err(of_pageserver)
-    }
-
-    /// Durably sets a timeline's retention period, or makes it follow the cluster's. Refused with
-    /// [`ErrorCode::OldCatalog`] if the timeline has a period from a newer catalog than
-    /// `catalog_version`.
-    pub async fn set_history(
-        &self,
-        id: TimelineId,
-        seconds: Option<u64>,
-        catalog_version: Option<u64>,
-    ) -> Result<(), ApiError> {
-        let query = catalog_version
-            .map(|version| format!("?catalog_version={version}"))
-            .unwrap_or_default();
-        let path = format!("/v1/timelines/{id}/history{query}");
-        match self.pageserver.put::<IgnoredAny>(&path, &SetHistory { seconds }).await {
-            Err(CallError::Refused { status, body })
-                if body.code == ErrorCode::OldCatalog.as_str() =>
-            {
-                Err(ApiError::new(status, ErrorCode::OldCatalog, body.message))
-            }
-            outcome => outcome.map(drop).map_err(relay),
-        }
-    }
-
-    /// The newest scrub.
-    pub async fn scrub(&self) -> Result<Scrub, ApiError> {
-        self.pageserver.get("/v1/scrub", &[]).await.map_err(of_pageserver)
-    }
-
-    /// Begins a scrub at full speed, unless one is under way.
-    pub async fn begin_scrub(&self) -> Result<Scrub, ApiError> {
-        self.pageserver.post("/v1/scrub", &()).await.map_err(of_pageserver)
-    }
-
-    /// Returns when the pageserver has uploaded all that it had ingested.
-    pub async fn flush_pageserver(&self) -> Result<(), ApiError> {
-        self.pageserver.post::<IgnoredAny>("/v1/flush", &()).await.map(drop).map_err(of_pageserver)
-    }
-
-    /// What a timeline holds in the object store.
-    pub async fn space(&self, id: TimelineId) -> Result<Space, ApiError> {
-        self.pageserver.get(&format!("/v1/timelines/{id}/space"), &[]).await.map_err(of_pageserver)
-    }
-
     /// Lets the pageserver permanently drop every part of a timeline that its known children do not
     /// need. Repeating the call changes nothing.
-    pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
-        let path = format!("/v1/timelines/{id}/hidden");
-        self.pageserver.put::<IgnoredAny>(&path, &()).await.map_err(of_pageserver)?;
+    pub async fn hide(&self, catalog: &Catalog, branch: &Branch) -> Result<(), ApiError> {
+        self.pageserver_of(catalog, branch).hide(branch.timeline_id).await?;
 
         // Safekeepers disconnect stock readers. One that misses this call finds the pageserver's
         // mark in the WAL archive.
+        let path = format!("/v1/timelines/{}/hidden", branch.timeline_id);
         let safekeepers = self.safekeepers();
         let calls = safekeepers.iter().map(|one| one.api.put::<IgnoredAny>(&path, &()));
         let _ = tokio::time::timeout(Duration::from_secs(2), join_all(calls)).await;
         Ok(())
-    }
-
-    /// Those of these timelines that the pageserver has deleted. None of them wakes up.
-    pub async fn deleted_on_pageserver(
-        &self,
-        ids: &[TimelineId],
-    ) -> Result<Vec<TimelineId>, ApiError> {
-        let mut deleted = Vec::new();
-        for some in ids.chunks(LOOKUP_STEP) {
-            let asked = TimelineIds { timeline_ids: some.to_vec() };
-            let answer: TimelineIds = self
-                .pageserver
-                .post("/v1/deleted_timelines", &asked)
-                .await
-                .map_err(of_pageserver)?;
-            deleted.extend(answer.timeline_ids);
-        }
-        Ok(deleted)
-    }
-
-    /// One page as it was at `lsn`, or as the pageserver has it now.
-    pub async fn page(
-        &self,
-        id: TimelineId,
-        file: &str,
-        block: u32,
-        lsn: Option<Lsn>,
-    ) -> Result<Vec<u8>, ApiError> {
-        let mut query = vec![("file", file.to_owned()), ("block", block.to_string())];
-        query.extend(lsn.map(|lsn| ("lsn", lsn.to_string())));
-        self.pageserver
-            .get_bytes(&format!("/v1/timelines/{id}/page"), &query)
-            .await
-            .map_err(of_pageserver)
-    }
-
-    /// Gives the pageserver a cleanly stopped data directory as a tar stream.
-    pub async fn import(&self, id: TimelineId, tar: reqwest::Body) -> Result<Imported, ApiError> {
-        self.pageserver
-            .put_bytes(&format!("/v1/timelines/{id}/import"), tar)
-            .await
-            .map_err(of_pageserver)
     }
 
     /// Makes the timeline of a branch that has just come into the catalog.
@@ -428,38 +317,12 @@ impl Storage {
         catalog: &Catalog,
         branch: &Branch,
     ) -> Result<(), ApiError> {
-        let voters = catalog.quorum.voters();
+        let (voters, pageserver) = (catalog.quorum.voters(), self.pageserver_of(catalog, branch));
         let (pages, wal) = tokio::join!(
-            self.create_on_pageserver(branch),
+            pageserver.create_timeline(branch),
             self.create_on_safekeepers(catalog, branch, &voters)
         );
         pages.and(wal)
-    }
-
-    /// Makes a branch's timeline on the pageserver, which first makes sure that the ancestor's
-    /// pages at the branch point stay (hazard H-D8). Repeating it changes nothing.
-    pub async fn create_on_pageserver(&self, branch: &Branch) -> Result<(), ApiError> {
-        let prev_record_lsn = branch.prev_record_lsn;
-        let ancestor = branch.ancestor.map(|at| pageserver::Ancestor {
-            timeline_id: at.timeline_id,
-            lsn: at.lsn,
-            prev_record_lsn,
-        });
-
-        let history_seconds =
-            branch.known_retention().map_or(branch.period(), |retention| retention.seconds);
-        let body = pageserver::NewTimeline {
-            pg_timeline_id: branch.pg_timeline_id,
-            ancestor,
-            history_seconds,
-        };
-
-        let path = format!("/v1/timelines/{}", branch.timeline_id);
-        self.pageserver
-            .put::<serde_json::Value>(&path, &body)
-            .await
-            .map(|_| ())
-            .map_err(of_pageserver)
     }
 
     /// Makes a branch's timeline on these safekeepers. A majority of them is enough; the planner
@@ -511,14 +374,6 @@ impl Storage {
             .map_err(relay)
     }
 
-    /// The end of the WAL that the pageserver has applied.
-    pub async fn applied_wal(&self, id: TimelineId) -> Result<Applied, ApiError> {
-        self.pageserver
-            .get(&format!("/v1/timelines/{id}/position"), &[])
-            .await
-            .map_err(of_pageserver)
-    }
-
     /// Lets a safekeeper make a branch's timeline again from what is left of its WAL. It must reach
     /// to `applied` at least.
     pub async fn recover_timeline(
@@ -538,11 +393,15 @@ impl Storage {
     }
 
     /// Deletes a timeline everywhere. Repeating it is harmless.
-    pub async fn delete_timeline(&self, id: TimelineId) -> Result<(), ApiError> {
-        let path = format!("/v1/timelines/{id}");
+    pub async fn delete_timeline(
+        &self,
+        catalog: &Catalog,
+        branch: &Branch,
+    ) -> Result<(), ApiError> {
         // The pageserver first: it refuses while children need the timeline.
-        deleted(self.pageserver.delete_data(&path).await)?;
+        self.pageserver_of(catalog, branch).delete_timeline(branch.timeline_id).await?;
 
+        let path = format!("/v1/timelines/{}", branch.timeline_id);
         let delete = async |safekeeper: SafekeeperClient| {
             tokio::select! {
                 outcome = safekeeper.api.delete_data(&path) => deleted(outcome),

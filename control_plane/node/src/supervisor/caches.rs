@@ -12,9 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use catalog::roles::{EndpointKind, PAGESERVER, Role};
+use catalog::roles::{EndpointKind, Role};
 use futures::future::join_all;
-use parking_lot::Mutex;
 use planner::host::budget::{self, Usage};
 use planner::host::duties;
 use planner::observed::view::View;
@@ -26,7 +25,7 @@ use crate::processes::ProcessRecord;
 use crate::processes::api_client::ApiClient;
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
-use crate::supervisor::successor::{self, Copies};
+use crate::supervisor::successor::{self, AllCopies, Copies};
 
 /// The interval between rounds, and the time that a process has for its answer.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +56,7 @@ pub async fn run(state: Arc<SharedState>) {
     tokio::join!(keep_sharing(&state, &copies), successor::run(&state, &copies));
 }
 
-async fn keep_sharing(state: &Arc<SharedState>, copies: &Arc<Mutex<Copies>>) {
+async fn keep_sharing(state: &Arc<SharedState>, copies: &Arc<AllCopies>) {
     let mut caches = Caches::default();
     loop {
         match round(state, caches.clone(), copies.clone()).await {
@@ -73,7 +72,7 @@ async fn keep_sharing(state: &Arc<SharedState>, copies: &Arc<Mutex<Copies>>) {
 async fn round(
     state: &Arc<SharedState>,
     mut caches: Caches,
-    copies: Arc<Mutex<Copies>>,
+    copies: Arc<AllCopies>,
 ) -> anyhow::Result<Caches> {
     let shared = state.clone();
     let (mut caches, shares) = blocking::run(move || {
@@ -86,8 +85,10 @@ async fn round(
         let known =
             |record: &ProcessRecord| caches.running.get(&record.id).cloned().unwrap_or_default();
         caches.running = records.iter().map(|record| (record.id.clone(), known(record))).collect();
-        let Copies { bytes, share, is_next } = *copies.lock();
-        if is_next || bytes > 0 {
+        let for_others = copies.lock().clone().into_iter();
+        for (id, Copies { bytes, share, .. }) in
+            for_others.filter(|(_, copies)| copies.is_next || copies.bytes > 0)
+        {
             let by_age = vec![AgedBytes { age_millis: AGE_OF_COPIES, bytes }];
             let status = CacheStatus {
                 bytes,
@@ -95,14 +96,14 @@ async fn round(
                 by_age,
                 ..CacheStatus::default()
             };
-            caches.running.entry(PAGESERVER.into()).or_insert(status);
+            caches.running.entry(id).or_insert(status);
         }
         let endpoints = local_dirs::of_endpoints(&shared.cluster)?;
         caches.seals = find_seals(&endpoints, &shared.node.view(), &caches);
 
         let budget = shared.cluster.budget()?.0;
         let shares = share_out(budget, &endpoints, &mut caches)?;
-        copies.lock().share = shares.get(PAGESERVER).copied();
+        copies.lock().iter_mut().for_each(|(id, copies)| copies.share = shares.get(id).copied());
         // A share for a cache that was taken for empty would evict what it has, or is about to take
         // over from a seal. The whole budget limits it until the next round.
         let with_share = |record: ProcessRecord| {

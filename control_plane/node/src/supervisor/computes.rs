@@ -112,6 +112,7 @@ async fn spawn_compute(
     let standby = replica
         .filter(|replica| replica.running && branch.has_standby && kind == EndpointKind::Primary);
 
+    let pageserver = state.storage.route_to_pageserver(catalog.pageserver_of(branch));
     let config = compute_ctl::Config {
         endpoint_id: id.clone(),
         generation: branch.placement(kind).generation.unwrap_or(branch.generation),
@@ -142,8 +143,8 @@ async fn spawn_compute(
         hidden: [cluster.dir.clone()].into_iter().chain(object_folder).collect(),
         safekeepers_file: cluster.safekeepers_file(),
         pageserver: compute_ctl::Pageserver {
-            listen_pg: settings.pageserver.listen_pg,
-            listen_http: settings.pageserver.listen_http,
+            listen_pg: pageserver.listen_pg,
+            listen_http: pageserver.listen_http,
         },
         standby: standby.map(|replica| compute_ctl::Standby {
             listen_http: replica.record.listen_http,

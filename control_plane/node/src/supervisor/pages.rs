@@ -1,18 +1,24 @@
-//! Runs the pageserver while the roster gives it to this node, and ends it when it does not.
+//! Runs each pageserver while the roster gives it to this node, and ends it when it does not.
 //!
-//! The pageserver's writer epochs fence its predecessor. A predecessor that was only cut off may
+//! A pageserver's writer epochs fence its predecessor. A predecessor that was only cut off may
 //! open a timeline once more before it learns of the move, and so fence the rightful pageserver,
 //! which is then restarted. Nothing here is durable.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use catalog::roles::PAGESERVER;
+use catalog::roles::pageserver_id;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use planner::host::duties;
 use planner::host::health::Silence;
+use planner::observed::report::PageserverReport;
 use planner::observed::view::View;
 use tokio::time::{Instant, timeout};
+use types::PageserverId;
 use wire::http::ApiError;
 use wire::pageserver::{State, TimelineStatus};
 
@@ -22,7 +28,7 @@ use crate::shared::state::SharedState;
 use crate::supervisor::process_start;
 use crate::supervisor::storage_roles::{self, StorageRole};
 
-/// The interval between checks of the pageserver.
+/// The interval between checks of a pageserver.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while it does not answer yet.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,64 +37,85 @@ const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// For a clean stop, after which there is less WAL to read again.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Supervises the pageserver while the roster assigns it to this node, removes it otherwise, and
-/// reports its health.
+/// Supervises the pageservers that the roster assigns to this node, removes the others, and reports
+/// their health.
 pub async fn run(state: Arc<SharedState>) {
-    tokio::join!(follow_roster(&state), flush_for_drains(&state));
+    tokio::join!(for_each(&state, |id| follow_roster(&state, id)), flush_for_drains(&state));
 }
 
-/// Lets the pageserver upload all that it has when this node is drained. The planner moves it only
-/// after that, so queries do not wait for the upload, nor for a successor that reads WAL again.
+/// Runs `work` once for each pageserver that the cluster has or gets. Never returns.
+pub async fn for_each<F: Future<Output = ()>>(
+    state: &SharedState,
+    work: impl Fn(PageserverId) -> F,
+) {
+    let (mut known, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        let find_new = |view: &View| view.pageservers().difference(&known).next().copied();
+        let new = tokio::select! {
+            new = state.node.until(find_new) => new,
+            Some(()) = running.next() => continue,
+        };
+        known.insert(new);
+        running.push(work(new));
+    }
+}
+
+/// Lets the pageservers upload all that they have when this node is drained. The planner moves them
+/// only after that, so queries do not wait for the upload, nor for a successor that reads WAL again.
 async fn flush_for_drains(state: &SharedState) {
     let node = &state.node;
     let until_drained = |is_wanted: bool| {
         node.until(move |view: &View| {
-            ((view.drained_pageserver() == Some(node.id())) == is_wanted).then_some(())
+            (view.has_pageserver_to_drain(node.id()) == is_wanted).then_some(())
         })
+    };
+    let flush = async |id| {
+        let name = pageserver_id(id);
+        match state.storage.pageserver(id).flush().await {
+            Ok(()) => tracing::info!("{name} has flushed for the drain"),
+            Err(error) => tracing::warn!("{name} has not flushed for the drain: {error}"),
+        }
     };
 
     loop {
         node.report(|report| report.must_flush = true);
         until_drained(true).await;
-        match state.storage.flush_pageserver().await {
-            Ok(()) => tracing::info!("the pageserver has flushed for the drain"),
-            Err(error) => tracing::warn!("the pageserver has not flushed for the drain: {error}"),
-        }
+        let own = Vec::from_iter(node.roster.get().pageservers_on(node.id()));
+        join_all(own.into_iter().map(flush)).await;
         node.report(|report| report.must_flush = false);
         until_drained(false).await;
     }
 }
 
-async fn follow_roster(state: &SharedState) {
+async fn follow_roster(state: &SharedState, id: PageserverId) {
     let node = &state.node;
     let duty = |view: &View| {
-        (view.pageserver(), duties::may_start_pageserver(view), view.roster.history_seconds)
+        let may_start = duties::may_start_pageserver(view, id);
+        (view.node_of_pageserver(id), may_start, view.roster.history_seconds)
     };
-    let (mut silence, mut checked_at, mut could_start) =
-        (Silence::default(), Instant::now(), false);
+    let (mut silence, mut checked_at, mut could_start, mut ingested) =
+        (Silence::default(), Instant::now(), false, 0);
 
     loop {
         let before = duty(&node.view());
         let (owner, may_start, _) = before;
         let is_ours = owner == Some(node.id());
         let outcome = if is_ours {
-            node.report(|report| report.runs_pageserver = true);
-            supervise(state, may_start && !could_start).await
+            node.report(|own| own.set_pageserver(id, Some(own.pageserver(id).unwrap_or_default())));
+            supervise(state, id, may_start && !could_start, &mut ingested).await
         } else {
-            give_up(state).await.map(|()| None)
+            give_up(state, id).await.map(|()| None)
         };
         could_start = may_start;
-        let history_seconds =
-            outcome.inspect_err(|error| tracing::warn!("the pageserver: {error}")).ok().flatten();
+        let log = |error: &ApiError| tracing::warn!("{}: {error}", pageserver_id(id));
+        let history_seconds = outcome.inspect_err(log).ok().flatten();
 
         // Time without the object store is not held against it: all nodes may have been without.
         let elapsed = std::mem::replace(&mut checked_at, Instant::now()).elapsed();
         silence.note(elapsed, history_seconds.is_some() || !may_start, false);
-        node.report(|report| {
-            report.runs_pageserver = is_ours;
-            report.history_seconds = history_seconds;
-            report.is_pageserver_failing = silence.unanswered > SILENCE_MAX;
-        });
+        let report =
+            PageserverReport { history_seconds, is_failing: silence.unanswered > SILENCE_MAX };
+        node.report(|own| own.set_pageserver(id, is_ours.then_some(report)));
 
         let is_starting = !silence.unanswered.is_zero() && silence.unanswered < SILENCE_MAX;
         let interval = if is_starting { START_POLL_INTERVAL } else { POLL_INTERVAL };
@@ -96,22 +123,27 @@ async fn follow_roster(state: &SharedState) {
     }
 }
 
-/// Starts or restarts the pageserver as needed. Returns its retention period if it answers and
-/// needs no restart.
-async fn supervise(state: &SharedState, is_new: bool) -> Result<Option<u64>, ApiError> {
-    let (node, role) = (&state.node, StorageRole::Pageserver(state.own_pageserver()));
+/// Starts or restarts a pageserver as needed. Returns its retention period if it answers and needs
+/// no restart. `ingested` is the sum of its positions in WAL at the last check.
+async fn supervise(
+    state: &SharedState,
+    id: PageserverId,
+    is_new: bool,
+    ingested: &mut u64,
+) -> Result<Option<u64>, ApiError> {
+    let (node, role) = (&state.node, StorageRole::Pageserver(id, state.own_pageserver(id)));
     if is_new {
         // Supervision would do so too, a little later.
         storage_roles::start(state, &role).await.map_err(internal)?;
     }
 
-    let Ok(report) = state.storage.pageserver_report().await else { return Ok(None) };
+    let Ok(report) = state.storage.pageserver(id).status().await else { return Ok(None) };
     let positions = report.timelines.values().filter_map(|timeline| timeline.positions);
     let sum = positions.map(|positions| positions.ingest_lsn.0).fold(0, u64::wrapping_add);
-    node.writes.store(sum, Ordering::Relaxed);
+    node.writes.fetch_add(sum.wrapping_sub(std::mem::replace(ingested, sum)), Ordering::Relaxed);
 
     let configuration =
-        process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
+        process_start::last_configuration(&state.cluster, &role.id()).map_err(internal)?;
     let Some(history_seconds) = configuration.map(|last| history_in(&last)) else {
         return Ok(None);
     };
@@ -125,10 +157,10 @@ async fn supervise(state: &SharedState, is_new: bool) -> Result<Option<u64>, Api
     }
 
     // If the pageserver has moved, it must not fence its successor by a new start.
-    if node.roster.refresh().await.map_err(internal)?.pageserver == Some(node.id()) {
-        tracing::info!(is_fenced, "the pageserver is being restarted");
-        let processes = state.processes.clone();
-        blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
+    if node.roster.refresh().await.map_err(internal)?.node_of_pageserver(id) == Some(node.id()) {
+        let (processes, name) = (state.processes.clone(), role.id());
+        tracing::info!(is_fenced, "{name} is being restarted");
+        blocking::run(move || processes.stop(&name, STOP_TIMEOUT)).await?;
         storage_roles::start(state, &role).await.map_err(internal)?;
     }
     Ok(None)
@@ -136,25 +168,25 @@ async fn supervise(state: &SharedState, is_new: bool) -> Result<Option<u64>, Api
 
 /// Ends a pageserver that no longer belongs here. `successor` takes over its copies of layers. It
 /// stops cleanly only for as long as it has no successor, which it could fence.
-async fn give_up(state: &SharedState) -> Result<(), ApiError> {
-    let _stopping = state.process_lock(PAGESERVER).lock_owned().await;
-    let processes = state.processes.clone();
+async fn give_up(state: &SharedState, id: PageserverId) -> Result<(), ApiError> {
+    let (processes, name) = (state.processes.clone(), pageserver_id(id));
+    let _stopping = state.process_lock(&name).lock_owned().await;
     let stop = |timeout| {
-        let processes = processes.clone();
-        blocking::run(move || processes.stop(PAGESERVER, timeout))
+        let (processes, name) = (processes.clone(), name.clone());
+        blocking::run(move || processes.stop(&name, timeout))
     };
 
-    if processes.is_running(PAGESERVER) {
+    if processes.is_running(&name) {
         tokio::select! {
             biased;
-            _ = state.node.until(View::pageserver) => stop(Duration::ZERO).await?,
+            _ = state.node.until(|view| view.node_of_pageserver(id)) => stop(Duration::ZERO).await?,
             stopped = stop(STOP_TIMEOUT) => stopped?,
         }
-        state.node.report(|report| report.runs_pageserver = false);
+        state.node.report(|report| report.set_pageserver(id, None));
     }
 
     blocking::run(move || {
-        processes.forget(PAGESERVER);
+        processes.forget(&name);
         Ok(())
     })
     .await

@@ -1,15 +1,16 @@
-//! Starts the storage roles: the safekeepers and the pageserver.
+//! Starts the storage roles: the safekeepers and the pageservers.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::bail;
-use catalog::roles::{PAGESERVER, Role, safekeeper_id};
+use catalog::roles::{Role, pageserver_id, safekeeper_id};
 use catalog::store::catalog_store::UNREAD;
 use futures::future::join_all;
 use jiff::Timestamp;
 use planner::host::duties;
 use tokio::time::{Instant, sleep};
+use types::PageserverId;
 use wire::auth::Scope;
 use wire::http::ApiError;
 use wire::nodes::Node;
@@ -34,8 +35,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum StorageRole {
     /// A safekeeper.
     Safekeeper(Node),
-    /// The pageserver.
-    Pageserver(Node),
+    /// A pageserver.
+    Pageserver(PageserverId, Node),
 }
 
 impl StorageRole {
@@ -43,7 +44,7 @@ impl StorageRole {
     pub fn id(&self) -> String {
         match self {
             StorageRole::Safekeeper(node) => safekeeper_id(node.node_id),
-            StorageRole::Pageserver(_) => PAGESERVER.into(),
+            StorageRole::Pageserver(id, _) => pageserver_id(*id),
         }
     }
 
@@ -52,21 +53,29 @@ impl StorageRole {
     }
 
     fn listen_http(&self) -> &str {
-        let (StorageRole::Safekeeper(node) | StorageRole::Pageserver(node)) = self;
+        let (StorageRole::Safekeeper(node) | StorageRole::Pageserver(_, node)) = self;
         &node.listen_http
     }
 }
 
-/// All storage roles that should run on this machine now. The pageserver comes last.
+/// All storage roles that should run on this machine now. The first pageserver comes last.
 pub fn all(state: &SharedState) -> Vec<StorageRole> {
     // People and commands may have changed the file.
     state.cluster.safekeepers.all();
     let safekeepers = state.own_safekeepers().into_iter().map(StorageRole::Safekeeper);
 
-    let has_pageserver = duties::may_start_pageserver(&state.node.view());
-    safekeepers
-        .chain(has_pageserver.then(|| StorageRole::Pageserver(state.own_pageserver())))
-        .collect()
+    let view = state.node.view();
+    let mut pageservers = Vec::from_iter(view.roster.pageservers_on(view.own_id));
+    pageservers.retain(|id| duties::may_start_pageserver(&view, *id));
+    let role = |id| StorageRole::Pageserver(id, state.own_pageserver(id));
+    safekeepers.chain(pageservers.into_iter().rev().map(role)).collect()
+}
+
+/// The ids of the pageservers' processes that run on this machine.
+pub fn running_pageservers(state: &SharedState) -> Vec<String> {
+    let running = state.processes.list().into_iter().filter(|process| process.running);
+    let records = running.map(|process| process.record);
+    records.filter(|record| record.role == Role::Pageserver).map(|record| record.id).collect()
 }
 
 /// Starts those of `roles` that are not running, all at once, and waits for them.
@@ -89,7 +98,7 @@ pub async fn start_all(state: &SharedState, roles: &[StorageRole]) -> Result<(),
         return Ok(());
     }
 
-    // The pageserver's failure is the last one, and the one to name: nothing works without it.
+    // A pageserver's failure is the last one, and the one to name: nothing works without it.
     failures.into_iter().next_back().map_or(Ok(()), |(_, error)| Err(internal(error)))
 }
 
@@ -128,12 +137,12 @@ pub async fn start(state: &SharedState, role: &StorageRole) -> anyhow::Result<()
             )
             .await
         }
-        StorageRole::Pageserver(node) => {
+        StorageRole::Pageserver(number, node) => {
             process_start::start(
                 state,
                 Role::Pageserver,
                 &id,
-                &pageserver_config(state, node, token_file)?,
+                &pageserver_config(state, number, node, token_file)?,
             )
             .await
         }
@@ -166,6 +175,7 @@ fn safekeeper_config(
 
 fn pageserver_config(
     state: &SharedState,
+    id: PageserverId,
     node: Node,
     token_file: PathBuf,
 ) -> anyhow::Result<pageserver::Config> {
@@ -173,6 +183,7 @@ fn pageserver_config(
     let budget = cluster.budget()?;
     Ok(pageserver::Config {
         node_id: node.node_id,
+        pageserver_id: id,
         listen_pg: node.listen_pg,
         listen_http: node.listen_http,
         socket_dir: Some(cluster.socket_dir()),
@@ -180,7 +191,7 @@ fn pageserver_config(
         auth_public_key: cluster.issuer()?.public_key(),
         auth_keys_file: Some(cluster.public_keys_file()),
         token_file,
-        data_dir: cluster.process_dir(PAGESERVER).join("data"),
+        data_dir: cluster.process_dir(&pageserver_id(id)).join("data"),
         safekeepers_file: cluster.safekeepers_file(),
         object_store: cluster.settings.object_store.clone(),
         catalog_version_file: Some(cluster.catalog_version_file()),
@@ -231,15 +242,16 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
 /// Reads the catalog again.
 ///
 /// If the catalog could not be read before, the object store was unreachable or was the wrong one,
-/// and the pageserver found none of its timelines there. Then the pageserver is stopped, so that it
-/// starts afresh, and the result is `true`.
+/// and the pageservers found none of their timelines there. Then they are stopped, so that they
+/// start afresh, and the result is `true`.
 pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
     let was_unreadable = state.catalog.trouble().await.is_some_and(|trouble| trouble != UNREAD);
     state.catalog.refresh().await?;
 
     if was_unreadable {
-        let processes = state.processes.clone();
-        blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
+        let (processes, ids) = (state.processes.clone(), running_pageservers(state));
+        blocking::run(move || ids.iter().try_for_each(|id| processes.stop(id, STOP_TIMEOUT)))
+            .await?;
     }
     Ok(was_unreadable)
 }

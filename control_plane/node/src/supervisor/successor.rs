@@ -1,27 +1,29 @@
-//! Copies layers ahead while this is the node that would get the pageserver, so that a failover
+//! Copies layers ahead while this is the node that would get a pageserver, so that a failover
 //! begins with a warm disk, and a database that fits then outlasts an outage of the object store.
 //!
 //! Nothing here is durable or required.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use catalog::roles::PAGESERVER;
+use catalog::roles::pageserver_id;
 use pageserver::mirror;
 use parking_lot::Mutex;
 use planner::decisions::placement::{Placer, Subject};
 use planner::observed::view::View;
 use tokio::time::{Instant, sleep};
-use types::TimelineId;
+use types::{PageserverId, TimelineId};
 
 use crate::shared::state::SharedState;
+use crate::supervisor::pages;
 
 /// The interval between checks of the view and of the share.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between readings of the manifests. The pageserver uploads about as often.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The copies of a node that does not have the pageserver, as a part of its budget.
+/// The copies for a pageserver that runs elsewhere, as a part of this node's budget.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Copies {
     /// What they take.
@@ -32,43 +34,54 @@ pub struct Copies {
     pub is_next: bool,
 }
 
+/// The copies for each pageserver that does not run here, by the id of its process.
+pub type AllCopies = Mutex<BTreeMap<String, Copies>>;
+
 /// Keeps `copies` up to date for as long as the node runs.
-pub async fn run(state: &SharedState, copies: &Mutex<Copies>) {
-    let node = &state.node;
-    let dir = state.cluster.process_dir(PAGESERVER).join("data").join(pageserver::LAYERS_DIR);
-    let is_owner = |view: &View| view.pageserver() == Some(node.id());
+pub async fn run(state: &SharedState, copies: &AllCopies) {
+    pages::for_each(state, |id| follow(state, id, copies)).await;
+}
+
+async fn follow(state: &SharedState, id: PageserverId, copies: &AllCopies) {
+    let (node, name) = (&state.node, pageserver_id(id));
+    let dir = state.cluster.process_dir(&name).join("data").join(pageserver::LAYERS_DIR);
+    let is_owner = |view: &View| view.node_of_pageserver(id) == Some(node.id());
 
     loop {
         node.until(|view| (!is_owner(view)).then_some(())).await;
         tokio::select! {
             () = node.until(|view| is_owner(view).then_some(())) => {}
-            () = keep_copying(state, &dir, copies) => {}
+            () = keep_copying(state, id, &dir, copies) => {}
         }
-        *copies.lock() = Copies::default();
+        copies.lock().remove(&name);
     }
 }
 
-async fn keep_copying(state: &SharedState, dir: &Path, copies: &Mutex<Copies>) {
+async fn keep_copying(state: &SharedState, id: PageserverId, dir: &Path, copies: &AllCopies) {
+    let name = pageserver_id(id);
     let mut updated: Option<(Instant, Vec<TimelineId>)> = None;
     loop {
         sleep(POLL_INTERVAL).await;
-        if state.processes.is_running(PAGESERVER) {
+        if state.processes.is_running(&name) {
             continue;
         }
 
-        let share = copies.lock().share;
+        let share = copies.lock().get(&name).and_then(|copies| copies.share);
         let bytes = mirror::trim(dir, share.unwrap_or(u64::MAX)).await;
-        let wanted = wanted_timelines(state).filter(|_| !state.bucket.is_local());
+        let wanted = if state.bucket.is_local() { None } else { wanted_timelines(state, id) };
         {
             let mut copies = copies.lock();
+            let copies = copies.entry(name.clone()).or_default();
             (copies.bytes, copies.is_next) = (bytes, wanted.is_some());
         }
 
         let (Some(timelines), Some(share)) = (wanted, share) else { continue };
+        let view = state.node.view();
+        let is_leaving = |owner| view.has_pageserver_to_drain(owner);
         let is_fresh =
             |(at, same): &(Instant, _)| *same == timelines && at.elapsed() < UPDATE_INTERVAL;
         if updated.as_ref().is_some_and(is_fresh)
-            && state.node.view().drained_pageserver().is_none()
+            && !view.node_of_pageserver(id).is_some_and(is_leaving)
         {
             continue;
         }
@@ -81,12 +94,12 @@ async fn keep_copying(state: &SharedState, dir: &Path, copies: &Mutex<Copies>) {
     }
 }
 
-/// The timelines of all endpoints that should run, if this node would get the pageserver.
-fn wanted_timelines(state: &SharedState) -> Option<Vec<TimelineId>> {
+/// The timelines that endpoints read from a pageserver, if this node would get that one.
+fn wanted_timelines(state: &SharedState, id: PageserverId) -> Option<Vec<TimelineId>> {
     state.node.decide(|view, history, now| {
-        let placer = Placer::new(view, history, now);
-        let (next, _) = placer.choose_except(Subject::Pageserver, Some(view.pageserver()?))?;
-        let timelines = view.wanted_endpoints().map(|(branch, _)| branch.timeline_id);
+        let (placer, owner) = (Placer::new(view, history, now), view.node_of_pageserver(id)?);
+        let (next, _) = placer.choose_except(Subject::Pageserver(id), Some(owner))?;
+        let timelines = placer.readers(id).map(|(branch, _)| branch.timeline_id);
         (next == view.own_id).then(|| timelines.collect())
     })
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use catalog::branch::Stage;
 use catalog::{Catalog, MAIN};
+use types::PageserverId;
 
 use crate::actions::{Action, ObstacleKind, Plan, Step, StorageWork};
 use crate::decisions::{retention, steps};
@@ -60,10 +61,10 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, plan: &mut 
     plan_expiry(view, catalog, history, plan);
 }
 
-/// The cluster's retention period, in seconds. While the roster and the running pageserver
+/// The cluster's retention period, in seconds. While the roster and the first pageserver
 /// disagree, the longer of their two periods counts.
 pub fn cluster_retention(view: &View) -> u64 {
-    let running = view.roster.pageserver.and_then(|id| view.reports.get(&id)?.history_seconds);
+    let running = view.pageserver(PageserverId::FIRST).and_then(|report| report.history_seconds);
     view.roster.history_seconds.max(running.unwrap_or_default())
 }
 

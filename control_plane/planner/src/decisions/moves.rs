@@ -1,4 +1,4 @@
-//! Decides which endpoints and which pageserver start, stop and move.
+//! Decides which endpoints and pageservers start, stop and move.
 //!
 //! A move is one conditional put, and copies nothing. It is safe at any time, also if the old node
 //! lives: the next compute has a higher term, and the next pageserver a higher writer epoch. Where
@@ -11,7 +11,7 @@ use std::time::Duration;
 use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
-use catalog::roles::{EndpointKind, PAGESERVER};
+use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::roster::SAFEKEEPERS_MIN;
 use types::{Generation, NodeId};
 
@@ -44,9 +44,11 @@ pub fn plan(view: &View, history: &History, now: Now, plan: &mut Plan) {
     }
 
     let mut placer = Placer::new(view, history, now);
-    let planned = plan.actions.len();
-    plan_move(&mut placer, Subject::Pageserver, plan);
-    placer.is_pageserver_moving = plan.actions.len() > planned;
+    for id in view.pageservers() {
+        let planned = plan.actions.len();
+        plan_move(&mut placer, Subject::Pageserver(id), plan);
+        placer.moving_pageservers.extend((plan.actions.len() > planned).then_some(id));
+    }
     for (branch, kind) in view.wanted_endpoints() {
         plan_endpoint(&mut placer, branch, kind, plan);
     }
@@ -169,7 +171,7 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     let what = format!("move {id} from {name} to {}", view.roster.name_of(target));
     let objections = placer.objections(subject, origin);
     let is_mild = |objection| matches!(objection, &(Objection::Drained | Objection::FailedLately));
-    if matches!(subject, Subject::Pageserver)
+    if matches!(subject, Subject::Pageserver(_))
         && objections.iter().all(is_mild)
         && view.reports.get(&origin).is_some_and(|report| report.must_flush)
         && !placer.history.has_lasted(
@@ -212,7 +214,7 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
 fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     let (view, id) = (placer.view, id_of(subject));
     let has_process = |report: &Report| match subject {
-        Subject::Pageserver => report.runs_pageserver,
+        Subject::Pageserver(id) => report.pageserver(id).is_some(),
         Subject::Endpoint(..) => report.endpoints.contains_key(&id),
     };
     let is_stopping_at = |node_id: NodeId| {
@@ -273,8 +275,8 @@ fn plan_fences(placer: &Placer<'_>, plan: &mut Plan) {
     }
 }
 
-/// Moves one endpoint to a node with less load. It waits until all others serve, so that at most
-/// one is away at a time.
+/// Moves one pageserver or endpoint to a node with less load. It waits until all others serve, so
+/// that at most one is away at a time.
 fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
     let view = placer.view;
     let is_under_way = |(branch, kind): (&Branch, EndpointKind)| {
@@ -282,22 +284,18 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
         report
             .is_none_or(|report| report.boot_id.is_none() && !report.is_down && !report.is_failing)
     };
-    if view.wanted_endpoints().any(is_under_way) || !plan.actions.is_empty() {
+    let is_starting =
+        |id| view.pageserver(id).is_none_or(|own| own.history_seconds.is_none() && !own.is_failing);
+    if view.wanted_endpoints().any(is_under_way)
+        || view.pageservers().into_iter().any(is_starting)
+        || !plan.actions.is_empty()
+    {
         let why_not = "other starts and moves come first".to_owned();
-        return plan.wait(ObstacleKind::Delay, "", "spread the endpoints evenly".into(), why_not);
+        return plan.wait(ObstacleKind::Delay, "", "spread the work evenly".into(), why_not);
     }
 
-    let gains = view.wanted_endpoints().filter_map(|(branch, kind)| {
-        let origin = branch.placement(kind).node_id.filter(|id| view.is_able(*id))?;
-        let (target, objection) = placer.choose(Subject::Endpoint(branch, kind))?;
-        let gain = placer.load(origin).saturating_sub(placer.load(target));
-        let is_to_standby = branch.has_standby && branch.replica_placement.node_id == Some(target);
-        (objection.is_none() && gain > 1 && !is_to_standby).then_some((gain, branch, kind, origin))
-    });
-
-    // Among equals the newest branch moves, and so `main` last.
-    let Some((_, branch, kind, origin)) =
-        gains.max_by_key(|(gain, branch, ..)| (*gain, branch.branch_id))
+    let Some((subject, origin)) =
+        pageserver_to_spread(placer).or_else(|| endpoint_to_spread(placer))
     else {
         let action = Action::Roster(RosterChange::EndRebalancing);
         return plan.act(
@@ -308,7 +306,6 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
         );
     };
 
-    let subject = Subject::Endpoint(branch, kind);
     let (id, name) = (id_of(subject), view.roster.name_of(origin));
     let why = format!("{name} has more to run than another node");
     plan.act(
@@ -319,10 +316,42 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
     );
 }
 
+/// The pageserver whose move would do most for an even spread, and its node. Among equals that is
+/// the one with the highest number.
+fn pageserver_to_spread<'a>(placer: &Placer<'a>) -> Option<(Subject<'a>, NodeId)> {
+    let placed = placer.view.roster.pageservers();
+    let gains =
+        placed.filter(|(_, origin)| placer.view.is_able(*origin)).filter_map(|(id, origin)| {
+            let (target, objection) = placer.choose(Subject::Pageserver(id))?;
+            let gain =
+                placer.pageserver_load(origin).saturating_sub(placer.pageserver_load(target));
+            (objection.is_none() && gain > 1).then_some((gain, id, origin))
+        });
+    gains.max().map(|(_, id, origin)| (Subject::Pageserver(id), origin))
+}
+
+/// The same for endpoints. Among equals the newest branch moves, and so `main` last.
+fn endpoint_to_spread<'a>(placer: &Placer<'a>) -> Option<(Subject<'a>, NodeId)> {
+    let view = placer.view;
+    let gains = view.wanted_endpoints().filter_map(|(branch, kind)| {
+        let origin = branch.placement(kind).node_id.filter(|id| view.is_able(*id))?;
+        let (target, objection) = placer.choose(Subject::Endpoint(branch, kind))?;
+        let gain = placer.load(origin).saturating_sub(placer.load(target));
+        let is_to_standby = branch.has_standby && branch.replica_placement.node_id == Some(target);
+        (objection.is_none() && gain > 1 && !is_to_standby).then_some((gain, branch, kind, origin))
+    });
+    let (_, branch, kind, origin) =
+        gains.max_by_key(|(gain, branch, ..)| (*gain, branch.branch_id))?;
+    Some((Subject::Endpoint(branch, kind), origin))
+}
+
 /// The action that gives `subject` to the node `to`, or releases it.
 fn assign(view: &View, subject: Subject<'_>, from: Option<NodeId>, to: Option<NodeId>) -> Action {
-    let Subject::Endpoint(branch, kind) = subject else {
-        return Action::Roster(RosterChange::MovePageserver { from, to });
+    let (branch, kind) = match subject {
+        Subject::Endpoint(branch, kind) => (branch, kind),
+        Subject::Pageserver(id) => {
+            return Action::Roster(RosterChange::MovePageserver { id, from, to });
+        }
     };
 
     let seen = SeenEndpoint::of(branch, kind);
@@ -335,7 +364,7 @@ fn assign(view: &View, subject: Subject<'_>, from: Option<NodeId>, to: Option<No
 
 fn id_of(subject: Subject<'_>) -> String {
     match subject {
-        Subject::Pageserver => PAGESERVER.into(),
+        Subject::Pageserver(id) => pageserver_id(id),
         Subject::Endpoint(branch, kind) => kind.process_id(&branch.name),
     }
 }
@@ -346,6 +375,7 @@ mod tests {
 
     use catalog::testing::catalog;
     use jiff::Timestamp;
+    use types::PageserverId;
 
     use super::*;
     use crate::observed::report::EndpointReport;
@@ -363,7 +393,8 @@ mod tests {
         };
 
         let start_on = |id| {
-            [Action::Roster(RosterChange::MovePageserver { from: None, to: Some(NodeId(id)) })]
+            let (id, to) = (PageserverId::FIRST, Some(NodeId(id)));
+            [Action::Roster(RosterChange::MovePageserver { id, from: None, to })]
         };
         assert_eq!(planned(&view), start_on(3));
 

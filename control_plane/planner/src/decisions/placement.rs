@@ -1,16 +1,16 @@
-//! Decides which node is best for an endpoint or the pageserver.
+//! Decides which node is best for an endpoint or a pageserver.
 //!
 //! One ranking serves both new work and work that has a node already, which moves only to a node
 //! against which there is a milder [`Objection`]. So no move can be undone by the next plan.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeEntry, NodeRole, NodeState};
-use types::NodeId;
+use types::{NodeId, PageserverId};
 
 use crate::observed::deadlines::Now;
 use crate::observed::history::{CUT_MIN, Condition, History, Work};
@@ -85,11 +85,11 @@ impl Objection {
     }
 }
 
-/// An endpoint, or the pageserver.
+/// An endpoint, or a pageserver.
 #[derive(Clone, Copy, Debug)]
 pub enum Subject<'a> {
-    /// The pageserver.
-    Pageserver,
+    /// The pageserver with this number.
+    Pageserver(PageserverId),
     /// An endpoint of this branch.
     Endpoint(&'a Branch, EndpointKind),
 }
@@ -98,7 +98,7 @@ impl Subject<'_> {
     /// Its name in the [`History`].
     pub fn work(self) -> Work {
         match self {
-            Subject::Pageserver => Work::Pageserver,
+            Subject::Pageserver(id) => Work::Pageserver(id),
             Subject::Endpoint(branch, kind) => Work::Endpoint(branch.branch_id, kind),
         }
     }
@@ -114,10 +114,11 @@ pub struct Placer<'a> {
     pub now: Now,
     /// How many endpoints each node has.
     loads: BTreeMap<NodeId, usize>,
-    /// The node that has the pageserver after the plan.
-    pageserver: Option<NodeId>,
-    /// The plan moves the pageserver, so it does not matter any more who reaches its present node.
-    pub is_pageserver_moving: bool,
+    /// The node that has each pageserver after the plan.
+    pageservers: BTreeMap<PageserverId, NodeId>,
+    /// The plan moves these pageservers, so it does not matter any more who reaches their present
+    /// nodes.
+    pub moving_pageservers: BTreeSet<PageserverId>,
 }
 
 impl<'a> Placer<'a> {
@@ -129,14 +130,14 @@ impl<'a> Placer<'a> {
                 *loads.entry(id).or_default() += 1;
             }
         }
-        let pageserver = view.roster.pageserver;
-        Placer { view, history, now, loads, pageserver, is_pageserver_moving: false }
+        let pageservers = view.roster.pageservers().collect();
+        Placer { view, history, now, loads, pageservers, moving_pageservers: BTreeSet::new() }
     }
 
     /// Notes that `subject` goes to `target`, so that the next choice goes by the state after that.
     pub fn note_move(&mut self, subject: Subject<'_>, target: NodeId) {
-        if matches!(subject, Subject::Pageserver) {
-            self.pageserver = Some(target);
+        if let Subject::Pageserver(id) = subject {
+            self.pageservers.insert(id, target);
             return;
         }
 
@@ -151,10 +152,15 @@ impl<'a> Placer<'a> {
         self.loads.get(&id).copied().unwrap_or_default()
     }
 
+    /// How many pageservers a node has.
+    pub fn pageserver_load(&self, id: NodeId) -> usize {
+        self.pageservers.values().filter(|owner| **owner == id).count()
+    }
+
     /// The node that has `subject` now.
     pub fn node_of(&self, subject: Subject<'_>) -> Option<NodeId> {
         match subject {
-            Subject::Pageserver => self.view.roster.pageserver,
+            Subject::Pageserver(id) => self.view.roster.node_of_pageserver(id),
             Subject::Endpoint(branch, kind) => branch.placement(kind).node_id,
         }
     }
@@ -173,18 +179,19 @@ impl<'a> Placer<'a> {
         self.has_lasted(Condition::Behind(id, report.catalog_version), FOLLOW_TIMEOUT)
     }
 
-    /// Whether the link between the node `id` and the pageserver's has been cut for some seconds.
-    /// That node may not say so itself: without the object store, it does not learn of a new node
-    /// that has got the pageserver.
-    fn stays_cut_from_pageserver(&self, id: NodeId) -> bool {
-        self.has_lasted(Condition::CutFromPageserver(id), CUT_MIN)
+    /// Whether the link between the node `id` and that of a pageserver has been cut for some
+    /// seconds. The former may not say so itself: without the object store, it does not learn of a
+    /// new node that has got the pageserver.
+    fn stays_cut_from(&self, id: NodeId, pageserver: PageserverId) -> bool {
+        self.has_lasted(Condition::CutFromPageserver(id, pageserver), CUT_MIN)
     }
 
     /// The best node for `subject`, and the gravest objection to it. That may be its present node.
     /// Among equals, the fewest [`Placer::drawbacks`] count first. Then a primary goes to its
     /// standby, and any other endpoint away from the branch's other one. Then comes a node that all
     /// others reach, and then the least load. An endpoint comes to such a node with an empty cache,
-    /// so the pageserver's is preferred next. The last node wins what is left, since the first is
+    /// so that of its pageserver is preferred next. A pageserver goes by the number of pageservers
+    /// first. The last node wins what is left, since the first is
     /// in control: a lost host then takes less with it.
     pub fn choose(&self, subject: Subject<'_>) -> Option<(NodeId, Option<Objection>)> {
         self.choose_except(subject, None)
@@ -217,6 +224,7 @@ impl<'a> Placer<'a> {
             standby = sibling.filter(|_| is_primary && is_warm);
         }
 
+        let pages_at = self.pageservers.get(&self.pageserver_of(subject)).copied();
         let rank = |node: &NodeEntry| {
             let id = node.node_id;
             let objection = self.objections(subject, id).into_iter().max();
@@ -225,7 +233,12 @@ impl<'a> Placer<'a> {
             let load = self.load(id) - usize::from(is_endpoint && present == Some(id));
             let is_out_of_reach = is_endpoint && self.is_out_of_reach(id);
             let company = (Some(id) != standby, Some(id) == sibling, is_out_of_reach);
-            let cost = (load, is_endpoint && Some(id) != self.pageserver);
+            let cost = match subject {
+                Subject::Endpoint(..) => (load, usize::from(pages_at != Some(id))),
+                Subject::Pageserver(_) => {
+                    (self.pageserver_load(id) - usize::from(pages_at == Some(id)), load)
+                }
+            };
             (objection, failed_at, self.drawbacks(subject, id), company, cost, Reverse(id))
         };
         let candidates =
@@ -234,12 +247,29 @@ impl<'a> Placer<'a> {
         Some((id, objection))
     }
 
+    /// The pageserver that `subject` is, or reads from.
+    fn pageserver_of(&self, subject: Subject<'_>) -> PageserverId {
+        match subject {
+            Subject::Pageserver(id) => id,
+            Subject::Endpoint(branch, _) => self.view.pageserver_of(branch),
+        }
+    }
+
+    /// The endpoints that should run, and read from a pageserver.
+    pub fn readers(&self, id: PageserverId) -> impl Iterator<Item = (&'a Branch, EndpointKind)> {
+        let view = self.view;
+        view.wanted_endpoints().filter(move |(branch, _)| view.pageserver_of(branch) == id)
+    }
+
     /// How many moves would probably follow if `subject` went to the node `id`.
     fn drawbacks(&self, subject: Subject<'_>, id: NodeId) -> usize {
         let view = self.view;
         let Subject::Endpoint(branch, _) = subject else {
-            let hosts =
-                view.wanted_endpoints().filter_map(|(branch, kind)| branch.placement(kind).node_id);
+            if !view.has_cuts() {
+                return 0;
+            }
+            let readers = self.readers(self.pageserver_of(subject));
+            let hosts = readers.filter_map(|(branch, kind)| branch.placement(kind).node_id);
             return hosts.filter(|host| view.is_cut(*host, id) && !view.is_lost(*host)).count();
         };
 
@@ -259,7 +289,7 @@ impl<'a> Placer<'a> {
     /// The nodes that could take `subject` at all.
     fn candidates(&self, subject: Subject<'_>) -> Vec<&'a NodeEntry> {
         match subject {
-            Subject::Pageserver => self.view.able(NodeRole::Pageserver).collect(),
+            Subject::Pageserver(_) => self.view.able(NodeRole::Pageserver).collect(),
             Subject::Endpoint(..) => self.hosts_for_endpoints().collect(),
         }
     }
@@ -279,19 +309,20 @@ impl<'a> Placer<'a> {
             Objection::FailedLately => false,
             Objection::Lost => self.has_lasted(Condition::HasMajority, REUNION),
             Objection::NoQuorum => self.has_lasted(Condition::WithoutQuorum(id), TROUBLE_GRACE),
-            Objection::NoStore if matches!(subject, Subject::Pageserver) => {
+            Objection::NoStore if matches!(subject, Subject::Pageserver(_)) => {
                 self.has_lasted(Condition::WithoutStore(id), TROUBLE_GRACE)
             }
             // After an outage of the store, the first node to read it again must not take the
             // endpoints of all others.
             Objection::NoStore => self.has_lasted(Condition::HasController, FOLLOW_TIMEOUT),
             // The nodes that reach the pageserver may be unable only for a moment.
-            Objection::CutOff if matches!(subject, Subject::Pageserver) => {
+            Objection::CutOff if matches!(subject, Subject::Pageserver(_)) => {
                 !self.history.has_new_trouble(TROUBLE_GRACE, self.now)
             }
             // Right after an outage, nodes still report the pageserver's as unreachable.
             Objection::CutOff => {
-                !self.is_pageserver_moving && self.has_lasted(Condition::HasController, REUNION)
+                !self.moving_pageservers.contains(&self.pageserver_of(subject))
+                    && self.has_lasted(Condition::HasController, REUNION)
             }
             // An endpoint of another major has this objection only once it does not serve.
             Objection::NoPostgres if !self.view.reports[&id].health.lacks_postgres => true,
@@ -324,16 +355,18 @@ impl<'a> Placer<'a> {
         // With as many safekeepers on one side as on the other, a node is neither lost nor able.
         note(!report.has_majority, Objection::NoQuorum);
 
+        let pageserver = self.pageserver_of(subject);
         let Subject::Endpoint(branch, kind) = subject else {
-            note(is_present && report.is_pageserver_failing, Objection::Failing);
+            let is_failing = report.pageserver(pageserver).is_some_and(|own| own.is_failing);
+            note(is_present && is_failing, Objection::Failing);
             note(!report.reaches_store, Objection::NoStore);
-            note(self.lacks_readers(id, is_present), Objection::CutOff);
+            note(view.has_cuts() && self.lacks_readers(pageserver, id), Objection::CutOff);
             return all;
         };
 
         let endpoint = view.endpoint(branch, kind).filter(|_| is_present);
         let is_failing = endpoint.is_some_and(|endpoint| endpoint.is_failing);
-        note(is_failing && view.has_pageserver(), Objection::Failing);
+        note(is_failing && view.has_pageserver(pageserver), Objection::Failing);
 
         // An endpoint that serves needs no object store. One that was fenced needs it, to learn its
         // next generation.
@@ -342,8 +375,9 @@ impl<'a> Placer<'a> {
         note(!is_serving && self.stays_behind(id, report), Objection::NoStore);
         note(is_fenced && !report.reaches_store, Objection::NoStore);
 
-        let is_cut = view.roster.pageserver.is_some_and(|owner| view.is_cut(id, owner));
-        note(is_cut && (!is_present || self.stays_cut_from_pageserver(id)), Objection::CutOff);
+        let owner = view.roster.node_of_pageserver(pageserver);
+        let is_cut = owner.is_some_and(|owner| view.is_cut(id, owner));
+        note(is_cut && (!is_present || self.stays_cut_from(id, pageserver)), Objection::CutOff);
         note(!view.can_commit(id), Objection::NoQuorum);
         note(self.lacks_major(branch, report, is_serving), Objection::NoPostgres);
         note(report.health.clock_error.is_some(), Objection::WrongClock);
@@ -352,26 +386,40 @@ impl<'a> Placer<'a> {
         all
     }
 
-    /// Whether none of the best nodes for endpoints, or none that could be in control, reaches a
-    /// pageserver on the node `id`.
-    fn lacks_readers(&self, id: NodeId, is_present: bool) -> bool {
+    /// Whether none of the best nodes for its endpoints, or none that could be in control, reaches
+    /// a pageserver on the node `id`.
+    fn lacks_readers(&self, pageserver: PageserverId, id: NodeId) -> bool {
         let view = self.view;
+        let is_present = view.roster.node_of_pageserver(pageserver) == Some(id);
         let is_cut = |node: &NodeEntry| {
             view.is_cut(node.node_id, id)
-                && (!is_present || self.stays_cut_from_pageserver(node.node_id))
+                && (!is_present || self.stays_cut_from(node.node_id, pageserver))
         };
         let all_are_cut =
             |nodes: Vec<&NodeEntry>| !nodes.is_empty() && nodes.into_iter().all(is_cut);
 
-        // A new timeline needs both the pageserver and a majority of the safekeepers.
-        let controllers = view.able(NodeRole::Control).filter(|node| view.can_commit(node.node_id));
-        view.has_cuts()
-            && (all_are_cut(self.best_for_endpoints()) || all_are_cut(controllers.collect()))
+        // A new timeline needs both its pageserver and a majority of the safekeepers.
+        let mut controllers = Vec::from_iter(view.able(NodeRole::Control));
+        controllers.retain(|node| view.can_commit(node.node_id));
+
+        // Control goes to a node that reaches all pageservers. If there is none, they gather where
+        // the present controller reaches them.
+        let others = || view.roster.pageservers().filter(|(other, _)| *other != pageserver);
+        let lacks_other =
+            |node: &NodeEntry| others().any(|(other, _)| self.stays_cut_from(node.node_id, other));
+        if controllers.iter().all(|node| is_cut(node) || lacks_other(node))
+            && controllers
+                .iter()
+                .any(|node| is_cut(node) && view.controller() == Some(node.node_id))
+        {
+            return true;
+        }
+        all_are_cut(self.best_for_endpoints(pageserver)) || all_are_cut(controllers)
     }
 
-    /// The nodes that could run all endpoints if they reached the pageserver. If there are none,
-    /// those that could run some.
-    fn best_for_endpoints(&self) -> Vec<&'a NodeEntry> {
+    /// The nodes that could run all endpoints of a pageserver if they reached it. If there are
+    /// none, those that could run some.
+    fn best_for_endpoints(&self, pageserver: PageserverId) -> Vec<&'a NodeEntry> {
         let view = self.view;
         let can_serve = |node: &&NodeEntry| {
             let health = view.reports[&node.node_id].health;
@@ -384,7 +432,7 @@ impl<'a> Placer<'a> {
                 .endpoints
                 .values()
                 .any(|endpoint| endpoint.boot_id.is_some() && !endpoint.is_failing);
-            view.wanted_endpoints().all(|(branch, kind)| {
+            self.readers(pageserver).all(|(branch, kind)| {
                 let work = Subject::Endpoint(branch, kind).work();
                 !self.lacks_extension(work, report)
                     && !self.lacks_major(branch, report, false)
@@ -417,7 +465,6 @@ impl<'a> Placer<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::sync::Arc;
 
     use catalog::branch::Placement;
@@ -449,6 +496,7 @@ mod tests {
         }
     }
 
+    const FIRST: Subject<'static> = Subject::Pageserver(PageserverId::FIRST);
     const NOW: Now = Now { clock: Timestamp::MIN, uptime: Duration::ZERO };
 
     /// What n2 sees while n1 and n3 cannot talk. The pageserver is on n3, `main` on `main_host`,
@@ -492,7 +540,7 @@ mod tests {
             let main = EndpointReport { boot_id, ..EndpointReport::default() };
             report_of(&mut seen, 2).endpoints.insert("endpoint-main".into(), main);
             let placer = Placer::new(&seen, &history, later);
-            assert_eq!(placer.reason_to_leave(Subject::Pageserver, NodeId(3)), expected);
+            assert_eq!(placer.reason_to_leave(FIRST, NodeId(3)), expected);
         }
     }
 
@@ -501,8 +549,7 @@ mod tests {
         let mut seen = with_cut_link(1);
         Arc::make_mut(&mut seen.roster).pageserver = Some(NodeId(2));
         let history = History::default();
-        let chosen =
-            Placer::new(&seen, &history, NOW).choose_except(Subject::Pageserver, Some(NodeId(2)));
+        let chosen = Placer::new(&seen, &history, NOW).choose_except(FIRST, Some(NodeId(2)));
         assert_eq!(chosen, Some((NodeId(1), None)));
     }
 
@@ -561,7 +608,7 @@ mod tests {
         });
         assert_eq!(chosen, [2, 3, 1, 2]);
 
-        placer.note_move(Subject::Pageserver, NodeId(1));
+        placer.note_move(FIRST, NodeId(1));
         assert_eq!(placer.choose(subject), Some((NodeId(1), None)), "it follows a move");
     }
 

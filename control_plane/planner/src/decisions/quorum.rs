@@ -9,7 +9,7 @@ use std::time::Duration;
 use catalog::Catalog;
 use catalog::roster::{NodeEntry, NodeState, Roster, SAFEKEEPERS_MIN};
 use consensus::Member;
-use types::NodeId;
+use types::{NodeId, PageserverId};
 
 use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
 use crate::observed::deadlines::Now;
@@ -153,7 +153,7 @@ fn plan_bootstrap(view: &View, storage: &StorageReport, disks: &[Member], plan: 
 
     let is_new =
         storage.is_empty && view.reports.values().all(|report| report.catalog_version == 0);
-    if is_new && members.len() >= SAFEKEEPERS_MIN && view.has_pageserver() {
+    if is_new && members.len() >= SAFEKEEPERS_MIN && view.has_pageserver(PageserverId::FIRST) {
         let action = Action::Storage(StorageWork::Bootstrap(members));
         plan.act(action, "", "make the branch 'main'".into(), "the cluster has no data yet");
     }
@@ -165,7 +165,7 @@ fn plan_leavers(view: &View, catalog: &Catalog, plan: &mut Plan) {
         let id = node.node_id;
         let votes = |member: &Member| node.safekeeper_ids().contains(&member.node_id);
         let is_needed = catalog.quorum.members.iter().any(votes)
-            || view.roster.pageserver == Some(id)
+            || view.roster.pageservers_on(id).next().is_some()
             || view
                 .wanted_endpoints()
                 .any(|(branch, kind)| branch.placement(kind).node_id == Some(id));

@@ -7,7 +7,7 @@ use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
-use types::{NodeId, TimelineId};
+use types::{NodeId, PageserverId, TimelineId};
 
 use crate::observed::deadlines::Now;
 use crate::observed::history::{CUT_MIN, Condition, History};
@@ -63,19 +63,19 @@ pub fn may_win_elsewhere(view: &View, needs_all_votes: bool) -> bool {
     !needs_all_votes || view.reports.keys().any(|id| view.is_cut(view.own_id, *id))
 }
 
-/// Whether this node may start the pageserver.
+/// Whether this node may start a pageserver.
 ///
 /// A start on a remembered roster could fence a successor, so the node must reach the object store,
 /// unless there is no other node.
-pub fn may_start_pageserver(view: &View) -> bool {
-    view.roster.pageserver == Some(view.own_id)
+pub fn may_start_pageserver(view: &View, id: PageserverId) -> bool {
+    view.roster.node_of_pageserver(id) == Some(view.own_id)
         && (view.own().reaches_store || view.roster.is_standalone())
 }
 
 /// The value of [`Report::is_cut_from_pageserver`](crate::observed::report::Report).
 pub fn is_cut_from_pageserver(view: &View, history: &History, now: Now) -> bool {
     let is_cut = |owner| history.has_lasted(Condition::OnlyOthersHear(owner), CUT_MIN, now);
-    view.pageserver().is_some_and(is_cut)
+    view.nodes_with_pageservers().into_iter().any(is_cut)
 }
 
 /// Whether this node should take the clients of an endpoint, if only to hold them while it moves. A

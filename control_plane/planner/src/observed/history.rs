@@ -11,7 +11,7 @@ use std::time::Duration;
 use catalog::branch::{Branch, BranchId};
 use catalog::roles::EndpointKind;
 use catalog::roster::NodeRole;
-use types::{Generation, NodeId};
+use types::{Generation, NodeId, PageserverId};
 
 use crate::observed::deadlines::{self, Deadlines, Now, Verdict};
 use crate::observed::view::{Snapshot, View};
@@ -30,8 +30,8 @@ const CALM_MAX: Duration = Duration::from_secs(16 * 60);
 /// Something that runs on one node, and can move to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Work {
-    /// The pageserver.
-    Pageserver,
+    /// A pageserver.
+    Pageserver(PageserverId),
     /// An endpoint of a branch.
     Endpoint(BranchId, EndpointKind),
 }
@@ -49,9 +49,9 @@ pub enum Condition {
     OnlyOthersHear(NodeId),
     /// No report of that node arrives, not even through others.
     Unheard(NodeId),
-    /// That node and the pageserver's cannot reach each other, although the latter is not lost.
-    CutFromPageserver(NodeId),
-    /// That node has the pageserver, and is drained or being removed.
+    /// That node and the node of this pageserver cannot reach each other, although the latter is not lost.
+    CutFromPageserver(NodeId, PageserverId),
+    /// That node has a pageserver, and is drained or being removed.
     PageserverIsDrained(NodeId),
     /// The probes of that node have found something.
     Unhealthy(NodeId),
@@ -143,21 +143,21 @@ impl History {
     fn observe_work(&mut self, view: &View, now: Duration) {
         let mut earlier = std::mem::take(&mut self.work);
 
-        let owner = view.roster.pageserver;
-        let report = owner.and_then(|id| view.reports.get(&id));
-        let mut past = earlier.remove(&Work::Pageserver).unwrap_or_default();
-        let is_failing = report.is_some_and(|report| report.is_pageserver_failing);
-        past.observe(owner, is_failing, &self.boot_ids, now);
-        self.work.insert(Work::Pageserver, past);
+        for id in view.pageservers() {
+            let mut past = earlier.remove(&Work::Pageserver(id)).unwrap_or_default();
+            let is_failing = view.pageserver(id).is_some_and(|report| report.is_failing);
+            past.observe(view.roster.node_of_pageserver(id), is_failing, &self.boot_ids, now);
+            self.work.insert(Work::Pageserver(id), past);
+        }
 
         for (branch, kind) in view.wanted_endpoints() {
             let work = Work::Endpoint(branch.branch_id, kind);
             let mut past = earlier.remove(&work).unwrap_or_default();
             let report = view.endpoint(branch, kind);
 
-            // Without a pageserver, every start fails everywhere.
-            let is_failing =
-                report.is_some_and(|report| report.is_failing) && view.has_pageserver();
+            // Without its pageserver, every start fails everywhere.
+            let is_failing = report.is_some_and(|report| report.is_failing)
+                && view.has_pageserver(view.pageserver_of(branch));
             past.observe(branch.placement(kind).node_id, is_failing, &self.boot_ids, now);
             past.extensions
                 .extend(report.iter().flat_map(|report| report.extensions.iter().cloned()));
@@ -299,11 +299,14 @@ fn conditions(view: &View) -> Vec<Condition> {
     let unheard = view.own().unreachable.iter().filter(|id| !view.reports.contains_key(id));
     all.extend(unheard.copied().map(Condition::Unheard));
 
-    let owner = view.roster.pageserver.filter(|owner| !view.is_lost(*owner));
+    let may_be_cut = |(_, owner): &(_, NodeId)| view.has_cuts() && !view.is_lost(*owner);
+    let pageservers = Vec::from_iter(view.roster.pageservers().filter(may_be_cut));
     for (id, report) in &view.reports {
         let mut note = |holds: bool, condition| all.extend(holds.then_some(condition));
         note(view.is_cut(view.own_id, *id) && !view.is_lost(*id), Condition::OnlyOthersHear(*id));
-        note(owner.is_some_and(|owner| view.is_cut(*id, owner)), Condition::CutFromPageserver(*id));
+        for (pageserver, owner) in &pageservers {
+            note(view.is_cut(*id, *owner), Condition::CutFromPageserver(*id, *pageserver));
+        }
         note(report.health != Default::default(), Condition::Unhealthy(*id));
         note(report.catalog_version < newest, Condition::Behind(*id, report.catalog_version));
         note(
@@ -322,9 +325,14 @@ fn conditions(view: &View) -> Vec<Condition> {
         );
     }
 
-    all.extend(view.drained_pageserver().map(Condition::PageserverIsDrained));
-    if view.roster.pageserver.is_none() {
-        all.push(Condition::Unplaced(Work::Pageserver));
+    for id in view.pageservers() {
+        match view.roster.node_of_pageserver(id) {
+            None => all.push(Condition::Unplaced(Work::Pageserver(id))),
+            Some(owner) if view.has_pageserver_to_drain(owner) => {
+                all.push(Condition::PageserverIsDrained(owner));
+            }
+            Some(_) => {}
+        }
     }
     for (branch, kind) in view.wanted_endpoints() {
         if branch.placement(kind).node_id.is_none() {

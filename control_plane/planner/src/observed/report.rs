@@ -9,7 +9,7 @@ use std::sync::Arc;
 use catalog::branch::BranchId;
 use consensus::Member;
 use serde::{Deserialize, Serialize};
-use types::{Generation, Major, NodeId, TimelineId};
+use types::{Generation, Major, NodeId, PageserverId, TimelineId};
 
 /// The state of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +22,8 @@ pub struct Report {
     pub has_planner: bool,
     /// Whether it can read a catalog with further projects.
     pub knows_projects: bool,
+    /// Whether it can run pageservers other than the first.
+    pub knows_pageservers: bool,
     /// The version of the roster whose keys it accepts.
     pub roster_version: u64,
     /// The version of the catalog whose endpoints it runs.
@@ -39,7 +41,7 @@ pub struct Report {
     pub has_majority: bool,
     /// Whether its last read from the object store succeeded.
     pub reaches_store: bool,
-    /// For some seconds it has not reached the pageserver's node, although others do.
+    /// For some seconds it has not reached the node of some pageserver, although others do.
     pub is_cut_from_pageserver: bool,
     /// It [cannot commit](crate::observed::view::View::can_commit). Others could come to another
     /// result, if it reaches a node of which they hear nothing.
@@ -57,14 +59,15 @@ pub struct Report {
     /// The extensions that its Postgres can load; absent if it runs no endpoints. Those of other
     /// majors than the first project's end in their [`major_suffix`].
     pub extensions: Option<Arc<BTreeSet<String>>>,
-    /// Whether it has a pageserver process, even one that is stopping.
+    /// These three fields are about the first pageserver. Use [`Report::pageserver`].
     pub runs_pageserver: bool,
-    /// The retention period with which its pageserver runs; absent if the pageserver does not
-    /// answer.
+    /// See [`PageserverReport::history_seconds`].
     pub history_seconds: Option<u64>,
-    /// Its pageserver should run, and has not answered for long.
+    /// See [`PageserverReport::is_failing`].
     pub is_pageserver_failing: bool,
-    /// It flushes its pageserver when it is drained, and has not done so yet. This holds before a
+    /// The other pageservers of which it has a process, even one that is stopping.
+    pub further_pageservers: BTreeMap<PageserverId, PageserverReport>,
+    /// It flushes its pageservers when it is drained, and has not done so yet. This holds before a
     /// drain too, because the node in control may learn of the drain first.
     pub must_flush: bool,
     /// The timelines on which a command is working at this node. The planner leaves their stopped
@@ -74,6 +77,43 @@ pub struct Report {
     pub renewals: BTreeMap<BranchId, u64>,
     /// The endpoints that it runs, starts or stops, by the ids of their processes.
     pub endpoints: BTreeMap<String, EndpointReport>,
+}
+
+/// A pageserver as its node sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PageserverReport {
+    /// The cluster's retention period with which it runs; absent if it does not answer.
+    pub history_seconds: Option<u64>,
+    /// It should run, and has not answered for long.
+    pub is_failing: bool,
+}
+
+impl Report {
+    /// What the node says about a pageserver, if it has that one's process.
+    pub fn pageserver(&self, id: PageserverId) -> Option<PageserverReport> {
+        if !id.is_first() {
+            return self.further_pageservers.get(&id).copied();
+        }
+
+        // A node of an earlier version reports only these two fields.
+        let (history_seconds, is_failing) = (self.history_seconds, self.is_pageserver_failing);
+        let is_here = self.runs_pageserver || history_seconds.is_some() || is_failing;
+        is_here.then_some(PageserverReport { history_seconds, is_failing })
+    }
+
+    /// Sets what [`Report::pageserver`] returns.
+    pub fn set_pageserver(&mut self, id: PageserverId, report: Option<PageserverReport>) {
+        match report {
+            _ if id.is_first() => {
+                let PageserverReport { history_seconds, is_failing } = report.unwrap_or_default();
+                self.runs_pageserver = report.is_some();
+                (self.history_seconds, self.is_pageserver_failing) = (history_seconds, is_failing);
+            }
+            Some(report) => _ = self.further_pageservers.insert(id, report),
+            None => _ = self.further_pageservers.remove(&id),
+        }
+    }
 }
 
 /// What tells an extension of a further major from the first project's of the same name.

@@ -6,7 +6,7 @@
 //! controller (hazard H-N83). While reports travel, two nodes may see different things. That costs
 //! time and never data: terms, writer epochs and conditional puts decide who may write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use catalog::Catalog;
@@ -14,10 +14,10 @@ use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeEntry, NodeRole, NodeState, Roster};
-use types::{NodeId, TimelineId};
+use types::{NodeId, PageserverId, TimelineId};
 
 use crate::observed::heartbeat::Reports;
-use crate::observed::report::{EndpointReport, Report, Voters};
+use crate::observed::report::{EndpointReport, PageserverReport, Report, Voters};
 
 /// One node's picture of the cluster: the desired state, and the nodes' reports.
 #[derive(Clone, Debug)]
@@ -306,8 +306,8 @@ impl View {
     /// unless this node cannot call it, or it has lost a pageserver that another node reaches. Then
     /// it is the one that reaches the most, perhaps this one.
     pub fn node_for_commands(&self) -> NodeId {
-        let lacks_pageserver =
-            |id: &NodeId| self.pageserver().is_some_and(|owner| self.is_cut(*id, owner));
+        let owners = self.nodes_with_pageservers();
+        let lacks_pageserver = |id: &NodeId| owners.iter().any(|owner| self.is_cut(*id, *owner));
         let cuts = |id: &NodeId| self.reports.keys().filter(|to| self.is_cut(*id, **to)).count();
 
         // A node of an earlier version would not tell the controller of renewals and operations.
@@ -389,29 +389,52 @@ impl View {
         self.endpoint(branch, kind).is_some_and(|report| report.boot_id.is_some())
     }
 
-    /// The node that has the pageserver. A node that cannot read a newer roster goes by the reports
-    /// of those that have.
-    pub fn pageserver(&self) -> Option<NodeId> {
-        let newer =
-            self.reports.iter().filter(|(_, report)| report.roster_version > self.roster.version);
-        let owners =
-            newer.filter(|(_, report)| report.runs_pageserver && !self.own().reaches_store);
-        owners
-            .max_by_key(|(_, report)| report.roster_version)
-            .map(|(id, _)| *id)
-            .or(self.roster.pageserver)
+    /// The pageservers that should run. One whose projects are all gone stays until it next moves
+    /// with a clean stop.
+    pub fn pageservers(&self) -> BTreeSet<PageserverId> {
+        let used = self.catalog.iter().flat_map(|catalog| catalog.projects.pageservers());
+        let placed = self.roster.pageservers().map(|(id, _)| id);
+        used.chain(placed).chain([PageserverId::FIRST]).collect()
     }
 
-    /// The pageserver's node, if that is drained or being removed.
-    pub fn drained_pageserver(&self) -> Option<NodeId> {
-        let node = self.roster.node(self.roster.pageserver?)?;
-        (node.state != NodeState::Active).then_some(node.node_id)
+    /// The pageserver that has a branch.
+    pub fn pageserver_of(&self, branch: &Branch) -> PageserverId {
+        self.catalog.as_ref().map(|catalog| catalog.pageserver_of(branch)).unwrap_or_default()
+    }
+
+    /// The node that has a pageserver. A node that cannot read a newer roster goes by the reports
+    /// of those that have.
+    pub fn node_of_pageserver(&self, id: PageserverId) -> Option<NodeId> {
+        let listed = self.roster.node_of_pageserver(id);
+        if self.own().reaches_store {
+            return listed;
+        }
+
+        let owners = self.reports.iter().filter(|(_, report)| {
+            report.roster_version > self.roster.version && report.pageserver(id).is_some()
+        });
+        owners.max_by_key(|(_, report)| report.roster_version).map(|(id, _)| *id).or(listed)
+    }
+
+    /// The nodes that have some pageserver.
+    pub fn nodes_with_pageservers(&self) -> BTreeSet<NodeId> {
+        self.pageservers().into_iter().filter_map(|id| self.node_of_pageserver(id)).collect()
+    }
+
+    /// Whether a node still has a pageserver, although it is drained or being removed.
+    pub fn has_pageserver_to_drain(&self, node_id: NodeId) -> bool {
+        self.roster.node(node_id).is_some_and(|node| node.state != NodeState::Active)
+            && self.roster.pageservers_on(node_id).next().is_some()
+    }
+
+    /// What a pageserver's node says about it, if that node is heard and has its process.
+    pub fn pageserver(&self, id: PageserverId) -> Option<PageserverReport> {
+        self.reports.get(&self.roster.node_of_pageserver(id)?)?.pageserver(id)
     }
 
     /// Whether a pageserver answers on the node that should have it.
-    pub fn has_pageserver(&self) -> bool {
-        let report = self.roster.pageserver.and_then(|id| self.reports.get(&id));
-        report.is_some_and(|report| report.history_seconds.is_some())
+    pub fn has_pageserver(&self, id: PageserverId) -> bool {
+        self.pageserver(id).is_some_and(|report| report.history_seconds.is_some())
     }
 
     /// Whether a command is working on this timeline, at a node that can finish it.

@@ -61,9 +61,15 @@ impl Storage {
         Ok(())
     }
 
-    /// Whether the newest manifest of a timeline says that it is deleted. Opens nothing.
+    /// Whether the newest manifest of a timeline says that it is deleted. Opens nothing. A timeline
+    /// of another pageserver that is not deleted is refused.
     pub async fn is_deleted(&self, id: TimelineId) -> Result<bool, StorageError> {
-        Ok(self.newest_manifest(id).await?.is_some_and(|newest| newest.content.head.deleted))
+        match self.newest_manifest(id).await? {
+            Some(newest) if !newest.content.head.deleted => {
+                self.check_pageserver(id, &newest).map(|()| false)
+            }
+            newest => Ok(newest.is_some()),
+        }
     }
 
     /// Ensures that the newest manifest says "deleted", and returns what it says.

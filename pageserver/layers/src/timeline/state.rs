@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use types::{Lsn, TimelineId};
+use types::{Lsn, PageserverId, TimelineId};
 
 use super::Timeline;
 use crate::StorageError;
@@ -115,6 +115,8 @@ pub struct State {
     pub is_attached: bool,
     /// How far versions are ingested, written and uploaded.
     pub lsns: TimelineLsns,
+    /// See [`Head::pageserver`].
+    pageserver: PageserverId,
     /// See [`Head::base`].
     pub base: Origin,
     /// The timeline that `base` names. Its state may be locked while this one is, never the other
@@ -178,6 +180,7 @@ impl State {
                 disk_consistent_lsn: lsn,
                 remote_consistent_lsn: lsn,
             },
+            pageserver: content.head.pageserver,
             base,
             ancestor,
             overlap,
@@ -254,6 +257,7 @@ impl State {
         let sent = self.files.sent_runs();
         let mut tree = self.files.tree.clone();
         let head = Head {
+            pageserver: self.pageserver,
             origin,
             base: self.base,
             remote_consistent_lsn: tree

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use layers::{Inventory, Scrubber, StorageError, StoredLayer};
 use pagefs::WorkingSet;
 use tokio::time::sleep;
-use types::{TenantId, TimelineId};
+use types::{PageserverId, TenantId, TimelineId};
 
 use crate::ingest::replay;
 use crate::rules::scrub::Position;
@@ -67,13 +67,30 @@ pub struct Objects {
 }
 
 impl Objects {
-    /// What a timeline has now, or else the cluster itself, by key.
+    /// What a timeline has now, or else the cluster itself, by key. Nothing if that is for another
+    /// pageserver to check.
     pub async fn list(&self, id: Option<TimelineId>) -> anyhow::Result<Items> {
+        // The first pageserver takes all that names no other.
+        let owner = match id {
+            Some(id) => self.persistently(|| self.owner(id)).await?,
+            None => Ok(None),
+        };
+        if owner.ok().flatten().unwrap_or_default() != self.context.id {
+            return Ok(Items::new());
+        }
+
         let (folder, listed) = match id {
             Some(id) => (manifests(id), self.persistently(|| self.of_timeline(id)).await?),
             None => ("catalog".into(), self.persistently(|| self.of_cluster()).await?),
         };
         Ok(listed.unwrap_or_else(|what| [(self.prefix(&folder), Item::Broken(what))].into()))
+    }
+
+    async fn owner(&self, id: TimelineId) -> anyhow::Result<Option<PageserverId>> {
+        match self.context.storage.owner(id).await {
+            Err(StorageError::Corrupt(_)) => Ok(None),
+            owner => Ok(owner?),
+        }
     }
 
     async fn of_cluster(&self) -> anyhow::Result<Items> {

@@ -7,8 +7,17 @@ use serde::{Deserialize, Serialize};
 use types::TimelineId;
 
 /// Folders of small objects that are not counted for any branch.
-const OTHER_FOLDERS: [&str; 8] =
-    ["age", "agenda", "format", "nodes", "repairs", "roster", "scrub", "working-sets"];
+const OTHER_FOLDERS: [&str; 9] = [
+    "age",
+    "agenda",
+    "format",
+    "nodes",
+    "pageservers",
+    "repairs",
+    "roster",
+    "scrub",
+    "working-sets",
+];
 
 /// The objects of one timeline, as the object store lists them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
