@@ -43,6 +43,7 @@ pub use postgres::abilities::{HostAbilities, host_abilities};
 pub use postgres::local_dir::{clean_up_after, unmount_below};
 pub use postgres::postgres_log::DIRECTORY as LOG_DIRECTORY;
 pub use postgres::program::{check_isolation, name_user};
+pub use postgres::trusted_extensions::directory as extensions_dir;
 pub use postgres::version::{PostgresVersion, UnfitPostgres, check_postgres};
 pub use supervisor::http::openapi;
 pub use supervisor::{EXIT_FENCED, Fenced, exit_code, run};

@@ -198,6 +198,13 @@ impl Timelines {
         entries.into_iter().filter_map(|entry| self.state_of(entry, free_bytes)).collect()
     }
 
+    /// As [`Timelines::states`], for those that are awake and for `others`.
+    pub fn awake_states_and(&self, others: Vec<TimelineId>) -> Vec<TimelineState> {
+        let ids = BTreeSet::from_iter(self.entries.read().open.iter().copied().chain(others));
+        let free_bytes = self.disk_free_bytes();
+        ids.into_iter().filter_map(|id| self.state_of(self.entry(id)?, free_bytes)).collect()
+    }
+
     /// A timeline's state. Does not wake it.
     pub fn state(&self, id: TimelineId) -> Result<TimelineState, ApiError> {
         let state = self.entry(id).and_then(|entry| self.state_of(entry, self.disk_free_bytes()));

@@ -4,6 +4,7 @@
 use std::fs;
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::Config;
 
@@ -16,6 +17,8 @@ const INHERITED_SUBSCRIPTIONS: &str = "inherited-subscriptions";
 /// Exists while there are unlogged tables that no seal has. Once the compute has ended they are
 /// lost, and it says why.
 const UNLOGGED_LOSS: &str = "unlogged-loss";
+/// Its time of modification says when a compute last ended at its limit on memory.
+const OUT_OF_MEMORY: &str = "out-of-memory";
 
 /// The notes of one endpoint, stored in this directory. Without a directory there are no notes.
 pub struct Notes(Option<PathBuf>);
@@ -95,6 +98,18 @@ impl Notes {
     /// Forgets that: they are sealed or dropped.
     pub fn forget_unlogged_loss(&self) {
         self.remove(UNLOGGED_LOSS);
+    }
+
+    /// Records that this compute ends at its limit on memory.
+    pub fn keep_out_of_memory(&self) {
+        if let Err(error) = self.write(OUT_OF_MEMORY, "") {
+            tracing::warn!("cannot record the lack of memory for the next start: {error}");
+        }
+    }
+
+    /// How long ago a compute last ended at its limit on memory.
+    pub fn time_since_out_of_memory(&self) -> Option<Duration> {
+        self.0.as_ref()?.join(OUT_OF_MEMORY).metadata().ok()?.modified().ok()?.elapsed().ok()
     }
 
     fn read(&self, name: &str) -> Option<String> {

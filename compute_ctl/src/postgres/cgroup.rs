@@ -191,6 +191,17 @@ pub fn join(command: &mut Command, local_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether the kernel has killed a process of the compute in `local_dir` for lack of memory.
+pub fn has_run_out_of_memory(local_dir: &Path) -> bool {
+    let directories = directories(&places(), &name(local_dir));
+    let files = directories.iter().flat_map(|directory| {
+        ["memory.oom_control", "memory.events"].map(|name| directory.join(name))
+    });
+    files.filter_map(|file| fs::read_to_string(file).ok()).any(|text| {
+        text.lines().any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0"))
+    })
+}
+
 /// Removes the cgroup of the compute in `local_dir`, if there is one, and kills what is in it.
 pub fn remove(local_dir: &Path) {
     let name = name(local_dir);

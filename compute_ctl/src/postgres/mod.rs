@@ -14,6 +14,6 @@ pub mod postmaster;
 pub mod program;
 pub mod sessions;
 pub mod single_user;
-mod trusted_extensions;
+pub mod trusted_extensions;
 pub mod version;
 mod view;

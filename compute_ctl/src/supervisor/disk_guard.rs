@@ -140,9 +140,8 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
             return;
         }
 
-        if !disk.is_left_to_wal() && !shortage.limited.is_empty() {
-            let limited = std::mem::take(&mut shortage).limited;
-            let _ = spawn_blocking(move || lift_limits(&limited, pid)).await;
+        if !disk.is_left_to_wal() {
+            end_shortage(&mut shortage, pid).await;
         }
         if shortage.limited.is_empty() {
             board.problems.clear(ProblemCode::StatementsLimited, "");
@@ -180,9 +179,8 @@ pub async fn watch_limit(board: &Board, local: &LocalDir, pid: i32, segment_size
         let (temporary, pages) = (local.join("tmp"), board.cache.bytes().min(board.cache.limit()));
         let own_bytes = pages + spawn_blocking(move || bytes_in(temporary)).await.unwrap_or(0);
         report_limit(&board.problems, own_bytes, limit);
-        if own_bytes <= limit && !shortage.limited.is_empty() {
-            let limited = std::mem::take(&mut shortage).limited;
-            let _ = spawn_blocking(move || lift_limits(&limited, pid)).await;
+        if own_bytes <= limit {
+            end_shortage(&mut shortage, pid).await;
         }
 
         // Sessions are watched from three quarters of the limit on.
@@ -206,6 +204,14 @@ pub async fn watch_limit(board: &Board, local: &LocalDir, pid: i32, segment_size
             shortage.since = None;
         }
         sleep(QUIET_INTERVAL).await;
+    }
+}
+
+/// Lets the sessions of the postmaster `pid` that were limited write again.
+async fn end_shortage(shortage: &mut Shortage, pid: i32) {
+    if !shortage.limited.is_empty() {
+        let limited = std::mem::take(shortage).limited;
+        let _ = spawn_blocking(move || lift_limits(&limited, pid)).await;
     }
 }
 

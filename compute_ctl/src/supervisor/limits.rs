@@ -2,17 +2,23 @@
 //! enforce. The limit on connections is part of Postgres's command line.
 
 use std::future::pending;
+use std::time::Duration;
 
 use wire::problems::ProblemCode;
 
 use super::compute::Compute;
 use super::disk_guard;
+use crate::Config;
+use crate::endpoint::notes::Notes;
 use crate::endpoint::status::Board;
 use crate::files::fuse;
 use crate::postgres::cgroup::{self, Controller};
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::owner::Owner;
 use crate::postgres::program;
+
+/// An end at the limit on memory is a problem for this long.
+const OUT_OF_MEMORY_FOR: Duration = Duration::from_secs(3600);
 
 /// Makes the cgroup, if there is to be one. The local directory must have been prepared.
 ///
@@ -23,6 +29,7 @@ pub fn create_cgroup(Compute { config, board, .. }: &Compute) {
         return;
     }
 
+    report_out_of_memory(config, board);
     let trial = program::version(&config.postgres_dir);
     for (controller, made) in cgroup::create(&config.local_dir, &config.limits, trial) {
         let Err(reason) = made else { continue };
@@ -36,6 +43,38 @@ pub fn create_cgroup(Compute { config, board, .. }: &Compute) {
             _ => tracing::info!(reason, "postgres runs without a cgroup for {}", controller.name()),
         }
     }
+}
+
+/// Adds to the `error` with which a compute ends that its limit on memory is the cause, if it is.
+/// The cgroup must still be there.
+pub fn name_out_of_memory(config: &Config, error: anyhow::Error) -> anyhow::Error {
+    match config.limits.memory_bytes {
+        Some(limit) if cgroup::has_run_out_of_memory(&config.local_dir) => {
+            Notes::of(config).keep_out_of_memory();
+            error
+                .context(format!("Postgres has reached its limit of {} MiB of memory", limit >> 20))
+        }
+        _ => error,
+    }
+}
+
+fn report_out_of_memory(config: &Config, board: &Board) {
+    let since = Notes::of(config).time_since_out_of_memory();
+    let left = since.and_then(|since| OUT_OF_MEMORY_FOR.checked_sub(since));
+    let (Some(left), Some(limit)) = (left, config.limits.memory_bytes) else { return };
+
+    let message = format!(
+        "it was restarted, because the kernel killed a process of Postgres at the project's limit \
+         on memory, which is now {} MiB. Lower work_mem or the number of clients, or raise the \
+         limit with 'varve project set --max-memory'",
+        limit >> 20
+    );
+    let problems = board.problems.clone();
+    problems.set(ProblemCode::OutOfMemory, "", message);
+    tokio::spawn(async move {
+        tokio::time::sleep(left).await;
+        problems.clear(ProblemCode::OutOfMemory, "");
+    });
 }
 
 /// Enforces the limit on the size of a primary's branch, until the future is dropped. A replica has

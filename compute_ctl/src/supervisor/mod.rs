@@ -79,6 +79,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     };
 
     board.update(|status| status.state = State::Ended);
+    let outcome = outcome.map_err(|error| limits::name_out_of_memory(&compute.config, error));
     let outcome = outcome.map_err(outcome::name_fencing);
     if !compute.config.replica {
         primary::note_early_crash(&compute, &outcome).await;

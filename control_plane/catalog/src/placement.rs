@@ -122,7 +122,7 @@ impl Catalog {
 
     /// Records that the primary of this placement has disabled the subscriptions that came with
     /// its branch, and has replaced the passwords if it was to do that.
-    pub fn confirm_subscriptions(&mut self, seen: &SeenEndpoint) -> Result<(), CatalogError> {
+    pub fn confirm_first_start(&mut self, seen: &SeenEndpoint) -> Result<(), CatalogError> {
         self.same_endpoint(seen)?;
         self.branches.change(seen.timeline_id, |branch| {
             (branch.may_inherit_subscriptions, branch.resets_passwords) = (false, false);

@@ -36,6 +36,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::safekeepers::membership;
+use crate::usage;
 use crate::{executor, server};
 
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
@@ -88,6 +89,8 @@ async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> 
         if is_removed {
             tracing::info!("this node was removed from the cluster, or replaced");
             kill_roles(&state).await?;
+        } else {
+            usage::save_last(&state).await;
         }
         if is_removed || !state.profile().roles_outlive_node {
             stop(&state).await?;

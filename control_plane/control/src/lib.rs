@@ -15,6 +15,7 @@
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod endpoints;
+pub mod usage;
 
 pub mod safekeepers;
 

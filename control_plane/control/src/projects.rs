@@ -22,6 +22,7 @@ use wire::http::{ApiError, ErrorCode};
 use crate::branches::retention_settings::{self, check_seconds};
 use crate::branches::{branch_reconciler, expiry, first_data, from_now};
 use crate::endpoints;
+use crate::usage::{self, Usage};
 
 /// How long a deleted project can be recovered.
 const RECOVERY_SECONDS: u64 = 7 * 24 * 3600;
@@ -138,6 +139,9 @@ pub struct ProjectInfo {
     pub pageserver: String,
     /// How many branches it has.
     pub branches: u64,
+    /// What it has used. Only the answers to `GET` have this, and only if it can be told.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<Usage>,
     /// If it is deleted: until when it can be recovered.
     #[schema(value_type = Option<String>)]
     pub recoverable_until: Option<Timestamp>,
@@ -180,8 +184,22 @@ pub fn describe(
         pageserver: pageserver_id(project.map(|project| project.pageserver).unwrap_or_default()),
         branches: catalog.live_branches_of(name).count() as u64,
         recoverable_until: main.and_then(|main| main.expires_at),
+        usage: None,
         password: None,
     })
+}
+
+/// The projects `names`, with their usage.
+pub async fn describe_with_usage(
+    state: &SharedState,
+    catalog: &Catalog,
+    names: &[&str],
+) -> Result<Vec<ProjectInfo>, ApiError> {
+    let usages = usage::of(state, catalog, names).await;
+    let with_usage = |name: &&str| {
+        Ok(ProjectInfo { usage: usages.get(*name).copied(), ..describe(state, catalog, name)? })
+    };
+    names.iter().map(with_usage).collect()
 }
 
 /// The names of all projects that sort at or after `first`, deleted ones included.

@@ -76,8 +76,8 @@ pub enum CatalogChange {
     Release(SeenEndpoint),
     /// Lets an endpoint stay stopped.
     Stop(SeenEndpoint),
-    /// See [`Catalog::confirm_subscriptions`].
-    ConfirmSubscriptions(SeenEndpoint),
+    /// See [`Catalog::confirm_first_start`].
+    ConfirmFirstStart(SeenEndpoint),
     /// Goes from this quorum to a joint one with these successors.
     BeginQuorumChange(Configuration, Vec<Member>),
     /// Goes from this joint quorum back to its old members.
@@ -178,7 +178,7 @@ impl CatalogChange {
             }
             CatalogChange::Release(seen) => catalog.release(seen, true).map(drop),
             CatalogChange::Stop(seen) => catalog.release(seen, false).map(drop),
-            CatalogChange::ConfirmSubscriptions(seen) => catalog.confirm_subscriptions(seen),
+            CatalogChange::ConfirmFirstStart(seen) => catalog.confirm_first_start(seen),
             CatalogChange::BeginQuorumChange(seen, successors) => {
                 let is_same = catalog.quorum == *seen;
                 return Ok(is_same && catalog.begin_quorum_change(successors.clone()).is_ok());

@@ -55,6 +55,11 @@ fn wanted_endpoints(catalog: &Catalog) -> impl Iterator<Item = (&Branch, Endpoin
     all.filter(|(branch, kind)| branch.placement(*kind).should_run)
 }
 
+fn load(catalog: &Catalog, host: NodeId) -> usize {
+    let is_there = |(branch, kind): &(&Branch, _)| branch.placement(*kind).node_id == Some(host);
+    wanted_endpoints(catalog).filter(is_there).count()
+}
+
 impl World {
     /// Whether nothing is wrong with any host of the roster.
     pub fn is_without_faults(&self) -> bool {
@@ -213,6 +218,7 @@ impl World {
         else {
             return;
         };
+        self.check_capacity(id, &catalog, actions);
         let is_rebalancing = self.node(id).is_some_and(|node| node.view.roster.is_rebalancing);
         let mut gains: BTreeMap<NodeId, usize> = BTreeMap::new();
         let mut moved = None;
@@ -287,6 +293,22 @@ impl World {
         }
     }
 
+    fn check_capacity(&mut self, id: NodeId, catalog: &Catalog, actions: &[Planned]) {
+        let Some(capacity) = self.capacity else { return };
+        let mut after = catalog.clone();
+        for planned in actions {
+            if let Action::Catalog(change) = &planned.action {
+                let _ = change.apply(&mut after);
+            }
+        }
+
+        let is_overfilled =
+            |host: &NodeId| load(&after, *host) > capacity.max(load(catalog, *host));
+        if let Some(host) = self.hosts.keys().copied().find(is_overfilled) {
+            self.violate(Invariant::NodesAreNotOverfilled, format!("n{id} overfills n{host}"));
+        }
+    }
+
     /// Checks a move of a pageserver from the node `origin`, which the node `id` has planned.
     fn check_flush(&mut self, id: NodeId, origin: NodeId, planned: &Planned) {
         let (Some(planner), Some(node)) = (self.node(id), self.node(origin)) else { return };
@@ -319,6 +341,7 @@ impl World {
         let has_failed =
             self.hosts.keys().any(|other| node.history.failed_at(work, *other, clocks).is_some());
         !has_failed
+            && self.capacity.is_none()
             && !branch.replica_placement.should_run
             && self
                 .hosts
@@ -389,6 +412,12 @@ impl World {
             self.check_clients(&catalog);
             return is_over;
         };
+
+        let is_full = |host: &NodeId| self.capacity.is_some_and(|max| load(&catalog, *host) >= max);
+        if group.iter().any(is_full) {
+            self.ledger.served_at = self.now;
+            return is_over;
+        }
 
         let outage = self.now - self.disturbed_at.max(self.ledger.served_at);
         if outage > if is_searching { SEARCH_TIME } else { RECOVERY_TIME } {

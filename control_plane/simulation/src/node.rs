@@ -190,6 +190,7 @@ impl World {
             majors: (!self.has(Flaw::OtherMajorsAreUnseen)).then(|| {
                 BTreeSet::from_iter(self.hosts[&id].has_other_major.then_some(OTHER_MAJOR))
             }),
+            capacity: self.capacity.filter(|_| !self.has(Flaw::CapacityIsUnseen)),
             extensions: offers.then(|| Arc::new(extensions)),
             further_pageservers: BTreeMap::new(),
             must_flush: node.flushed_at.is_none_or(|at| self.now < at)

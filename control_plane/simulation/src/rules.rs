@@ -23,7 +23,9 @@ pub enum Invariant {
     HealthyWorkStays,
     /// Work that moves together is spread evenly.
     MovesSpreadEvenly,
-    /// The pageserver leaves a drained node in a cluster without faults only after it has flushed,
+    /// No plan gives a node more endpoints than it takes.
+    NodesAreNotOverfilled,
+    /// A pageserver leaves a drained node in a cluster without faults only after it has flushed,
     /// or has tried for as long as a drain waits.
     DrainsFlushFirst,
     /// Safekeepers refuse at most two starts of an endpoint in a row.
@@ -43,6 +45,7 @@ pub enum Invariant {
     /// At rest, all endpoints serve within 25 seconds, if a majority, able hosts and the store can
     /// reach each other. It may take a minute where endpoints have to find out which hosts are
     /// broken, and an endpoint does without an extension while it avoids the hosts that have it.
+    /// Where some able host is full, endpoints may wait for room.
     EndpointsServe,
     /// At rest, a node that takes clients can lead them to their endpoint.
     ClientsAreNotTrapped,
@@ -67,6 +70,8 @@ pub enum Flaw {
     OutageBlamesPageserver,
     /// Moves that are decided together go by the loads before all of them.
     LoadsAreStale,
+    /// Nodes report no capacity.
+    CapacityIsUnseen,
     /// A drain stops the pageserver while it flushes.
     DrainDoesNotWait,
     /// A fenced start does not learn the safekeepers' generation.
@@ -104,7 +109,7 @@ pub enum Flaw {
 
 impl Flaw {
     /// Each flaw, with the invariant that it breaks.
-    pub const ALL: [(Flaw, Invariant); 23] = [
+    pub const ALL: [(Flaw, Invariant); 24] = [
         (Flaw::MoveKeepsGeneration, Invariant::GenerationHasOneHost),
         (Flaw::LowestFreePort, Invariant::PortsAreNotReused),
         (Flaw::ParentGoesAtOnce, Invariant::NeededDataStays),
@@ -112,6 +117,7 @@ impl Flaw {
         (Flaw::LoneHostKeepsServing, Invariant::DeposedPrimariesEnd),
         (Flaw::OutageBlamesPageserver, Invariant::HealthyWorkStays),
         (Flaw::LoadsAreStale, Invariant::MovesSpreadEvenly),
+        (Flaw::CapacityIsUnseen, Invariant::NodesAreNotOverfilled),
         (Flaw::DrainDoesNotWait, Invariant::DrainsFlushFirst),
         (Flaw::GenerationIsNotLearned, Invariant::FencedStartsEnd),
         (Flaw::HostsWriteCatalog, Invariant::CatalogStaysSmall),

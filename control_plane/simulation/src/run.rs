@@ -100,7 +100,9 @@ impl World {
             0,
         );
 
+        let capacity = random.random_ratio(1, 8).then(|| random.random_range(2..6));
         let mut world = World {
+            capacity,
             random,
             flaw,
             now: Duration::ZERO,

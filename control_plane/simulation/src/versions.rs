@@ -41,6 +41,7 @@ impl World {
     pub fn choose_versions(&mut self) {
         // The earlier version had one safekeeper on each node.
         let is_possible = self.catalog.is_some()
+            && self.capacity.is_none()
             && self.roster.nodes.iter().all(|node| node.safekeepers.is_none());
         if is_possible && self.random.random_ratio(1, 8) {
             self.hosts.values_mut().for_each(|host| host.has_earlier_version = true);

@@ -165,6 +165,8 @@ pub struct Ledger {
 pub struct World {
     pub random: StdRng,
     pub flaw: Option<Flaw>,
+    /// The most endpoints that each node takes.
+    pub capacity: Option<usize>,
     pub now: Duration,
     /// When a fault last began or ended, or a command was given.
     pub disturbed_at: Duration,

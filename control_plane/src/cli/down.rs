@@ -36,7 +36,12 @@ pub struct Down {
 
 impl Down {
     /// Stops the processes. This works without the control plane.
-    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+    pub fn run(mut self, options: &Options) -> anyhow::Result<()> {
+        // People type `endpoint-shop:main` for `endpoint-shop%3Amain`.
+        for id in &mut self.processes {
+            *id = id.replace(':', "%3A").replace('/', "%2F");
+        }
+
         let cluster = match Cluster::open(&options.dir) {
             Ok(cluster) => cluster,
             Err(error) if self.delete || !Cluster::exists(&options.dir) => return Err(error),

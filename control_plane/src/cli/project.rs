@@ -6,6 +6,7 @@ use catalog::project::Limits;
 use catalog::{DEFAULT_PROJECT, MAIN};
 use clap::{Args, Subcommand};
 use control::projects::{ChangeProject, NewProject, ProjectInfo, ProjectState};
+use control::usage::Usage;
 use indicatif::BinaryBytes;
 use types::Major;
 
@@ -279,6 +280,7 @@ fn list(session: &Session, prefix: Option<String>, json: bool) -> anyhow::Result
             (ProjectState::Deleted, Some(time)) => format!("deleted, kept until {time:.0}"),
             (state, _) => word(state),
         };
+        let used = |words: fn(Usage) -> String| project.usage.map_or_else(|| "-".into(), words);
         vec![
             project.name,
             project.postgres_version.to_string(),
@@ -286,9 +288,23 @@ fn list(session: &Session, prefix: Option<String>, json: bool) -> anyhow::Result
             project.owner,
             project.branches.to_string(),
             duration::in_words(project.history_seconds),
+            used(|usage| BinaryBytes(usage.stored_bytes).to_string()),
+            used(|usage| BinaryBytes(usage.wal_bytes).to_string()),
+            used(|usage| format!("{} s", usage.compute_seconds)),
             limits_in_words(project.limits),
         ]
     });
-    let header = ["PROJECT", "POSTGRES", "STATE", "OWNER", "BRANCHES", "HISTORY", "LIMITS"];
+    let header = [
+        "PROJECT",
+        "POSTGRES",
+        "STATE",
+        "OWNER",
+        "BRANCHES",
+        "HISTORY",
+        "STORED",
+        "WAL WRITTEN",
+        "COMPUTE",
+        "LIMITS",
+    ];
     print_table(&header, &rows.collect::<Vec<_>>())
 }

@@ -239,6 +239,10 @@ problem_codes! {
         LimitNotEnforced = "limit-not-enforced":
             "an endpoint runs without one of its limits, because its host cannot enforce it",
             "fix the cause that the message names and restart the endpoint, or remove the limit";
+        OutOfMemory = "out-of-memory":
+            "in the last hour an endpoint was restarted because Postgres had reached its limit on \
+             memory",
+            "lower `work_mem` or the number of clients, or raise the [limit](projects.md#limits)";
         LocaleMissing = "locale-missing":
             "the machine lacks the cluster's [locale](postgres-versions.md#locale), so no client \
              can connect",

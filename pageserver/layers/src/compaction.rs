@@ -138,7 +138,7 @@ impl Timeline {
     /// Carries out a merge, and returns the names of the new layers. Concurrent work changes only
     /// shared runs that are newer than the merge's inputs.
     async fn merge(&self, merge: &Merge, sizes: Sizes) -> Result<Vec<LayerName>, StorageError> {
-        let _permit = self.context.merges.acquire().await;
+        let _turn = self.share().merge_turn().await;
         // The manifest that names the result will have at least this cutoff. A branch that is
         // created meanwhile starts at an LSN at which this retention keeps everything.
         let retention = self.state().retention();

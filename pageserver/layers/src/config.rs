@@ -15,6 +15,9 @@ pub struct StorageConfig {
     pub tenant_id: TenantId,
     /// New timelines get this number, and those with another one are refused.
     pub pageserver: PageserverId,
+    /// Tells from the attributes of a timeline which project it belongs to. Projects get equal
+    /// [shares](crate::Share).
+    pub project_of: fn(&serde_json::Value) -> u64,
     /// Memory for versions that are in no file yet, over all timelines.
     pub memory_bytes: usize,
     /// Memory for blocks and indexes of layer files.
@@ -50,6 +53,7 @@ impl StorageConfig {
             dir,
             tenant_id,
             pageserver: PageserverId::FIRST,
+            project_of: |_| 0,
             memory_bytes: 512 << 20,
             cache_bytes: 256 << 20,
             disk_bytes: 10 << 30,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use bucket::Bucket;
@@ -11,15 +11,11 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use types::TimelineId;
 
-use crate::backpressure::BusyClock;
 use crate::cache::Cache;
 use crate::format::{Block, Index};
 use crate::layer_meta::LayerName;
+use crate::share::Shares;
 use crate::{Materialize, StorageConfig};
-
-/// Merges at a time, over all timelines. Each has one file on the local disk, and in memory while
-/// it is uploaded.
-const MERGES_MAX: usize = 2;
 
 /// The time at which storage was opened. Earlier ones are those of copies that it has found.
 const OPENED_AT: u64 = 1 << 40;
@@ -47,18 +43,11 @@ pub struct Context {
     pub indexes: Cache<Index>,
     /// Blocks of layers.
     pub blocks: Cache<Block>,
-    /// Bytes that one timeline may gather in memory before it writes a layer: its share of the
-    /// memory for all. Updated each second.
-    pub layer_bytes: AtomicUsize,
-    /// Bytes of all layers that wait for the object store. Updated each second.
-    pub unsent_bytes: AtomicU64,
-    /// Permits for merges.
-    pub merges: Semaphore,
+    /// What each project has of memory, disk and processors.
+    pub shares: Shares,
     /// The permit for merges of layers that wait for the object store. It is separate because the
     /// holders of the other permits may be waiting for the object store, too.
     pub unsent_merges: Semaphore,
-    /// How long merges have been computing.
-    pub merge_clock: BusyClock,
     /// How often a timeline has left its ancestor or lowered its pin. A read that failed meanwhile
     /// may have reached the ancestor too late.
     pub ancestors_left: AtomicU64,
@@ -80,14 +69,12 @@ impl Context {
         materialize: Arc<dyn Materialize>,
     ) -> Context {
         let quarter = config.cache_bytes / 4;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Context {
             indexes: Cache::new(quarter),
             blocks: Cache::new(quarter * 3),
-            layer_bytes: AtomicUsize::new(config.layer_bytes),
-            unsent_bytes: AtomicU64::new(0),
-            merges: Semaphore::new(MERGES_MAX),
+            shares: Shares::new(cores, config.layer_bytes),
             unsent_merges: Semaphore::new(1),
-            merge_clock: BusyClock::default(),
             ancestors_left: AtomicU64::new(0),
             copies_limit: AtomicU64::new(config.disk_bytes),
             copy_counters: CopyCounters::default(),

@@ -24,6 +24,7 @@ mod search;
 
 mod layer_meta;
 mod manifest;
+mod share;
 mod tree;
 
 mod cache;
@@ -55,6 +56,7 @@ pub use error::{DAMAGED, StorageError};
 pub use manifest::Origin;
 pub use materialize::{Materialize, Meaning};
 pub use scrub::{Inventory, Scrubber, StoredLayer};
+pub use share::Share;
 pub use storage::Storage;
 pub use timeline::space::Space;
 pub use timeline::state::TimelineLsns;

@@ -30,6 +30,7 @@ use crate::context::Context;
 use crate::files::Files;
 use crate::manifest::Origin;
 use crate::manifest::sequence::ManifestSequence;
+use crate::share::Share;
 use state::{State, TimelineLsns};
 
 /// What a timeline holds and how its background work is doing.
@@ -56,6 +57,7 @@ pub struct TimelineStats {
 /// One timeline's versions.
 pub struct Timeline {
     pub(crate) context: Arc<Context>,
+    share: Arc<Share>,
     id: TimelineId,
     origin: Origin,
     /// The writer epoch under which we write manifests and name layers.
@@ -85,6 +87,7 @@ impl Timeline {
         state: State,
     ) -> Timeline {
         Timeline {
+            share: context.shares.of((context.config.project_of)(&state.attributes)),
             context,
             id,
             origin: manifests.content().head.origin,
@@ -102,6 +105,11 @@ impl Timeline {
     /// Its id.
     pub fn id(&self) -> TimelineId {
         self.id
+    }
+
+    /// Its project's part of the storage.
+    pub fn share(&self) -> &Arc<Share> {
+        &self.share
     }
 
     /// Where its history begins.

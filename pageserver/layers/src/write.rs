@@ -17,6 +17,7 @@ use crate::key_lsn::{Entry, KeyLsn};
 use crate::layer::{Layer, LocalFile};
 use crate::layer_meta::LayerName;
 use crate::retention::EVERYTHING;
+use crate::share::Share;
 use crate::timeline::Timeline;
 use crate::timeline::whole::{ChainShortener, SHORT_TIMEOUT};
 use crate::tree::SharedRun;
@@ -35,6 +36,7 @@ struct Output {
 /// Writes a run's files, one after the other.
 pub struct RunWriter {
     context: Arc<Context>,
+    share: Arc<Share>,
     timeline: TimelineId,
     /// The writer epoch for the names of layers.
     epoch: u32,
@@ -54,6 +56,7 @@ impl RunWriter {
     pub fn new(timeline: &Timeline) -> RunWriter {
         RunWriter {
             context: timeline.context.clone(),
+            share: timeline.share().clone(),
             timeline: timeline.id(),
             epoch: timeline.epoch,
             file_bytes: timeline.context.config.file_bytes,
@@ -140,7 +143,7 @@ impl RunWriter {
         entries: Vec<Entry>,
         are_last: bool,
     ) -> Result<RunWriter, StorageError> {
-        let context = self.context.clone();
+        let share = self.share.clone();
         let is_merge = self.is_merge;
 
         let work = move || {
@@ -151,7 +154,7 @@ impl RunWriter {
             io::Result::Ok(self)
         };
         let task = tokio::task::spawn_blocking(move || {
-            if is_merge { context.merge_clock.count(work) } else { work() }
+            if is_merge { share.merge_clock.count(work) } else { work() }
         });
 
         let outcome = task.await.map_err(io::Error::other).and_then(|outcome| outcome);

@@ -400,6 +400,7 @@ impl WalStream<'_> {
             start.0 + (wal.len() as u64) < self.timeline.commit_lsn().0
         });
 
+        let _turn = self.timeline.store.share().ingest_turn().await;
         let mut ingester = self
             .ingester
             .take()

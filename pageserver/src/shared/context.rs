@@ -152,6 +152,7 @@ fn storage_config(config: &Config) -> StorageConfig {
     let bytes = |mib: u32| (mib as usize) << 20;
     StorageConfig {
         pageserver: config.pageserver_id,
+        project_of: |attributes| attributes["system_id"].as_u64().unwrap_or_default(),
         memory_bytes: bytes(config.limits.open_layers_mib),
         cache_bytes: bytes(config.limits.blocks_mib),
         layer_bytes: bytes(config.limits.layer_mib),

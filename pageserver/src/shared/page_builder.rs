@@ -86,14 +86,15 @@ pub fn with_checksum(file: FileTag, block: BlockNumber, page: Bytes) -> Bytes {
     page.freeze()
 }
 
-/// Builds all pages, in their order. If that is much work, it is spread over threads.
-pub async fn build_pages(pages: Vec<PageVersions>) -> Vec<BuiltPage> {
+/// Builds all pages, in their order. If that is much work, it is spread over the threads of the
+/// project's `share`.
+pub async fn build_pages(pages: Vec<PageVersions>, share: &layers::Share) -> Vec<BuiltPage> {
     if pages.iter().map(PageVersions::record_count).sum::<usize>() <= RECORDS_PER_PORTION {
         return pages.into_iter().map(PageVersions::build).collect();
     }
 
     let running = portions(pages).into_iter().map(async |portion| {
-        let page_count = portion.len();
+        let (page_count, _turn) = (portion.len(), share.read_turn().await);
         let built = tokio::task::spawn_blocking(move || {
             portion.into_iter().map(PageVersions::build).collect::<Vec<BuiltPage>>()
         })

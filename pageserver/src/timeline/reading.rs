@@ -100,7 +100,7 @@ impl Timeline {
 
         let cheap_records = if wanted.len() > SCAN_PAGES { CHEAP_RECORDS } else { 0 };
         for (index, BuiltPage { page, record_count }) in
-            answer_indexes.into_iter().zip(build_pages(to_build).await)
+            answer_indexes.into_iter().zip(build_pages(to_build, self.store.share()).await)
         {
             let (file, block) = wanted[index];
             let page = page.map(|(lsn, page)| {

@@ -451,6 +451,43 @@ async fn a_reader_does_not_interrupt_a_large_record_on_a_slow_link() {
     pageserver.stop().await;
 }
 
+/// Hazard H-V7.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pageserver_leaves_the_timelines_of_another_one_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let issuer = Issuer::generate();
+    let (stock, safekeeper, config) = setting(dir.path(), &issuer).await;
+    let numbered = |number| Config {
+        pageserver_id: types::PageserverId(number),
+        data_dir: config.data_dir.with_extension(number.to_string()),
+        listen_pg: free_address(),
+        listen_http: free_address(),
+        ..config.clone()
+    };
+    let owner = Pageserver::start(numbered(1), &issuer).await;
+    owner.import(&stock).await;
+    let _compute = owner.page_stream().await;
+
+    // The timeline is on its owner's agenda now.
+    for number in [0, 2] {
+        let other = Pageserver::start(numbered(number), &issuer).await;
+        for method in [reqwest::Method::GET, reqwest::Method::DELETE] {
+            let answer = other.http(method, &format!("v1/timelines/{TIMELINE}")).send().await;
+            let answer = answer.unwrap().text().await.unwrap();
+            assert!(answer.contains("belongs to pageserver 1"), "{answer}");
+        }
+        assert_eq!(other.json("v1/status").await["timelines"], serde_json::json!([]));
+        other.stop().await;
+    }
+
+    stock.run("CREATE TABLE t ()");
+    safekeeper.state.send_modify(|state| state.commit_lsn = stock.end_lsn());
+    owner.wait_for(stock.end_lsn()).await;
+    let flushed = owner.http(reqwest::Method::POST, "v1/flush").send().await.unwrap();
+    assert!(flushed.status().is_success() && owner.timeline().await["state"] == "active");
+    owner.stop().await;
+}
+
 /// The stream is never quiet, so only the reader's long wait can end it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_does_not_wait_for_a_safekeeper_whose_wal_trickles() {

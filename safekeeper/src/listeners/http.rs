@@ -17,6 +17,7 @@ use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Path, Query,
     common_routes, with_errors,
 };
+use wire::pageserver::TimelineIds;
 use wire::safekeeper::{
     Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, Status, TimelineState,
     Tombstones,
@@ -96,6 +97,7 @@ struct Slot {
     paths(
         status,
         list_timelines,
+        select_timelines,
         get_timeline,
         create_timeline,
         delete_timeline,
@@ -129,6 +131,7 @@ pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Ro
         .route("/v1/tombstones", get(list_tombstones))
         .route("/v1/tombstones/forget", post(forget_tombstones))
         .route("/v1/timelines", get(list_timelines))
+        .route("/v1/timeline_states", post(select_timelines))
         .route("/v1/timelines/{id}", get(get_timeline).put(create_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/hidden", put(hide_timeline))
         .route("/v1/timelines/{id}/boundary", get(get_boundary))
@@ -215,6 +218,19 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
 )]
 async fn list_timelines(_: Admin, State(state): State<AppState>) -> Json<Vec<TimelineState>> {
     Json(state.timelines.states())
+}
+
+/// The timelines that are awake, and those of the given ones that this safekeeper has. Wakes none.
+#[utoipa::path(
+    post, path = "/v1/timeline_states", request_body = TimelineIds,
+    responses((status = 200, body = Vec<TimelineState>), (status = 403, body = ErrorBody))
+)]
+async fn select_timelines(
+    _: Admin,
+    State(state): State<AppState>,
+    Json(asked): Json<TimelineIds>,
+) -> Json<Vec<TimelineState>> {
+    Json(state.timelines.awake_states_and(asked.timeline_ids))
 }
 
 /// One timeline.

@@ -1,8 +1,8 @@
 //! Several projects in one cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use harness::{Cluster, Hosts, eventually, in_own_network, query};
+use harness::{Cluster, Hosts, Ledger, eventually, in_own_network, query};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -206,6 +206,102 @@ fn a_project_outlives_its_host_and_its_log_follows_it() {
     });
 }
 
+/// The hosts of the pageservers that run, by the ids of their processes.
+fn pageservers(hosts: &Hosts) -> BTreeMap<String, String> {
+    let status = hosts.status(hosts.running()[0]);
+    let processes = status["processes"].as_array().into_iter().flatten();
+    let running = processes.filter(|one| one["role"] == "pageserver" && one["running"] == true);
+    let text = |value: &Value| value.as_str().expect("a name").to_owned();
+    running.map(|process| (text(&process["id"]), text(&process["node"]))).collect()
+}
+
+/// Hazard H-V7.
+#[test]
+fn pageservers_spread_over_the_hosts_and_move_without_a_failed_query() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_with_folder(3);
+        let sql = |hosts: &Hosts, branch: &str, sql: &str| {
+            hosts.varve(hosts.running()[0], &["psql", branch, "-XAtqc", sql])
+        };
+        for name in ["a", "b"] {
+            hosts.varve(1, &["project", "create", name, "--superuser"]);
+            let fill = format!("CREATE TABLE t AS SELECT '{name}' v FROM generate_series(1, 9999)");
+            sql(&hosts, &format!("{name}:main"), &fill);
+            hosts.varve(2, &["branch", "create", "dev", "--project", name]);
+        }
+        let spread = |hosts: &Hosts| BTreeSet::from_iter(pageservers(hosts).into_values()).len();
+        assert_eq!(spread(&hosts), 3, "{:?}", pageservers(&hosts));
+
+        let lost = hosts.host_of("pageserver-1");
+        hosts.kill(lost);
+        assert_eq!(sql(&hosts, "a:dev", "SELECT min(v), count(*) FROM t"), "a|9999");
+        hosts.boot(lost);
+        hosts.await_ready();
+        assert_eq!(spread(&hosts), 2);
+
+        let ledger = Ledger::start(&hosts.url(1), 1).await;
+        for name in ["a:main", "a:dev", "b:main"] {
+            hosts.varve(1, &["endpoint", "stop", name]);
+        }
+        let home = hosts.host_of("endpoint-main");
+        hosts.varve(1, &["node", "rebalance"]);
+        eventually("each host has a pageserver again", || spread(&hosts) == 3);
+        ledger.progress(20).await;
+        assert_eq!((ledger.errors(), hosts.host_of("endpoint-main")), (vec![], home));
+
+        hosts.move_work_off(hosts.host_of("pageserver-2"));
+        assert_eq!(sql(&hosts, "b:dev", "SELECT min(v), count(*) FROM t"), "b|9999");
+        assert!(hosts.varve(3, &["scrub"]).contains("0 damaged"));
+
+        hosts.varve(1, &["project", "delete", "a", "--now"]);
+        eventually("nothing is left to do", || hosts.status(1)["problems"] == json!([]));
+    });
+}
+
+#[test]
+fn usage_is_counted_for_each_project_and_outlasts_a_restart() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    cluster.varve(&["project", "create", "unused"]);
+    cluster.varve(&["branch", "create", "shop:short"]);
+    cluster.sql("shop:short", "CREATE TABLE t AS SELECT generate_series(1, 100000)");
+    cluster.varve(&["branch", "delete", "shop:short"]);
+    cluster.sql("shop:main", "SELECT pg_sleep(3)");
+
+    // By name: default, shop, unused.
+    let figures = |name: &str| {
+        let list = cluster.json(&["project", "list"]);
+        [0, 1, 2].map(|index| list[index]["usage"][name].as_u64().unwrap_or_default())
+    };
+    eventually("its objects are measured", || figures("stored_bytes")[1] > 1 << 20);
+    let (wal, seconds) = (figures("wal_bytes"), figures("compute_seconds"));
+    assert!(wal[0] < 1 << 20 && wal[1] > 4 << 20 && wal[2] == 0, "{wal:?}");
+    assert!(seconds[1] >= 2 && seconds[2] == 0, "{seconds:?}");
+    assert!(cluster.metrics("control-plane").contains(r#"wal_bytes_total{project="shop"}"#));
+
+    cluster.varve(&["down"]);
+    cluster.varve(&["up"]);
+    assert!((wal[1]..wal[1] + (1 << 20)).contains(&figures("wal_bytes")[1]));
+    assert!(figures("compute_seconds")[1] >= seconds[1]);
+}
+
+/// Hazard H-V10.
+#[test]
+fn a_full_node_refuses_a_start_until_there_is_room() {
+    let cluster = Cluster::start(&[]);
+    let file = cluster.dir.join("cluster.toml");
+    let settings = std::fs::read_to_string(&file).expect("the settings");
+    std::fs::write(&file, format!("max_endpoints = 1\n{settings}")).expect("the settings");
+    cluster.varve(&["branch", "create", "dev"]);
+    cluster.varve(&["down"]);
+    cluster.varve(&["up"]);
+
+    assert!(cluster.refused(&["endpoint", "start", "dev"]).1.contains("max_endpoints"));
+    cluster.varve(&["endpoint", "restart", "main"]);
+    cluster.varve(&["endpoint", "stop", "main"]);
+    assert_eq!(cluster.sql("dev", "SELECT 1"), "1");
+}
+
 /// The API answers before the storage exists, so each kind of request may be the first to need it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_branch_can_be_used_as_soon_as_it_is_in_the_catalog() {
@@ -236,13 +332,23 @@ async fn a_branch_can_be_used_as_soon_as_it_is_in_the_catalog() {
     }
     assert!(stages.contains("\"incomplete\""), "{stages:?}");
 
-    // The planner cannot make this storage while the quorum changes.
-    let create = |number| call(Method::POST, "branches", json!({ "name": format!("q{number}") }));
+    // Hazard H-V8: branches are made and reset while the quorum changes.
+    let is_done = std::cell::Cell::new(false);
     let change = async {
-        create(0).await;
-        call(Method::POST, "safekeepers", json!({})).await
+        call(Method::POST, "safekeepers", json!({})).await;
+        call(Method::DELETE, "safekeepers/1", json!({})).await;
+        is_done.set(true);
     };
-    tokio::join!(change, futures::future::join_all((1..20).map(create)));
+    let meanwhile = async {
+        for number in (0..).take_while(|_| !is_done.get()) {
+            call(Method::POST, "branches", json!({ "name": format!("q{number}") })).await;
+            call(Method::POST, "branches/e/reset", json!({})).await;
+        }
+    };
+    tokio::join!(change, meanwhile);
+    cluster.varve(&["down", "safekeeper-2"]);
+    assert_eq!(cluster.sql("q0", "INSERT INTO t VALUES (2) RETURNING v").lines().next(), Some("2"));
+    cluster.varve(&["up"]);
 
     assert_eq!(["a", "child", "e"].map(|branch| cluster.sql(branch, "TABLE t")), ["1"; 3]);
     let page = call(Method::GET, "branches?after=b&limit=3", json!({})).await;
@@ -281,5 +387,11 @@ fn a_project_neither_reads_nor_starves_its_neighbour() {
     let sort = "SET temp_file_limit = -1; SELECT count(*) FROM generate_series(1, 2000000000)";
     assert!(refusal("hog:main", sort).contains("File too large"));
     assert_eq!(cluster.sql("hog:main", "SHOW max_connections"), "12");
+
+    cluster.varve(&["project", "set", "hog", "--max-memory", "128MB"]);
+    cluster.varve(&["endpoint", "restart", "hog:main"]);
+    // A host without cgroups says that it cannot enforce this limit.
+    cluster.output(&["psql", "hog:main", "-c", "SELECT length(repeat('x', 400000000))"]);
+    eventually("the limit is named", || cluster.problems().contains("limit on memory"));
     cluster.sql("shop:main", "INSERT INTO t VALUES ('more')");
 }

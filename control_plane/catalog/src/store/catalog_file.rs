@@ -617,8 +617,8 @@ pub(crate) mod tests {
         }
 
         assert!(read(None, &written.as_bytes()[..written.len() - 1]).is_err());
-        let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 6,");
+        let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 99,");
         let message = read(None, newer.as_bytes()).unwrap_err().to_string();
-        assert!(message.contains("format is 6") && message.contains("newer"), "{message}");
+        assert!(message.contains("format is 99") && message.contains("newer"), "{message}");
     }
 }

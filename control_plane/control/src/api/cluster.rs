@@ -1,6 +1,7 @@
 //! Routes to the state of the whole cluster: its status, its space and its scrub.
 
 use axum::extract::State;
+use catalog::DEFAULT_PROJECT;
 use futures::future::try_join_all;
 use node::shared::pageserver_client::PageserverClient;
 use serde::Deserialize;
@@ -15,7 +16,7 @@ use crate::branches::branch_reconciler::await_storage;
 use crate::branches::space::{self, BranchSpace};
 use crate::startup::up;
 use crate::status::machine_status::{self, MachineStatus};
-use crate::status::{self, ClusterStatus};
+use crate::status::{self, ClusterStatus, Scope};
 
 /// How the status is collected. Unknown parameters are ignored, for compatibility.
 #[derive(Deserialize, IntoParams)]
@@ -45,9 +46,9 @@ pub async fn status(
     Query(query): Query<StatusQuery>,
 ) -> Answer<ClusterStatus> {
     let status = if query.check_store {
-        status::collect_with_store(&state).await?
+        status::collect_with_store(&state, Scope::Project(&project)).await?
     } else {
-        status::collect(&state).await?
+        status::collect(&state, Scope::Project(&project)).await?
     };
     Ok(Json(status.for_project(&project)))
 }
@@ -81,7 +82,8 @@ pub async fn machine(
 pub async fn up(_: Admin, State(state): Shared) -> Answer<ClusterStatus> {
     let shared = state.clone();
     to_the_end(async move { up::up(&shared).await }).await?;
-    Ok(Json(status::collect(&state).await?.for_project(catalog::DEFAULT_PROJECT)))
+    let status = status::collect(&state, Scope::Project(DEFAULT_PROJECT)).await?;
+    Ok(Json(status.for_project(DEFAULT_PROJECT)))
 }
 
 /// What a branch holds in the object store, followed by its deleted ancestors.

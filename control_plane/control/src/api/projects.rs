@@ -33,8 +33,7 @@ pub async fn list_projects(
 ) -> Answer<Vec<ProjectInfo>> {
     let catalog = state.catalog.get().await?;
     let names = page.of(projects::names(&catalog, page.first()), |name| name);
-    let all = names.into_iter().map(|name| projects::describe(&state, &catalog, name));
-    all.collect::<Result<_, _>>().map(Json)
+    projects::describe_with_usage(&state, &catalog, &names).await.map(Json)
 }
 
 /// Makes a project with a branch `main`. Its storage is made when it is first used.
@@ -59,7 +58,8 @@ pub async fn get_project(
     State(state): Shared,
     Path(name): Path<String>,
 ) -> Answer<ProjectInfo> {
-    projects::describe(&state, &*state.catalog.get().await?, &name).map(Json)
+    let catalog = state.catalog.get().await?;
+    Ok(Json(projects::describe_with_usage(&state, &catalog, &[&name]).await?.remove(0)))
 }
 
 /// Changes the extensions or the limits of a project.

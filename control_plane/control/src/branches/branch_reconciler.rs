@@ -23,8 +23,8 @@ use wire::http::ApiError;
 use wire::problems::ProblemCode;
 
 use crate::branches::{first_data, retention_reconciler};
-use crate::endpoints;
 use crate::safekeepers::membership;
+use crate::{endpoints, usage};
 
 /// How long a request to delete a branch waits for the branch's data to be gone.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -129,8 +129,7 @@ pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, Ap
 /// Runs a step if it is still the branch's next one. A failure is listed as a problem of the
 /// cluster until the step succeeds.
 async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), ApiError> {
-    // A creation that came after the deletion would leave a timeline behind.
-    let _turn = state.process_lock(&format!("timeline {id}")).lock_owned().await;
+    let _turn = membership::lock_timeline(state, id).await;
     let catalog = state.catalog.get().await?;
     let Some(branch) =
         catalog.branches.get(id).filter(|branch| Step::of(&catalog, branch) == Some(step))
@@ -170,6 +169,7 @@ async fn perform(
             state.catalog.update_branch(id, Branch::hide).await
         }
         Step::Delete => {
+            usage::count_last_wal(state, catalog, branch).await;
             state.storage.delete_timeline(catalog, branch).await?;
             let forget = |catalog: &mut Catalog| {
                 catalog.forget_branch(id);

@@ -121,12 +121,12 @@ async fn place_if_needed(
     }
 
     let choose = |view: &View, history: &History, now| {
-        Placer::new(view, history, now).choose_for_start(&branch, kind)
+        let placer = Placer::new(view, history, now);
+        placer.choose_for_start(&branch, kind).ok_or_else(|| placer.lack_of_room())
     };
-    let target = state.node.decide(choose).ok_or_else(|| {
-        let message = format!(
-            "no node can run the endpoint of '{name}' now: 'varve status' shows what they lack"
-        );
+    let target = state.node.decide(choose).map_err(|lack_of_room| {
+        let reason = lack_of_room.as_deref().unwrap_or("'varve status' shows what they lack");
+        let message = format!("no node can run the endpoint of '{name}' now: {reason}");
         ApiError::unavailable(ErrorCode::NoNode, message)
     })?;
     place(state, &branch, kind, target).await

@@ -19,6 +19,7 @@ use wire::http::ApiError;
 use wire::problems::ProblemCode;
 
 use crate::startup::up;
+use crate::usage;
 
 /// The poll interval while nothing changes: plans also depend on time.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -65,6 +66,7 @@ pub async fn run(state: Arc<SharedState>) {
 
         tracing::info!("this node is not in control any more");
         executor.tasks.shutdown().await;
+        usage::save_last(&state).await;
         observer::forget(&state);
         for problem in state.problems.list() {
             if let Some(code) =

@@ -1,7 +1,7 @@
 //! Asks the storage roles what the planner has to know about them. They answer from memory, so this
 //! costs no request to the object store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::branch::Stage;
@@ -12,7 +12,8 @@ use tokio::time::sleep;
 use types::TimelineId;
 
 use crate::branches::garbage;
-use crate::status;
+use crate::status::{self, ClusterStatus, Scope};
+use crate::usage;
 
 /// Between two questions to the safekeepers about their disks: until the cluster has data, and
 /// afterwards.
@@ -25,13 +26,19 @@ const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
 /// Added to that for each branch, because the safekeepers' answers grow with their number.
 const INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
 
-/// Keeps the node's [`StorageReport`] up to date, until the caller drops the future.
+/// Keeps the node's [`StorageReport`] and the projects' usage up to date, until the caller drops the future.
 pub async fn run(state: &SharedState) {
-    tokio::join!(watch_disks(state), watch_garbage(state), watch_timelines(state));
+    tokio::join!(
+        watch_disks(state),
+        watch_garbage(state),
+        watch_timelines(state),
+        usage::run(state)
+    );
 }
 
 /// Drops what was observed. It would be outdated by the time that this node is in control again.
 pub fn forget(state: &SharedState) {
+    *state.meter.lock() = None;
     let mut storage = state.node.storage.lock();
     *storage = StorageReport { is_empty: storage.is_empty, ..StorageReport::default() };
 }
@@ -87,7 +94,8 @@ async fn watch_garbage(state: &SharedState) {
 /// to see that one makes no progress.
 async fn watch_timelines(state: &SharedState) {
     loop {
-        let status = status::collect(state).await;
+        let status = status::collect(state, Scope::All).await;
+        *state.troubled_timelines.lock() = status.as_ref().map(troubled).unwrap_or_default();
         let (processes, timelines) =
             status.map(|status| (status.processes, status.timelines)).unwrap_or_default();
 
@@ -100,4 +108,15 @@ async fn watch_timelines(state: &SharedState) {
 
         sleep(TIMELINES_INTERVAL + INTERVAL_PER_BRANCH * timelines.len() as u32).await;
     }
+}
+
+/// The timelines that some problem is about.
+fn troubled(status: &ClusterStatus) -> Vec<TimelineId> {
+    let subjects = status.problem_details.iter().map(|found| found.problem.subject.as_str());
+    let subjects = BTreeSet::from_iter(subjects);
+    let named = status.timelines.iter().filter(|timeline| {
+        subjects.contains(&*timeline.branch)
+            || subjects.contains(&*timeline.timeline_id.to_string())
+    });
+    named.map(|timeline| timeline.timeline_id).collect()
 }

@@ -50,13 +50,13 @@ pub async fn work(state: &SharedState, work: StorageWork) -> Result<(), ApiError
             bootstrap::create_unless_done(state, members).await
         }
         StorageWork::FinishQuorumChange => {
-            let _changing = state.locks.all().await;
+            let _changing = state.locks.quorum().await;
             // Hazard H-N17.
             state.catalog.refresh().await?;
             membership::complete_change(state).await
         }
         StorageWork::Repair => {
-            let _changing = state.locks.all().await;
+            let _changing = state.locks.quorum().await;
             if !state.node.storage.lock().needs_repair {
                 // `varve up` has just done it.
                 return Ok(());

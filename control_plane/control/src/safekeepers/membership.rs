@@ -4,6 +4,10 @@
 //! members, the settled one. A crash at any point is harmless: the planner goes on from the
 //! catalog.
 //!
+//! Branches are made, restored and deleted meanwhile. The put that settles the quorum is refused if
+//! the catalog has a timeline that was not handed over, and the change goes round again for those
+//! (hazard H-V8).
+//!
 //! A safekeeper that was removed, or not admitted yet, is noted as disposable on this machine, and
 //! is deleted. Any other that the catalog does not know stays, and is a problem: the catalog may be
 //! an old one, from a restored object store, and the newest WAL be on that safekeeper.
@@ -23,8 +27,9 @@ use node::shared::state::SharedState;
 use node::shared::storage::SafekeeperReport;
 use node::supervisor::storage_roles::{self, StorageRole};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
-use types::{Incarnation, NodeId, Term};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep, timeout};
+use types::{Incarnation, NodeId, Term, TimelineId};
 use wire::answers::until_enough;
 use wire::http::{ApiError, ErrorCode};
 use wire::nodes::Node;
@@ -48,6 +53,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub const MEMBERS_MIN: usize = 3;
 /// Branches that are changed at the same time.
 const PARALLEL: usize = 16;
+/// After this many rounds, branches are being made faster than a change can end. It then keeps new
+/// ones out for its last round, unless that round takes longer than [`LOCK_TIMEOUT`].
+const FREE_ROUNDS: usize = 3;
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a safekeeper counts in the quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +106,7 @@ pub async fn list(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
 /// Admits the disk that a safekeeper has now in place of the one that it lost. Branches can be
 /// written all the time.
 pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
-    let _changing = state.locks.all().await;
+    let _changing = state.locks.quorum().await;
     complete_change(state).await?;
 
     let new = state.storage.safekeeper(node_id)?.member().await?;
@@ -124,7 +133,7 @@ pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
         return Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message));
     }
 
-    let _changing = state.locks.all().await;
+    let _changing = state.locks.quorum().await;
     complete_change(state).await?;
 
     let mut nodes = state.cluster.safekeepers.all();
@@ -153,7 +162,7 @@ pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
 /// all the time.
 pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
     check_has_several(state)?;
-    let _changing = state.locks.all().await;
+    let _changing = state.locks.quorum().await;
     complete_change(state).await?;
     state.storage.safekeeper(node_id)?;
     if state.own_safekeepers().iter().all(|own| own.node_id != node_id) {
@@ -235,11 +244,11 @@ async fn change_members(
 }
 
 /// Finishes a decided change if there is one, and announces the quorum to members that have not
-/// learned of it. Needs the locks of all projects.
+/// learned of it. Needs the lock of the quorum.
 pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if !catalog.quorum.successors.is_empty() {
-        settle(state, &catalog).await?;
+        settle(state, &catalog.quorum).await?;
     }
 
     let catalog = state.catalog.get().await?;
@@ -247,17 +256,15 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     // Every timeline was made with the first generation.
     if quorum.generation.0 > 1 {
         let safekeepers = state.storage.safekeeper_reports().await;
-        let branches: Vec<&Branch> = catalog
-            .needed_branches()
-            .filter(|branch| !is_known(&safekeepers, quorum, branch))
-            .collect();
+        let branches: Vec<&Branch> =
+            in_quorum(&catalog).filter(|branch| !is_known(&safekeepers, quorum, branch)).collect();
         for some in branches.chunks(PARALLEL) {
             create_pending_timelines(state, &catalog, some).await;
             let answers =
                 join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await;
             for (branch, reports) in some.iter().zip(answers) {
-                if !branch.deleting
-                    && !quorum.has_majority(|member| knows_quorum(&reports, member, quorum))
+                if !quorum.has_majority(|member| knows_quorum(&reports, member, quorum))
+                    && state.catalog.get().await?.same_branch(branch).is_ok()
                 {
                     let message = format!(
                         "too few safekeepers know of the new quorum: {}",
@@ -277,11 +284,28 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     }
 }
 
-/// Makes the timelines of those `branches` that are incomplete. The planner would do that only
-/// after the change of the quorum, which waits for them. That change also reports what fails here.
+/// The timelines whose WAL must outlast a change of the quorum. The draft of a restore may become
+/// a branch at any moment.
+fn in_quorum(catalog: &Catalog) -> impl Iterator<Item = &Branch> {
+    catalog.branches.all().filter(|branch| needs_quorum(catalog, branch))
+}
+
+fn needs_quorum(catalog: &Catalog, branch: &Branch) -> bool {
+    branch.stage == Stage::Draft || catalog.is_needed(branch)
+}
+
+/// The lock under which a timeline's storage is made or deleted. A creation that came after the
+/// deletion would leave a timeline behind.
+pub async fn lock_timeline(state: &SharedState, id: TimelineId) -> OwnedMutexGuard<()> {
+    state.process_lock(&format!("timeline {id}")).lock_owned().await
+}
+
+/// Makes the timelines of those `branches` that may lack them. The change of the quorum waits for
+/// them, and reports what fails here.
 async fn create_pending_timelines(state: &SharedState, catalog: &Catalog, branches: &[&Branch]) {
-    let incomplete = branches.iter().filter(|branch| branch.stage == Stage::Incomplete);
-    join_all(incomplete.map(|branch| create_missing_timelines(state, catalog, branch))).await;
+    let pending =
+        branches.iter().filter(|branch| matches!(branch.stage, Stage::Incomplete | Stage::Draft));
+    join_all(pending.map(|branch| create_missing_timelines(state, catalog, branch))).await;
 }
 
 /// Whether a majority of the members has a branch's timeline with this quorum, and so have all
@@ -307,19 +331,59 @@ pub fn knows_quorum(reports: &[Report], member: Member, quorum: &Configuration) 
 
 /// Waits until every branch can do without the old members of the joint quorum, and decides that
 /// the successors go on alone.
-async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
-    let joint = &catalog.quorum;
-    let branches: Vec<&Branch> = catalog.needed_branches().collect();
+async fn settle(state: &SharedState, joint: &Configuration) -> Result<(), ApiError> {
     let mut terms = BTreeMap::new();
-    for some in branches.chunks(PARALLEL) {
-        create_pending_timelines(state, catalog, some).await;
-        let outcomes =
-            join_all(some.iter().map(|branch| await_handover(state, catalog, branch))).await;
-        for (branch, term) in some.iter().zip(outcomes) {
-            terms.insert(branch.timeline_id, term?);
+    for round in 0.. {
+        let mut no_new_branches = None;
+        if round >= FREE_ROUNDS {
+            let locked_round = async {
+                let lock = state.locks.all_projects().await;
+                hand_over_new(state, joint, &mut terms).await.map(|()| lock)
+            };
+            no_new_branches = timeout(LOCK_TIMEOUT, locked_round).await.ok().transpose()?;
+        }
+        if no_new_branches.is_none() {
+            hand_over_new(state, joint, &mut terms).await?;
+        }
+
+        if try_to_settle(state, joint, &terms).await? {
+            break;
         }
     }
+    Ok(())
+}
 
+/// Waits until the timelines that are not in `terms` can do without the old members, and adds the
+/// terms that the settled quorum must come with.
+async fn hand_over_new(
+    state: &SharedState,
+    joint: &Configuration,
+    terms: &mut BTreeMap<TimelineId, Term>,
+) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    if catalog.quorum != *joint {
+        return Err(changed_elsewhere());
+    }
+
+    let new = in_quorum(&catalog).filter(|branch| !terms.contains_key(&branch.timeline_id));
+    for some in Vec::from_iter(new).chunks(PARALLEL) {
+        create_pending_timelines(state, &catalog, some).await;
+        let outcomes =
+            join_all(some.iter().map(|branch| await_handover(state, joint, branch.timeline_id)));
+        for (branch, term) in some.iter().zip(outcomes.await) {
+            terms.extend(term?.map(|term| (branch.timeline_id, term)));
+        }
+    }
+    Ok(())
+}
+
+/// Settles the quorum, unless the catalog has a timeline that is not in `terms`. Returns whether it
+/// did.
+async fn try_to_settle(
+    state: &SharedState,
+    joint: &Configuration,
+    terms: &BTreeMap<TimelineId, Term>,
+) -> Result<bool, ApiError> {
     let stays = |old: &Member| joint.successors.iter().any(|new| new.node_id == old.node_id);
     let own = state.own_safekeepers();
     let is_listed = |old: &Member| {
@@ -329,54 +393,62 @@ async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> 
         state.processes.set_disposable(&safekeeper_id(removed.node_id), true).map_err(internal)?;
     }
 
-    state
-        .catalog
-        .update(|catalog| {
-            // What was checked holds for this joint quorum and these branches, and for no others
-            // (hazard H-N17).
-            if catalog.quorum != *joint
-                || catalog.needed_branches().any(|branch| !terms.contains_key(&branch.timeline_id))
-            {
-                return Err(changed_elsewhere());
-            }
-            catalog.quorum = catalog.quorum.settled();
-            for (id, term) in &terms {
-                catalog.branches.change(*id, |branch| branch.quorum_term = *term);
-            }
-            Ok(())
-        })
-        .await
+    let settling = state.catalog.update(|catalog| {
+        // What was checked holds for this joint quorum and these branches, and for no others
+        // (hazard H-N17).
+        if catalog.quorum != *joint {
+            return Err(changed_elsewhere());
+        }
+        if in_quorum(catalog).any(|branch| !terms.contains_key(&branch.timeline_id)) {
+            return Err(ApiError::conflict(ErrorCode::BranchChanged, ""));
+        }
+
+        catalog.quorum = catalog.quorum.settled();
+        for (id, term) in terms {
+            catalog.branches.change(*id, |branch| branch.quorum_term = *term);
+        }
+        Ok(())
+    });
+    match settling.await {
+        Err(error) if error.code == ErrorCode::BranchChanged => Ok(false),
+        outcome => outcome.map(|()| true),
+    }
 }
 
-/// Waits until a branch can do without its old members, and returns the term that the settled
-/// quorum must come with.
+/// Waits until a timeline can do without its old members, and returns the term that the settled
+/// quorum must come with; `None` if the timeline is no longer needed.
 async fn await_handover(
     state: &SharedState,
-    catalog: &Catalog,
-    branch: &Branch,
-) -> Result<Term, ApiError> {
-    let joint = &catalog.quorum;
+    joint: &Configuration,
+    id: TimelineId,
+) -> Result<Option<Term>, ApiError> {
     let started = Instant::now();
-    let (mut has_started_compute, mut operation) = (false, None);
+    // While the branch's compute runs for this: its project's lock, and its name if it is to stop.
+    let (mut running, mut to_stop) = (None, None);
     let outcome = loop {
-        let reports = announce(state, joint, branch, None).await;
-        let missing = match check_handover(joint, &reports) {
-            Ok(term) => break Ok(term),
-            Err(missing) => missing,
-        };
-
-        if state.catalog.get().await?.quorum != *joint {
+        let catalog = state.catalog.get().await?;
+        if catalog.quorum != *joint {
             // The planner has taken the change back.
             break Err(changed_elsewhere());
         }
+        let branch = catalog.branches.get(id).filter(|branch| needs_quorum(&catalog, branch));
+        let Some(branch) = branch else { break Ok(None) };
+
+        let reports = announce(state, joint, branch, None).await;
+        let missing = match check_handover(joint, &reports) {
+            Ok(term) => break Ok(Some(term)),
+            Err(missing) => missing,
+        };
 
         // A deleted parent never has a leader again. Once it is reduced, its children's pages are
         // safe without its WAL.
         if branch.deleting
-            && (has_wal_for_children(catalog, branch, &reports)
+            && branch.stage != Stage::Draft
+            && (has_wal_for_children(&catalog, branch, &reports)
                 || (branch.stage == Stage::Reduced && started.elapsed() > LEADER_TIMEOUT))
         {
-            break Ok(reports.iter().map(|report| report.term).fold(branch.quorum_term, Term::max));
+            let terms = reports.iter().map(|report| report.term);
+            break Ok(Some(terms.fold(branch.quorum_term, Term::max)));
         }
 
         if started.elapsed() > HANDOVER_TIMEOUT {
@@ -395,19 +467,22 @@ async fn await_handover(
             && started.elapsed() > LEADER_TIMEOUT
         {
             // Its compute died before a majority had the last WAL. Whether that counts is the next
-            // leader's decision.
-            let should_run = state.catalog.get().await?.same_branch(branch)?.placement.should_run;
-            // The planner would stop the endpoint of a deleted project.
-            operation.get_or_insert_with(|| state.node.begin_operation(branch.timeline_id));
-            endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
-            has_started_compute = !should_run;
+            // leader's decision. A start must not cross a restore, and without the operation the
+            // planner would stop the endpoint of a deleted project.
+            running = running.or_else(|| {
+                Some((state.locks.try_project(branch.project())?, state.node.begin_operation(id)))
+            });
+            if running.is_some() && state.catalog.get().await?.same_branch(branch).is_ok() {
+                endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
+                to_stop = (!branch.placement.should_run).then(|| branch.name.clone());
+            }
         }
 
         sleep(POLL_INTERVAL).await;
     };
 
-    if has_started_compute {
-        endpoints::stop(state, &branch.name, EndpointKind::Primary).await?;
+    if let Some(name) = to_stop {
+        endpoints::stop(state, &name, EndpointKind::Primary).await?;
     }
     outcome
 }
@@ -536,7 +611,7 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
     let branches: Vec<&Branch> = catalog.live_branches().filter(has_gap).collect();
 
     for branch in branches {
-        let _changing = state.locks.all().await;
+        let _changing = state.locks.quorum().await;
         // Hazard H-N17.
         state.catalog.refresh().await?;
         let now = state.catalog.get().await?;

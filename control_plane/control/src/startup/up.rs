@@ -36,7 +36,7 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     refuse_older_store(state).await?;
     // A role that hangs must not hold up other commands.
     storage_roles::start_all(state, &storage_roles::all(state)).await?;
-    let _changing = state.locks.all().await;
+    let (_quorum, projects) = state.locks.all().await;
     if following::read_now(state).await? {
         storage_roles::start_all(state, &storage_roles::all(state)).await?;
     }
@@ -46,6 +46,7 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     if let Ok(catalog) = state.catalog.get().await {
         await_majority(state).await?;
         delete_abandoned(state, &catalog).await?;
+        drop(projects);
         return repair(state).await;
     }
 
@@ -94,7 +95,7 @@ pub fn protect_objects(state: &SharedState) {
 }
 
 /// Brings storage in line with the catalog. Only the branch `main` must succeed; what is wrong with
-/// another one stays a problem of the cluster. Needs the locks of all projects.
+/// another one stays a problem of the cluster. Needs the lock of the quorum.
 pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if catalog.live_branch(MAIN).is_err() {
@@ -131,13 +132,18 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
     for branch in complete {
         let name = &branch.name;
         let is_known = membership::is_known(&safekeepers, &catalog.quorum, branch);
+        let has_pages = branch.ancestor.is_none() || stored.contains(&branch.timeline_id);
+        let _turn = membership::lock_timeline(state, branch.timeline_id).await;
+        if state.catalog.get().await?.same_branch(branch).is_err() {
+            continue;
+        }
+
         let created = if is_known {
             Ok(())
         } else {
             membership::create_missing_timelines(state, &catalog, branch).await
         };
 
-        let has_pages = branch.ancestor.is_none() || stored.contains(&branch.timeline_id);
         let pageserver = state.storage.pageserver_of(&catalog, branch);
         let pages = if has_pages { Ok(()) } else { pageserver.create_timeline(branch).await };
 

@@ -34,6 +34,7 @@ use wire::{pageserver, safekeeper};
 
 use crate::safekeepers::lost_quorum::describe_loss;
 use crate::status::plan::PlanStatus;
+use crate::usage;
 
 use crate::status::findings::{ClusterProblem, Findings, store_outage};
 use crate::status::machine_status::MachineStatus;
@@ -153,15 +154,63 @@ fn fill_in(object: &mut Value, defaults: Value) {
     }
 }
 
+/// Which timelines a status covers.
+#[derive(Clone, Copy)]
+pub enum Scope<'a> {
+    /// Those that are in use, or had problems at the last check of all (hazard H-V13).
+    Active,
+    /// Those too, and the branches of this project.
+    Project(&'a str),
+    /// All of them.
+    All,
+}
+
+/// The timelines that `scope` names, without those that only storage knows to be awake; `None` for
+/// all.
+fn select(state: &SharedState, catalog: &Catalog, scope: Scope<'_>) -> Option<Vec<TimelineId>> {
+    let mut ids = state.troubled_timelines.lock().clone();
+    ids.extend(state.node.view().wanted_endpoints().map(|(branch, _)| branch.timeline_id));
+    match scope {
+        Scope::Active => {}
+        Scope::Project(name) => {
+            ids.extend(catalog.live_branches_of(name).map(|one| one.timeline_id))
+        }
+        Scope::All => return None,
+    }
+    Some(ids)
+}
+
+/// The branches with storage that are in the `selection` or that a safekeeper has listed, by name.
+fn covered<'a>(
+    catalog: &'a Catalog,
+    selection: Option<Vec<TimelineId>>,
+    safekeepers: &[SafekeeperReport],
+) -> Vec<&'a Branch> {
+    let listed = safekeepers.iter().flat_map(|report| report.timelines.keys().copied());
+    let mut branches: Vec<&Branch> = match selection {
+        None => catalog.live_branches().collect(),
+        Some(ids) => {
+            let ids = BTreeSet::from_iter(ids.into_iter().chain(listed));
+            ids.into_iter().filter_map(|id| catalog.branches.get(id)).collect()
+        }
+    };
+    branches.retain(|branch| !branch.deleting && branch.stage != Stage::Empty);
+    branches.sort_by_key(|branch| &branch.name);
+    branches
+}
+
 /// Asks all processes at the same time. A process that does not answer is a problem in the list,
 /// not an error.
-pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
-    collect_with(state, Findings::default()).await
+pub async fn collect(state: &SharedState, scope: Scope<'_>) -> Result<ClusterStatus, ApiError> {
+    collect_with(state, scope, Findings::default()).await
 }
 
 /// As [`collect`], after a request to the object store. An idle cluster makes few requests of its
 /// own, and would learn late that the store is unreachable.
-pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, ApiError> {
+pub async fn collect_with_store(
+    state: &SharedState,
+    scope: Scope<'_>,
+) -> Result<ClusterStatus, ApiError> {
     let mut findings = Findings::default();
     if state.catalog.exists().await
         && let Err(error) = state.check_store().await
@@ -170,18 +219,21 @@ pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, Ap
         findings.add(process, ProblemCode::StoreAway, "", error.to_string());
     }
 
-    collect_with(state, findings).await
+    collect_with(state, scope, findings).await
 }
 
 async fn collect_with(
     state: &SharedState,
+    scope: Scope<'_>,
     mut findings: Findings,
 ) -> Result<ClusterStatus, ApiError> {
     let catalog = state.catalog.get().await.ok();
+    let selection = catalog.as_ref().and_then(|catalog| select(state, catalog, scope));
     let asking_storage = async {
         catalog.as_ref()?;
         let asked = state.pageservers().into_iter().map(async |one| (one.id, one.status().await));
-        Some(tokio::join!(state.storage.safekeeper_reports(), join_all(asked)))
+        let safekeepers = state.storage.safekeeper_reports_on(selection.as_deref());
+        Some(tokio::join!(safekeepers, join_all(asked)))
     };
     let (MachineStatus { processes, caches, problems, notices }, storage) =
         tokio::join!(machine_status::collect_all(state), asking_storage);
@@ -194,10 +246,11 @@ async fn collect_with(
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.first.wal_segment_size);
     if let (Some(catalog), Some((safekeepers, pageservers))) = (&catalog, storage) {
         let answers = pageservers.iter().filter_map(|(id, one)| Some((*id, one.as_ref().ok()?)));
-        timelines = describe_timelines(catalog, &safekeepers, &answers.collect());
+        let branches = covered(catalog, selection, &safekeepers);
+        timelines = describe_timelines(catalog, &branches, &safekeepers, &answers.collect());
         check_missing_wal(
             state.cluster.deployment(),
-            catalog,
+            &branches,
             &*state.catalog.get().await?,
             &safekeepers,
             &mut findings,
@@ -216,7 +269,7 @@ async fn collect_with(
         }
 
         check_timelines(&timelines, &mut findings);
-        check_lags(state, &timelines, wal_segment_size, &mut findings);
+        check_lags(state, catalog, &timelines, &mut findings);
     }
 
     let (shown, outage_details) = store_outage::merge(findings.0);
@@ -254,7 +307,7 @@ fn should_answer(state: &SharedState, processes: &[Process], id: &str) -> bool {
 /// Metrics for monitoring: the problems that no other process can report, and the state of the
 /// processes.
 pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
-    let status = collect(state).await?;
+    let status = collect(state, Scope::Active).await?;
     // Alerts may name any of the codes that an outage stands for. With one node affected, its own
     // problem is the outage.
     let details = status.outage_details.into_iter().filter(|detail| {
@@ -322,16 +375,16 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
         );
     }
 
-    Ok(text)
+    Ok(text + &usage::metrics(state))
 }
 
 fn describe_timelines(
     catalog: &Catalog,
+    branches: &[&Branch],
     safekeepers: &[SafekeeperReport],
     pageservers: &BTreeMap<PageserverId, &PageserverStatus>,
 ) -> Vec<BranchStatus> {
-    let stored = catalog.live_branches().filter(|branch| branch.stage != Stage::Empty);
-    let timelines = stored.map(|branch| {
+    let timelines = branches.iter().map(|branch| {
         let (id, number) = (branch.timeline_id, catalog.pageserver_of(branch));
         let pageserver = pageservers.get(&number);
         let mut timeline = BranchStatus {
@@ -447,12 +500,12 @@ fn check_safekeepers(
 /// asked and still exist `after` that.
 fn check_missing_wal(
     deployment: Deployment,
-    before: &Catalog,
+    before: &[&Branch],
     after: &Catalog,
     safekeepers: &[SafekeeperReport],
     findings: &mut Findings,
 ) {
-    for branch in before.live_branches().filter(|branch| branch.stage == Stage::Complete) {
+    for branch in before.iter().filter(|branch| branch.stage == Stage::Complete) {
         let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
         if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
             let name = &branch.name;
@@ -518,16 +571,17 @@ fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
 
 fn check_lags(
     state: &SharedState,
+    catalog: &Catalog,
     timelines: &[BranchStatus],
-    wal_segment_size: u32,
     findings: &mut Findings,
 ) {
     let mut lags = state.lags.lock();
-    let names: BTreeSet<&str> = timelines.iter().map(|timeline| timeline.branch.as_str()).collect();
-    lags.keep(|branch| names.contains(branch));
+    lags.keep(|branch| catalog.live_branch(branch).is_ok());
 
     for timeline in timelines {
         let commit_lsn = timeline.commit_lsn().unwrap_or_default();
+        let wal_segment_size =
+            catalog.system(branch_name::project(&timeline.branch)).wal_segment_size;
         let mut check_lag =
             |follower: Follower, process: &str, position: Lsn, target: Lsn, consequence: &str| {
                 let Some(stalled_for) = lags.observe(

@@ -55,6 +55,12 @@ pub struct NodeStatus {
     pub ready: bool,
     /// Whether it answers the management API for all, and moves what was on a lost host.
     pub in_control: bool,
+    /// How many endpoints it runs.
+    #[serde(default)]
+    pub endpoints: usize,
+    /// The most that it takes, if that is known.
+    #[serde(default)]
+    pub max_endpoints: Option<usize>,
 }
 
 /// All nodes, unless the cluster is standalone. What is wrong with them goes into `findings`.
@@ -123,7 +129,14 @@ pub fn check_nodes(view: &View, history: &History, findings: &mut Findings) -> V
         let report = view.reports.get(&entry.node_id);
         let ready = report.is_some_and(|report| report.is_ready);
         let in_control = view.controller() == Some(entry.node_id);
-        NodeStatus { node: NodeInfo::of(entry), running: report.is_some(), ready, in_control }
+        NodeStatus {
+            node: NodeInfo::of(entry),
+            running: report.is_some(),
+            ready,
+            in_control,
+            endpoints: report.map_or(0, |report| report.endpoints.len()),
+            max_endpoints: report.and_then(|report| report.capacity),
+        }
     };
     view.roster.nodes.iter().map(describe).collect()
 }

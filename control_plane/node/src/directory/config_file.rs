@@ -22,7 +22,7 @@ const COMPUTE: [&str; 2] = ["configuration", "compute"];
 
 /// The value that `toml` describes, if the roles would take their keys in it too.
 pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
-    check_place_of_budget(toml)?;
+    check_place_of_limits(toml)?;
     let value = match toml.parse() {
         Ok(value) => value,
         // A key that seems to be missing may be misspelt, and that mistake has a line.
@@ -46,18 +46,20 @@ pub fn check_pageserver_keys(toml: &Toml) -> anyhow::Result<()> {
 }
 
 /// A line that is appended to a file belongs to its last section.
-fn check_place_of_budget(toml: &Toml) -> anyhow::Result<()> {
-    fn offset_in(table: &DeTable, is_section: bool) -> Option<usize> {
-        table.iter().find_map(|(key, value)| match value.get_ref() {
-            DeValue::Table(section) => offset_in(section, true),
-            _ => (is_section && key.get_ref() == "cache_mib").then(|| key.span().start),
+fn check_place_of_limits(toml: &Toml) -> anyhow::Result<()> {
+    fn misplaced<'a>(table: &'a DeTable, is_section: bool) -> Option<(usize, &'a str)> {
+        table.iter().find_map(|(key, value)| match (value.get_ref(), &**key.get_ref()) {
+            (DeValue::Table(section), _) => misplaced(section, true),
+            (_, name @ ("cache_mib" | "max_endpoints")) if is_section => {
+                Some((key.span().start, name))
+            }
+            _ => None,
         })
     }
 
-    match DeTable::parse(&toml.text).ok().and_then(|root| offset_in(root.get_ref(), false)) {
-        None => Ok(()),
-        offset => Err(toml.mistake(offset, "cache_mib belongs above the first [section]").into()),
-    }
+    let Ok(root) = DeTable::parse(&toml.text) else { return Ok(()) };
+    let Some((offset, name)) = misplaced(root.get_ref(), false) else { return Ok(()) };
+    Err(toml.mistake(Some(offset), format!("{name} belongs above the first [section]")).into())
 }
 
 /// People may take a retention period of zero for "no limit", and it would delete all history.

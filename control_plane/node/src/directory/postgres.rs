@@ -174,19 +174,8 @@ impl Majors {
 }
 
 /// The names of the extensions that the installation in `dir` has, if its layout is a known one.
-pub fn extensions(dir: &Path, major: Major) -> Option<BTreeSet<String>> {
-    // A build from source, with and without "postgres" in its prefix, and Debian's packages.
-    let layouts = [
-        "share/extension".into(),
-        "share/postgresql/extension".into(),
-        format!("../../../share/postgresql/{major}/extension"),
-    ];
-    let folder = layouts
-        .iter()
-        .map(|layout| dir.join(layout))
-        .find(|folder| folder.join("plpgsql.control").exists())?;
-
-    let files = std::fs::read_dir(folder).ok()?.flatten();
+pub fn extensions(dir: &Path) -> Option<BTreeSet<String>> {
+    let files = std::fs::read_dir(compute_ctl::extensions_dir(dir).ok()?).ok()?.flatten();
     let names = files
         .filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".control")?.to_owned()));
     // NAME--VERSION.control describes one version of an extension.

@@ -73,6 +73,9 @@ pub struct Settings {
     /// The local disk that all caches of this node share; a quarter of the disk if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_mib: Option<NonZeroU32>,
+    /// The most endpoints that run on this node; one for each 64 MiB of memory if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_endpoints: Option<NonZeroU32>,
     /// Where the control plane's management API listens, `host:port`.
     pub api: String,
     /// The name of the node whose directory this is; absent if `varve up` runs the whole cluster

@@ -324,6 +324,7 @@ fn prepare_dir(
         postgres_user,
         hydrate,
         cache_mib: config.cache_mib,
+        max_endpoints: config.max_endpoints,
         api: node.loopback.route_to_api(),
         node: Some(config.name.clone()),
         address: None,

@@ -51,7 +51,7 @@ impl Follower {
     }
 }
 
-/// Where each position was at the last check, by branch, and since when.
+/// Where each position that is behind was at the last check, by branch, and since when.
 #[derive(Debug, Default)]
 pub struct Lags(BTreeMap<(Follower, String), (Lsn, Instant)>);
 
@@ -68,8 +68,14 @@ impl Lags {
         now: Instant,
     ) -> Option<Duration> {
         let is_behind = target.0.saturating_sub(position.0) > follower.allowance(wal_segment_size);
-        let (last, since) = self.0.entry((follower, branch.to_owned())).or_insert((position, now));
-        if *last != position || !is_behind {
+        let key = (follower, branch.to_owned());
+        if !is_behind {
+            self.0.remove(&key);
+            return None;
+        }
+
+        let (last, since) = self.0.entry(key).or_insert((position, now));
+        if *last != position {
             (*last, *since) = (position, now);
             return None;
         }
@@ -120,6 +126,6 @@ mod tests {
             );
         }
         assert_eq!(see(Follower::Archive, 0, (1 << 24) + 1, 1001), None);
-        assert_eq!(see(Follower::Archive, 0, (1 << 24) + 1, 1121), Some(121));
+        assert_eq!(see(Follower::Archive, 0, (1 << 24) + 1, 1121), Some(120));
     }
 }

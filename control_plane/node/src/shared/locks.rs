@@ -2,6 +2,8 @@
 //! that is being deleted, for example. Changes of different projects do not wait for each other
 //! (hazard H-V8).
 //!
+//! A change of the quorum takes the lock of no project.
+//!
 //! Between nodes only the catalog's conditional puts decide. No lock may be taken twice by one
 //! task.
 
@@ -9,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::sync::{MutexGuard, OwnedMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Locks by name, each of which exists while it is held or waited for.
 #[derive(Default)]
@@ -27,6 +29,8 @@ impl NamedLocks {
 /// The locks of all projects.
 #[derive(Default)]
 pub struct ChangeLocks {
+    /// Taken before any other lock.
+    quorum: tokio::sync::Mutex<()>,
     all: RwLock<()>,
     projects: NamedLocks,
     /// Held while the pageserver is told of retention. It is taken after any other lock.
@@ -57,9 +61,20 @@ impl ChangeLocks {
         self.all.read().await
     }
 
-    /// Waits for the locks of all projects, also of those that are yet to be made.
-    pub async fn all(&self) -> RwLockWriteGuard<'_, ()> {
+    /// Waits until no other task changes or repairs the quorum.
+    pub async fn quorum(&self) -> MutexGuard<'_, ()> {
+        self.quorum.lock().await
+    }
+
+    /// Waits for the locks of all projects, also of those that are yet to be made. Needs the lock
+    /// of the quorum.
+    pub async fn all_projects(&self) -> RwLockWriteGuard<'_, ()> {
         self.all.write().await
+    }
+
+    /// Waits for the lock of the quorum and those of all projects.
+    pub async fn all(&self) -> (MutexGuard<'_, ()>, RwLockWriteGuard<'_, ()>) {
+        (self.quorum().await, self.all_projects().await)
     }
 }
 
@@ -73,7 +88,9 @@ mod tests {
     async fn a_project_holds_up_only_itself_and_changes_of_the_whole_cluster() {
         let locks = ChangeLocks::default();
         let shop = locks.project("shop").await;
+        let quorum = locks.quorum().await;
         assert!(locks.try_project("blog").is_some());
+        drop(quorum);
         assert!(locks.try_project("shop").is_none() && locks.all().now_or_never().is_none());
 
         drop(shop);

@@ -9,6 +9,7 @@ use catalog::roster::NodeEntry;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::{Catalog, addresses};
 use parking_lot::Mutex;
+use planner::observed::usage::Meter;
 use types::{PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::Problems;
@@ -46,6 +47,10 @@ pub struct SharedState {
     pub problems: Problems,
     /// Positions in WAL that should move, as the last polls found them.
     pub lags: Mutex<Lags>,
+    /// The timelines that had problems at the last check of all.
+    pub troubled_timelines: Mutex<Vec<TimelineId>>,
+    /// What the projects have used, while this node counts that.
+    pub meter: Mutex<Option<Meter>>,
     /// The caches on this machine's disk, as of the last second.
     pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
 
@@ -72,6 +77,8 @@ impl SharedState {
             locks: ChangeLocks::default(),
             problems: Problems::default(),
             lags: Mutex::default(),
+            troubled_timelines: Mutex::default(),
+            meter: Mutex::default(),
             caches: Mutex::default(),
             process_locks: NamedLocks::default(),
         }

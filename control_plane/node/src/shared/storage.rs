@@ -18,7 +18,7 @@ use types::{Lsn, NodeId, Term, TimelineId};
 use wire::answers::{first_success, until_enough};
 use wire::http::{ApiError, ErrorCode};
 use wire::nodes::{Node, Nodes};
-use wire::pageserver::Applied;
+use wire::pageserver::{Applied, TimelineIds};
 use wire::safekeeper::{
     self, Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, TimelineState,
     Tombstones,
@@ -36,6 +36,9 @@ const LATE: Duration = Duration::from_millis(100);
 /// How long a safekeeper counts as silent after it has not told its status in time.
 const SILENT_FOR: Duration = Duration::from_secs(5);
 
+/// A safekeeper is asked for all its timelines rather than for more than this many.
+const SELECTION_MAX: usize = 1000;
+
 /// When each safekeeper last failed to tell its status, unless it has told it since.
 type Silences = Arc<Mutex<BTreeMap<NodeId, Instant>>>;
 
@@ -45,20 +48,23 @@ pub struct SafekeeperReport {
     pub node_id: NodeId,
     /// Its own state, or why it does not answer.
     pub status: Result<safekeeper::Status, CallError>,
-    /// Its timelines; none if it does not answer.
+    /// Those of its timelines that were asked for; none if it does not answer.
     pub timelines: BTreeMap<TimelineId, TimelineState>,
     /// It has answered that it has no timeline at all.
     pub is_empty: bool,
+    has_listed: bool,
 }
 
 impl SafekeeperReport {
-    /// Whether the safekeeper reports that it does not have a timeline, not even a damaged one.
-    /// `false` if it does not answer, or lists no timelines at all.
+    /// Whether the safekeeper reports that it does not have a timeline that was asked for, not
+    /// even a damaged one.
+    /// `false` if it does not answer, or has no timelines at all.
     pub fn lacks(&self, id: TimelineId) -> bool {
         let is_damaged = |status: &safekeeper::Status| {
             status.quarantined.iter().any(|timeline| timeline.timeline_id == id)
         };
-        !self.timelines.is_empty()
+        self.has_listed
+            && !self.is_empty
             && !self.timelines.contains_key(&id)
             && self.status.as_ref().is_ok_and(|status| !is_damaged(status))
     }
@@ -236,12 +242,23 @@ impl Storage {
 
     /// A report for each safekeeper, also for those that do not answer.
     pub async fn safekeeper_reports(&self) -> Vec<SafekeeperReport> {
+        self.safekeeper_reports_on(None).await
+    }
+
+    /// The same. With a `selection`, the reports need to have only those timelines and the ones
+    /// that are awake.
+    pub async fn safekeeper_reports_on(
+        &self,
+        selection: Option<&[TimelineId]>,
+    ) -> Vec<SafekeeperReport> {
         let asked = self.safekeepers().into_iter().map(async |safekeeper| {
-            let status = safekeeper.status().await;
-            let listed = if status.is_ok() { safekeeper.timelines().await.ok() } else { None };
-            let is_empty = listed.as_ref().is_some_and(BTreeMap::is_empty);
-            let timelines = listed.unwrap_or_default();
-            SafekeeperReport { node_id: safekeeper.node.node_id, status, timelines, is_empty }
+            let (node_id, status) = (safekeeper.node.node_id, safekeeper.status().await);
+            let listed =
+                if status.is_ok() { safekeeper.timelines(selection).await.ok() } else { None };
+            let (has_listed, timelines) = (listed.is_some(), listed.unwrap_or_default());
+            let has_none = status.as_ref().is_ok_and(|status| status.timelines == 0);
+            let is_empty = has_listed && has_none && timelines.is_empty();
+            SafekeeperReport { node_id, status, timelines, is_empty, has_listed }
         });
         join_all(asked).await
     }
@@ -455,8 +472,23 @@ impl SafekeeperClient {
         ApiError::unavailable(ErrorCode::StorageUnreachable, message)
     }
 
-    /// All its timelines. Parsing thousands of them takes a while, and must not block other calls.
-    async fn timelines(&self) -> anyhow::Result<BTreeMap<TimelineId, TimelineState>> {
+    /// Its timelines, or at least those that are awake or in the `selection`.
+    async fn timelines(
+        &self,
+        selection: Option<&[TimelineId]>,
+    ) -> anyhow::Result<BTreeMap<TimelineId, TimelineState>> {
+        if let Some(ids) = selection.filter(|ids| ids.len() <= SELECTION_MAX) {
+            let asked = TimelineIds { timeline_ids: ids.to_vec() };
+            match self.api.post::<Vec<TimelineState>>("/v1/timeline_states", &asked).await {
+                // An earlier version can only list all.
+                Err(CallError::Refused { .. }) => {}
+                states => {
+                    return Ok(states?.into_iter().map(|one| (one.timeline_id, one)).collect());
+                }
+            }
+        }
+
+        // Parsing thousands of them takes a while, and must not block other calls.
         let answer = self.api.get_bytes("/v1/timelines", &[]).await?;
         Ok(tokio::task::spawn_blocking(move || TimelineState::read_list(&answer)).await??)
     }

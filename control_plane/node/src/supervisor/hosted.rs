@@ -17,7 +17,7 @@ use planner::host::restarts::{self, Decision, ERROR_DELAY, HEALTHY_UPTIME};
 use planner::host::{duties, health};
 use planner::observed::report::EndpointReport;
 use planner::observed::view::View;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use types::{EXIT_FENCED, Generation};
@@ -213,7 +213,7 @@ impl Hosted {
         let (state, id) = (&*self.state, &self.id);
         let branch = self.start().await?;
         if branch.may_inherit_subscriptions && self.seen.kind == EndpointKind::Primary {
-            self.confirm_subscriptions().await?;
+            self.confirm_first_start().await?;
         }
 
         tracing::info!("{id} accepts connections");
@@ -258,8 +258,7 @@ impl Hosted {
                 state.catalog.update(|catalog| Ok(catalog.complete_placement(&self.seen)?)).await?;
         }
 
-        // The semaphore is never closed.
-        let turn = self.starts.acquire().await;
+        let turn = self.await_turn().await;
         self.launch(branch.clone()).await?;
         let mut readiness = std::pin::pin!(computes::await_ready(state, &branch, kind));
         let early = timeout(START_TURN, &mut readiness).await;
@@ -275,6 +274,24 @@ impl Hosted {
             return Err(ApiError::unavailable(ErrorCode::EndpointStartFailed, message));
         }
         Ok(branch.clone())
+    }
+
+    /// Waits in the node's queue of starts, and names a long wait.
+    async fn await_turn(&self) -> Option<SemaphorePermit<'_>> {
+        // The semaphore is never closed.
+        let mut turn = std::pin::pin!(self.starts.acquire());
+        if let Ok(turn) = timeout(START_TURN, &mut turn).await {
+            return turn.ok();
+        }
+
+        let message = format!(
+            "{} waits for its turn, since many endpoints start on this node at once",
+            self.in_words()
+        );
+        self.state.problems.set(ProblemCode::Waiting, &self.id, message);
+        let turn = turn.await.ok();
+        self.state.problems.clear(ProblemCode::Waiting, &self.id);
+        turn
     }
 
     /// Spawns the process. That goes on if the caller is cancelled, so that a stop finds it.
@@ -294,7 +311,7 @@ impl Hosted {
 
     /// Waits until the catalog knows that the inherited subscriptions are disabled. Until then a
     /// start on another host would also disable those that a client creates.
-    async fn confirm_subscriptions(&self) -> Result<(), ApiError> {
+    async fn confirm_first_start(&self) -> Result<(), ApiError> {
         let state = &*self.state;
         if Notes::in_dir(state.cluster.process_dir(&self.id)).has_inherited_subscriptions() {
             // A prepared transaction is in the way, and the branch is read-only.
@@ -311,7 +328,7 @@ impl Hosted {
 
         // A controller of an earlier version leaves that to the endpoint's node.
         if !state.node.until(is_confirmed).await {
-            state.catalog.update(|catalog| Ok(catalog.confirm_subscriptions(&self.seen)?)).await?;
+            state.catalog.update(|catalog| Ok(catalog.confirm_first_start(&self.seen)?)).await?;
         }
         Ok(())
     }

@@ -37,6 +37,7 @@ struct Findings {
     has_worked: bool,
     disk_is_full: bool,
     lacks_postgres: bool,
+    capacity: Option<usize>,
     majors: Option<BTreeSet<Major>>,
     extensions: Option<Arc<BTreeSet<String>>>,
 }
@@ -80,6 +81,7 @@ pub async fn run(state: Arc<SharedState>, main: Handle) {
             report.health = health;
             report.is_cut_from_pageserver = is_cut;
             report.lacks_quorum = !can_commit;
+            report.capacity = found.capacity;
             report.majors.clone_from(&found.majors);
             report.extensions.clone_from(&found.extensions);
         });
@@ -127,7 +129,10 @@ fn keep_probing(state: &SharedState, findings: &Weak<Mutex<Findings>>) {
         let majors = find_majors(state, &mut majors);
         let further = further_extensions(state, majors.iter().flatten());
 
+        let capacity = capacity(state);
+
         let mut found = findings.lock();
+        found.capacity = capacity.or(found.capacity);
         found.majors = majors.map(|majors| majors.into_keys().collect());
         found.has_written |= written.is_ok() || has_no_room;
         let was_full = found.disk_is_full;
@@ -159,6 +164,18 @@ fn disks(state: &SharedState) -> Vec<DiskSpace> {
     dirs.filter_map(|dir| wire::cache::disk_space(dir).ok()).collect()
 }
 
+/// The most endpoints that this node takes, as its settings say now.
+fn capacity(state: &SharedState) -> Option<usize> {
+    if let Some(count) = settings::read(&state.cluster.dir).ok()?.max_endpoints {
+        return Some(count.get() as usize);
+    }
+
+    let memory = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let total = memory.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = total.split_whitespace().next()?.parse().ok()?;
+    Some(health::default_capacity(kib << 10))
+}
+
 /// The majors with which this host could start an endpoint, if it runs endpoints.
 fn find_majors(
     state: &SharedState,
@@ -180,7 +197,7 @@ fn further_extensions<'a>(
 
     let mut all = BTreeSet::new();
     for (major, dir) in installations.filter(|(major, _)| is_further(**major)) {
-        let names = postgres::extensions(dir, *major).into_iter().flatten();
+        let names = postgres::extensions(dir).into_iter().flatten();
         all.extend(names.map(|name| name + &major_suffix(*major)));
     }
     all
@@ -220,7 +237,7 @@ fn check_postgres(
                 checked.insert((dir, major, at))
             }
         };
-        Ok(postgres::extensions(dir, major))
+        Ok(postgres::extensions(dir))
     };
     Some(check())
 }

@@ -51,13 +51,15 @@ async fn keep_probing(
     kind: EndpointKind,
     report: &impl Fn(Change<'_>),
 ) -> Infallible {
-    let started_at = Instant::now();
+    let mut started_at = Instant::now();
     let (mut silence, mut postmaster, mut probed_at) = (Silence::default(), None, started_at);
 
     loop {
         sleep_until(probed_at + PROBE_INTERVAL).await;
         let elapsed = std::mem::replace(&mut probed_at, Instant::now()).elapsed();
         let Some(process) = state.processes.find(id).filter(|process| process.running) else {
+            // Time in the queue of starts is not held against this node.
+            started_at = probed_at;
             continue;
         };
         let record = process.record;

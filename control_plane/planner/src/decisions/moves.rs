@@ -29,9 +29,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// flushed again, and queries that need those pages wait meanwhile.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
-const NO_NODE: &str = "no other node can take it. A node needs the role, access to a majority and \
-                       to the object store, and FUSE if any node has it";
-
 /// Adds all starts, stops and moves to `plan`.
 pub fn plan(view: &View, history: &History, now: Now, plan: &mut Plan) {
     // A node sends its first report before it has heard of any other, and takes no work until then.
@@ -110,7 +107,7 @@ pub fn plan_endpoint(
     }
     if branch.may_inherit_subscriptions && report.is_some_and(|report| report.awaits_confirmation) {
         let why = "the subscriptions that came with its branch are disabled";
-        return change(&CatalogChange::ConfirmSubscriptions, "let clients into", why);
+        return change(&CatalogChange::ConfirmFirstStart, "let clients into", why);
     }
 
     // A restore that failed after its fence, or a store that was restored from a copy.
@@ -161,7 +158,7 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
                     let objection = objection.describe(&view.roster.name_of(other));
                     format!("{why}, and no other node is better: {objection}")
                 }
-                _ => format!("{why}, and {NO_NODE}"),
+                _ => format!("{why}, and {}", lack_of_node(placer, subject, "no other node")),
             };
             plan.wait(ObstacleKind::NoNode, &id, what, why_not);
         }
@@ -234,7 +231,7 @@ fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
             ObstacleKind::NoNode,
             &id,
             format!("start {id}"),
-            NO_NODE.replace("other ", ""),
+            lack_of_node(placer, subject, "no node"),
         );
     };
     placer.note_move(subject, target);
@@ -245,6 +242,17 @@ fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
         what,
         "it should run, and has no node",
     );
+}
+
+/// Why `none` of the nodes can take `subject`.
+fn lack_of_node(placer: &Placer<'_>, subject: Subject<'_>, none: &str) -> String {
+    let room = placer.lack_of_room().filter(|_| matches!(subject, Subject::Endpoint(..)));
+    room.unwrap_or_else(|| {
+        format!(
+            "{none} can take it. A node needs the role, access to a majority and to the object \
+             store, and FUSE if any node has it"
+        )
+    })
 }
 
 /// Deposes primaries that should have stopped, on nodes that do not learn of it. One that has a

@@ -290,8 +290,28 @@ impl<'a> Placer<'a> {
     fn candidates(&self, subject: Subject<'_>) -> Vec<&'a NodeEntry> {
         match subject {
             Subject::Pageserver(_) => self.view.able(NodeRole::Pageserver).collect(),
-            Subject::Endpoint(..) => self.hosts_for_endpoints().collect(),
+            Subject::Endpoint(..) => {
+                let has_room = |id| self.node_of(subject) == Some(id) || !self.is_full(id);
+                self.hosts_for_endpoints().filter(|node| has_room(node.node_id)).collect()
+            }
         }
+    }
+
+    /// Whether a node has all the endpoints that it takes (hazard H-V10).
+    fn is_full(&self, id: NodeId) -> bool {
+        self.view.reports[&id].capacity.is_some_and(|capacity| self.load(id) >= capacity)
+    }
+
+    /// What to tell people if no node takes another endpoint, although some could run one.
+    pub fn lack_of_room(&self) -> Option<String> {
+        let hosts = Vec::from_iter(self.hosts_for_endpoints().map(|node| node.node_id));
+        let count: usize = hosts.iter().map(|id| self.load(*id)).sum();
+        (!hosts.is_empty() && hosts.iter().all(|id| self.is_full(*id))).then(|| {
+            format!(
+                "there is no room beside the endpoints that run ({count}). Stop some, add a node, \
+                 or raise max_endpoints in a node's settings"
+            )
+        })
     }
 
     /// A compute without FUSE would forget replication slots at its first crash. So where any node

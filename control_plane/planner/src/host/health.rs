@@ -22,6 +22,12 @@ pub const FAILURES_MAX: u32 = 3;
 /// much, and a heartbeat is never so late.
 const CLOCK_TOLERANCE_SECONDS: i64 = 30;
 
+/// The most endpoints for a host with `memory_bytes`, unless its owner sets another number. An idle
+/// endpoint takes about half of what is counted for it here.
+pub fn default_capacity(memory_bytes: u64) -> usize {
+    (memory_bytes / (64 << 20)).max(16) as usize
+}
+
 /// Whether a disk is full: Postgres is stopped with a little less. One that was full needs twice
 /// the room to count as usable again, so that deleting an endpoint's cache does not bring the
 /// endpoint back.

@@ -5,4 +5,5 @@ pub mod heartbeat;
 pub mod history;
 pub mod report;
 pub mod storage;
+pub mod usage;
 pub mod view;

@@ -54,6 +54,8 @@ pub struct Report {
     pub health: Health,
     /// Its safekeepers that answer, each with the disk that it has; absent if that is not known.
     pub disks: Option<Vec<Member>>,
+    /// The most endpoints that it takes; absent if it has no limit.
+    pub capacity: Option<usize>,
     /// The majors of Postgres that it has; absent if it runs no endpoints, or has not looked yet.
     pub majors: Option<BTreeSet<Major>>,
     /// The extensions that its Postgres can load; absent if it runs no endpoints. Those of other

@@ -311,7 +311,7 @@ impl Timeline {
 
     /// Step 2, for the next keys.
     async fn copy_next(&self, inheritance: &mut Inheritance) -> Result<(), StorageError> {
-        let _permit = self.context.merges.acquire().await;
+        let _turn = self.share().merge_turn().await;
         let after =
             if let Move::Lower(earlier) = inheritance.goal { earlier } else { Lsn::INVALID };
         let until = inheritance.lsn;

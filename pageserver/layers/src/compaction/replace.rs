@@ -77,7 +77,7 @@ impl Timeline {
     /// the loss [contains](Loss::contains) and that a reader can still see. Durable when this
     /// returns.
     pub async fn replace(&self, loss: &Loss, mut versions: Vec<Entry>) -> Result<(), StorageError> {
-        let _permit = self.context.merges.acquire().await;
+        let _turn = self.share().merge_turn().await;
         versions.retain(|(key, lsn, _)| loss.contains(key, *lsn));
         versions.sort_by_key(|(key, lsn, _)| (*key, *lsn));
         let mut versions = versions.into_iter().peekable();

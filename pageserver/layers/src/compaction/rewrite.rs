@@ -66,7 +66,7 @@ impl Timeline {
                 }
             }
         };
-        self.context.merge_clock.count_polls(Box::pin(work)).await
+        self.share().merge_clock.count_polls(Box::pin(work)).await
     }
 
     /// Uploads a layer that is not in the tree yet.

@@ -61,7 +61,7 @@ impl Timeline {
             tokio::time::sleep(DISK_DELAY).await;
         }
 
-        let now = self.context.merge_clock.nanos();
+        let now = self.share.merge_clock.nanos();
         let merges_busy =
             Duration::from_nanos(now.saturating_sub(self.merge_nanos.swap(now, Relaxed)));
         let delay = backpressure::delay(self.depth_to_merge(), merges_busy);
@@ -80,10 +80,9 @@ impl Timeline {
         }
     }
 
-    /// Whether too many layers wait for the object store, and some of them are this timeline's.
+    /// Whether too many of its project's layers wait for the object store, and some of them are this timeline's.
     fn is_disk_full(&self) -> bool {
-        self.context.unsent_bytes.load(Relaxed) >= self.context.config.unsent_bytes
-            && !self.files().unsent().is_empty()
+        self.share.unsent_at_limit.load(Relaxed) > 0 && !self.files().unsent().is_empty()
     }
 
     /// How many uploaded layers a read may have to search; zero if merges cannot reduce that.
@@ -102,7 +101,7 @@ impl Timeline {
         if self.is_disk_full() {
             return Some(format!(
                 "{} MiB of layers wait for the object store",
-                self.context.unsent_bytes.load(Relaxed) >> 20
+                self.share.unsent_at_limit.load(Relaxed) >> 20
             ));
         }
         let depth = self.depth_to_merge();
@@ -118,7 +117,7 @@ impl Timeline {
         last: Lsn,
         batch: &[Entry],
     ) -> Option<Result<(), StorageError>> {
-        let layer_bytes = self.context.layer_bytes.load(Relaxed);
+        let layer_bytes = self.share.layer_bytes.load(Relaxed);
         let layer_bytes = if end.is_none() { layer_bytes / AHEAD_FRACTION } else { layer_bytes };
 
         let mut state = self.state_mut();

@@ -10,6 +10,7 @@ mod cpu;
 mod floor;
 mod growth;
 mod in_process;
+mod neighbours;
 mod node;
 mod pageserver;
 mod pgbench;
@@ -100,6 +101,8 @@ enum Part {
     Branches,
     /// How costs grow up to 10,000 projects.
     Projects,
+    /// A project beside one that takes all it can get.
+    Neighbours,
     /// How costs grow in a test suite that restores its database before each test.
     Restores,
 }
@@ -190,6 +193,7 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Projects => {
             bench.block_on(growth::projects(if is_tiny { &[5] } else { &[100, 1000, 10_000] }))
         }
+        Part::Neighbours => neighbours::run(size),
         Part::Restores => {
             let earlier = [50, 500].into_iter().filter(|count| *count < size.restores);
             bench.block_on(growth::restores(&earlier.chain([size.restores]).collect::<Vec<_>>()));

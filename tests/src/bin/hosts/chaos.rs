@@ -15,6 +15,8 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::sleep;
 
+use crate::projects::Projects;
+
 const HOSTS_MAX: usize = 5;
 /// The whole ledger is compared after this many faults.
 const FAULTS_PER_ROUND: usize = 8;
@@ -99,13 +101,16 @@ struct Chaos {
     copies: BTreeMap<usize, PathBuf>,
     /// The longest that a majority had to wait for a commit.
     worst: Duration,
+    projects: Option<Projects>,
 }
 
-pub async fn run(length: Duration, seed: u64) {
+pub async fn run(length: Duration, seed: u64, with_projects: bool) {
     println!("seed {seed}");
     let started = Instant::now();
+    let hosts = Hosts::start_on_own_disks(3).await;
     let mut chaos = Chaos {
-        hosts: Hosts::start_on_own_disks(3).await,
+        projects: with_projects.then(|| Projects::create(&hosts)),
+        hosts,
         random: StdRng::seed_from_u64(seed),
         copies: BTreeMap::new(),
         worst: Duration::ZERO,
@@ -137,6 +142,9 @@ pub async fn run(length: Duration, seed: u64) {
             chaos.inject(fault, &order, &ledger).await;
             chaos.hosts.await_ready();
             ledger.progress(100).await;
+            if let Some(projects) = &mut chaos.projects {
+                projects.operate(&chaos.hosts, &mut chaos.random);
+            }
             faults += 1;
         }
 
@@ -224,6 +232,9 @@ impl Chaos {
 
         println!("         commits after {:.1?}", started.elapsed());
         self.worst = self.worst.max(started.elapsed());
+        if let Some(projects) = &mut self.projects {
+            projects.write_mains(&self.hosts, through[0]);
+        }
         ledger.progress(50).await;
     }
 

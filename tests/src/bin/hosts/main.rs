@@ -1,6 +1,8 @@
 //! Long runs on a cluster of several hosts: `cargo xtask hosts`, as root. Each host is a network
 //! namespace, and they share only an S3 server.
 
+mod projects;
+
 mod chaos;
 
 use std::time::{Duration, Instant};
@@ -22,6 +24,9 @@ enum Run {
         /// Repeats the faults of another run, but not their timing.
         #[arg(long, default_value_t = rand::random(), hide_default_value = true)]
         seed: u64,
+        /// With further projects of PostgreSQL 15 and 18, which must be installed.
+        #[arg(long)]
+        projects: bool,
     },
     /// Kill the host of the endpoint under load, and measure how long it takes until a commit
     /// through another host's address.
@@ -37,8 +42,8 @@ enum Run {
 
 fn main() {
     match Run::parse() {
-        Run::Chaos { minutes, seed } => {
-            in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed))
+        Run::Chaos { minutes, seed, projects } => {
+            in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed, projects))
         }
         Run::Failover { tries, standby } => in_own_network(time_failovers(tries, standby)),
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use types::TimelineId;
 
 /// Folders of small objects that are not counted for any branch.
-const OTHER_FOLDERS: [&str; 9] = [
+const OTHER_FOLDERS: [&str; 10] = [
     "age",
     "agenda",
     "format",
@@ -16,6 +16,7 @@ const OTHER_FOLDERS: [&str; 9] = [
     "repairs",
     "roster",
     "scrub",
+    "usage",
     "working-sets",
 ];
 

@@ -1,0 +1,228 @@
+//! Counts what the projects use, on the node in control, and keeps that in the object store.
+//!
+//! ```text
+//! TENANT/usage/NUMBER     JSON; 16 hexadecimal digits, and the highest number counts
+//! ```
+//! A crash loses the seconds of compute since the last save. A crash between storing a new object
+//! and deleting the older ones leaves those to the next save.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use catalog::branch::Branch;
+use catalog::{Catalog, DEFAULT_PROJECT};
+use jiff::Timestamp;
+use node::shared::state::SharedState;
+use planner::observed::usage::{Meter, Totals};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+use types::{Lsn, TimelineId};
+
+/// The interval between two counts.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between two saves, and between two questions about timelines that sleep.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+/// The most timelines whose objects are listed in one round.
+const MEASUREMENTS_MAX: usize = 64;
+/// Longest that a request or a stop waits for the object store.
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a project has used. The figures are some seconds old, and `stored_bytes` a minute.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Usage {
+    /// Its pages and its archived WAL in the object store.
+    pub stored_bytes: u64,
+    /// All WAL that its branches have ever written.
+    pub wal_bytes: u64,
+    /// For how long its endpoints have accepted connections, all added up.
+    pub compute_seconds: u64,
+}
+
+impl From<Totals> for Usage {
+    fn from(Totals { stored_bytes, wal_bytes, compute_millis }: Totals) -> Usage {
+        Usage { stored_bytes, wal_bytes, compute_seconds: compute_millis / 1000 }
+    }
+}
+
+/// Counts until the caller drops the future.
+pub async fn run(state: &SharedState) {
+    while let Err(error) = load(state).await.map(|meter| *state.meter.lock() = Some(meter)) {
+        tracing::debug!("usage is not counted yet: {error:#}");
+        sleep(INTERVAL).await;
+    }
+    tokio::join!(count_compute(state), count_storage(state));
+}
+
+fn with_meter<T>(state: &SharedState, change: impl FnOnce(&mut Meter) -> T) -> Option<T> {
+    state.meter.lock().as_mut().map(change)
+}
+
+/// This asks no other process, so it goes on whatever hangs.
+async fn count_compute(state: &SharedState) {
+    const STEP: Duration = Duration::from_secs(1);
+    loop {
+        let began = Instant::now();
+        sleep(STEP).await;
+        // A longer step means that the machine was suspended.
+        let (time, view) = (began.elapsed().min(2 * STEP), state.node.view());
+        let Some(catalog) = &view.catalog else { continue };
+        with_meter(state, |meter| {
+            let serving = view.wanted_endpoints().filter(|(one, kind)| view.is_serving(one, *kind));
+            serving.for_each(|(branch, _)| meter.note_compute(catalog, branch, time));
+        });
+    }
+}
+
+async fn count_storage(state: &SharedState) {
+    let (mut saved, mut saved_at) = (state.meter.lock().clone(), Instant::now());
+    let mut asks_all = true;
+    loop {
+        sleep(INTERVAL).await;
+        let Ok(catalog) = state.catalog.get().await else { continue };
+        count_wal(state, &catalog, std::mem::take(&mut asks_all)).await;
+        with_meter(state, |meter| meter.forget_deleted(&catalog));
+
+        let mut outcome = measure(state).await;
+        if saved_at.elapsed() >= SAVE_INTERVAL {
+            (asks_all, saved_at) = (true, Instant::now());
+            let now = state.meter.lock().clone();
+            if std::mem::replace(&mut saved, now.clone()) != now {
+                outcome = outcome.and(save(state).await);
+            }
+        }
+        // Other work reports an object store that does not answer.
+        if let Err(error) = outcome {
+            tracing::debug!("the usage of projects is not up to date: {error:#}");
+            sleep(12 * INTERVAL).await;
+        }
+    }
+}
+
+/// Counts the WAL of the timelines that are awake, or of `all`.
+async fn count_wal(state: &SharedState, catalog: &Catalog, all: bool) {
+    let reports = state.storage.safekeeper_reports_on((!all).then_some(&[])).await;
+    let now = Timestamp::now();
+    with_meter(state, |meter| {
+        for (id, timeline) in reports.iter().flat_map(|report| &report.timelines) {
+            if let Some(branch) = catalog.branches.get(*id) {
+                meter.note_wal(catalog, branch, timeline.commit_lsn, now);
+            }
+        }
+    });
+}
+
+/// Counts the last WAL of a timeline that is about to be deleted.
+pub async fn count_last_wal(state: &SharedState, catalog: &Catalog, timeline: &Branch) {
+    let asking = state.storage.commit_lsn(timeline.timeline_id, &catalog.quorum);
+    let lsn = timeout(STORE_TIMEOUT, asking).await.ok().and_then(Result::ok);
+    let lsn = lsn.unwrap_or(Lsn::INVALID);
+    with_meter(state, |meter| meter.note_wal(catalog, timeline, lsn, Timestamp::now()));
+}
+
+async fn measure(state: &SharedState) -> anyhow::Result<()> {
+    let due: Vec<TimelineId> =
+        with_meter(state, |meter| meter.due(Timestamp::now())).unwrap_or_default();
+    if !due.is_empty() {
+        state.check_store().await?;
+    }
+
+    let mut outcome = Ok(());
+    for id in due.into_iter().take(MEASUREMENTS_MAX) {
+        let folder = |kind| format!("{}/{kind}/{id}/", state.cluster.settings.tenant_id);
+        let (layers, wal) = (folder("timelines"), folder("wal"));
+        match tokio::try_join!(state.bucket.sizes(&layers), state.bucket.sizes(&wal)) {
+            Ok((layers, wal)) => {
+                let bytes = layers.iter().chain(&wal).map(|(_, bytes)| bytes).sum();
+                with_meter(state, |meter| meter.note_stored(id, bytes, Timestamp::now()));
+            }
+            // One damaged file must not keep the other timelines from being measured.
+            Err(error) => outcome = Err(error.into()),
+        }
+    }
+    outcome
+}
+
+fn folder(state: &SharedState) -> String {
+    format!("{}/usage/", state.cluster.settings.tenant_id)
+}
+
+/// The keys of the saved states, oldest first. A store that is not mounted would seem to have none.
+async fn saved_keys(state: &SharedState) -> anyhow::Result<Vec<String>> {
+    state.check_store().await?;
+    Ok(state.bucket.list(&folder(state), usize::MAX).await?)
+}
+
+async fn load(state: &SharedState) -> anyhow::Result<Meter> {
+    state.node.until(|view| view.catalog.as_ref().map(drop)).await;
+    let Some(newest) = saved_keys(state).await?.pop() else { return Ok(Meter::default()) };
+    let read = serde_json::from_slice(&state.bucket.get(&newest).await?);
+    Ok(read.unwrap_or_else(|error| {
+        tracing::warn!("{newest} is damaged, so usage is counted from the start: {error}");
+        Meter::default()
+    }))
+}
+
+async fn save(state: &SharedState) -> anyhow::Result<()> {
+    let json =
+        with_meter(state, |meter| serde_json::to_vec(meter)).context("it is not counted")??;
+    let (folder, older) = (folder(state), saved_keys(state).await?);
+    let number = |key: &String| u64::from_str_radix(key.strip_prefix(&folder)?, 16).ok();
+    let next = older.iter().filter_map(number).max().map_or(0, |last| last.saturating_add(1));
+
+    state.bucket.put_if_absent(&format!("{folder}{next:016x}"), json.into()).await?;
+    Ok(state.bucket.delete_all(&older).await?)
+}
+
+/// Saves what was counted, before this node ends or hands control over.
+pub async fn save_last(state: &SharedState) {
+    if state.meter.lock().is_some() && state.node.view().own().reaches_store {
+        let _ = timeout(STORE_TIMEOUT, save(state)).await;
+    }
+}
+
+/// What the projects `names` have used; nothing if that cannot be told now. A node that is not in
+/// control answers with what was saved last.
+pub async fn of(state: &SharedState, catalog: &Catalog, names: &[&str]) -> BTreeMap<String, Usage> {
+    let read = |meter: &mut Meter| {
+        let usage = |name| meter.of(catalog, name).unwrap_or_default().into();
+        names.iter().map(|name| (name.to_string(), usage(name))).collect()
+    };
+    if let Some(counted) = with_meter(state, read) {
+        return counted;
+    }
+
+    let mut saved = timeout(STORE_TIMEOUT, load(state)).await.ok().and_then(Result::ok);
+    saved.as_mut().map(read).unwrap_or_default()
+}
+
+/// The usage of all projects that have any, in Prometheus's text format. Only the node in control
+/// has it, so sums over all nodes are right.
+pub fn metrics(state: &SharedState) -> String {
+    let Some(catalog) = state.node.view().catalog else { return String::new() };
+    let all = with_meter(state, |meter| {
+        let further = catalog.projects.all().map(|project| project.name.as_str());
+        let names = further.chain([DEFAULT_PROJECT]);
+        Vec::from_iter(
+            names.filter_map(|name| Some((name, Usage::from(meter.of(&catalog, name)?)))),
+        )
+    });
+
+    type Figure = fn(&Usage) -> u64;
+    let families: [(&str, &str, &str, Figure); 3] = [
+        ("stored_bytes", "gauge", "Bytes in the object store", |usage| usage.stored_bytes),
+        ("wal_bytes_total", "counter", "WAL written", |usage| usage.wal_bytes),
+        ("compute_seconds_total", "counter", "Time of endpoints", |usage| usage.compute_seconds),
+    ];
+    let mut text = String::new();
+    for (name, kind, help, figure) in families {
+        let name = format!("varve_project_{name}");
+        // Writing into a string cannot fail.
+        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        for (project, usage) in all.iter().flatten() {
+            let _ = writeln!(text, "{name}{{project=\"{project}\"}} {}", figure(usage));
+        }
+    }
+    text
+}

@@ -1,0 +1,167 @@
+//! Adds up what each project uses: the bytes that it stores, the WAL that it has written, and the
+//! time for which its endpoints have run.
+//!
+//! WAL is counted from positions, which are saved together with the sums. So an older state counts
+//! the same WAL once more from where it was, and ends at the same sums.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::branch::{Branch, Stage};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::{Lsn, TimelineId};
+
+/// The objects of a timeline are measured this often while it is written, in seconds.
+const BUSY_INTERVAL: u64 = 60;
+/// It counts as written for this long afterwards, while uploads and merges follow.
+const BUSY_FOR: u64 = 180;
+/// At other times only garbage collection changes them.
+const IDLE_INTERVAL: u64 = 24 * 3600;
+
+/// What a project has used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totals {
+    /// Its objects in the store, as they were measured last.
+    pub stored_bytes: u64,
+    /// All WAL of all its branches, deleted ones included.
+    pub wal_bytes: u64,
+    /// For how long its endpoints have accepted connections, all added up.
+    pub compute_millis: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Counted {
+    project: u32,
+    /// Its WAL is counted up to here.
+    lsn: Lsn,
+    stored_bytes: u64,
+    /// In seconds since 1970.
+    written_at: i64,
+    measured_at: i64,
+}
+
+/// The usage of all projects.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Meter {
+    /// By the project's number, which is never used again. The first project has 0.
+    projects: BTreeMap<u32, Totals>,
+    timelines: BTreeMap<TimelineId, Counted>,
+}
+
+fn number(catalog: &Catalog, project: &str) -> u32 {
+    catalog.projects.get(project).map_or(0, |project| project.number)
+}
+
+impl Meter {
+    /// What a project has used; `None` if it was never used.
+    pub fn of(&self, catalog: &Catalog, project: &str) -> Option<Totals> {
+        self.projects.get(&number(catalog, project)).copied()
+    }
+
+    /// Notes that the WAL of a timeline is committed up to `lsn`.
+    pub fn note_wal(&mut self, catalog: &Catalog, timeline: &Branch, lsn: Lsn, now: Timestamp) {
+        let project = number(catalog, timeline.project());
+        let counted = self.timelines.entry(timeline.timeline_id).or_insert(Counted {
+            project,
+            lsn: timeline.start_lsn,
+            stored_bytes: 0,
+            written_at: now.as_second(),
+            measured_at: 0,
+        });
+
+        let totals = self.projects.entry(project).or_default();
+        if lsn > counted.lsn {
+            totals.wal_bytes += lsn.bytes_since(counted.lsn);
+            (counted.lsn, counted.written_at) = (lsn, now.as_second());
+        }
+    }
+
+    /// Notes that an endpoint of a branch has run for `time` more.
+    pub fn note_compute(&mut self, catalog: &Catalog, branch: &Branch, time: Duration) {
+        let totals = self.projects.entry(number(catalog, branch.project())).or_default();
+        totals.compute_millis += time.as_millis() as u64;
+    }
+
+    /// The timelines whose objects should be measured, those that have waited longest first.
+    pub fn due(&self, now: Timestamp) -> Vec<TimelineId> {
+        let is_due = |(_, counted): &(_, &Counted)| {
+            let is_busy = counted.measured_at < counted.written_at + BUSY_FOR as i64;
+            let interval = if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL };
+            // The clock may have been set back.
+            now.as_second().abs_diff(counted.measured_at) >= interval
+        };
+        let mut due = Vec::from_iter(self.timelines.iter().filter(is_due));
+        due.sort_by_key(|(_, counted)| counted.measured_at);
+        due.into_iter().map(|(id, _)| *id).collect()
+    }
+
+    /// Notes what the objects of a timeline take.
+    pub fn note_stored(&mut self, id: TimelineId, bytes: u64, now: Timestamp) {
+        let Some(counted) = self.timelines.get_mut(&id) else { return };
+        let totals = self.projects.entry(counted.project).or_default();
+        totals.stored_bytes = totals.stored_bytes.saturating_sub(counted.stored_bytes) + bytes;
+        (counted.stored_bytes, counted.measured_at) = (bytes, now.as_second());
+    }
+
+    /// Forgets the timelines whose data is gone, and the projects that have no other.
+    pub fn forget_deleted(&mut self, catalog: &Catalog) {
+        let is_gone = |id: &TimelineId, _: &mut Counted| {
+            catalog.branches.get(*id).is_none_or(|timeline| timeline.stage == Stage::Gone)
+        };
+        for (_, gone) in Vec::from_iter(self.timelines.extract_if(.., is_gone)) {
+            let totals = self.projects.entry(gone.project).or_default();
+            totals.stored_bytes = totals.stored_bytes.saturating_sub(gone.stored_bytes);
+            if gone.project != 0 && catalog.projects.all().all(|own| own.number != gone.project) {
+                self.projects.remove(&gone.project);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::DEFAULT_PROJECT;
+    use catalog::testing::{add_project, catalog};
+
+    use super::*;
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(1_000_000 + second).unwrap()
+    }
+
+    #[test]
+    fn a_deleted_branch_takes_its_bytes_with_it_and_leaves_its_wal_counted() {
+        let (mut catalog, mut meter) = (catalog(), Meter::default());
+        add_project(&mut catalog, "shop", TimelineId([9; 16])).unwrap();
+        for (name, written) in [("main", 50), ("main", 20), ("test", 7), ("shop:main", 1000)] {
+            let branch = catalog.branch(name).unwrap();
+            meter.note_wal(&catalog, branch, Lsn(branch.start_lsn.0 + written), at(0));
+            meter.note_stored(branch.timeline_id, written, at(0));
+        }
+        let bytes = |meter: &Meter, catalog: &Catalog, project| {
+            meter.of(catalog, project).map(|totals| (totals.stored_bytes, totals.wal_bytes))
+        };
+        assert_eq!(bytes(&meter, &catalog, DEFAULT_PROJECT), Some((27, 57)));
+        assert_eq!(bytes(&meter, &catalog, "shop"), Some((1000, 1000)));
+
+        catalog.branches.remove(catalog.branch("test").unwrap().timeline_id);
+        meter.forget_deleted(&catalog);
+        assert_eq!(bytes(&meter, &catalog, DEFAULT_PROJECT), Some((20, 57)));
+    }
+
+    #[test]
+    fn a_timeline_is_measured_for_a_while_after_a_write_and_then_daily() {
+        let (catalog, mut meter) = (catalog(), Meter::default());
+        let main = catalog.branch("main").unwrap();
+        meter.note_wal(&catalog, main, main.start_lsn, at(0));
+
+        let measured = (0..90_000).step_by(20).filter(|second| {
+            let due = meter.due(at(*second));
+            due.iter().for_each(|id| meter.note_stored(*id, 1, at(*second)));
+            !due.is_empty()
+        });
+        assert_eq!(Vec::from_iter(measured), [0, 60, 120, 180, 86_580]);
+    }
+}
