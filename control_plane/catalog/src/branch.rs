@@ -403,6 +403,11 @@ impl Branch {
         self.ancestor.is_some() && self.generation == Generation(0)
     }
 
+    /// Whether its primary should run, and has not completed the start that writes that checkpoint.
+    pub fn is_in_first_start(&self) -> bool {
+        self.may_inherit_subscriptions && self.placement.should_run
+    }
+
     /// Deletes it for users, and frees its name. No endpoint of it may be left.
     pub fn hide(&mut self) {
         self.deleting = true;

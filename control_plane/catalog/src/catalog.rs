@@ -51,6 +51,9 @@ pub struct Catalog {
     /// this generation even if the recovery never finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_generation: Option<Generation>,
+    /// A recovery has begun and has not ended. No endpoint runs meanwhile (hazard H-D90).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_recovering: bool,
     /// The highest number that a branch or project ever got, so that none is used twice.
     pub pg_timeline_id_last: PgTimelineId,
     /// The port that an endpoint got last. Absent in catalogs of earlier versions.
@@ -83,6 +86,7 @@ impl Catalog {
             format_min: None,
             quorum,
             recovery_generation: None,
+            is_recovering: false,
             pg_timeline_id_last: main.pg_timeline_id,
             port_last: Some(FIRST_BRANCH_PORT - 1),
             projects: Projects::default(),

@@ -33,6 +33,12 @@ pub enum CatalogError {
          branch, and repeat the command if it is still right"
     )]
     Changed(String),
+    /// No endpoint may start during a recovery of the quorum.
+    #[error(
+        "a recovery of the safekeepers has begun, and no endpoint starts before it has ended. If \
+         it was interrupted, repeat 'varve safekeeper recover'"
+    )]
+    Recovering,
     /// Every port belongs to an endpoint.
     #[error("all ports for endpoints belong to branches: delete some")]
     NoPort,
@@ -120,6 +126,7 @@ impl CatalogError {
             Error::BadName(_) => (StatusCode::BAD_REQUEST, Code::BranchNameInvalid),
             Error::Changed(_) => conflict(Code::BranchChanged),
             Error::MainStays | Error::ProjectMainStays(_) => conflict(Code::BranchIsMain),
+            Error::Recovering => conflict(Code::QuorumLost),
             Error::NoPort => conflict(Code::NoPort),
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
             Error::Protected(_) => conflict(Code::BranchProtected),

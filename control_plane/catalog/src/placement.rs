@@ -70,6 +70,9 @@ impl Catalog {
         if branch.deleting {
             return Err(seen.changed());
         }
+        if self.is_recovering {
+            return Err(CatalogError::Recovering);
+        }
 
         if branch.has_ports() && branch.port_of(seen.kind) == 0 {
             let is_main = branch.name == MAIN && seen.kind == EndpointKind::Primary;
@@ -110,6 +113,24 @@ impl Catalog {
         branch.set_placement(seen.kind, placement);
         self.branches.put(branch.clone());
         Ok(branch)
+    }
+
+    /// Begins a recovery of the quorum, and returns the generation for its new quorum. All
+    /// endpoints are taken from their nodes: they may have WAL that is lost now.
+    pub fn begin_recovery(&mut self) -> Result<Generation, CatalogError> {
+        let mut placed = Vec::new();
+        for branch in self.branches.all() {
+            let has_node = |kind: &EndpointKind| branch.placement(*kind).node_id.is_some();
+            let kinds = EndpointKind::ALL.into_iter().filter(has_node);
+            placed.extend(kinds.map(|kind| SeenEndpoint::of(branch, kind)));
+        }
+        for endpoint in &placed {
+            self.release(endpoint, true)?;
+        }
+
+        let generation = self.next_generation();
+        (self.recovery_generation, self.is_recovering) = (Some(generation), true);
+        Ok(generation)
     }
 
     /// Gives a generation to a placement that an earlier version has written. Returns its branch.
@@ -176,6 +197,18 @@ mod tests {
         assert_eq!(catalog.take_port(|_| true), Ok(7600));
         assert_eq!(catalog.take_port(|port| port != 7602), Ok(7603));
         assert_eq!(catalog.take_port(|_| false), Err(CatalogError::NoPort));
+    }
+
+    #[test]
+    fn no_endpoint_has_a_node_during_a_recovery() {
+        let mut catalog = catalog();
+        place(&mut catalog, "dev");
+        catalog.begin_recovery().unwrap();
+
+        let dev = catalog.branch("dev").unwrap();
+        assert_eq!((dev.placement.node_id, dev.placement.should_run), (None, true));
+        let seen = SeenEndpoint::of(dev, EndpointKind::Primary);
+        assert_eq!(catalog.place(&seen, NodeId(1), Generation(0)), Err(CatalogError::Recovering));
     }
 
     #[test]

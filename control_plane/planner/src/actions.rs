@@ -193,7 +193,7 @@ impl CatalogChange {
         };
 
         match outcome {
-            Err(CatalogError::Changed(_)) => Ok(false),
+            Err(CatalogError::Changed(_) | CatalogError::Recovering) => Ok(false),
             outcome => outcome.map(|()| true),
         }
     }

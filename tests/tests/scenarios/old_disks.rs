@@ -12,6 +12,13 @@ fn copy(from: &Path, to: &Path) {
     assert!(status.success(), "cannot copy {}", from.display());
 }
 
+fn await_archive(cluster: &Cluster) {
+    eventually("all WAL is archived", || {
+        cluster.json(&["archive", "verify"])["end_lsn"]
+            == cluster.json(&["status"])["timelines"][0]["safekeepers"][0]["commit_lsn"]
+    });
+}
+
 /// One old disk has no vote. Two old ones and a lost one stop the cluster until an operator runs
 /// `varve safekeeper recover`.
 #[tokio::test(flavor = "multi_thread")]
@@ -37,11 +44,7 @@ async fn restored_disks_lose_no_commit() {
     assert_eq!(cluster.problems(), "[]");
 
     cluster.sql("main", "INSERT INTO t SELECT generate_series(2, 100)");
-    let archived = || {
-        cluster.json(&["archive", "verify"])["end_lsn"]
-            == cluster.json(&["status"])["timelines"][0]["safekeepers"][0]["commit_lsn"]
-    };
-    eventually("all WAL is archived", archived);
+    await_archive(&cluster);
 
     cluster.varve(&["down"]);
     copy(&old(1), &disk(1));
@@ -123,38 +126,52 @@ async fn commits_go_on_while_the_object_store_is_away() {
     ledger.check(&url).await;
 }
 
-/// Hazard H-D90.
-#[test]
-fn a_branch_whose_branch_point_is_lost_does_not_read_its_parents_future() {
+/// Starts a cluster with the row 'kept' in `t`, and then writes rows that are 'lost' together with
+/// all safekeepers' disks. `meanwhile` runs before that loss, and kills what is to die.
+fn lose_last_commits(meanwhile: impl FnOnce(&Cluster)) -> Cluster {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 'kept' AS v");
     cluster.varve(&["down"]);
-    let copy = |from: &str, to: &str| {
-        let mut copy = std::process::Command::new("cp");
-        assert!(
-            copy.current_dir(&cluster.dir).args(["-aT", from, to]).status().expect("cp").success()
-        );
-    };
+    cluster.varve(&["up"]);
+    await_archive(&cluster);
     let store = std::fs::read_dir(cluster.dir.join("objects")).expect("a store").flatten();
     let store = store.map(|entry| entry.path()).find(|path| path.join("wal").exists());
-    cluster.varve(&["up"]);
     let wal = store.expect("the cluster's folder").join("wal").join(cluster.timeline_of("main"));
-    let wal = wal.display().to_string();
-    copy(&wal, "../wal");
+    let old_wal = cluster.dir.join("old-wal");
+    copy(&wal, &old_wal);
 
     cluster.sql("main", "INSERT INTO t SELECT 'lost' FROM generate_series(1, 1000)");
-    cluster.varve(&["branch", "create", "child"]);
-    cluster.varve(&["branch", "create", "grandchild", "--from", "child"]);
-    cluster.signal_all("", libc::SIGSTOP);
-    cluster.signal_all("", libc::SIGKILL);
-    eventually("all processes have ended", || cluster.processes_in("").is_empty());
+    meanwhile(&cluster);
     // As if the last WAL had not been archived yet.
-    std::fs::remove_dir_all(&wal).expect("an archive");
-    copy("../wal", &wal);
+    copy(&old_wal, &wal);
     for number in 1..=3 {
         std::fs::remove_dir_all(cluster.dir.join(format!("safekeeper-{number}/data")))
             .expect("a disk");
     }
+    cluster
+}
+
+#[test]
+fn an_endpoint_that_outlives_the_quorum_is_started_again_by_the_recovery() {
+    let storage = ["pageserver", "safekeeper-1", "safekeeper-2", "safekeeper-3"];
+    let cluster = lose_last_commits(|cluster| storage.iter().for_each(|id| cluster.kill(id)));
+
+    cluster.refused(&["up"]);
+    cluster.varve(&["safekeeper", "recover"]);
+    cluster.sql("main", "INSERT INTO t VALUES ('new')");
+    assert_eq!(cluster.sql("main", "SELECT string_agg(DISTINCT v, ' ') FROM t"), "kept new");
+}
+
+/// Hazard H-D90.
+#[test]
+fn a_branch_whose_branch_point_is_lost_does_not_read_its_parents_future() {
+    let cluster = lose_last_commits(|cluster| {
+        cluster.varve(&["branch", "create", "child"]);
+        cluster.varve(&["branch", "create", "grandchild", "--from", "child"]);
+        cluster.signal_all("", libc::SIGSTOP);
+        cluster.signal_all("", libc::SIGKILL);
+        eventually("all processes have ended", || cluster.processes_in("").is_empty());
+    });
 
     cluster.refused(&["up"]);
     let recovered = cluster.json(&["safekeeper", "recover"]);

@@ -185,7 +185,7 @@ async fn start_on(
 /// again unless it should run. A crash in between leaves the primary running.
 pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
-    if !branch.lacks_checkpoint() {
+    if !branch.lacks_checkpoint() && !branch.is_in_first_start() {
         return Ok(());
     }
 

@@ -9,6 +9,10 @@
 //! A branch whose branch point lies beyond what is left of its parent begins again where the parent
 //! now ends. The parent will write other WAL there, which the branch would take for its own past.
 //!
+//! No endpoint runs from the first put of a recovery to its last. A parent that wrote in between
+//! would hide that its child's branch point was lost, and a compute that has outlived the disks has
+//! WAL that no safekeeper can get any more.
+//!
 //! A crash at any point is harmless: safekeepers get the timelines first, in a quorum that no
 //! catalog names yet, and the catalog comes last. A repeated recovery finds those timelines. Disks
 //! may have changed by then, so each attempt's quorum has its own generation, which the catalog
@@ -16,15 +20,17 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::{Branch, Position, Stage};
-use catalog::placement::SeenEndpoint;
-use catalog::roles::{EndpointKind, safekeeper_id};
+use catalog::roles::safekeeper_id;
 use consensus::{Configuration, Member};
 use jiff::Timestamp;
 use node::shared::state::SharedState;
+use planner::observed::report::Report;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Term, TimelineId};
 use wire::http::{ApiError, ErrorCode};
@@ -32,6 +38,9 @@ use wire::pageserver::Applied;
 use wire::safekeeper::{Boundary, TimelineState};
 
 use crate::safekeepers::membership::{announce, knows_quorum};
+
+/// Longest that a recovery waits for the nodes to kill their endpoints.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A branch that goes on after its quorum was lost.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -41,8 +50,8 @@ pub struct Recovered {
     /// Where its history ends now. What was committed later is lost.
     #[schema(value_type = String)]
     pub lsn: Lsn,
-    /// Its branch point was lost. It has lost all its own changes, and begins again where its parent
-    /// ends.
+    /// Its branch point was lost. It has lost all its own changes, and begins again where its
+    /// parent ends.
     #[serde(default)]
     pub begins_again: bool,
 }
@@ -101,6 +110,7 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     }
 
     let planned = plan_quorum(state).await?;
+    await_no_endpoints(state).await;
     let Remains { mut recovered, terms, lost } = recover_all(state, &planned).await?;
     let mut new_starts = Vec::new();
     for (branch, at) in lost.into_iter().filter(|(branch, _)| !branch.deleting) {
@@ -115,7 +125,9 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     state
         .catalog
         .update(|catalog| {
-            if catalog.next_generation().0 != planned.quorum.generation.0 + 1 {
+            if !catalog.is_recovering
+                || catalog.next_generation().0 != planned.quorum.generation.0 + 1
+            {
                 let message = "the safekeepers were changed from another control plane meanwhile: \
                                'varve safekeeper list' shows them";
                 return Err(ApiError::conflict(ErrorCode::QuorumChanged, message));
@@ -127,7 +139,8 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
             for (branch, id, ancestor, start) in &new_starts {
                 catalog.begin_again(branch, *id, *ancestor, *start, Timestamp::now())?;
             }
-            restart_replicas(catalog)
+            catalog.is_recovering = false;
+            Ok(())
         })
         .await?;
     Ok(recovered)
@@ -213,18 +226,31 @@ async fn recover_all<'a>(
     Ok(remains)
 }
 
-/// Takes all replicas from their nodes, so that they start again. They may have replayed WAL that
-/// is lost now, or have started without any.
-fn restart_replicas(catalog: &mut Catalog) -> Result<(), ApiError> {
-    let placed = catalog
-        .live_branches()
-        .filter(|branch| branch.placement(EndpointKind::Replica).node_id.is_some());
-    let replicas: Vec<SeenEndpoint> =
-        placed.map(|branch| SeenEndpoint::of(branch, EndpointKind::Replica)).collect();
-    for replica in &replicas {
-        catalog.release(replica, true)?;
+/// Waits until all nodes have ended their endpoints. The computes of a node that does not follow
+/// the catalog are deposed by the next starts.
+async fn await_no_endpoints(state: &SharedState) {
+    state.update_view().await;
+    let version = state.node.view().catalog.as_ref().map_or(0, |catalog| catalog.version);
+    let is_idle =
+        |report: &Arc<Report>| report.catalog_version >= version && report.endpoints.is_empty();
+    let all_are_idle = state.node.until(|view| view.reports.values().all(is_idle).then_some(()));
+    if tokio::time::timeout(STOP_TIMEOUT, all_are_idle).await.is_err() {
+        tracing::warn!("the recovery goes on although some node has not ended its endpoints");
     }
-    Ok(())
+}
+
+/// Lets endpoints run again if a recovery was interrupted, and the real disks have come back since.
+pub async fn end_needless_recovery(state: &SharedState, seen: &Catalog) -> Result<(), ApiError> {
+    if !seen.is_recovering {
+        return Ok(());
+    }
+
+    let disks = state.storage.answering_members().await;
+    let end = |catalog: &mut Catalog| {
+        catalog.is_recovering &= !catalog.quorum.has_majority(|member| disks.contains(&member));
+        Ok(())
+    };
+    state.catalog.update(end).await
 }
 
 /// The catalog as it will be with a quorum of all safekeepers. Only the number of that quorum is
@@ -234,9 +260,7 @@ async fn plan_quorum(state: &SharedState) -> Result<Catalog, ApiError> {
     state
         .catalog
         .update(|catalog| {
-            let generation = catalog.next_generation();
-            catalog.recovery_generation = Some(generation);
-            let quorum = Configuration::new(generation, members.clone())
+            let quorum = Configuration::new(catalog.begin_recovery()?, members.clone())
                 .map_err(|error| ApiError::internal(error.to_string()))?;
             Ok(Catalog { quorum, ..catalog.clone() })
         })

@@ -108,6 +108,7 @@ pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     }
 
     lost_quorum::check(state, &catalog.quorum).await?;
+    lost_quorum::end_needless_recovery(state, &catalog).await?;
     // A safekeeper that comes back from now on asks for the next repair.
     state.node.storage.lock().needs_repair = false;
     branch_reconciler::complete_all(state, &catalog).await;

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::roster::SAFEKEEPERS_MIN;
+use catalog::{Catalog, CatalogError};
 use types::{Generation, NodeId};
 
 use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
@@ -80,7 +80,10 @@ pub fn plan_endpoint(
     let Some(node_id) = branch.placement(kind).node_id else {
         if view.is_in_operation(branch.timeline_id) {
             // A restore or a restart has stopped it, and starts it again.
-        } else if kind == EndpointKind::Primary || !branch.lacks_checkpoint() {
+        } else if view.catalog.as_ref().is_some_and(|catalog| catalog.is_recovering) {
+            let (id, why_not) = (id_of(subject), CatalogError::Recovering.to_string());
+            plan.wait(ObstacleKind::Quorum, &id, format!("start {id}"), why_not);
+        } else if kind == EndpointKind::Primary || has_checkpoint(view, branch) {
             plan_move(placer, subject, plan);
         } else if !branch.placement.should_run {
             let what = format!("run the primary of '{}' for a moment", branch.name);
@@ -137,6 +140,12 @@ pub fn plan_endpoint(
     }
 
     plan_move(placer, subject, plan);
+}
+
+/// Whether a replica of `branch` would find a checkpoint to begin at.
+fn has_checkpoint(view: &View, branch: &Branch) -> bool {
+    !branch.lacks_checkpoint()
+        && (!branch.is_in_first_start() || view.is_serving(branch, EndpointKind::Primary))
 }
 
 /// Places `subject` if it has no node, and moves it if it cannot stay on the one that it has.
@@ -413,6 +422,19 @@ mod tests {
             Arc::make_mut(view.reports.get_mut(&id).unwrap()).has_majority = false;
         }
         assert_eq!(planned(&view), []);
+    }
+
+    #[test]
+    fn a_replica_waits_until_the_first_start_of_its_primary_is_complete() {
+        let (mut catalog, mut view) = (catalog(), views(3, &[]).remove(0));
+        let seen = SeenEndpoint::of(catalog.branch("dev").unwrap(), EndpointKind::Primary);
+        let dev = catalog.place(&seen, NodeId(1), Generation(0)).unwrap();
+        assert!(!has_checkpoint(&view, &dev));
+
+        let (placed_at, boot_id) = (dev.placement.placed_at, Some(1));
+        let report = EndpointReport { placed_at, boot_id, ..EndpointReport::default() };
+        view.own_mut().endpoints.insert("endpoint-dev".into(), report);
+        assert!(has_checkpoint(&view, &dev));
     }
 
     /// Otherwise the safekeepers would refuse its start on the next node too.

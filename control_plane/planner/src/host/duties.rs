@@ -46,6 +46,7 @@ pub fn must_kill(view: &View, endpoint: &SeenEndpoint) -> bool {
     node_id.is_some_and(|id| id != view.own_id)
         || view.has_successor(endpoint)
         || !view.has_majority()
+        || view.catalog.as_ref().is_some_and(|catalog| catalog.is_recovering)
 }
 
 /// The branch whose next start may use a seal that the node `own_id` has of a timeline. There is
