@@ -50,6 +50,9 @@ const REFUSED_DELAY: Duration = Duration::from_secs(1);
 const FETCH_FAILURE_DELAY: Duration = Duration::from_millis(200);
 /// The same if a majority has that WAL, so that no commit waits for it.
 const FETCH_FAILURE_DELAY_COMMITTED: Duration = Duration::from_millis(2000);
+/// Commits that have waited this long after a failed fetch are a problem.
+const NO_DONOR_MIN: Duration = Duration::from_secs(3);
+const NO_DONOR: &str = "too many safekeepers lack earlier WAL, and none that has it answers";
 
 /// Upper bound of the delay after the first campaign. It doubles with each lost campaign.
 const CAMPAIGN_DELAY: Duration = Duration::from_millis(1500);
@@ -129,6 +132,8 @@ pub struct Driver {
     standby: Standby,
     gathering: Gathering,
     stalls: Stalls,
+    /// Since when WAL could not be fetched while commits waited, and what was committed by then.
+    without_donor: Option<(Instant, Lsn)>,
     outlets: Outlets,
     /// The configuration's channel, which gets the same values as `outlets.waiting`.
     waiting: Option<watch::Sender<Option<String>>>,
@@ -159,6 +164,7 @@ impl Driver {
             standby: Standby::new(&config, background.clone(), outlets.log_end.clone()),
             gathering: Gathering::default(),
             stalls: Stalls::default(),
+            without_donor: None,
             background,
             outlets,
             waiting: config.waiting,
@@ -404,6 +410,10 @@ impl Driver {
             Report::Fetched { term, wal: Err(_), .. } if term != self.core.term() => {}
             // A new connection begins with a new attempt, perhaps at another donor.
             Report::Fetched { node_id, wal: Err(error), .. } => {
+                let committed = self.core.commit_lsn();
+                if self.core.end_lsn() > committed && self.time_without_donor().is_none() {
+                    self.without_donor = Some((Instant::now(), committed));
+                }
                 return self.lose(node_id, format!("no donor for the WAL that it lacks: {error}"));
             }
             Report::Compared { term, committed } if term == self.core.term() => {
@@ -520,11 +530,19 @@ impl Driver {
         }
     }
 
+    /// How long nothing has been committed since a fetch of WAL failed.
+    fn time_without_donor(&self) -> Option<Duration> {
+        let (since, committed) = self.without_donor?;
+        (committed == self.core.commit_lsn()).then(|| since.elapsed())
+    }
+
     /// Publishes what is missing for a quorum, or that nothing is.
     fn report_quorum(&self) {
         let is_undecided = self.campaigns > CAMPAIGNS_MAX && self.core.phase() == Phase::Candidate;
         let missing = self.safekeepers.missing_quorum(self.core.configuration());
-        let reason = missing.or_else(|| is_undecided.then(|| UNDECIDED.to_owned()));
+        let lacks_donor = self.time_without_donor().is_some_and(|time| time > NO_DONOR_MIN);
+        let other = is_undecided.then_some(UNDECIDED).or(lacks_donor.then_some(NO_DONOR));
+        let reason = missing.or_else(|| other.map(str::to_owned));
 
         for outlet in self.waiting.iter().chain([&self.outlets.waiting]) {
             outlet.send_if_modified(|old| {

@@ -1,4 +1,5 @@
-//! Notices that the quorum stalls again and again, each time too briefly to count as missing. No IO.
+//! Notices that the quorum stalls again and again, each time too briefly to count as missing. No
+//! IO.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -39,8 +40,8 @@ impl Stalls {
         let silent = BTreeSet::from_iter(self.recent.iter().flat_map(|(_, silent)| silent));
         let names = Vec::from_iter(silent.iter().map(|node_id| format!("safekeeper {node_id}")));
         Some(format!(
-            "commits have waited more than {} s for {}, {} times in the last {} s. Check their \
-             disks, their load and the network",
+            "no commit was possible for more than {} s because of {}, {} times in the last {} s. \
+             Check their disks, their load and the network",
             STALL_MIN.as_secs(),
             names.join(", "),
             self.recent.len(),
