@@ -190,6 +190,7 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 pub fn stop_all(processes: &Processes) -> anyhow::Result<()> {
     processes.keep_stopped(CLUSTER)?;
     processes.await_deleted_records();
+    processes.resume_all();
     processes.stop(CONTROL_PLANE, TIMEOUT)?;
     for role in [Role::Compute, Role::Pageserver, Role::Safekeeper] {
         let running = processes

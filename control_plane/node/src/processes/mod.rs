@@ -432,6 +432,15 @@ impl Processes {
         }
     }
 
+    /// Lets all processes run that were suspended: a clean stop of one needs the others.
+    pub fn resume_all(&self) {
+        let running = self.list().into_iter().filter(|process| process.running);
+        for pid in running.filter_map(|process| i32::try_from(process.record.pid).ok()) {
+            // SAFETY: plain system call; the pid is the lock holder's.
+            unsafe { libc::kill(pid, libc::SIGCONT) };
+        }
+    }
+
     /// Asks a process to exit and waits for it, then kills it after `timeout`. Does nothing if the
     /// process is not running.
     pub fn stop(&self, id: &str, timeout: Duration) -> anyhow::Result<()> {
