@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use catalog::branch::Branch;
 use catalog::roles::CONTROL_PLANE;
 use catalog::store::catalog_store::CatalogStore;
-use consensus::{Member, Reply, Request};
+use consensus::{Configuration, Member, Reply, Request};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use node::shared::blocking::internal;
@@ -21,6 +21,8 @@ use types::{Generation, Term, TimelineId};
 use wire::client::{Address, Client};
 use wire::http::{ApiError, ErrorCode};
 use wire::proposer::{FromSafekeeper, STANDING_PARAMETER, ToSafekeeper};
+
+use crate::safekeepers::membership;
 
 /// Longest that a safekeeper may take to vote.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,11 +81,35 @@ async fn take_generation(
     catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await
 }
 
-/// Asks all safekeepers for their votes, until a majority has given them.
+/// Has a majority of the catalog's quorum promise the branch's generation, also while that quorum
+/// changes.
 async fn fence(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
-    let quorum = state.catalog.get().await?.quorum.clone();
+    let mut quorum = state.catalog.get().await?.quorum.clone();
+    let mut term = Term::before(branch.generation);
+    loop {
+        // Safekeepers vote only in the quorum that they know, and only once in each term.
+        if quorum.generation.0 > 1 {
+            membership::announce(state, &quorum, branch, None).await;
+        }
+        term = Term(term.0 + 1);
+        let Err(error) = collect_votes(state, branch, &quorum, term).await else { return Ok(()) };
+
+        state.catalog.refresh().await?;
+        let newest = state.catalog.get().await?.quorum.clone();
+        if std::mem::replace(&mut quorum, newest) == quorum {
+            return Err(error);
+        }
+    }
+}
+
+/// Asks all safekeepers for their votes, until a majority has given them.
+async fn collect_votes(
+    state: &SharedState,
+    branch: &Branch,
+    quorum: &Configuration,
+    term: Term,
+) -> Result<(), ApiError> {
     let token = state.cluster.admin_token().map_err(internal)?;
-    let term = Term(Term::before(branch.generation).0 + 1);
 
     let mut votes = FuturesUnordered::new();
     for node in state.cluster.safekeepers.all() {
