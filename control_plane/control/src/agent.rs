@@ -138,6 +138,8 @@ async fn start_tasks(
     let node = &state.node;
     let mut tasks = JoinSet::new();
 
+    // A report without a capacity means that there is no limit.
+    probes::report_capacity(state);
     let routing = relay.spawn(Routing::start(state.clone())).await?;
     tasks.spawn(routing.publish_safekeepers()?);
     tasks.spawn_on(routing.run(), relay);

@@ -32,6 +32,7 @@ impl World {
     /// Starts the node of a host. A new disk has no copy of the roster, and needs the store.
     pub fn boot(&mut self, id: NodeId) {
         let (newest, boot_id, now) = (self.roster.clone(), self.random.random(), self.now);
+        let capacity = self.capacity.filter(|_| !self.has(Flaw::CapacityIsUnseen));
         let host = self.host(id);
         let roster = if host.store.works() { Some((*newest).clone()) } else { host.roster.clone() };
         let Some(roster) = roster.filter(|_| host.node.is_none() && newest.node(id).is_some())
@@ -39,7 +40,7 @@ impl World {
             return;
         };
 
-        let own = Report { boot_id, has_planner: true, ..Report::default() };
+        let own = Report { boot_id, has_planner: true, capacity, ..Report::default() };
         host.node = Some(Node {
             view: View::new(id, Arc::new(roster.clone()), own),
             history: History::default(),
@@ -190,7 +191,6 @@ impl World {
             majors: (!self.has(Flaw::OtherMajorsAreUnseen)).then(|| {
                 BTreeSet::from_iter(self.hosts[&id].has_other_major.then_some(OTHER_MAJOR))
             }),
-            capacity: self.capacity.filter(|_| !self.has(Flaw::CapacityIsUnseen)),
             extensions: offers.then(|| Arc::new(extensions)),
             further_pageservers: BTreeMap::new(),
             must_flush: node.flushed_at.is_none_or(|at| self.now < at)

@@ -37,7 +37,6 @@ struct Findings {
     has_worked: bool,
     disk_is_full: bool,
     lacks_postgres: bool,
-    capacity: Option<usize>,
     majors: Option<BTreeSet<Major>>,
     extensions: Option<Arc<BTreeSet<String>>>,
 }
@@ -81,7 +80,6 @@ pub async fn run(state: Arc<SharedState>, main: Handle) {
             report.health = health;
             report.is_cut_from_pageserver = is_cut;
             report.lacks_quorum = !can_commit;
-            report.capacity = found.capacity;
             report.majors.clone_from(&found.majors);
             report.extensions.clone_from(&found.extensions);
         });
@@ -128,11 +126,9 @@ fn keep_probing(state: &SharedState, findings: &Weak<Mutex<Findings>>) {
         let installed = check_postgres(state, &mut checked);
         let majors = find_majors(state, &mut majors);
         let further = further_extensions(state, majors.iter().flatten());
-
-        let capacity = capacity(state);
+        report_capacity(state);
 
         let mut found = findings.lock();
-        found.capacity = capacity.or(found.capacity);
         found.majors = majors.map(|majors| majors.into_keys().collect());
         found.has_written |= written.is_ok() || has_no_room;
         let was_full = found.disk_is_full;
@@ -164,7 +160,12 @@ fn disks(state: &SharedState) -> Vec<DiskSpace> {
     dirs.filter_map(|dir| wire::cache::disk_space(dir).ok()).collect()
 }
 
-/// The most endpoints that this node takes, as its settings say now.
+/// Puts into the node's report how many endpoints it takes, as its settings say now.
+pub fn report_capacity(state: &SharedState) {
+    let capacity = capacity(state);
+    state.node.report(|report| report.capacity = capacity.or(report.capacity));
+}
+
 fn capacity(state: &SharedState) -> Option<usize> {
     if let Some(count) = settings::read(&state.cluster.dir).ok()?.max_endpoints {
         return Some(count.get() as usize);
