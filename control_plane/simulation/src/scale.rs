@@ -9,7 +9,7 @@ use catalog::branch::Stage;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::store::catalog_file::CatalogFile;
-use catalog::testing::{add_project, catalog, roster_of};
+use catalog::testing::{add_project_on, catalog, roster_of};
 use consensus::Member;
 use jiff::Timestamp;
 use planner::actions::{Action, CatalogChange};
@@ -18,7 +18,7 @@ use planner::observed::history::History;
 use planner::observed::report::Report;
 use planner::observed::storage::StorageReport;
 use planner::observed::view::View;
-use types::{Generation, Incarnation, NodeId, TimelineId};
+use types::{Generation, Incarnation, NodeId, PageserverId, TimelineId};
 
 const NODES: u32 = 100;
 const PROJECTS: u32 = 100_000;
@@ -40,7 +40,8 @@ fn large_catalog() -> Catalog {
 
     for number in 0..PROJECTS {
         let (name, id) = (format!("p{number}"), TimelineId(u128::from(number).to_be_bytes()));
-        add_project(&mut catalog, &name, id).unwrap();
+        let pageserver = catalog.projects.emptiest_pageserver(2 * NODES);
+        add_project_on(&mut catalog, &name, id, pageserver).unwrap();
         catalog.branches.change(id, |main| main.stage = Stage::Complete);
         if let Some(host) = host_of(number) {
             let seen = SeenEndpoint::of(catalog.main_of(&name).unwrap(), EndpointKind::Primary);
@@ -59,7 +60,9 @@ fn view_after_loss(catalog: Arc<Catalog>) -> View {
         name: format!("n{id}"),
         ..model.clone()
     }));
-    roster.pageserver = Some(NodeId(1));
+    for number in 0..2 * NODES {
+        roster.place_pageserver(PageserverId(number), Some(NodeId(1 + number % NODES)));
+    }
 
     let report = Report {
         has_planner: true,

@@ -3,6 +3,7 @@
 //! One ranking serves both new work and work that has a node already, which moves only to a node
 //! against which there is a milder [`Objection`]. So no move can be undone by the next plan.
 
+use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -116,6 +117,8 @@ pub struct Placer<'a> {
     loads: BTreeMap<NodeId, usize>,
     /// The node that has each pageserver after the plan.
     pageservers: BTreeMap<PageserverId, NodeId>,
+    /// See [`Placer::readers`].
+    readers: OnceCell<BTreeMap<PageserverId, Vec<(&'a Branch, EndpointKind)>>>,
     /// The plan moves these pageservers, so it does not matter any more who reaches their present
     /// nodes.
     pub moving_pageservers: BTreeSet<PageserverId>,
@@ -131,7 +134,8 @@ impl<'a> Placer<'a> {
             }
         }
         let pageservers = view.roster.pageservers().collect();
-        Placer { view, history, now, loads, pageservers, moving_pageservers: BTreeSet::new() }
+        let (readers, moving_pageservers) = Default::default();
+        Placer { view, history, now, loads, pageservers, readers, moving_pageservers }
     }
 
     /// Notes that `subject` goes to `target`, so that the next choice goes by the state after that.
@@ -191,8 +195,8 @@ impl<'a> Placer<'a> {
     /// standby, and any other endpoint away from the branch's other one. Then comes a node that all
     /// others reach, and then the least load. An endpoint comes to such a node with an empty cache,
     /// so that of its pageserver is preferred next. A pageserver goes by the number of pageservers
-    /// first. The last node wins what is left, since the first is
-    /// in control: a lost host then takes less with it.
+    /// first. The last node wins what is left, since the first is in control: a lost host then
+    /// takes less with it.
     pub fn choose(&self, subject: Subject<'_>) -> Option<(NodeId, Option<Objection>)> {
         self.choose_except(subject, None)
     }
@@ -257,8 +261,14 @@ impl<'a> Placer<'a> {
 
     /// The endpoints that should run, and read from a pageserver.
     pub fn readers(&self, id: PageserverId) -> impl Iterator<Item = (&'a Branch, EndpointKind)> {
-        let view = self.view;
-        view.wanted_endpoints().filter(move |(branch, _)| view.pageserver_of(branch) == id)
+        let readers = self.readers.get_or_init(|| {
+            let mut readers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for (branch, kind) in self.view.wanted_endpoints() {
+                readers.entry(self.view.pageserver_of(branch)).or_default().push((branch, kind));
+            }
+            readers
+        });
+        readers.get(&id).into_iter().flatten().copied()
     }
 
     /// How many moves would probably follow if `subject` went to the node `id`.
@@ -415,6 +425,9 @@ impl<'a> Placer<'a> {
             view.is_cut(node.node_id, id)
                 && (!is_present || self.stays_cut_from(node.node_id, pageserver))
         };
+        if !view.roster.nodes.iter().any(|node| is_cut(node) && view.is_able(node.node_id)) {
+            return false;
+        }
         let all_are_cut =
             |nodes: Vec<&NodeEntry>| !nodes.is_empty() && nodes.into_iter().all(is_cut);
 
