@@ -107,6 +107,31 @@ fn stored_projects_keep_all_that_was_set() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), "1|app|9MB\n");
 }
 
+/// `tests/released/make-pageservers` has made these projects on three hosts.
+#[test]
+fn projects_on_several_pageservers_are_restored_on_one_machine() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("released/pageservers-1/objects.tar.zst");
+    let content = std::fs::File::open(file).and_then(zstd::Decoder::new).expect("an archive");
+    let store = tempfile::tempdir().expect("a directory");
+    tar::Archive::new(content).unpack(store.path()).expect("room for its files");
+    let objects = store.path().join("objects").display().to_string();
+    let cluster = Cluster::start(&["--object-store", &objects, "--restore", "--force"]);
+
+    let projects = cluster.json(&["project", "list"]);
+    let pageservers = [0, 1, 2].map(|index| &projects[index]["pageserver"]);
+    assert_eq!(pageservers, ["pageserver-1", "pageserver", "pageserver-2"]);
+    assert!(projects[2]["usage"]["compute_seconds"].as_u64() > Some(60), "{projects}");
+    assert_eq!(
+        ["blog:dev", "shop:main"].map(|name| cluster.sql(name, "TABLE t")),
+        ["blog", "shop"]
+    );
+
+    cluster.varve(&["down"]);
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("shop:dev", "TABLE t"), "shop");
+    assert!(cluster.varve(&["scrub"]).contains("0 damaged"));
+}
+
 /// What is stored only after rare events. `tests/released/make-extras` says how each came about.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_rare_events_have_stored_is_understood() {
