@@ -1,8 +1,8 @@
 //! The roles that the processes of a cluster have, and what each process is called.
 //!
 //! The id of a process is unique in its cluster: `control-plane`, `pageserver`, `pageserver-1`,
-//! `safekeeper-1`, `endpoint-main`, `replica-main`. `varve status` shows it, and it names the process's directory
-//! and its files in `run/` (see `processes`).
+//! `safekeeper-1`, `endpoint-main`, `replica-main`. `varve status` shows it, and it names the
+//! process's directory and its files in `run/` (see `processes`).
 
 use serde::{Deserialize, Serialize};
 use types::{NodeId, PageserverId};

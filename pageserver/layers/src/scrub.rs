@@ -3,9 +3,9 @@
 //!
 //! # Crash story
 //! An object cannot be overwritten, so a repair deletes it and puts it again. Before that, the
-//! intact bytes are put under `repairs/TIMELINE/LAYER` in the pageserver's folder. After a crash at any point,
-//! [`Scrubber::finish_repairs`] finds them there. They stay until that later call has seen the
-//! layer intact, because a deletion that had timed out may still land after the put.
+//! intact bytes are put under `repairs/TIMELINE/LAYER` in the pageserver's folder. After a crash at
+//! any point, [`Scrubber::finish_repairs`] finds them there. They stay until that later call has
+//! seen the layer intact, because a deletion that had timed out may still land after the put.
 
 use std::sync::Arc;
 

@@ -8,8 +8,9 @@
 //! FOLDER/agenda/complete
 //!     empty: timelines of the first release, which had no agenda, are on it
 //! ```
-//! `FOLDER` is the pageserver's own. The names hold all information, so one listing reads a thousand notes, and a change costs the
-//! same however many there are. A branch that was never used has no note.
+//! `FOLDER` is the pageserver's own. The names hold all information, so one listing reads a
+//! thousand notes, and a change costs the same however many there are. A branch that was never used
+//! has no note.
 //!
 //! Crash story: a note is written before work is created, and a new note before the old ones are
 //! deleted. The earliest counts, so a crash wakes a timeline once too often at worst. No name is

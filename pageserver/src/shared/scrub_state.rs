@@ -4,8 +4,9 @@
 //! ```text
 //! FOLDER/scrub/NUMBER     JSON; 16 hexadecimal digits, and the highest number counts
 //! ```
-//! `FOLDER` is the pageserver's own. A crash loses what was checked since the last save, which is checked again. A crash between
-//! storing a new object and deleting the older ones leaves those to the next save.
+//! `FOLDER` is the pageserver's own. A crash loses what was checked since the last save, which is
+//! checked again. A crash between storing a new object and deleting the older ones leaves those to
+//! the next save.
 
 use std::sync::Arc;
 

@@ -51,6 +51,12 @@ impl Safekeeper {
         self.get(&format!("timelines/{TIMELINE}/boundary?lsn={lsn}")).await.1
     }
 
+    async fn selected(&self, ids: &[TimelineId]) -> usize {
+        let asked = json!({ "timeline_ids": ids });
+        let (_, states) = self.call(reqwest::Method::POST, "timeline_states", Some(&asked)).await;
+        states.as_array().unwrap().len()
+    }
+
     async fn sleeps(&self) -> bool {
         let token = self.issuer.issue("test", Scope::Admin, TENANT, None, 60);
         let metrics = reqwest::Client::new()
@@ -219,6 +225,7 @@ async fn an_idle_timeline_sleeps_on_little_disk_and_goes_on() {
     node.commit(&wal).await;
     node.restart().await;
     assert!(!node.sleeps().await, "work is left");
+    assert_eq!(node.selected(&[]).await, 1);
 
     node.config.idle_seconds = 0;
     node.restart().await;
@@ -234,6 +241,7 @@ async fn an_idle_timeline_sleeps_on_little_disk_and_goes_on() {
 
     assert_eq!(node.get("timelines").await.1, json!([node.timeline().await]));
     assert_eq!(node.get("status").await.1["timelines"], 1);
+    assert_eq!([node.selected(&[]).await, node.selected(&[TIMELINE]).await], [0, 1]);
     assert!(node.sleeps().await);
     assert_eq!(node.boundary(end).await["lsn"], json!(end));
 

@@ -26,7 +26,8 @@ const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
 /// Added to that for each branch, because the safekeepers' answers grow with their number.
 const INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
 
-/// Keeps the node's [`StorageReport`] and the projects' usage up to date, until the caller drops the future.
+/// Keeps the node's [`StorageReport`] and the projects' usage up to date, until the caller drops
+/// the future.
 pub async fn run(state: &SharedState) {
     tokio::join!(
         watch_disks(state),

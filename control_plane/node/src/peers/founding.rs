@@ -262,7 +262,7 @@ pub async fn replace_nodes(cluster: &Cluster, bucket: Arc<dyn Bucket>) -> anyhow
     let facts = Facts::read(cluster, &key, false)?;
     let replace = |roster: &mut Roster| {
         (roster.nodes, roster.pageserver) = (first_roster(cluster).nodes, Some(FOUNDER));
-        roster.further_pageservers.clear();
+        roster.further_pageservers.values_mut().for_each(|node_id| *node_id = FOUNDER);
         // An earlier node of this kind recognizes its entry by this.
         roster.nodes[0].ticket_hash = format!("{:032x}", rand::random::<u128>());
         facts.record(roster);

@@ -61,7 +61,8 @@ pub async fn for_each<F: Future<Output = ()>>(
 }
 
 /// Lets the pageservers upload all that they have when this node is drained. The planner moves them
-/// only after that, so queries do not wait for the upload, nor for a successor that reads WAL again.
+/// only after that, so queries do not wait for the upload, nor for a successor that reads WAL
+/// again.
 async fn flush_for_drains(state: &SharedState) {
     let node = &state.node;
     let until_drained = |is_wanted: bool| {

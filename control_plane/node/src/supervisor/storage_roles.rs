@@ -138,13 +138,21 @@ pub async fn start(state: &SharedState, role: &StorageRole) -> anyhow::Result<()
             .await
         }
         StorageRole::Pageserver(number, node) => {
-            process_start::start(
-                state,
+            let config = pageserver_config(state, number, node, token_file)?;
+            let table = toml::Table::try_from(&config)?;
+            let table = process_start::with_own_keys::<pageserver::Config>(
+                cluster,
                 Role::Pageserver,
-                &id,
-                &pageserver_config(state, number, node, token_file)?,
-            )
-            .await
+                table,
+            )?;
+            if number.is_first() {
+                return process_start::start_as_given(state, Role::Pageserver, &id, &table).await;
+            }
+
+            // A folder or an address in the settings is that of the first pageserver.
+            let pageserver::Config { limits, .. } = table.try_into()?;
+            let config = pageserver::Config { limits, ..config };
+            process_start::start_as_given(state, Role::Pageserver, &id, &config).await
         }
     }
 }

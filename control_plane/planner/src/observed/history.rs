@@ -49,7 +49,8 @@ pub enum Condition {
     OnlyOthersHear(NodeId),
     /// No report of that node arrives, not even through others.
     Unheard(NodeId),
-    /// That node and the node of this pageserver cannot reach each other, although the latter is not lost.
+    /// That node and the node of this pageserver cannot reach each other, although the latter is
+    /// not lost.
     CutFromPageserver(NodeId, PageserverId),
     /// That node has a pageserver, and is drained or being removed.
     PageserverIsDrained(NodeId),

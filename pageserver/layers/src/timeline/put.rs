@@ -80,7 +80,8 @@ impl Timeline {
         }
     }
 
-    /// Whether too many of its project's layers wait for the object store, and some of them are this timeline's.
+    /// Whether too many of its project's layers wait for the object store, and some of them are
+    /// this timeline's.
     fn is_disk_full(&self) -> bool {
         self.share.unsent_at_limit.load(Relaxed) > 0 && !self.files().unsent().is_empty()
     }
