@@ -49,9 +49,10 @@ pub const WORKERS_MIN: usize = 16;
 
 /// How long a stopping safekeeper waits for calls of its management API to end.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest that a start waits for the check of all timelines. The rest are checked while it serves.
+const CHECK_WAIT: Duration = Duration::from_millis(100);
 
-/// Runs a safekeeper until `shutdown`. Connections are accepted once every timeline has been
-/// checked.
+/// Runs a safekeeper until `shutdown`.
 ///
 /// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
 pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, anyhow::Result<()>> {
@@ -78,6 +79,10 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let timelines = Arc::new(
         tokio::task::spawn_blocking(move || Timelines::open(&config, data_dir, standing)).await??,
     );
+
+    let (unchecked, stop) = (timelines.clone(), shutdown.clone());
+    let checking = tokio::task::spawn_blocking(move || unchecked.check_all(|| stop.is_cancelled()));
+    let _ = tokio::time::timeout(CHECK_WAIT, checking).await;
 
     tracing::info!(
         node_id = %timelines.member().node_id,

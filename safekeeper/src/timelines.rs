@@ -7,7 +7,8 @@
 //!
 //! A timeline that no task holds and that has no work left *sleeps*: only the state that the API
 //! reports stays in memory, and jobs do not see it. [`Timelines::get`] wakes it. The disk does not
-//! record which timelines sleep: a start checks each control file and the end of each log.
+//! record which timelines sleep, so each control file and the end of each log are checked after a
+//! start: in the background, or at the first request for that timeline.
 
 mod tombstones;
 
@@ -36,7 +37,7 @@ use crate::storage::wal_segments::WalSegments;
 use crate::timeline::readers::Ending;
 use crate::timeline::{Stopped, Timeline};
 
-/// Timelines that are opened at the same time at a start. Each waits for the disk a few times.
+/// Timelines that are checked at the same time after a start. Each waits for the disk a few times.
 const OPENING_THREADS: usize = 16;
 /// Timelines that can be created or deleted at the same time.
 const CHANGE_LOCKS: usize = 64;
@@ -44,6 +45,8 @@ const CHANGE_LOCKS: usize = 64;
 /// What this safekeeper has of one timeline.
 #[derive(Clone)]
 enum Entry {
+    /// Its files have not been read since the start.
+    Unchecked,
     /// In use.
     Open(Arc<Timeline>),
     /// Closed in this state, until the next request for it.
@@ -58,23 +61,27 @@ enum Entry {
 }
 
 impl Entry {
-    fn open(id: TimelineId, found: Found, data_dir: &DataDir, context: &Context) -> Entry {
-        let opened = match found {
-            Found::Deleted => return Entry::Deleted,
-            Found::Retired(generation) => return Entry::Retired(generation),
-            Found::Lost => Err("its files are gone from this disk".into()),
-            Found::Present => Timeline::open(id, &data_dir.timeline_dir(id), context)
-                .map_err(|error| error.to_string()),
-        };
+    fn of(id: TimelineId, found: Found) -> Entry {
+        match found {
+            Found::Deleted => Entry::Deleted,
+            Found::Retired(generation) => Entry::Retired(generation),
+            Found::Lost => Entry::quarantined(id, "its files are gone from this disk".into()),
+            Found::Present => Entry::Unchecked,
+        }
+    }
+
+    fn quarantined(id: TimelineId, reason: String) -> Entry {
+        tracing::error!(timeline = %id, "quarantined: {reason}");
+        Entry::Quarantined(reason)
+    }
+
+    fn checked(id: TimelineId, opened: io::Result<Timeline>) -> Entry {
         match opened {
             Ok(timeline) if timeline.may_sleep(Duration::ZERO) => {
                 Entry::Asleep(Box::new(timeline.state()))
             }
             Ok(timeline) => Entry::Open(Arc::new(timeline)),
-            Err(reason) => {
-                tracing::error!(timeline = %id, "quarantined: {reason}");
-                Entry::Quarantined(reason)
-            }
+            Err(error) => Entry::quarantined(id, error.to_string()),
         }
     }
 }
@@ -123,7 +130,7 @@ impl Timelines {
         Timelines::open(config, DataDir::open(config)?, Standing::Unknown)
     }
 
-    /// Opens every timeline in the data directory. A damaged one does not keep the others from
+    /// Lists the timelines in the data directory, and reads none of them. A damaged one does not keep the others from
     /// their work. `standing` is what the object store says about the disk.
     pub fn open(
         config: &Config,
@@ -137,22 +144,10 @@ impl Timelines {
         let context = Context::new(data_dir.member, config.disk_reserve_bytes, archive)?;
         context.is_listed.store(standing > Standing::Unknown, Ordering::Release);
 
-        let found = Mutex::new(data_dir.timelines()?.into_iter());
-        let next = || found.lock().next();
-        let open_some = || {
-            let entries = std::iter::from_fn(next)
-                .map(|(id, found)| (id, Entry::open(id, found, &data_dir, &context)));
-            entries.collect::<Vec<_>>()
-        };
-
         let mut entries = Entries::default();
-        std::thread::scope(|scope| {
-            let threads = [(); OPENING_THREADS].map(|()| scope.spawn(open_some));
-            let opened = threads.into_iter().flat_map(|thread| {
-                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            });
-            opened.for_each(|(id, entry)| entries.set(id, entry));
-        });
+        for (id, found) in data_dir.timelines()? {
+            entries.set(id, Entry::of(id, found));
+        }
 
         Ok(Timelines {
             context,
@@ -163,6 +158,45 @@ impl Timelines {
             is_stopped: AtomicBool::new(false),
             change_locks: [(); CHANGE_LOCKS].map(Mutex::new),
         })
+    }
+
+    /// Reads the files of all timelines that have not been read since the start, unless
+    /// `is_cancelled`. Blocks on the disk.
+    pub fn check_all(&self, is_cancelled: impl Fn() -> bool + Sync) {
+        let entries = self.entries.read();
+        let unchecked = entries.all.iter().filter(|(_, entry)| matches!(entry, Entry::Unchecked));
+        let ids = Vec::from_iter(unchecked.map(|(id, _)| *id));
+        drop(entries);
+
+        let threads = ids.len().min(OPENING_THREADS);
+        let ids = Mutex::new(ids.into_iter());
+        let next = || ids.lock().next().filter(|_| !is_cancelled());
+        std::thread::scope(|scope| {
+            for _ in 0..threads {
+                scope.spawn(|| std::iter::from_fn(next).for_each(|id| _ = self.checked_entry(id)));
+            }
+        });
+    }
+
+    /// An entry that is not [`Entry::Unchecked`]. Blocks on the disk if it was.
+    fn checked_entry(&self, id: TimelineId) -> Option<Entry> {
+        match self.entry(id)? {
+            Entry::Unchecked => self.checked_entry_locked(id, &self.lock_for_change(id)),
+            entry => Some(entry),
+        }
+    }
+
+    fn checked_entry_locked(&self, id: TimelineId, _lock: &MutexGuard<'_, ()>) -> Option<Entry> {
+        if matches!(self.entry(id)?, Entry::Unchecked) {
+            let opened = Timeline::open(id, &self.timeline_dir(id), &self.context);
+            self.set_entry(id, Entry::checked(id, opened));
+        }
+
+        let entry = self.entry(id)?;
+        if self.is_stopped.load(Ordering::SeqCst) {
+            self.stop(id);
+        }
+        Some(entry)
     }
 
     /// What this safekeeper's disk is called in every quorum.
@@ -181,7 +215,7 @@ impl Timelines {
         let mut quarantined = Vec::new();
         for (id, entry) in &self.entries.read().all {
             match entry {
-                Entry::Open(_) | Entry::Asleep(_) => usable += 1,
+                Entry::Unchecked | Entry::Open(_) | Entry::Asleep(_) => usable += 1,
                 Entry::Quarantined(reason) => {
                     quarantined.push(Quarantined { timeline_id: *id, reason: reason.clone() })
                 }
@@ -191,23 +225,26 @@ impl Timelines {
         (usable, quarantined)
     }
 
-    /// The states of all usable timelines. Wakes none.
+    /// The states of all usable timelines that have been [checked](Timelines::check_all). Wakes none.
     pub fn states(&self) -> Vec<TimelineState> {
         let entries: Vec<Entry> = self.entries.read().all.values().cloned().collect();
         let free_bytes = self.disk_free_bytes();
         entries.into_iter().filter_map(|entry| self.state_of(entry, free_bytes)).collect()
     }
 
-    /// As [`Timelines::states`], for those that are awake and for `others`.
+    /// As [`Timelines::states`], for those that are awake and for `others`. May block on the disk.
     pub fn awake_states_and(&self, others: Vec<TimelineId>) -> Vec<TimelineState> {
         let ids = BTreeSet::from_iter(self.entries.read().open.iter().copied().chain(others));
         let free_bytes = self.disk_free_bytes();
-        ids.into_iter().filter_map(|id| self.state_of(self.entry(id)?, free_bytes)).collect()
+        ids.into_iter()
+            .filter_map(|id| self.state_of(self.checked_entry(id)?, free_bytes))
+            .collect()
     }
 
     /// A timeline's state. Does not wake it.
     pub fn state(&self, id: TimelineId) -> Result<TimelineState, ApiError> {
-        let state = self.entry(id).and_then(|entry| self.state_of(entry, self.disk_free_bytes()));
+        let state =
+            self.checked_entry(id).and_then(|entry| self.state_of(entry, self.disk_free_bytes()));
         state.map_or_else(|| Ok(self.get(id)?.state()), Ok)
     }
 
@@ -223,7 +260,7 @@ impl Timelines {
                     ..*state
                 })
             }
-            Entry::Quarantined(_) | Entry::Deleted | Entry::Retired(_) => None,
+            Entry::Unchecked | Entry::Quarantined(_) | Entry::Deleted | Entry::Retired(_) => None,
         }
     }
 
@@ -285,8 +322,7 @@ impl Timelines {
                 }
             };
 
-        tracing::error!(timeline = %id, "quarantined: {reason}");
-        Ok(Entry::Quarantined(reason))
+        Ok(Entry::quarantined(id, reason))
     }
 
     /// A timeline, which stays awake while it is held. The error says why there is none. Waking it
@@ -307,9 +343,9 @@ impl Timelines {
     fn get_locked(
         &self,
         id: TimelineId,
-        _lock: &MutexGuard<'_, ()>,
+        lock: &MutexGuard<'_, ()>,
     ) -> Result<Arc<Timeline>, ApiError> {
-        let mut entry = self.entry(id);
+        let mut entry = self.checked_entry_locked(id, lock);
         if let Some(Entry::Asleep(state)) = &entry {
             let woken = self.wake(state)?;
             self.set_entry(id, woken.clone());
@@ -318,7 +354,7 @@ impl Timelines {
 
         match entry {
             Some(Entry::Open(timeline)) => Ok(timeline),
-            Some(Entry::Asleep(_)) => unreachable!("it has just been woken"),
+            Some(Entry::Unchecked | Entry::Asleep(_)) => unreachable!("it has just been woken"),
             Some(Entry::Quarantined(reason)) => {
                 let message = format!(
                     "timeline {id} is quarantined on safekeeper {}: {reason}. The other members \
@@ -481,9 +517,11 @@ impl Timelines {
             Some(Entry::Asleep(state)) => state.generation,
             // Without a readable control file the generation is not known, and no later quorum is
             // refused.
-            Some(Entry::Quarantined(_)) => ControlFile::read(&self.timeline_dir(id))
-                .map(|control| control.configuration.generation)
-                .unwrap_or_default(),
+            Some(Entry::Unchecked | Entry::Quarantined(_)) => {
+                ControlFile::read(&self.timeline_dir(id))
+                    .map(|control| control.configuration.generation)
+                    .unwrap_or_default()
+            }
         };
 
         self.end_readers(id, Ending::Retired);

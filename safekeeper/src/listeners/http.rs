@@ -216,8 +216,12 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
     get, path = "/v1/timelines",
     responses((status = 200, body = Vec<TimelineState>), (status = 403, body = ErrorBody))
 )]
-async fn list_timelines(_: Admin, State(state): State<AppState>) -> Json<Vec<TimelineState>> {
-    Json(state.timelines.states())
+async fn list_timelines(_: Admin, State(state): State<AppState>) -> Answer<Vec<TimelineState>> {
+    let list = move || {
+        state.timelines.check_all(|| false);
+        Ok(state.timelines.states())
+    };
+    on_disk(list).await.map(Json)
 }
 
 /// The timelines that are awake, and those of the given ones that this safekeeper has. Wakes none.
@@ -229,8 +233,8 @@ async fn select_timelines(
     _: Admin,
     State(state): State<AppState>,
     Json(asked): Json<TimelineIds>,
-) -> Json<Vec<TimelineState>> {
-    Json(state.timelines.awake_states_and(asked.timeline_ids))
+) -> Answer<Vec<TimelineState>> {
+    on_disk(move || Ok(state.timelines.awake_states_and(asked.timeline_ids))).await.map(Json)
 }
 
 /// One timeline.

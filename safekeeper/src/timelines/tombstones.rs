@@ -88,6 +88,7 @@ mod tests {
     use types::{Generation, Lsn, Major, PgTimelineId, TenantId, Term};
 
     use super::*;
+    use crate::storage::control_file::CONTROL_FILE;
 
     fn open(dir: &Path) -> Timelines {
         let config = json!({
@@ -124,6 +125,25 @@ mod tests {
             .create_for_catalog(id, new, Some(catalog_version))
             .map(drop)
             .map_err(|error| error.code)
+    }
+
+    #[test]
+    fn a_timeline_is_read_at_its_first_request_or_by_the_check_of_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let [asked, other, damaged] = [1, 2, 3].map(|byte| TimelineId([byte; 16]));
+        let timelines = open(dir.path());
+        [asked, other, damaged].into_iter().for_each(|id| create(&timelines, id, 5).unwrap());
+        let control_file = timelines.timeline_dir(damaged).join(CONTROL_FILE);
+        drop(timelines);
+        std::fs::write(control_file, "damaged").unwrap();
+
+        let timelines = open(dir.path());
+        assert_eq!((timelines.states().len(), timelines.census().0), (0, 3));
+        assert_eq!(timelines.awake_states_and(vec![asked]).len(), 1);
+        assert_eq!(create(&timelines, damaged, 5), Err(ErrorCode::TimelineQuarantined));
+
+        timelines.check_all(|| false);
+        assert_eq!((timelines.states().len(), timelines.census().0), (2, 2));
     }
 
     /// H-S59

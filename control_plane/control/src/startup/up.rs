@@ -26,6 +26,8 @@ const FIRST_START_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest that a start waits for the other nodes.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
+/// With more branches than this, a start leaves the check of their storage to the planner.
+const REPAIR_AT_START_MAX: usize = 500;
 
 /// Starts what is not running, bootstraps the cluster if it has no data, and finishes interrupted
 /// operations. Safe to repeat.
@@ -47,6 +49,10 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
         await_majority(state).await?;
         delete_abandoned(state, &catalog).await?;
         drop(projects);
+        if catalog.branches.len() > REPAIR_AT_START_MAX {
+            state.node.storage.lock().needs_repair = true;
+            return lost_quorum::check(state, &catalog.quorum).await;
+        }
         return repair(state).await;
     }
 
