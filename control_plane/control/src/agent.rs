@@ -253,10 +253,7 @@ async fn stop(state: &SharedState) -> anyhow::Result<()> {
     sleep(SIGNAL_SPREAD).await;
 
     let have_stopped = |view: &View| {
-        view.reports
-            .values()
-            .all(|report| !report.is_stopping || report.endpoints.is_empty())
-            .then_some(())
+        view.reports.values().all(|report| !report.is_stopping || report.load() == 0).then_some(())
     };
     let _ = timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await;
 

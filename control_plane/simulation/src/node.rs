@@ -10,7 +10,7 @@ use catalog::roles::EndpointKind;
 use catalog::roster::NodeRole;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::store::roster_store::RosterStore;
-use planner::host::{duties, health};
+use planner::host::{duties, health, omissions};
 use planner::observed::heartbeat::SILENCE_MAX;
 use planner::observed::history::History;
 use planner::observed::report::{EndpointReport, Health, PageserverReport, Report};
@@ -40,7 +40,13 @@ impl World {
             return;
         };
 
-        let own = Report { boot_id, has_planner: true, capacity, ..Report::default() };
+        let own = Report {
+            boot_id,
+            has_planner: true,
+            knows_pageservers: true,
+            capacity,
+            ..Report::default()
+        };
         host.node = Some(Node {
             view: View::new(id, Arc::new(roster.clone()), own),
             history: History::default(),
@@ -208,6 +214,7 @@ impl World {
             unreachable: own.unreachable.clone(),
             taken_ports: BTreeSet::new(),
             renewals: BTreeMap::new(),
+            omissions: omissions::decide(view, &node.history, now),
             ..*own
         };
         for pageserver in view.pageservers().into_iter().chain(node.pageservers.keys().copied()) {

@@ -331,10 +331,7 @@ impl World {
             .filter(|node| node.view.own().boot_id == restore.boot_id && !self.hangs(id))?;
         let branch = node.view.catalog.as_ref()?.same_branch(&restore.branch).ok()?.clone();
         let has_process = |kind: EndpointKind| {
-            node.view
-                .reports
-                .values()
-                .any(|report| report.endpoints.contains_key(&kind.process_id(&branch.name)))
+            node.view.reports.keys().any(|id| node.view.may_have_process(*id, &branch, kind))
         };
         let is_stopping = EndpointKind::ALL.into_iter().any(has_process)
             && self.now - restore.began_at < STOP_TIMEOUT;

@@ -114,7 +114,7 @@ async fn place_if_needed(
         .is_some_and(|report| report.is_down || is_marked || has_died(report));
     let is_moving = placement.should_run
         && !has_stopped_it
-        && view.reports.values().any(|report| report.endpoints.contains_key(&id));
+        && view.reports.keys().any(|node_id| view.may_have_process(*node_id, &branch, kind));
     let is_under_way = if placement.node_id.is_some() { !is_down } else { is_moving };
     if is_under_way {
         return Ok(branch);

@@ -231,8 +231,7 @@ async fn recover_all<'a>(
 async fn await_no_endpoints(state: &SharedState) {
     state.update_view().await;
     let version = state.node.view().catalog.as_ref().map_or(0, |catalog| catalog.version);
-    let is_idle =
-        |report: &Arc<Report>| report.catalog_version >= version && report.endpoints.is_empty();
+    let is_idle = |report: &Arc<Report>| report.catalog_version >= version && report.load() == 0;
     let all_are_idle = state.node.until(|view| view.reports.values().all(is_idle).then_some(()));
     if tokio::time::timeout(STOP_TIMEOUT, all_are_idle).await.is_err() {
         tracing::warn!("the recovery goes on although some node has not ended its endpoints");

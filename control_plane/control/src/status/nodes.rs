@@ -134,7 +134,7 @@ pub fn check_nodes(view: &View, history: &History, findings: &mut Findings) -> V
             running: report.is_some(),
             ready,
             in_control,
-            endpoints: report.map_or(0, |report| report.endpoints.len()),
+            endpoints: report.map_or(0, |report| report.load()),
             max_endpoints: report.and_then(|report| report.capacity),
         }
     };

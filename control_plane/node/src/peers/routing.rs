@@ -85,6 +85,8 @@ fn routes(state: &SharedState, view: &View) -> Routes {
             continue;
         };
 
+        // Other nodes do not learn the boot id of an endpoint that has no ports.
+        let boot_id = if branch.has_ports() { boot_id } else { branch.placement(kind).placed_at };
         let id = kind.process_id(&branch.name);
         let record = serving.get(&id);
         add(

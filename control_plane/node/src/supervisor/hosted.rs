@@ -15,7 +15,7 @@ use compute_ctl::Notes;
 use jiff::Timestamp;
 use planner::host::restarts::{self, Decision, ERROR_DELAY, HEALTHY_UPTIME};
 use planner::host::{duties, health};
-use planner::observed::report::EndpointReport;
+use planner::observed::report::{EndpointReport, Omissions};
 use planner::observed::view::View;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
@@ -78,7 +78,13 @@ impl Hosted {
         }
 
         state.problems.clear_subject(id);
-        state.node.report(|report| drop(report.endpoints.remove(id)));
+        state.node.report(|report| {
+            report.endpoints.remove(id);
+            // The others must not take its absence from the list to mean that it serves.
+            if report.omissions.allowed.contains(id) {
+                report.omissions = Omissions::default();
+            }
+        });
     }
 
     fn in_words(&self) -> String {

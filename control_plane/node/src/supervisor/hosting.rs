@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
-use planner::host::duties;
+use planner::host::{duties, omissions};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -43,8 +43,13 @@ pub async fn run(state: Arc<SharedState>) {
 
     loop {
         changes.mark_unchanged();
-        let (wanted, view) =
-            node.decide(|view, history, now| (duties::endpoints(view, history, now), view.clone()));
+        let (wanted, omissions, view) = node.decide(|view, history, now| {
+            let omissions = omissions::decide(view, history, now);
+            (duties::endpoints(view, history, now), omissions, view.clone())
+        });
+        if view.own().omissions != omissions {
+            node.report(|report| report.omissions = omissions);
+        }
 
         if let Some(wanted) = wanted {
             tasks.retain(|id, _| view.own().endpoints.contains_key(id));

@@ -19,7 +19,6 @@ use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, St
 use crate::decisions::placement::{Objection, Placer, Subject};
 use crate::observed::deadlines::Now;
 use crate::observed::history::{Condition, History};
-use crate::observed::report::Report;
 use crate::observed::view::View;
 
 /// Longest that released work may take to stop before it is started elsewhere. Nothing that was
@@ -219,13 +218,14 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
 /// Places `subject`, which has no node, once its last process has stopped.
 fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     let (view, id) = (placer.view, id_of(subject));
-    let has_process = |report: &Report| match subject {
-        Subject::Pageserver(id) => report.pageserver(id).is_some(),
-        Subject::Endpoint(..) => report.endpoints.contains_key(&id),
+    let has_process = |node_id: NodeId| match subject {
+        Subject::Pageserver(id) => view.reports[&node_id].pageserver(id).is_some(),
+        Subject::Endpoint(branch, kind) => view.may_have_process(node_id, branch, kind),
     };
     let is_stopping_at = |node_id: NodeId| {
-        let report = &view.reports[&node_id];
-        has_process(report) && report.reaches_store && placer.follows_catalog(node_id)
+        has_process(node_id)
+            && view.reports[&node_id].reaches_store
+            && placer.follows_catalog(node_id)
     };
 
     let is_late =

@@ -461,10 +461,11 @@ impl<'a> Placer<'a> {
         let suits_all = |node: &&NodeEntry| {
             let report = &view.reports[&node.node_id];
             // Where another endpoint serves, a failure is the fault of its branch, not of the host.
-            let works = report
-                .endpoints
-                .values()
-                .any(|endpoint| endpoint.boot_id.is_some() && !endpoint.is_failing);
+            let works = report.omissions.count > 0
+                || report
+                    .endpoints
+                    .values()
+                    .any(|endpoint| endpoint.boot_id.is_some() && !endpoint.is_failing);
             self.readers(pageserver).all(|(branch, kind)| {
                 let work = Subject::Endpoint(branch, kind).work();
                 !self.lacks_extension(work, report)

@@ -3,4 +3,5 @@
 pub mod budget;
 pub mod duties;
 pub mod health;
+pub mod omissions;
 pub mod restarts;

@@ -22,7 +22,7 @@ pub struct Report {
     pub has_planner: bool,
     /// Whether it can read a catalog with further projects.
     pub knows_projects: bool,
-    /// Whether it can run pageservers other than the first.
+    /// Whether it can run pageservers other than the first, and understands [`Omissions`].
     pub knows_pageservers: bool,
     /// The version of the roster whose keys it accepts.
     pub roster_version: u64,
@@ -77,8 +77,25 @@ pub struct Report {
     pub operations: BTreeSet<TimelineId>,
     /// How often each ephemeral branch was used through this node.
     pub renewals: BTreeMap<BranchId, u64>,
-    /// The endpoints that it runs, starts or stops, by the ids of their processes.
+    /// The endpoints that it runs, starts or stops, by the ids of their processes. A node's view
+    /// has all of its own, and those of other nodes without their `omissions`.
     pub endpoints: BTreeMap<String, EndpointReport>,
+    /// The endpoints that serve, and are not listed.
+    pub omissions: Omissions,
+}
+
+/// The endpoints that a node does not list for the others. See [`crate::host::omissions`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Omissions {
+    /// An endpoint of a further project serves if it is not listed, and was given to this node by
+    /// this version of the catalog or an earlier one.
+    pub up_to: Option<u64>,
+    /// How many are not listed.
+    pub count: usize,
+    /// In a node's own report: the ids of those that need not be listed while they serve.
+    #[serde(skip)]
+    pub allowed: Arc<BTreeSet<String>>,
 }
 
 /// A pageserver as its node sees it.
@@ -92,6 +109,25 @@ pub struct PageserverReport {
 }
 
 impl Report {
+    /// How many endpoints the node runs, starts or stops.
+    pub fn load(&self) -> usize {
+        self.endpoints.len() + self.omissions.count
+    }
+
+    /// A node's own report, as the others get it.
+    pub fn with_omissions(&self) -> Report {
+        let mut brief = self.clone();
+        let allowed = std::mem::take(&mut brief.omissions.allowed);
+        brief.endpoints.retain(|id, endpoint| {
+            let (placed_at, boot_id) = (endpoint.placed_at, endpoint.boot_id);
+            let has_no_news =
+                *endpoint == EndpointReport { placed_at, boot_id, ..EndpointReport::default() };
+            !(boot_id.is_some() && has_no_news && allowed.contains(id))
+        });
+        brief.omissions.count = self.endpoints.len() - brief.endpoints.len();
+        brief
+    }
+
     /// What the node says about a pageserver, if it has that one's process.
     pub fn pageserver(&self, id: PageserverId) -> Option<PageserverReport> {
         if !id.is_first() {

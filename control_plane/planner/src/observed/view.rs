@@ -7,7 +7,7 @@
 //! time and never data: terms, writer epochs and conditional puts decide who may write.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use catalog::Catalog;
 use catalog::branch::Branch;
@@ -18,6 +18,10 @@ use types::{NodeId, PageserverId, TimelineId};
 
 use crate::observed::heartbeat::Reports;
 use crate::observed::report::{EndpointReport, PageserverReport, Report, Voters};
+
+/// Stands for the report of an endpoint that serves, and that its node does not list.
+static OMITTED: LazyLock<EndpointReport> =
+    LazyLock::new(|| EndpointReport { boot_id: Some(0), ..EndpointReport::default() });
 
 /// One node's picture of the cluster: the desired state, and the nodes' reports.
 #[derive(Clone, Debug)]
@@ -30,6 +34,8 @@ pub struct View {
     pub catalog: Option<Arc<Catalog>>,
     /// Its own report, and the latest one of each node that it or a neighbour can reach.
     pub reports: Reports,
+    /// Its own report as the others get it, once one has asked.
+    brief: OnceLock<Arc<Report>>,
     /// What each node that it can reach has told it last.
     told: BTreeMap<NodeId, Reports>,
     /// The newest quorum that any node has reported, also one that is no longer heard. It need
@@ -68,6 +74,7 @@ impl View {
             roster,
             catalog: None,
             reports,
+            brief: OnceLock::new(),
             told: BTreeMap::new(),
             newest_voters: None,
         };
@@ -82,6 +89,7 @@ impl View {
 
     /// The same, to be changed.
     pub fn own_mut(&mut self) -> &mut Report {
+        self.brief.take();
         Arc::make_mut(self.reports.entry(self.own_id).or_default())
     }
 
@@ -120,7 +128,12 @@ impl View {
         let is_wanted =
             |id: NodeId| id == self.own_id || (self.hears(id) && self.cannot_reach(asker, id));
         let wanted = self.reports.iter().filter(|(id, _)| is_wanted(**id));
-        wanted.map(|(id, report)| (*id, report.clone())).collect()
+        let mut reports: Reports = wanted.map(|(id, report)| (*id, report.clone())).collect();
+        if self.own().omissions.up_to.is_some() {
+            let brief = self.brief.get_or_init(|| Arc::new(self.own().with_omissions()));
+            reports.insert(self.own_id, brief.clone());
+        }
+        reports
     }
 
     /// Takes in what a neighbour has told.
@@ -380,8 +393,20 @@ impl View {
     pub fn endpoint(&self, branch: &Branch, kind: EndpointKind) -> Option<&EndpointReport> {
         let placement = branch.placement(kind);
         let report = self.reports.get(&placement.node_id?)?;
-        let report = report.endpoints.get(&kind.process_id(&branch.name))?;
-        (report.placed_at == placement.placed_at).then_some(report)
+        match report.endpoints.get(&kind.process_id(&branch.name)) {
+            Some(listed) => (listed.placed_at == placement.placed_at).then_some(listed),
+            None if branch.has_ports() => None,
+            None => (report.omissions.up_to? >= placement.placed_at).then(|| &*OMITTED),
+        }
+    }
+
+    /// Whether the node `id` may still have the process of an endpoint that was taken from it.
+    pub fn may_have_process(&self, id: NodeId, branch: &Branch, kind: EndpointKind) -> bool {
+        let (report, placement) = (&self.reports[&id], branch.placement(kind));
+        let may_be_omitted = report.omissions.count > 0
+            && placement.last_node_id == Some(id)
+            && report.catalog_version < placement.placed_at;
+        may_be_omitted || report.endpoints.contains_key(&kind.process_id(&branch.name))
     }
 
     /// Whether an endpoint accepts connections.
