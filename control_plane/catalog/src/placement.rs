@@ -56,6 +56,14 @@ impl Catalog {
         Ok(branch)
     }
 
+    /// How many endpoints a node is to run.
+    pub fn load_of(&self, node_id: NodeId) -> usize {
+        let live = self.branches.watched().filter(|branch| !branch.deleting);
+        let placements =
+            live.flat_map(|branch| EndpointKind::ALL.map(|kind| branch.placement(kind)));
+        placements.filter(|placement| placement.node_id == Some(node_id)).count()
+    }
+
     /// Gives an endpoint to a node, and returns its branch.
     ///
     /// A primary gets a generation above all that the catalog knows, and above `generation_seen`.

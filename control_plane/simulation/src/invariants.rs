@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catalog::Catalog;
+use catalog::MAIN;
 use catalog::branch::Branch;
+use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState};
 use planner::actions::{Action, CatalogChange, ObstacleKind, Planned, RosterChange};
@@ -295,10 +297,21 @@ impl World {
 
     fn check_capacity(&mut self, id: NodeId, catalog: &Catalog, actions: &[Planned]) {
         let Some(capacity) = self.capacity else { return };
+        let Some(view) = self.node(id).map(|node| &node.view) else { return };
+        let needs_no_room = |seen: &SeenEndpoint, target: NodeId| {
+            let placement = catalog.same_endpoint(seen).map(|branch| branch.placement(seen.kind));
+            seen.branch == MAIN
+                || view.is_in_operation(seen.timeline_id)
+                || placement.is_ok_and(|placement| placement.last_node_id == Some(target))
+        };
         let mut after = catalog.clone();
         for planned in actions {
-            if let Action::Catalog(change) = &planned.action {
-                let _ = change.apply(&mut after);
+            match &planned.action {
+                Action::Catalog(CatalogChange::Place(seen, to, _)) if needs_no_room(seen, *to) => {
+                    drop(after.release(seen, true));
+                }
+                Action::Catalog(change) => drop(change.apply(&mut after)),
+                _ => {}
             }
         }
 

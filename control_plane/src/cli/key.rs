@@ -129,7 +129,7 @@ async fn change(
             .filter(|_| started.elapsed() < NODE_TIMEOUT)
             .map(|names| format!("waiting for {names}")))
     };
-    await_nodes(waiting).await?;
+    await_nodes(options, waiting).await?;
 
     if let Some(names) = behind(&store.get()) {
         warn(format_args!(

@@ -20,11 +20,13 @@ use indicatif::ProgressBar;
 use node::directory::cluster::{Cluster, object_store_url};
 use node::directory::config::ticket_hash;
 use node::processes::Processes;
+use node::processes::api_client::ApiClient;
 use serde::Serialize;
 use types::NodeId;
 
 use crate::cli::{
-    DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, warn, word,
+    DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, waiting, warn,
+    word,
 };
 
 /// Longest that a command waits for the nodes to do what it has asked. They continue after the
@@ -50,14 +52,14 @@ enum Change {
     Add(Add),
     /// List all nodes. 'varve status' shows their health.
     List(Store),
-    /// Move endpoints and the pageserver away from a node, before work on its host. Its safekeeper
+    /// Move endpoints and pageservers away from a node, before work on its host. Its safekeeper
     /// stays a member.
     ///
     /// Each move ends the sessions of its endpoint, and empties its unlogged tables.
     Drain(Named),
-    /// Let a drained node take endpoints and the pageserver again.
+    /// Let a drained node take endpoints and pageservers again.
     Resume(Named),
-    /// Move endpoints, one at a time, until all nodes run about the same number.
+    /// Move pageservers and endpoints, one at a time, until all nodes run about the same number.
     ///
     /// Each move ends the sessions of its endpoint, and empties its unlogged tables.
     Rebalance(Store),
@@ -167,13 +169,14 @@ async fn rebalance(store: &Store, options: &Options) -> anyhow::Result<()> {
     tell_own_node(options);
 
     let left = "the endpoints are not spread evenly yet";
-    await_nodes(async || Ok(store.refresh().await?.is_rebalancing.then(|| left.into()))).await?;
+    await_nodes(options, async || Ok(store.refresh().await?.is_rebalancing.then(|| left.into())))
+        .await?;
 
     let moved = warn_of_moves(before, primaries(&catalog).await);
     if options.json {
         return print_json(&serde_json::json!({ "rebalanced": true, "moved": moved }));
     }
-    print("The endpoints are spread evenly: 'varve endpoint list' shows where they run.")
+    print("The endpoints are spread evenly: 'varve status' shows where they run.")
 }
 
 /// The nodes of all primaries that are placed, by the names of their branches. A catalog that
@@ -200,9 +203,21 @@ fn warn_of_moves(before: BTreeMap<String, NodeId>, now: BTreeMap<String, NodeId>
 
 /// Polls until `left` reports no remaining work, and shows the remaining work meanwhile.
 pub async fn await_nodes(
-    mut left: impl AsyncFnMut() -> anyhow::Result<Option<String>>,
+    options: &Options,
+    left: impl AsyncFnMut() -> anyhow::Result<Option<String>>,
 ) -> anyhow::Result<()> {
     let spinner = ProgressBar::new_spinner();
+    let waiting = poll_nodes(&spinner, left);
+    // Away from the nodes, only the object store can be asked.
+    let Ok(cluster) = Cluster::open(&options.dir) else { return waiting.await };
+    let api = ApiClient::of_control_plane(&cluster, TIMEOUT);
+    waiting::with_reports(&api, |line| spinner.suspend(|| warn(line)), waiting).await
+}
+
+async fn poll_nodes(
+    spinner: &ProgressBar,
+    mut left: impl AsyncFnMut() -> anyhow::Result<Option<String>>,
+) -> anyhow::Result<()> {
     let started = Instant::now();
     while let Some(left) = left().await? {
         if started.elapsed() > TIMEOUT {
@@ -352,7 +367,7 @@ impl Named {
         let outcome = match state {
             NodeState::Active => "takes endpoints and pageservers again",
             NodeState::Drained => {
-                await_nodes(async || {
+                await_nodes(options, async || {
                     Ok(work_left(&store, &catalog, id)
                         .await?
                         .map(|work| format!("{work} has not left '{name}' yet")))
@@ -362,8 +377,10 @@ impl Named {
             }
             NodeState::Leaving => {
                 let left = format!("'{name}' has not handed over its work and its vote yet");
-                await_nodes(async || Ok(store.refresh().await?.node(id).map(|_| left.clone())))
-                    .await?;
+                await_nodes(options, async || {
+                    Ok(store.refresh().await?.node(id).map(|_| left.clone()))
+                })
+                .await?;
                 "is removed: its folder can be deleted"
             }
         };

@@ -9,16 +9,15 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use catalog::Catalog;
-use catalog::MAIN;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::NodeState;
+use catalog::{Catalog, CatalogError, MAIN};
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
 use node::supervisor::computes;
-use planner::decisions::placement::Placer;
+use planner::decisions::placement::{Placer, Subject};
 use planner::observed::history::History;
 use planner::observed::report::EndpointReport;
 use planner::observed::view::View;
@@ -122,23 +121,27 @@ async fn place_if_needed(
 
     let choose = |view: &View, history: &History, now| {
         let placer = Placer::new(view, history, now);
-        placer.choose_for_start(&branch, kind).ok_or_else(|| placer.lack_of_room())
+        let lack_of_room = || placer.lack_of_room(Subject::Endpoint(&branch, kind));
+        let target = placer.choose_for_start(&branch, kind).ok_or_else(lack_of_room)?;
+        let capacity = view.reports[&target].capacity.unwrap_or(usize::MAX);
+        Ok::<_, Option<String>>((target, capacity.max(placer.load(target) + 1)))
     };
-    let target = state.node.decide(choose).map_err(|lack_of_room| {
+    let (target, load_max) = state.node.decide(choose).map_err(|lack_of_room| {
         let reason = lack_of_room.as_deref().unwrap_or("'varve status' shows what they lack");
         let message = format!("no node can run the endpoint of '{name}' now: {reason}");
         ApiError::unavailable(ErrorCode::NoNode, message)
     })?;
-    place(state, &branch, kind, target).await
+    place(state, &branch, kind, target, load_max).await
 }
 
-/// Gives an endpoint to `target`. At its first start it also gets a port that is free on all hosts:
-/// nobody knows that port until this returns.
+/// Gives an endpoint to `target`, unless other starts have brought that to `load_max`. At its first
+/// start it also gets a port that is free on all hosts: nobody knows that port until this returns.
 async fn place(
     state: &SharedState,
     branch: &Branch,
     kind: EndpointKind,
     target: NodeId,
+    load_max: usize,
 ) -> Result<Branch, ApiError> {
     let seen = SeenEndpoint::of(branch, kind);
     let needs_port = branch.has_ports()
@@ -154,6 +157,9 @@ async fn place(
     };
 
     let placed = state.catalog.update(|catalog| {
+        if catalog.load_of(target) >= load_max {
+            return Err(CatalogError::Changed(branch.name.clone()).into());
+        }
         if needs_port {
             give_port(catalog)?;
         }

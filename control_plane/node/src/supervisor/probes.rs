@@ -174,7 +174,10 @@ fn capacity(state: &SharedState) -> Option<usize> {
     let memory = std::fs::read_to_string("/proc/meminfo").ok()?;
     let total = memory.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = total.split_whitespace().next()?.parse().ok()?;
-    Some(health::default_capacity(kib << 10))
+    let of_container = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"]
+        .iter()
+        .find_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
+    Some(health::default_capacity(of_container.unwrap_or(u64::MAX).min(kib << 10)))
 }
 
 /// The majors with which this host could start an endpoint, if it runs endpoints.

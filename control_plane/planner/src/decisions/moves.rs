@@ -195,6 +195,10 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     if objections.iter().all(works)
         && view.reports.get(&origin).is_some_and(|report| report.reaches_store)
     {
+        if !placer.keeps_room_for(subject, reason) {
+            let why_not = format!("{why}, but endpoints that have no node get the last places");
+            return plan.wait(ObstacleKind::Delay, &id, what, why_not);
+        }
         placer.note_move(subject, target);
         return plan.act(
             assign(view, subject, Some(origin), None),
@@ -255,8 +259,7 @@ fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
 
 /// Why `none` of the nodes can take `subject`.
 fn lack_of_node(placer: &Placer<'_>, subject: Subject<'_>, none: &str) -> String {
-    let room = placer.lack_of_room().filter(|_| matches!(subject, Subject::Endpoint(..)));
-    room.unwrap_or_else(|| {
+    placer.lack_of_room(subject).unwrap_or_else(|| {
         format!(
             "{none} can take it. A node needs the role, access to a majority and to the object \
              store, and FUSE if any node has it"
@@ -390,9 +393,11 @@ fn id_of(subject: Subject<'_>) -> String {
 mod tests {
     use std::sync::Arc;
 
+    use catalog::roster::NodeState;
     use catalog::testing::catalog;
+    use consensus::Member;
     use jiff::Timestamp;
-    use types::PageserverId;
+    use types::{Incarnation, PageserverId};
 
     use super::*;
     use crate::observed::report::EndpointReport;
@@ -435,6 +440,36 @@ mod tests {
         let report = EndpointReport { placed_at, boot_id, ..EndpointReport::default() };
         view.own_mut().endpoints.insert("endpoint-dev".into(), report);
         assert!(has_checkpoint(&view, &dev));
+    }
+
+    #[test]
+    fn a_drain_stops_only_as_many_endpoints_as_find_room() {
+        let now = Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
+        let (mut catalog, mut view) = (catalog(), views(3, &[]).remove(0));
+        let seen = |catalog: &Catalog, name| {
+            SeenEndpoint::of(catalog.branch(name).unwrap(), EndpointKind::Primary)
+        };
+        for (name, id) in [("main", 2), ("dev", 3), ("test", 3)] {
+            catalog.place(&seen(&catalog, name), NodeId(id), Generation(0)).unwrap();
+        }
+        catalog.quorum.members =
+            vec![Member { node_id: NodeId(1), incarnation: Incarnation([0; 16]) }];
+        Arc::make_mut(&mut view.roster).nodes[2].state = NodeState::Drained;
+        view.reports.values_mut().for_each(|report| Arc::make_mut(report).capacity = Some(1));
+
+        let mut plan_and_apply = || {
+            view.catalog = Some(Arc::new(catalog.clone()));
+            let mut planned = Plan::default();
+            plan(&view, &History::default(), now, &mut planned);
+            let changes = planned.actions.iter().filter(|planned| match &planned.action {
+                Action::Catalog(change) => change.apply(&mut catalog).unwrap(),
+                _ => false,
+            });
+            (changes.count(), planned.obstacles.last().map(|last| last.why_not.clone()))
+        };
+        assert_eq!([plan_and_apply().0, plan_and_apply().0], [1, 1], "one stops, and starts");
+        let (changes, why_not) = plan_and_apply();
+        assert!(changes == 0 && why_not.unwrap().contains("max_endpoints"));
     }
 
     /// Otherwise the safekeepers would refuse its start on the next node too.

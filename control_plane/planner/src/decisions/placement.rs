@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use catalog::MAIN;
 use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeEntry, NodeRole, NodeState};
@@ -115,6 +116,9 @@ pub struct Placer<'a> {
     pub now: Now,
     /// How many endpoints each node has.
     loads: BTreeMap<NodeId, usize>,
+    /// How many endpoints should run and have no node, by their last nodes. Each keeps its place
+    /// there until it has another.
+    unplaced: BTreeMap<Option<NodeId>, usize>,
     /// The node that has each pageserver after the plan.
     pageservers: BTreeMap<PageserverId, NodeId>,
     /// See [`Placer::readers`].
@@ -127,27 +131,34 @@ pub struct Placer<'a> {
 impl<'a> Placer<'a> {
     /// Begins with the loads that the catalog and the roster give.
     pub fn new(view: &'a View, history: &'a History, now: Now) -> Placer<'a> {
-        let mut loads = BTreeMap::new();
+        let (mut loads, mut unplaced) = (BTreeMap::new(), BTreeMap::new());
         for (branch, kind) in view.wanted_endpoints() {
-            if let Some(id) = branch.placement(kind).node_id {
-                *loads.entry(id).or_default() += 1;
+            let placement = branch.placement(kind);
+            match placement.node_id {
+                Some(id) => *loads.entry(id).or_default() += 1,
+                None => *unplaced.entry(placement.last_node_id).or_default() += 1,
             }
         }
         let pageservers = view.roster.pageservers().collect();
         let (readers, moving_pageservers) = Default::default();
-        Placer { view, history, now, loads, pageservers, readers, moving_pageservers }
+        Placer { view, history, now, loads, unplaced, pageservers, readers, moving_pageservers }
     }
 
     /// Notes that `subject` goes to `target`, so that the next choice goes by the state after that.
     pub fn note_move(&mut self, subject: Subject<'_>, target: NodeId) {
-        if let Subject::Pageserver(id) = subject {
-            self.pageservers.insert(id, target);
-            return;
-        }
+        let placement = match subject {
+            Subject::Pageserver(id) => {
+                self.pageservers.insert(id, target);
+                return;
+            }
+            Subject::Endpoint(branch, kind) => branch.placement(kind),
+        };
 
-        if let Some(load) = self.node_of(subject).and_then(|id| self.loads.get_mut(&id)) {
-            *load -= 1;
-        }
+        let count = match placement.node_id {
+            Some(id) => self.loads.get_mut(&id),
+            None => self.unplaced.get_mut(&placement.last_node_id),
+        };
+        count.into_iter().for_each(|count| *count -= 1);
         *self.loads.entry(target).or_default() += 1;
     }
 
@@ -300,23 +311,49 @@ impl<'a> Placer<'a> {
     fn candidates(&self, subject: Subject<'_>) -> Vec<&'a NodeEntry> {
         match subject {
             Subject::Pageserver(_) => self.view.able(NodeRole::Pageserver).collect(),
-            Subject::Endpoint(..) => {
-                let has_room = |id| self.node_of(subject) == Some(id) || !self.is_full(id);
+            Subject::Endpoint(branch, kind) => {
+                let placement = branch.placement(kind);
+                let own =
+                    placement.node_id.or(placement.last_node_id.filter(|_| placement.should_run));
+                let is_exempt = self.is_exempt_from_capacity(branch, kind);
+                let has_room = |id| is_exempt || own == Some(id) || self.room(id) > 0;
                 self.hosts_for_endpoints().filter(|node| has_room(node.node_id)).collect()
             }
         }
     }
 
-    /// Whether a node has all the endpoints that it takes (hazard H-V10).
-    fn is_full(&self, id: NodeId) -> bool {
-        self.view.reports[&id].capacity.is_some_and(|capacity| self.load(id) >= capacity)
+    /// Nodes are not ready without the first project's `main`. A command that works on a branch
+    /// starts an endpoint that it has stopped, or one that it needs for a moment.
+    fn is_exempt_from_capacity(&self, branch: &Branch, kind: EndpointKind) -> bool {
+        (branch.name == MAIN && kind == EndpointKind::Primary)
+            || self.view.is_in_operation(branch.timeline_id)
     }
 
-    /// What to tell people if no node takes another endpoint, although some could run one.
-    pub fn lack_of_room(&self) -> Option<String> {
-        let hosts = Vec::from_iter(self.hosts_for_endpoints().map(|node| node.node_id));
-        let count: usize = hosts.iter().map(|id| self.load(*id)).sum();
-        (!hosts.is_empty() && hosts.iter().all(|id| self.is_full(*id))).then(|| {
+    /// How many more endpoints a node takes (hazard H-V10).
+    fn room(&self, id: NodeId) -> usize {
+        let taken = self.load(id) + self.unplaced.get(&Some(id)).copied().unwrap_or_default();
+        self.view.reports[&id].capacity.map_or(usize::MAX, |all| all.saturating_sub(taken))
+    }
+
+    /// Whether `subject` would still find a place on a node with a milder objection than `reason`
+    /// once it has stopped. The endpoints that have stopped before it come first.
+    pub fn keeps_room_for(&self, subject: Subject<'_>, reason: Objection) -> bool {
+        let Subject::Endpoint(branch, kind) = subject else { return true };
+        let is_better =
+            |id: &NodeId| self.objections(subject, *id).into_iter().max() < Some(reason);
+        let better = self.hosts_for_endpoints().map(|node| node.node_id).filter(is_better);
+        self.is_exempt_from_capacity(branch, kind)
+            || better.map(|id| self.room(id)).fold(0, usize::saturating_add)
+                > self.unplaced.values().sum()
+    }
+
+    /// What to tell people if no other node takes `subject` for lack of room.
+    pub fn lack_of_room(&self, subject: Subject<'_>) -> Option<String> {
+        let hosts = self.hosts_for_endpoints().map(|node| node.node_id);
+        let others = Vec::from_iter(hosts.filter(|id| self.node_of(subject) != Some(*id)));
+        let count: usize = others.iter().map(|id| self.load(*id)).sum();
+        let is_full = !others.is_empty() && others.iter().all(|id| self.room(*id) == 0);
+        (is_full && matches!(subject, Subject::Endpoint(..))).then(|| {
             format!(
                 "there is no room beside the endpoints that run ({count}). Stop some, add a node, \
                  or raise max_endpoints in a node's settings"
