@@ -24,6 +24,8 @@ use types::{Lsn, TimelineId};
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between two saves, and between two questions about timelines that sleep.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+/// The node that was in control before may save its figures during this many rounds.
+const HANDOVER_ROUNDS: u64 = 3;
 /// The most timelines whose objects are listed in one round.
 const MEASUREMENTS_MAX: usize = 64;
 /// Longest that a request or a stop waits for the object store.
@@ -76,20 +78,31 @@ async fn count_compute(state: &SharedState) {
 }
 
 async fn count_storage(state: &SharedState) {
-    let (mut saved, mut saved_at) = (state.meter.lock().clone(), Instant::now());
+    let (mut saved, mut saved_at) =
+        (state.meter.lock().clone().unwrap_or_default(), Instant::now());
     let mut asks_all = true;
-    loop {
+    for round in 0.. {
         sleep(INTERVAL).await;
+        if round < HANDOVER_ROUNDS
+            && !state.node.is_standalone()
+            && let Ok(newest) = load(state).await
+            && newest != saved
+        {
+            with_meter(state, |meter| meter.rebase(&saved, newest.clone()));
+            (saved, asks_all) = (newest, true);
+        }
+
         let Ok(catalog) = state.catalog.get().await else { continue };
         count_wal(state, &catalog, std::mem::take(&mut asks_all)).await;
         with_meter(state, |meter| meter.forget_deleted(&catalog));
-
         let mut outcome = measure(state).await;
+        with_meter(state, |meter| meter.is_current = true);
+
         if saved_at.elapsed() >= SAVE_INTERVAL {
             (asks_all, saved_at) = (true, Instant::now());
-            let now = state.meter.lock().clone();
-            if std::mem::replace(&mut saved, now.clone()) != now {
-                outcome = outcome.and(save(state).await);
+            let now = state.meter.lock().clone().unwrap_or_default();
+            if now != saved {
+                outcome = outcome.and(save(state).await.map(|()| saved = now));
             }
         }
         // Other work reports an object store that does not answer.
@@ -182,19 +195,21 @@ pub async fn save_last(state: &SharedState) {
     }
 }
 
-/// What the projects `names` have used; nothing if that cannot be told now. A node that is not in
-/// control answers with what was saved last.
+/// What the projects `names` have used, as far as that can be told now. A node that is not in
+/// control, or has just taken it, answers with what was saved last.
 pub async fn of(state: &SharedState, catalog: &Catalog, names: &[&str]) -> BTreeMap<String, Usage> {
-    let read = |meter: &mut Meter| {
-        let usage = |name| meter.of(catalog, name).unwrap_or_default().into();
-        names.iter().map(|name| (name.to_string(), usage(name))).collect()
+    let read = |meter: &Meter| {
+        let usage = |name| meter.of(catalog, name).or(meter.is_current.then(Totals::default));
+        names.iter().filter_map(|name| Some((name.to_string(), usage(name)?.into()))).collect()
     };
-    if let Some(counted) = with_meter(state, read) {
+    if let Some(counted) =
+        with_meter(state, |meter| meter.is_current.then(|| read(meter))).flatten()
+    {
         return counted;
     }
 
-    let mut saved = timeout(STORE_TIMEOUT, load(state)).await.ok().and_then(Result::ok);
-    saved.as_mut().map(read).unwrap_or_default()
+    let saved = timeout(STORE_TIMEOUT, load(state)).await.ok().and_then(Result::ok);
+    saved.as_ref().map(read).unwrap_or_default()
 }
 
 /// The usage of all projects that have any, in Prometheus's text format. Only the node in control
@@ -203,23 +218,24 @@ pub fn metrics(state: &SharedState) -> String {
     let Some(catalog) = state.node.view().catalog else { return String::new() };
     let all = with_meter(state, |meter| {
         let further = catalog.projects.all().map(|project| project.name.as_str());
-        let names = further.chain([DEFAULT_PROJECT]);
+        let names = further.chain([DEFAULT_PROJECT]).filter(|_| meter.is_current);
         Vec::from_iter(
             names.filter_map(|name| Some((name, Usage::from(meter.of(&catalog, name)?)))),
         )
     });
 
     type Figure = fn(&Usage) -> u64;
-    let families: [(&str, &str, &str, Figure); 3] = [
-        ("stored_bytes", "gauge", "Bytes in the object store", |usage| usage.stored_bytes),
-        ("wal_bytes_total", "counter", "WAL written", |usage| usage.wal_bytes),
-        ("compute_seconds_total", "counter", "Time of endpoints", |usage| usage.compute_seconds),
+    // After a crash the sums go back a little, which a counter must not do.
+    let families: [(&str, &str, Figure); 3] = [
+        ("stored_bytes", "Bytes in the object store", |usage| usage.stored_bytes),
+        ("wal_bytes", "WAL written", |usage| usage.wal_bytes),
+        ("compute_seconds", "Time of endpoints", |usage| usage.compute_seconds),
     ];
     let mut text = String::new();
-    for (name, kind, help, figure) in families {
+    for (name, help, figure) in families {
         let name = format!("varve_project_{name}");
         // Writing into a string cannot fail.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
         for (project, usage) in all.iter().flatten() {
             let _ = writeln!(text, "{name}{{project=\"{project}\"}} {}", figure(usage));
         }

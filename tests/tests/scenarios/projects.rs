@@ -277,7 +277,7 @@ fn usage_is_counted_for_each_project_and_outlasts_a_restart() {
     let (wal, seconds) = (figures("wal_bytes"), figures("compute_seconds"));
     assert!(wal[0] < 1 << 20 && wal[1] > 4 << 20 && wal[2] == 0, "{wal:?}");
     assert!(seconds[1] >= 2 && seconds[2] == 0, "{seconds:?}");
-    assert!(cluster.metrics("control-plane").contains(r#"wal_bytes_total{project="shop"}"#));
+    assert!(cluster.metrics("control-plane").contains(r#"wal_bytes{project="shop"}"#));
 
     cluster.varve(&["down"]);
     cluster.varve(&["up"]);
@@ -300,6 +300,10 @@ fn a_full_node_refuses_a_start_until_there_is_room() {
     cluster.varve(&["endpoint", "restart", "main"]);
     cluster.varve(&["endpoint", "stop", "main"]);
     assert_eq!(cluster.sql("dev", "SELECT 1"), "1");
+
+    // `main` always gets in, and what runs can be restarted even above the limit.
+    cluster.varve(&["endpoint", "start", "main"]);
+    cluster.varve(&["endpoint", "restart", "dev"]);
 }
 
 /// The API answers before the storage exists, so each kind of request may be the first to need it.

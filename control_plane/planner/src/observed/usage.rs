@@ -48,6 +48,9 @@ pub struct Meter {
     /// By the project's number, which is never used again. The first project has 0.
     projects: BTreeMap<u32, Totals>,
     timelines: BTreeMap<TimelineId, Counted>,
+    /// Whether it has been brought up to date since it was loaded.
+    #[serde(skip)]
+    pub is_current: bool,
 }
 
 fn number(catalog: &Catalog, project: &str) -> u32 {
@@ -82,6 +85,17 @@ impl Meter {
     pub fn note_compute(&mut self, catalog: &Catalog, branch: &Branch, time: Duration) {
         let totals = self.projects.entry(number(catalog, branch.project())).or_default();
         totals.compute_millis += time.as_millis() as u64;
+    }
+
+    /// Continues from `newer` in place of `base`, from which this meter has begun. Its WAL has to
+    /// be counted again.
+    pub fn rebase(&mut self, base: &Meter, mut newer: Meter) {
+        for (number, totals) in &self.projects {
+            let before = base.projects.get(number).map_or(0, |base| base.compute_millis);
+            newer.projects.entry(*number).or_default().compute_millis +=
+                totals.compute_millis.saturating_sub(before);
+        }
+        *self = newer;
     }
 
     /// The timelines whose objects should be measured, those that have waited longest first.
@@ -163,5 +177,23 @@ mod tests {
             !due.is_empty()
         });
         assert_eq!(Vec::from_iter(measured), [0, 60, 120, 180, 86_580]);
+    }
+
+    #[test]
+    fn what_the_last_controller_saves_late_is_added_to_what_was_counted_since() {
+        let catalog = catalog::testing::catalog();
+        let after = |meter: &Meter, seconds| {
+            let mut meter = meter.clone();
+            meter.note_compute(
+                &catalog,
+                catalog.branch("main").unwrap(),
+                Duration::from_secs(seconds),
+            );
+            meter
+        };
+        let base = after(&Meter::default(), 100);
+        let mut meter = after(&base, 3);
+        meter.rebase(&base, after(&base, 20));
+        assert_eq!(meter.of(&catalog, "default").unwrap().compute_millis, 123_000);
     }
 }
