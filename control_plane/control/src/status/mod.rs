@@ -505,6 +505,12 @@ fn check_missing_wal(
     safekeepers: &[SafekeeperReport],
     findings: &mut Findings,
 ) {
+    // A recovery brings them back.
+    let disks = Vec::from_iter(safekeepers.iter().filter_map(SafekeeperReport::member));
+    if after.is_recovering || describe_loss(&after.quorum, &disks).is_some() {
+        return;
+    }
+
     for branch in before.iter().filter(|branch| branch.stage == Stage::Complete) {
         let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
         if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {

@@ -1,7 +1,7 @@
 //! What the control plane asks of the safekeepers, and what it asks of them and a pageserver
 //! together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -251,6 +251,25 @@ impl Storage {
         &self,
         selection: Option<&[TimelineId]>,
     ) -> Vec<SafekeeperReport> {
+        let reports = self.ask_for_reports(selection).await;
+        let Some(selection) = selection else { return reports };
+        let mut wanted = BTreeSet::from_iter(selection.iter().copied());
+        let listed = reports.iter().flat_map(|report| report.timelines.keys());
+        let awake = Vec::from_iter(listed.filter(|id| !wanted.contains(id)).copied());
+        if !awake.iter().any(|id| reports.iter().any(|report| report.lacks(*id))) {
+            return reports;
+        }
+
+        // A timeline that is awake on one safekeeper must not seem to be missing where it sleeps.
+        wanted.extend(awake);
+        let mut reports = self.ask_for_reports(Some(&Vec::from_iter(wanted.clone()))).await;
+        for report in &mut reports {
+            report.timelines.retain(|id, _| wanted.contains(id));
+        }
+        reports
+    }
+
+    async fn ask_for_reports(&self, selection: Option<&[TimelineId]>) -> Vec<SafekeeperReport> {
         let asked = self.safekeepers().into_iter().map(async |safekeeper| {
             let (node_id, status) = (safekeeper.node.node_id, safekeeper.status().await);
             let listed =
@@ -421,7 +440,10 @@ impl Storage {
         let path = format!("/v1/timelines/{}", branch.timeline_id);
         let delete = async |safekeeper: SafekeeperClient| {
             tokio::select! {
-                outcome = safekeeper.api.delete_data(&path) => deleted(outcome),
+                outcome = safekeeper.api.delete_data(&path) => match outcome {
+                    Ok(()) | Err(CallError::Refused { .. }) => deleted(outcome),
+                    Err(_) => Err(safekeeper.does_not_answer()),
+                },
                 () = self.silence(safekeeper.node.node_id) => Err(safekeeper.does_not_answer()),
             }
         };
