@@ -152,7 +152,8 @@ async fn supervise(
     // A standalone node has no predecessor, and must not fight a copy of its cluster.
     let is_moved = |timeline: &TimelineStatus| timeline.state == State::Moved;
     let is_fenced = !node.is_standalone() && report.timelines.values().any(is_moved);
-    let is_right = !is_fenced && history_seconds == state.history_seconds();
+    // Further projects have retention periods of their own.
+    let is_right = !is_fenced && (!id.is_first() || history_seconds == state.history_seconds());
     if is_right || !node.view().own().reaches_store {
         return Ok(Some(history_seconds));
     }

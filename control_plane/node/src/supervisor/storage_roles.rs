@@ -189,6 +189,12 @@ fn pageserver_config(
 ) -> anyhow::Result<pageserver::Config> {
     let cluster = &state.cluster;
     let budget = cluster.budget()?;
+    // A node may get several further pageservers, and all keep layers while the store is away.
+    let unsent_mib = if id.is_first() {
+        budget.unsent_mib()
+    } else {
+        (budget.unsent_mib() / 4).max(budget.layer_mib())
+    };
     Ok(pageserver::Config {
         node_id: node.node_id,
         pageserver_id: id,
@@ -207,7 +213,7 @@ fn pageserver_config(
         history_seconds: state.history_seconds(),
         limits: pageserver::Limits {
             layer_mib: budget.layer_mib(),
-            unsent_mib: budget.unsent_mib(),
+            unsent_mib,
             ..pageserver::Limits::default()
         },
     })
