@@ -9,8 +9,9 @@
 //! that word out, and only then the caller hears that the timeline exists. The next start deletes
 //! timelines that are still unfinished.
 
-use std::io::{self, Read};
-use std::path::Path;
+use std::fs::File;
+use std::io::{self, Read, Write as _};
+use std::path::{Component, Path};
 
 use bytes::{Buf, Bytes};
 use futures::Stream;
@@ -65,8 +66,11 @@ where
         Err(error) => Err(ApiError::internal(error.to_string())),
     };
 
-    // If this fails, the next start deletes the files.
-    let _ = tokio::fs::remove_dir_all(&dir).await;
+    // If this fails, the next start deletes the files. Only a second attempt needs them gone.
+    let removal = tokio::spawn(tokio::fs::remove_dir_all(dir));
+    if outcome.is_err() {
+        let _ = removal.await;
+    }
     outcome
 }
 
@@ -164,7 +168,31 @@ where
         piece: Bytes::new(),
     });
     archive.set_preserve_mtime(false);
-    Ok(archive.unpack(dir)?)
+
+    // The library resolves the whole path of each file, in case a link leads out of `dir`. That
+    // takes longer than writing the file, and is needless until the archive has had a link.
+    let mut has_links = false;
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let (kind, name) = (entry.header().entry_type(), entry.path()?.into_owned());
+        has_links |= !kind.is_file() && !kind.is_dir();
+        let is_inside =
+            name.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
+        let is_plain = kind.is_file() && is_inside && !has_links;
+        match is_plain.then(|| File::create_new(dir.join(name)).ok()).flatten() {
+            Some(file) => {
+                let mut writer = io::BufWriter::with_capacity(256 << 10, file);
+                if io::copy(&mut entry, &mut writer)? < entry.size() {
+                    return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+                }
+                writer.flush()?;
+            }
+            None => {
+                entry.unpack_in(dir)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The body of an HTTP request, which arrives in pieces, as a file to read from.

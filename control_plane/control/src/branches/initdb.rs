@@ -23,10 +23,12 @@ use node::directory::cluster::Cluster;
 use node::directory::local_dirs;
 use node::directory::private_files::{make_private_dir, write_private};
 use pgformat::control::ControlFile;
+use pgformat::segment;
 use types::Major;
 
 /// Where the first page of a WAL segment has the system identifier (`XLogLongPageHeaderData`).
 const SYSTEM_ID_IN_SEGMENT: u64 = 24;
+const WAL_PAGE: u64 = 8192;
 /// The directories of `template1` and `template0`, in every major.
 const TEMPLATE_DATABASES: [&str; 2] = ["base/1", "base/4"];
 
@@ -67,6 +69,7 @@ pub fn for_project(
         Some(tar) => tar,
         None => {
             scratch.initdb(&project_options(postgres_dir, project))?;
+            cut_wal(&scratch.data())?;
             let tar = scratch.pack(Vec::new())?;
             fs::remove_dir_all(scratch.data())?;
             if let Err(error) = keep_copy(&copy, &tar) {
@@ -136,6 +139,17 @@ fn read_copy(path: &Path) -> Option<Vec<u8>> {
     }
     bytes.truncate(tar.len());
     Some(bytes)
+}
+
+/// Cuts off the WAL's unused pages, which are a third of the directory. Postgres finds the end of
+/// the WAL in the page that follows the last record, and lengthens the file as it writes.
+fn cut_wal(data: &Path) -> anyhow::Result<()> {
+    let control = ControlFile::decode(&fs::read(data.join("global/pg_control"))?)?;
+    let (lsn, size) = (control.check_point_lsn, control.segment_size());
+    let name = segment::file_name(control.check_point.timeline, lsn.segment_number(size), size);
+    let used = (lsn.0 % u64::from(size)).next_multiple_of(WAL_PAGE) + 2 * WAL_PAGE;
+    let segment = File::options().write(true).open(data.join("pg_wal").join(name))?;
+    Ok(segment.set_len(used.min(size.into()))?)
 }
 
 /// Gives a data directory another system identifier, and a new nonce for unknown users.
@@ -250,7 +264,8 @@ impl<'a> Scratch<'a> {
     /// of the files.
     fn unpack(&self, tar: &[u8]) -> anyhow::Result<Vec<u8>> {
         make_private_dir(&self.data(), self.ids)?;
-        let mut untouched = Vec::with_capacity(tar.len());
+        // With room for the rest too, which grows a little.
+        let mut untouched = Vec::with_capacity(tar.len() + (1 << 20));
         for entry in tar::Archive::new(tar).entries()? {
             let entry = entry?;
             let (name, start) = (entry.path()?, entry.raw_file_position() as usize);
