@@ -392,13 +392,19 @@ impl Cluster {
 
     /// An administrator's token for one call.
     pub fn admin_token(&self) -> anyhow::Result<String> {
-        Ok(self.issuer()?.issue(
-            "varve",
-            Scope::Admin,
-            self.settings.tenant_id,
-            None,
-            CALL_TOKEN_TTL_SECS,
-        ))
+        // Signing takes as long as a call. The same key gives the same token for a whole second.
+        type Inputs = (Vec<u8>, TenantId, i64);
+        static LAST: parking_lot::Mutex<Option<(Inputs, String)>> = parking_lot::Mutex::new(None);
+        let (key, tenant_id) = (std::fs::read(self.dir.join(KEY_FILE)), self.settings.tenant_id);
+        let inputs = (key.unwrap_or_default(), tenant_id, jiff::Timestamp::now().as_second());
+        if let Some((_, token)) = LAST.lock().as_ref().filter(|(last, _)| *last == inputs) {
+            return Ok(token.clone());
+        }
+
+        let token =
+            self.issuer()?.issue("varve", Scope::Admin, tenant_id, None, CALL_TOKEN_TTL_SECS);
+        *LAST.lock() = Some((inputs, token.clone()));
+        Ok(token)
     }
 
     /// User and group under which Postgres runs, if not our own.
