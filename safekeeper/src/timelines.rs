@@ -130,8 +130,8 @@ impl Timelines {
         Timelines::open(config, DataDir::open(config)?, Standing::Unknown)
     }
 
-    /// Lists the timelines in the data directory, and reads none of them. A damaged one does not keep the others from
-    /// their work. `standing` is what the object store says about the disk.
+    /// Lists the timelines in the data directory, and reads none of them. A damaged one does not
+    /// keep the others from their work. `standing` is what the object store says about the disk.
     pub fn open(
         config: &Config,
         data_dir: DataDir,
@@ -225,7 +225,8 @@ impl Timelines {
         (usable, quarantined)
     }
 
-    /// The states of all usable timelines that have been [checked](Timelines::check_all). Wakes none.
+    /// The states of all usable timelines that have been [checked](Timelines::check_all). Wakes
+    /// none.
     pub fn states(&self) -> Vec<TimelineState> {
         let entries: Vec<Entry> = self.entries.read().all.values().cloned().collect();
         let free_bytes = self.disk_free_bytes();

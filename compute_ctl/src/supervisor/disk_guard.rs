@@ -222,7 +222,7 @@ fn report_limit(problems: &Problems, own_bytes: u64, limit: u64) {
     let message = format!(
         "pages and temporary files take {} MiB of the local disk and may take {} MiB, so the \
          statements that write most fail with \"File too large\". End those sessions, drop \
-         unlogged tables, or raise the limit",
+         unlogged tables, or raise the limit and restart the endpoint",
         own_bytes >> 20,
         limit >> 20
     );

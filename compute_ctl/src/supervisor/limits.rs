@@ -52,7 +52,8 @@ pub fn name_out_of_memory(config: &Config, error: anyhow::Error) -> anyhow::Erro
         Some(limit) if cgroup::has_run_out_of_memory(&config.local_dir) => {
             Notes::of(config).keep_out_of_memory();
             error
-                .context(format!("Postgres has reached its limit of {} MiB of memory", limit >> 20))
+                .context(format!("Postgres has reached its limit of {} MiB of memory (raise the project's --max-memory, \
+                     or lower its --max-connections or shared_buffers)", limit >> 20))
         }
         _ => error,
     }
@@ -66,7 +67,7 @@ fn report_out_of_memory(config: &Config, board: &Board) {
     let message = format!(
         "it was restarted, because the kernel killed a process of Postgres at the project's limit \
          on memory, which is now {} MiB. Lower work_mem or the number of clients, or raise the \
-         limit with 'varve project set --max-memory'",
+         limit with 'varve project set PROJECT --max-memory'",
         limit >> 20
     );
     let problems = board.problems.clone();

@@ -147,7 +147,14 @@ impl Catalog {
 
     /// The branch `name`.
     pub fn branch(&self, name: &str) -> Result<&Branch, CatalogError> {
-        self.branches.named(name).ok_or_else(|| CatalogError::NoBranch(name.into()))
+        self.branches.named(name).ok_or_else(|| self.no_branch(name))
+    }
+
+    fn no_branch(&self, name: &str) -> CatalogError {
+        match self.projects.get(name) {
+            Some(_) => CatalogError::ProjectAsBranch(name.into()),
+            None => CatalogError::NoBranch(name.into()),
+        }
     }
 
     /// All branches that are not being deleted.
@@ -157,10 +164,7 @@ impl Catalog {
 
     /// The branch `name`, unless it is being deleted.
     pub fn live_branch(&self, name: &str) -> Result<&Branch, CatalogError> {
-        self.branch(name)
-            .ok()
-            .filter(|branch| !branch.deleting)
-            .ok_or_else(|| CatalogError::NoBranch(name.into()))
+        self.branch(name).ok().filter(|branch| !branch.deleting).ok_or_else(|| self.no_branch(name))
     }
 
     /// A branch that was `seen` in an earlier catalog, as it is now, if its name still means the

@@ -14,6 +14,9 @@ pub enum CatalogError {
         option = project_option(.0)
     )]
     NoBranch(String),
+    /// No branch has that name, but a project does.
+    #[error("there is no branch '{0}'. The first branch of the project '{0}' is '{0}:main'")]
+    ProjectAsBranch(String),
     /// The name is taken.
     #[error("there is a branch '{0}' already")]
     BranchExists(String),
@@ -80,6 +83,9 @@ pub enum CatalogError {
     /// The project can still be recovered.
     #[error("the project '{0}' is deleted: 'varve project recover {0}' brings it back")]
     ProjectDeleted(String),
+    /// It can no longer be recovered.
+    #[error("the project '{0}' is deleted for good, and its data is being removed")]
+    ProjectPurged(String),
     /// Only a deleted project can be recovered or purged.
     #[error("the project '{0}' is not deleted")]
     ProjectNotDeleted(String),
@@ -121,7 +127,9 @@ impl CatalogError {
         use {CatalogError as Error, ErrorCode as Code};
         let conflict = |code| (StatusCode::CONFLICT, code);
         match self {
-            Error::NoBranch(_) => (StatusCode::NOT_FOUND, Code::BranchNotFound),
+            Error::NoBranch(_) | Error::ProjectAsBranch(_) => {
+                (StatusCode::NOT_FOUND, Code::BranchNotFound)
+            }
             Error::BranchExists(_) => conflict(Code::BranchExists),
             Error::BadName(_) => (StatusCode::BAD_REQUEST, Code::BranchNameInvalid),
             Error::Changed(_) => conflict(Code::BranchChanged),
@@ -131,7 +139,9 @@ impl CatalogError {
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
             Error::Protected(_) => conflict(Code::BranchProtected),
             Error::TooManyBranches { .. } => conflict(Code::TooManyBranches),
-            Error::NoProject(_) => (StatusCode::NOT_FOUND, Code::ProjectNotFound),
+            Error::NoProject(_) | Error::ProjectPurged(_) => {
+                (StatusCode::NOT_FOUND, Code::ProjectNotFound)
+            }
             Error::ProjectDeleted(_) => (StatusCode::NOT_FOUND, Code::ProjectDeleted),
             Error::ProjectNotDeleted(_) => conflict(Code::ProjectNotDeleted),
             Error::ProjectExists(_)

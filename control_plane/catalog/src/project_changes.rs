@@ -225,8 +225,10 @@ impl Catalog {
         if self.check_project(name).is_ok() {
             return Err(CatalogError::ProjectNotDeleted(name.into()));
         }
-        let project = self.projects.get(name).filter(|_| !self.is_purged(name));
-        project.ok_or_else(|| CatalogError::NoProject(name.into()))
+        match self.projects.get(name) {
+            Some(_) if self.is_purged(name) => Err(CatalogError::ProjectPurged(name.into())),
+            project => project.ok_or_else(|| CatalogError::NoProject(name.into())),
+        }
     }
 
     fn set_purge_time(&mut self, project: &str, at: Option<Timestamp>) -> Result<(), CatalogError> {

@@ -386,7 +386,7 @@ impl Mounted {
                 let message = format!(
                     "the branch has {} MiB and may have {} MiB, so statements that need more fail \
                      with \"No space left on device\". Drop or truncate tables, delete rows and \
-                     run VACUUM, or raise the limit",
+                     run VACUUM, or raise the limit and restart the endpoint",
                     size.bytes() >> 20,
                     limit >> 20
                 );

@@ -133,7 +133,7 @@ fn check_time(time: Timestamp, beginning: Timestamp, now: Timestamp) -> Result<(
     if time.as_second() < beginning.as_second() {
         return Err(ApiError::bad_request(
             ErrorCode::MomentTooEarly,
-            format!("there was nothing at {time}: the cluster was made at {beginning:.3}"),
+            format!("there was nothing at {time}: the project was made at {beginning:.3}"),
         ));
     }
     Ok(())
