@@ -139,7 +139,7 @@ impl Up {
         let status: ClusterStatus = session.block_on(waiting::with_reports(
             &session.api,
             report,
-            session.api.post("/v1/up", &()),
+            session.api.post("/v1/up?only_active=true", &()),
         ))?;
         if let Some(seconds) = self.history.filter(|_| !has_retention_in_file) {
             session.block_on(session.api.put::<Period>("/v1/history", &Period { seconds }))?;

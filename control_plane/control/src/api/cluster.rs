@@ -26,6 +26,14 @@ pub struct StatusQuery {
     check_store: bool,
 }
 
+/// What the answer to a start covers. Unknown parameters are ignored, for compatibility.
+#[derive(Deserialize, IntoParams)]
+pub struct UpQuery {
+    /// Leave out the timelines that are not in use and have no known problem.
+    #[serde(default)]
+    only_active: bool,
+}
+
 /// Which machine is meant. Unknown parameters are ignored, for compatibility.
 #[derive(Deserialize, IntoParams)]
 pub struct MachineQuery {
@@ -77,12 +85,18 @@ pub async fn machine(
 #[utoipa::path(
     post,
     path = "/v1/up",
+    params(UpQuery),
     responses((status = 200, body = ClusterStatus), (status = 503, body = ErrorBody))
 )]
-pub async fn up(_: Admin, State(state): Shared) -> Answer<ClusterStatus> {
+pub async fn up(
+    _: Admin,
+    State(state): Shared,
+    Query(query): Query<UpQuery>,
+) -> Answer<ClusterStatus> {
     let shared = state.clone();
     to_the_end(async move { up::up(&shared).await }).await?;
-    let status = status::collect(&state, Scope::Project(DEFAULT_PROJECT)).await?;
+    let scope = if query.only_active { Scope::Active } else { Scope::Project(DEFAULT_PROJECT) };
+    let status = status::collect(&state, scope).await?;
     Ok(Json(status.for_project(DEFAULT_PROJECT)))
 }
 
