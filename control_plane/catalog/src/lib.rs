@@ -3,13 +3,13 @@
 //! The [`Catalog`] and the [`Roster`](roster::Roster) are plain values. Only [`store`] does IO.
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
-pub mod addresses;
 pub mod branch_name;
 
 mod error;
 pub mod project;
 pub mod roles;
 
+pub mod addresses;
 pub mod branch;
 pub mod branch_tree;
 mod catalog;

@@ -61,7 +61,8 @@ impl Projects {
         let (number, row) = (self.last_number, format!("{branch}/{}", self.last_number));
         // After a lost answer, the update makes sure that the row is committed.
         let insert = format!(
-            "INSERT INTO t VALUES ({number}, '{row}') ON CONFLICT (number) DO UPDATE SET v = '{row}'"
+            "INSERT INTO t VALUES ({number}, '{row}') \
+             ON CONFLICT (number) DO UPDATE SET v = '{row}'"
         );
         sql(hosts, host, branch, &insert);
         self.rows.entry(branch.into()).or_default().push(row);
