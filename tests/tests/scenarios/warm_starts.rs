@@ -312,7 +312,7 @@ fn a_stopped_endpoint_returns_to_its_seal_under_a_new_name_and_a_drain_flushes_f
         let drained = hosts.host_of("pageserver");
         let name = format!("n{drained}");
         hosts.varve(1, &["node", "drain", &name]);
-        assert!(hosts.log(drained).contains("the pageserver has flushed"));
+        assert!(hosts.log(drained).contains("pageserver has flushed"));
         assert_eq!(sql("main", "SELECT count(*) FROM t"), "30000");
         hosts.varve(1, &["node", "resume", &name]);
 
