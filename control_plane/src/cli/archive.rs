@@ -99,7 +99,12 @@ impl Archive {
                 exit_with(block_on(verify(options, branch)).map(|()| ExitCode::SUCCESS))
             }
             Archive::Slots { branch } => match block_on(list_slots(options, &branch)) {
-                Err(error) if matches!(error.downcast_ref(), Some(CatalogError::NoBranch(_))) => {
+                Err(error)
+                    if matches!(
+                        error.downcast_ref(),
+                        Some(CatalogError::NoBranch(_) | CatalogError::ProjectAsBranch(_))
+                    ) =>
+                {
                     warn(error);
                     ExitCode::from(EXIT_NO_BRANCH)
                 }
