@@ -28,7 +28,6 @@ use types::Major;
 
 /// Where the first page of a WAL segment has the system identifier (`XLogLongPageHeaderData`).
 const SYSTEM_ID_IN_SEGMENT: u64 = 24;
-const WAL_PAGE: u64 = 8192;
 /// The directories of `template1` and `template0`, in every major.
 const TEMPLATE_DATABASES: [&str; 2] = ["base/1", "base/4"];
 
@@ -147,7 +146,8 @@ fn cut_wal(data: &Path) -> anyhow::Result<()> {
     let control = ControlFile::decode(&fs::read(data.join("global/pg_control"))?)?;
     let (lsn, size) = (control.check_point_lsn, control.segment_size());
     let name = segment::file_name(control.check_point.timeline, lsn.segment_number(size), size);
-    let used = (lsn.0 % u64::from(size)).next_multiple_of(WAL_PAGE) + 2 * WAL_PAGE;
+    let page = pgformat::wal::PAGE_SIZE as u64;
+    let used = (lsn.0 % u64::from(size)).next_multiple_of(page) + 2 * page;
     let segment = File::options().write(true).open(data.join("pg_wal").join(name))?;
     Ok(segment.set_len(used.min(size.into()))?)
 }
