@@ -75,15 +75,26 @@ impl Entry {
         Entry::Quarantined(reason)
     }
 
-    fn checked(id: TimelineId, opened: io::Result<Timeline>) -> Entry {
+    /// Fails if the process lacks resources, which says nothing about the files.
+    fn checked(id: TimelineId, opened: io::Result<Timeline>) -> Result<Entry, ApiError> {
+        let is_shortage = |error: &io::Error| {
+            matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+                || matches!(error.kind(), ErrorKind::OutOfMemory | ErrorKind::StorageFull)
+        };
         match opened {
             Ok(timeline) if timeline.may_sleep(Duration::ZERO) => {
-                Entry::Asleep(Box::new(timeline.state()))
+                Ok(Entry::Asleep(Box::new(timeline.state())))
             }
-            Ok(timeline) => Entry::Open(Arc::new(timeline)),
-            Err(error) => Entry::quarantined(id, error.to_string()),
+            Ok(timeline) => Ok(Entry::Open(Arc::new(timeline))),
+            Err(error) if is_shortage(&error) => Err(cannot_open_now(id, &error)),
+            Err(error) => Ok(Entry::quarantined(id, error.to_string())),
         }
     }
+}
+
+fn cannot_open_now(id: TimelineId, error: &io::Error) -> ApiError {
+    let message = format!("cannot open timeline {id} now: {error}");
+    ApiError::unavailable(ErrorCode::TimelineStopped, message)
 }
 
 /// All timelines that this disk has or remembers.
@@ -161,42 +172,51 @@ impl Timelines {
     }
 
     /// Reads the files of all timelines that have not been read since the start, unless
-    /// `is_cancelled`. Blocks on the disk.
-    pub fn check_all(&self, is_cancelled: impl Fn() -> bool + Sync) {
+    /// `is_cancelled`. After an error some are left for the next call. Blocks on the disk.
+    pub fn check_all(&self, is_cancelled: impl Fn() -> bool + Sync) -> Result<(), ApiError> {
         let entries = self.entries.read();
         let unchecked = entries.all.iter().filter(|(_, entry)| matches!(entry, Entry::Unchecked));
         let ids = Vec::from_iter(unchecked.map(|(id, _)| *id));
         drop(entries);
 
         let threads = ids.len().min(OPENING_THREADS);
-        let ids = Mutex::new(ids.into_iter());
+        let (ids, outcome) = (Mutex::new(ids.into_iter()), Mutex::new(Ok(())));
         let next = || ids.lock().next().filter(|_| !is_cancelled());
+        let check = |id| {
+            if let Err(error) = self.checked_entry(id) {
+                *outcome.lock() = Err(error);
+            }
+        };
         std::thread::scope(|scope| {
             for _ in 0..threads {
-                scope.spawn(|| std::iter::from_fn(next).for_each(|id| _ = self.checked_entry(id)));
+                scope.spawn(|| std::iter::from_fn(next).for_each(check));
             }
         });
+        outcome.into_inner()
     }
 
     /// An entry that is not [`Entry::Unchecked`]. Blocks on the disk if it was.
-    fn checked_entry(&self, id: TimelineId) -> Option<Entry> {
-        match self.entry(id)? {
-            Entry::Unchecked => self.checked_entry_locked(id, &self.lock_for_change(id)),
-            entry => Some(entry),
+    fn checked_entry(&self, id: TimelineId) -> Result<Option<Entry>, ApiError> {
+        match self.entry(id) {
+            Some(Entry::Unchecked) => self.checked_entry_locked(id, &self.lock_for_change(id)),
+            entry => Ok(entry),
         }
     }
 
-    fn checked_entry_locked(&self, id: TimelineId, _lock: &MutexGuard<'_, ()>) -> Option<Entry> {
-        if matches!(self.entry(id)?, Entry::Unchecked) {
+    fn checked_entry_locked(
+        &self,
+        id: TimelineId,
+        _lock: &MutexGuard<'_, ()>,
+    ) -> Result<Option<Entry>, ApiError> {
+        if matches!(self.entry(id), Some(Entry::Unchecked)) {
             let opened = Timeline::open(id, &self.timeline_dir(id), &self.context);
-            self.set_entry(id, Entry::checked(id, opened));
+            self.set_entry(id, Entry::checked(id, opened)?);
         }
 
-        let entry = self.entry(id)?;
         if self.is_stopped.load(Ordering::SeqCst) {
             self.stop(id);
         }
-        Some(entry)
+        Ok(self.entry(id))
     }
 
     /// What this safekeeper's disk is called in every quorum.
@@ -234,18 +254,23 @@ impl Timelines {
     }
 
     /// As [`Timelines::states`], for those that are awake and for `others`. May block on the disk.
-    pub fn awake_states_and(&self, others: Vec<TimelineId>) -> Vec<TimelineState> {
+    pub fn awake_states_and(
+        &self,
+        others: Vec<TimelineId>,
+    ) -> Result<Vec<TimelineState>, ApiError> {
         let ids = BTreeSet::from_iter(self.entries.read().open.iter().copied().chain(others));
         let free_bytes = self.disk_free_bytes();
-        ids.into_iter()
-            .filter_map(|id| self.state_of(self.checked_entry(id)?, free_bytes))
-            .collect()
+        let mut states = Vec::new();
+        for id in ids {
+            states.extend(self.checked_entry(id)?.and_then(|one| self.state_of(one, free_bytes)));
+        }
+        Ok(states)
     }
 
     /// A timeline's state. Does not wake it.
     pub fn state(&self, id: TimelineId) -> Result<TimelineState, ApiError> {
         let state =
-            self.checked_entry(id).and_then(|entry| self.state_of(entry, self.disk_free_bytes()));
+            self.checked_entry(id)?.and_then(|entry| self.state_of(entry, self.disk_free_bytes()));
         state.map_or_else(|| Ok(self.get(id)?.state()), Ok)
     }
 
@@ -315,12 +340,7 @@ impl Timelines {
                 }
                 Ok(_) => "its files were changed while it was not in use".to_owned(),
                 Err(error) if is_damage(&error) => error.to_string(),
-                Err(error) => {
-                    return Err(ApiError::unavailable(
-                        ErrorCode::TimelineStopped,
-                        format!("cannot open timeline {id} now: {error}"),
-                    ));
-                }
+                Err(error) => return Err(cannot_open_now(id, &error)),
             };
 
         Ok(Entry::quarantined(id, reason))
@@ -346,7 +366,7 @@ impl Timelines {
         id: TimelineId,
         lock: &MutexGuard<'_, ()>,
     ) -> Result<Arc<Timeline>, ApiError> {
-        let mut entry = self.checked_entry_locked(id, lock);
+        let mut entry = self.checked_entry_locked(id, lock)?;
         if let Some(Entry::Asleep(state)) = &entry {
             let woken = self.wake(state)?;
             self.set_entry(id, woken.clone());

@@ -218,7 +218,7 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
 )]
 async fn list_timelines(_: Admin, State(state): State<AppState>) -> Answer<Vec<TimelineState>> {
     let list = move || {
-        state.timelines.check_all(|| false);
+        state.timelines.check_all(|| false)?;
         Ok(state.timelines.states())
     };
     on_disk(list).await.map(Json)
@@ -234,7 +234,7 @@ async fn select_timelines(
     State(state): State<AppState>,
     Json(asked): Json<TimelineIds>,
 ) -> Answer<Vec<TimelineState>> {
-    on_disk(move || Ok(state.timelines.awake_states_and(asked.timeline_ids))).await.map(Json)
+    on_disk(move || state.timelines.awake_states_and(asked.timeline_ids)).await.map(Json)
 }
 
 /// One timeline.

@@ -139,11 +139,21 @@ mod tests {
 
         let timelines = open(dir.path());
         assert_eq!((timelines.states().len(), timelines.census().0), (0, 3));
-        assert_eq!(timelines.awake_states_and(vec![asked]).len(), 1);
+        assert_eq!(timelines.awake_states_and(vec![asked]).unwrap().len(), 1);
         assert_eq!(create(&timelines, damaged, 5), Err(ErrorCode::TimelineQuarantined));
 
-        timelines.check_all(|| false);
+        timelines.check_all(|| false).unwrap();
         assert_eq!((timelines.states().len(), timelines.census().0), (2, 2));
+    }
+
+    #[test]
+    fn a_lack_of_file_descriptors_is_no_damage() {
+        use crate::timelines::Entry;
+        let check = |code| {
+            Entry::checked(TimelineId([1; 16]), Err(std::io::Error::from_raw_os_error(code)))
+        };
+        assert!(check(libc::EMFILE).is_err());
+        assert!(matches!(check(libc::EIO), Ok(Entry::Quarantined(_))));
     }
 
     /// H-S59
