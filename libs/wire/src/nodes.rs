@@ -61,12 +61,15 @@ struct ContentKeys {
 #[derive(Clone, Debug)]
 pub struct Nodes {
     file: PathBuf,
-    /// What the file said when it could last be read.
-    last: Arc<Mutex<Vec<Node>>>,
+    /// The file's text when it could last be read, and what that said.
+    last: Arc<Mutex<(String, Vec<Node>)>>,
 }
 
 fn read(file: &Path) -> Result<Vec<Node>> {
-    let toml = Toml::read(file)?;
+    parse(&Toml::read(file)?)
+}
+
+fn parse(toml: &Toml) -> Result<Vec<Node>> {
     match toml.parse::<Content>() {
         Ok(content) => Ok(content.safekeepers),
         // A key that seems to be missing may be misspelt, and that mistake has a line.
@@ -78,7 +81,7 @@ impl Nodes {
     /// Fails if neither the file nor its [good copy](good_copy) can be used now.
     pub fn open(file: &Path) -> Result<Nodes> {
         let nodes = read(file).or_else(|mistake| read(&good_copy(file)).map_err(|_| mistake))?;
-        Ok(Nodes { file: file.to_owned(), last: Arc::new(Mutex::new(nodes)) })
+        Ok(Nodes { file: file.to_owned(), last: Arc::new(Mutex::new((String::new(), nodes))) })
     }
 
     /// Fails if the file itself cannot be used now.
@@ -102,21 +105,24 @@ impl Nodes {
     /// All safekeepers that the file lists now; those that it listed before if it has become
     /// unreadable.
     pub fn all(&self) -> Vec<Node> {
-        let now = read(&self.file);
+        let now = Toml::read(&self.file);
         let mut last = self.last.lock();
-        match now {
-            Ok(nodes) => *last = nodes,
-            Err(error) => {
-                tracing::error!("continuing with the last known list of safekeepers: {error}")
+        let updated = now.and_then(|toml| {
+            if toml.text.is_empty() || toml.text != last.0 {
+                *last = (toml.text.clone(), parse(&toml)?);
             }
+            Ok(())
+        });
+        if let Err(error) = updated {
+            tracing::error!("continuing with the last known list of safekeepers: {error}");
         }
-        last.clone()
+        last.1.clone()
     }
 
     /// What [`Nodes::all`] returned last, without reading the file: for callers that must not
     /// wait for a disk.
     pub fn last_read(&self) -> Vec<Node> {
-        self.last.lock().clone()
+        self.last.lock().1.clone()
     }
 
     /// The safekeeper with this number, if the file lists it.

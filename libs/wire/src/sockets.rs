@@ -11,18 +11,26 @@
 //! Configurations and `safekeepers.toml` name only TCP addresses, and callers derive the file from
 //! them. A listener that no user calls may have a name without a port, and then only the file.
 
+use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use reqwest::{Method, RequestBuilder, Response};
 
 use crate::client::Address;
 use crate::direct::Side;
+
+/// How long an unused connection is kept.
+const KEEP_OPEN: Duration = Duration::from_secs(2);
+/// The longest path that `bind` and `connect` take.
+const PATH_LEN_MAX: usize = 107;
 
 /// Builds all requests, and sends those that go over TCP.
 static HTTP: LazyLock<reqwest::Client> =
@@ -32,9 +40,11 @@ static HTTP: LazyLock<reqwest::Client> =
 ///
 /// The default has no folder and uses TCP. That is for roles which are configured by hand, on a
 /// network that their owner trusts.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Sockets {
     dir: Option<PathBuf>,
+    /// A client for each socket file, if connections are kept for further requests.
+    clients: Option<Arc<Mutex<BTreeMap<PathBuf, reqwest::Client>>>>,
 }
 
 /// A request for `path` to the management API at `address`, which is `host:port`. [`Sockets::send`]
@@ -46,7 +56,13 @@ pub fn request(method: Method, address: &str, path: &str) -> RequestBuilder {
 impl Sockets {
     /// The sockets in `dir`, or none.
     pub fn new(dir: Option<PathBuf>) -> Sockets {
-        Sockets { dir }
+        Sockets { dir, clients: None }
+    }
+
+    /// The same for a caller of few listeners. A connection stays open briefly, for its next
+    /// request.
+    pub fn keeping_connections(self) -> Sockets {
+        Sockets { clients: Some(Arc::default()), ..self }
     }
 
     /// The socket file of a listener that has bound `address`.
@@ -86,13 +102,24 @@ impl Sockets {
     pub async fn send(&self, address: &str, request: RequestBuilder) -> reqwest::Result<Response> {
         let Address::Unix(file) = self.address(address) else { return request.send().await };
 
+        let client_for = |path: &Path| {
+            let builder = reqwest::Client::builder().no_proxy().pool_idle_timeout(KEEP_OPEN);
+            builder.unix_socket(path).build()
+        };
+
+        if let Some(clients) = &self.clients
+            && file.as_os_str().len() <= PATH_LEN_MAX
+        {
+            let known = clients.lock().get(&file).cloned();
+            let client = known.map_or_else(|| client_for(&file), Ok)?;
+            clients.lock().entry(file).or_insert_with(|| client.clone());
+            return client.execute(request.build()?).await;
+        }
+
         // If the folder is missing, connecting fails like a connection to a role that is down.
         let short = ShortPath::to(&file);
         let path = short.as_ref().map_or(Path::new(""), ShortPath::path);
-        // A client is tied to one socket, so each request gets its own. Both the client and a local
-        // connection are cheap.
-        let client = reqwest::Client::builder().no_proxy().unix_socket(path).build()?;
-        client.execute(request.build()?).await
+        client_for(path)?.execute(request.build()?).await
     }
 
     /// Deletes the sockets that killed processes have left. If this deletes the socket of a
@@ -112,8 +139,7 @@ impl Sockets {
     }
 }
 
-/// A path to a socket file that fits into the 107 bytes which `bind` and `connect` take, however
-/// deep its folder lies.
+/// A path to a socket file that fits into [`PATH_LEN_MAX`], however deep its folder lies.
 pub(crate) struct ShortPath {
     path: PathBuf,
     /// The path leads through this descriptor.

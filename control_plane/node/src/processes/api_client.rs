@@ -74,7 +74,7 @@ impl ApiClient {
     /// The API at `address` (`host:port`), for an administrator of `cluster`. A call may take
     /// `timeout`, unless its method says otherwise.
     pub fn new(address: &str, cluster: &Cluster, timeout: Duration) -> ApiClient {
-        let sockets = cluster.sockets();
+        let sockets = cluster.sockets().keeping_connections();
         let cluster = cluster.clone();
         // Issue a new token for each call, since the key may have been replaced. If that fails, the
         // token is empty and the server refuses the call.
