@@ -63,6 +63,18 @@ pub enum CatalogError {
          --protected=false' lifts that. A restore with --keep-as loses nothing, and is allowed"
     )]
     Protected(String),
+    /// A project cannot be deleted while it has this protected branch.
+    #[error(
+        "the project stays, because its branch '{0}' is protected: 'varve branch set {0} \
+         --protected=false' lifts that"
+    )]
+    ProtectedInProject(String),
+    /// The new name of a branch begins with another project.
+    #[error(
+        "'{0}' is a name in another project, and a branch cannot leave its own: copy its data with \
+         pg_dump"
+    )]
+    OtherProject(String),
     /// The project has all the branches that it may have.
     #[error(
         "the project '{project}' has reached its limit of branches, {limit}: delete one, or raise \
@@ -131,13 +143,15 @@ impl CatalogError {
                 (StatusCode::NOT_FOUND, Code::BranchNotFound)
             }
             Error::BranchExists(_) => conflict(Code::BranchExists),
-            Error::BadName(_) => (StatusCode::BAD_REQUEST, Code::BranchNameInvalid),
+            Error::BadName(_) | Error::OtherProject(_) => {
+                (StatusCode::BAD_REQUEST, Code::BranchNameInvalid)
+            }
             Error::Changed(_) => conflict(Code::BranchChanged),
             Error::MainStays | Error::ProjectMainStays(_) => conflict(Code::BranchIsMain),
             Error::Recovering => conflict(Code::QuorumLost),
             Error::NoPort => conflict(Code::NoPort),
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
-            Error::Protected(_) => conflict(Code::BranchProtected),
+            Error::Protected(_) | Error::ProtectedInProject(_) => conflict(Code::BranchProtected),
             Error::TooManyBranches { .. } => conflict(Code::TooManyBranches),
             Error::NoProject(_) | Error::ProjectPurged(_) => {
                 (StatusCode::NOT_FOUND, Code::ProjectNotFound)

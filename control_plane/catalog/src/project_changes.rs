@@ -179,7 +179,9 @@ impl Catalog {
         purge_at: Timestamp,
     ) -> Result<(), CatalogError> {
         self.change_project(name, |project| project.deleted_at = Some(now))?;
-        self.live_branches_of(name).try_for_each(Branch::check_unprotected)?;
+        if let Some(branch) = self.live_branches_of(name).find(|branch| branch.protected) {
+            return Err(CatalogError::ProtectedInProject(branch.name.clone()));
+        }
         self.set_purge_time(name, Some(purge_at))
     }
 
@@ -314,7 +316,7 @@ mod tests {
         let mut catalog = three_projects();
         catalog.branches.change(TimelineId([10; 16]), |main| main.protected = true);
         let refused = catalog.delete_project("shop", NOW, Timestamp::MAX);
-        assert_eq!(refused, Err(CatalogError::Protected("shop:main".into())));
+        assert_eq!(refused, Err(CatalogError::ProtectedInProject("shop:main".into())));
         assert_eq!(
             catalog.delete_project(DEFAULT_PROJECT, NOW, NOW),
             Err(CatalogError::FirstProject)

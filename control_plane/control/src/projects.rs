@@ -13,6 +13,7 @@ use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
+use planner::observed::report::major_suffix;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::timeout;
@@ -32,6 +33,8 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 const WAL_SEGMENT_SIZE: u32 = 16 << 20;
 /// Extensions that many applications need, and that Postgres does not mark as trusted.
 const EXTENSIONS: [&str; 3] = ["pg_stat_statements", "postgis", "vector"];
+/// What a backend takes before it has done any work.
+const CLIENT_BYTES: u64 = 2 << 20;
 const EXTENSIONS_MAX: usize = 1000;
 /// Longest name of a role or an extension, as in Postgres.
 const NAME_LEN_MAX: usize = 63;
@@ -148,6 +151,9 @@ pub struct ProjectInfo {
     /// The owner's password. Only the answer to its creation has this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
+    /// What will not work with the limits and extensions that were just given.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The project `name`, also if it is deleted.
@@ -186,6 +192,7 @@ pub fn describe(
         recoverable_until: main.and_then(|main| main.expires_at),
         usage: None,
         password: None,
+        warnings: Vec::new(),
     })
 }
 
@@ -212,6 +219,7 @@ pub fn names<'a>(catalog: &'a Catalog, first: &str) -> impl Iterator<Item = &'a 
 
 /// Makes a project. Its storage is made when it is first used.
 pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo, ApiError> {
+    let listed = new.extensions.clone();
     let project = plan_project(state, &*state.catalog.get().await?, new)?;
     let (name, major) = (&project.name, project.system.postgres_version);
     if first_data::nodes_with(state, major).is_empty() {
@@ -246,7 +254,51 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
     }
 
     let made = describe(state, &*state.catalog.get().await?, name)?;
-    Ok(ProjectInfo { password: Some(password), ..made })
+    Ok(with_warnings(state, ProjectInfo { password: Some(password), ..made }, listed.as_ref()))
+}
+
+/// Adds what will not work in a project whose list of extensions may just have been set.
+fn with_warnings(
+    state: &SharedState,
+    mut project: ProjectInfo,
+    listed: Option<&BTreeSet<String>>,
+) -> ProjectInfo {
+    project.warnings = conflicts(project.limits, project.branches);
+
+    let (view, major) = (state.node.view(), project.postgres_version);
+    let is_first = view.catalog.as_ref().is_some_and(|own| own.first.postgres_version == major);
+    let suffix = if is_first { String::new() } else { major_suffix(major) };
+    let is_installed = |name: &str| {
+        let mut offers = view.reports.values().flat_map(|report| &report.extensions);
+        offers.any(|offered| offered.contains(&format!("{name}{suffix}")))
+    };
+    // Each Postgres has plpgsql, so without that no node has looked at this major yet.
+    for name in listed.into_iter().flatten().filter(|_| is_installed("plpgsql")) {
+        if !is_installed(name) {
+            let warning = format!("no node has the extension '{name}' for PostgreSQL {major}");
+            project.warnings.push(warning);
+        }
+    }
+    project
+}
+
+/// What is wrong with the limits of a project that has this many branches.
+fn conflicts(limits: Limits, branches: u64) -> Vec<String> {
+    let mut conflicts = Vec::new();
+    if limits.branches.is_some_and(|limit| limit < branches) {
+        conflicts.push(format!("its {branches} branches stay, although they exceed the limit"));
+    }
+    if let (Some(memory), Some(clients)) = (limits.memory_bytes, limits.connections)
+        && clients * CLIENT_BYTES > memory
+    {
+        conflicts.push(format!(
+            "{clients} clients need about {} MiB of memory, and the limit is {} MiB: the endpoint \
+             will be killed, or will not start",
+            (clients * CLIENT_BYTES) >> 20,
+            memory >> 20
+        ));
+    }
+    conflicts
 }
 
 /// Makes the storage of a project's `main`, unless that has it.
@@ -355,7 +407,7 @@ pub async fn change(
         catalog.change_system(name, |system| system.limits = limits)?;
         describe(state, catalog, name)
     };
-    state.catalog.update(set).await
+    Ok(with_warnings(state, state.catalog.update(set).await?, change.extensions.as_ref()))
 }
 
 /// Closes a project, and returns once its endpoints have stopped. Its data stays for a week, unless
@@ -415,6 +467,18 @@ mod tests {
 
         let from = |first| names(&catalog, first).collect::<Vec<_>>().join(" ");
         assert_eq!([from(""), from("c"), from("e")], ["blog default shop", "default shop", "shop"]);
+    }
+
+    #[test]
+    fn limits_that_do_not_fit_are_named() {
+        let limits = Limits {
+            branches: Some(2),
+            connections: Some(100),
+            memory_bytes: Some(1 << 30),
+            ..Limits::default()
+        };
+        assert!(conflicts(limits, 2).is_empty());
+        assert_eq!(conflicts(Limits { connections: Some(1000), ..limits }, 3).len(), 2);
     }
 
     #[test]

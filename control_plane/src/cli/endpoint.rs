@@ -139,6 +139,7 @@ fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
         };
         let state = match endpoint.node {
             Some(node) if endpoint.state == EndpointState::Running => format!("running on {node}"),
+            Some(node) if endpoint.node_is_down => format!("on {node}, which does not answer"),
             Some(node) => format!("starting on {node}"),
             None => word(endpoint.state),
         };

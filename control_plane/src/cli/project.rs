@@ -172,6 +172,7 @@ impl Project {
                 )
             }
         };
+        project.warnings.iter().for_each(warn);
         if options.json { print_json(&project) } else { print(text) }
     }
 }

@@ -25,7 +25,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 
     if !status.nodes.is_empty() {
         print_table(
-            &["NODE", "ADDRESS", "STATE"],
+            &["NODE", "ADDRESS", "STATE", "ENDPOINTS"],
             &status.nodes.iter().map(node_row).collect::<Vec<_>>(),
         )?;
         print("")?;
@@ -107,6 +107,11 @@ fn node_row(status: &NodeStatus) -> Vec<String> {
         status.node.name.clone(),
         status.node.address.clone(),
         state.into_iter().flatten().collect::<Vec<_>>().join(", "),
+        match status.max_endpoints {
+            _ if !status.running => "-".into(),
+            Some(most) => format!("{} of {most}", status.endpoints),
+            None => status.endpoints.to_string(),
+        },
     ]
 }
 

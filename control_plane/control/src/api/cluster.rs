@@ -4,6 +4,7 @@ use axum::extract::State;
 use catalog::DEFAULT_PROJECT;
 use futures::future::try_join_all;
 use node::shared::pageserver_client::PageserverClient;
+use node::shared::state::SharedState;
 use serde::Deserialize;
 use types::NodeId;
 use utoipa::IntoParams;
@@ -127,15 +128,25 @@ pub async fn cluster_space(
 /// The newest scrub, and all damage that is known in the object store.
 #[utoipa::path(get, path = "/v1/scrub", responses((status = 200, body = Scrub)))]
 pub async fn get_scrub(_: Admin, State(state): Shared) -> Answer<Scrub> {
-    of_all(try_join_all(state.pageservers().iter().map(PageserverClient::scrub)).await?)
+    of_all(&state, try_join_all(state.pageservers().iter().map(PageserverClient::scrub)).await?)
 }
 
 /// Begins a scrub at full speed, unless such a scrub is under way. Does not wait for its end.
 #[utoipa::path(post, path = "/v1/scrub", responses((status = 200, body = Scrub)))]
 pub async fn begin_scrub(_: Admin, State(state): Shared) -> Answer<Scrub> {
-    of_all(try_join_all(state.pageservers().iter().map(PageserverClient::begin_scrub)).await?)
+    let pageservers = state.pageservers();
+    of_all(&state, try_join_all(pageservers.iter().map(PageserverClient::begin_scrub)).await?)
 }
 
-fn of_all(scrubs: Vec<Scrub>) -> Answer<Scrub> {
-    Ok(Json(scrubs.into_iter().reduce(Scrub::merge).unwrap_or_default()))
+/// One result for all pageservers, which know no names of branches.
+fn of_all(state: &SharedState, scrubs: Vec<Scrub>) -> Answer<Scrub> {
+    let mut scrub = scrubs.into_iter().reduce(Scrub::merge).unwrap_or_default();
+    let catalog = state.node.view().catalog;
+    for damage in scrub.damaged.iter_mut().chain(&mut scrub.repaired) {
+        let timeline = damage.timeline_id.and_then(|id| catalog.as_ref()?.branches.get(id));
+        if let Some(branch) = timeline.filter(|branch| !branch.is_hidden()) {
+            damage.message += &format!(" (branch '{}')", branch.name);
+        }
+    }
+    Ok(Json(scrub))
 }

@@ -231,6 +231,9 @@ async fn switch(
 pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;
     branch.check_not_main()?;
+    if branch_name::prefix(new_name).is_some_and(|(project, _)| project != branch.project()) {
+        return Err(catalog::CatalogError::OtherProject(new_name.into()).into());
+    }
     let new_name = &branch_name::full(branch.project(), new_name);
 
     let _changing = state.locks.project(branch.project()).await;

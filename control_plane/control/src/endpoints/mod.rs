@@ -56,6 +56,9 @@ pub struct Endpoint {
     /// The node that has it, if the cluster has several hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// That node does not answer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub node_is_down: bool,
 }
 
 /// Who logs in to a branch.
@@ -127,6 +130,7 @@ pub fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) -> End
             .node_id
             .filter(|_| !node.is_standalone())
             .map(|id| node.roster.get().name_of(id)),
+        node_is_down: placement.node_id.is_some_and(|id| !node.view().reports.contains_key(&id)),
     }
 }
 

@@ -23,6 +23,9 @@ const COMPUTE: [&str; 2] = ["configuration", "compute"];
 /// The value that `toml` describes, if the roles would take their keys in it too.
 pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
     check_place_of_limits(toml)?;
+    for name in ["cache_mib", "max_endpoints"] {
+        check_not_zero(toml, &[name], "is too little: give at least 1, or remove the line")?;
+    }
     let value = match toml.parse() {
         Ok(value) => value,
         // A key that seems to be missing may be misspelt, and that mistake has a line.
@@ -36,7 +39,9 @@ pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
     check::<compute_ctl::Config>(toml, &COMPUTE)?;
     check::<pageserver::Config>(toml, &["configuration", "pageserver"])?;
     check::<safekeeper::Config>(toml, &["configuration", "safekeeper"])?;
-    check_history(toml)?;
+    // People may take a retention period of zero for "no limit", and it would delete all history.
+    let history = ["configuration", "pageserver", "history_seconds"];
+    check_not_zero(toml, &history, "would keep no history: give at least 1")?;
     Ok(value)
 }
 
@@ -62,16 +67,12 @@ fn check_place_of_limits(toml: &Toml) -> anyhow::Result<()> {
     Err(toml.mistake(Some(offset), format!("{name} belongs above the first [section]")).into())
 }
 
-/// People may take a retention period of zero for "no limit", and it would delete all history.
-fn check_history(toml: &Toml) -> anyhow::Result<()> {
-    let Some(value) = find(toml, &["configuration", "pageserver", "history_seconds"]) else {
-        return Ok(());
-    };
-
+/// Fails with this `reason` if the value at `path` is zero.
+fn check_not_zero(toml: &Toml, path: &[&str], reason: &str) -> anyhow::Result<()> {
+    let (Some(value), Some(name)) = (find(toml, path), path.last()) else { return Ok(()) };
     let offset = value.span().start;
-    if u64::deserialize(ValueDeserializer::from(value)).is_ok_and(|seconds| seconds == 0) {
-        let reason = "history_seconds = 0 would keep no history: give at least 1";
-        return Err(toml.mistake(Some(offset), reason).into());
+    if u64::deserialize(ValueDeserializer::from(value)).is_ok_and(|number| number == 0) {
+        return Err(toml.mistake(Some(offset), format!("{name} = 0 {reason}")).into());
     }
     Ok(())
 }
