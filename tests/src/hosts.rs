@@ -41,6 +41,8 @@ pub struct Hosts {
     pub object_store: String,
     /// The password that `varve init` printed.
     pub password: String,
+    /// The build of Varve that runs commands and new nodes.
+    pub program: PathBuf,
     /// Absent if a folder is the object store.
     weed: Option<Weed>,
     /// Otherwise all hosts are addresses on loopback.
@@ -70,6 +72,13 @@ impl Hosts {
     /// time from the hosts.
     pub fn start_with_folder(count: usize) -> Hosts {
         Hosts::with_bridge().install(count)
+    }
+
+    /// As [`Hosts::start_with_folder`], with another build of Varve.
+    pub fn start_with_program(count: usize, program: PathBuf) -> Hosts {
+        let mut hosts = Hosts::with_bridge();
+        hosts.program = program;
+        hosts.install(count)
     }
 
     async fn in_network() -> Hosts {
@@ -119,6 +128,7 @@ impl Hosts {
         Hosts {
             object_store,
             password,
+            program: varve_binary(),
             weed: None,
             has_network: false,
             namespaces,
@@ -254,7 +264,7 @@ impl Hosts {
 
     /// A `varve` command on a host; host 0 is the administrator's own machine.
     pub fn command(&self, host: usize, arguments: &[&str]) -> Command {
-        self.command_of(varve_binary(), host, arguments)
+        self.command_of(self.program.clone(), host, arguments)
     }
 
     fn command_of(&self, program: PathBuf, host: usize, arguments: &[&str]) -> Command {
@@ -366,7 +376,7 @@ impl Hosts {
 
     /// Starts a host's node.
     pub fn boot(&mut self, host: usize) {
-        self.boot_with(host, varve_binary());
+        self.boot_with(host, self.program.clone());
     }
 
     /// The same, with another build of Varve.

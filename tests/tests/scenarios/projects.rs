@@ -399,3 +399,37 @@ fn a_project_neither_reads_nor_starves_its_neighbour() {
     eventually("the limit is named", || cluster.problems().contains("limit on memory"));
     cluster.sql("shop:main", "INSERT INTO t VALUES ('more')");
 }
+
+/// Hazard H-V13. With this many branches `varve up` leaves their storage to the planner.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_with_many_branches_loses_none_and_repairs_them_later() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS v");
+    let api = cluster.json(&["status"])["api"].as_str().expect("an address").to_owned();
+    let (http, token) = (reqwest::Client::new(), cluster.varve(&["token"]));
+    for number in 0..500 {
+        let request = http.post(format!("{api}/v1/projects")).bearer_auth(&token);
+        let answer = request.json(&json!({ "name": format!("p{number}") })).send().await;
+        answer.and_then(reqwest::Response::error_for_status).expect("a project");
+    }
+    cluster.sql("p0:main", "CREATE TABLE t AS SELECT 2 AS v");
+    cluster.varve(&["endpoint", "stop", "p0:main"]);
+    cluster.varve(&["down", "safekeeper-1"]);
+    cluster.varve(&["branch", "create", "late"]);
+    cluster.varve(&["down"]);
+    cluster.varve(&["up"]);
+
+    eventually("the safekeeper has got the branch", || {
+        let late = &cluster.json(&["status"])["timelines"][0];
+        late["branch"] == "late" && late["safekeepers"].as_array().map(Vec::len) == Some(3)
+    });
+
+    // A timeline of another project that only one safekeeper has awake is not lost on the others.
+    let id = cluster.json(&["branch", "list", "--project", "p0"])[0]["timeline_id"].clone();
+    let address = cluster.process("safekeeper-2")["listen_http"].clone();
+    let [id, address] = [id, address].map(|text| text.as_str().expect("text").to_owned());
+    let waking = http.get(format!("http://{address}/v1/timelines/{id}/boundary?lsn=0/0"));
+    waking.bearer_auth(&token).send().await.expect("an answer");
+    assert_eq!(cluster.problems(), "[]");
+    assert_eq!(["late", "p0:main"].map(|name| cluster.sql(name, "TABLE t")), ["1", "2"]);
+}

@@ -4,7 +4,9 @@
 mod projects;
 
 mod chaos;
+mod upgrade;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -38,6 +40,11 @@ enum Run {
         #[arg(long)]
         standby: bool,
     },
+    /// Upgrade a cluster under load, and check that a node which knows no projects gets none.
+    Upgrade {
+        /// The `varve` program of such a version.
+        earlier: PathBuf,
+    },
 }
 
 fn main() {
@@ -46,6 +53,7 @@ fn main() {
             in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed, projects))
         }
         Run::Failover { tries, standby } => in_own_network(time_failovers(tries, standby)),
+        Run::Upgrade { earlier } => in_own_network(upgrade::run(earlier)),
     }
 }
 
