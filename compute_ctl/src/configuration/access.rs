@@ -49,9 +49,11 @@ const DATABASES: [&str; 2] = ["postgres", "template1"];
 /// Libraries that users attach to every connection do not belong in compute_ctl's.
 const WITHOUT_LIBRARIES: &str = "-c session_preload_libraries= -c local_preload_libraries=";
 
-/// The owner of a database may be no superuser, and can still set its `search_path`. An operator of
-/// that owner's would then run with compute_ctl's rights (hazard H-P85).
-const SAFE_SEARCH_PATH: &str = "-c search_path=pg_catalog,pg_temp";
+/// The owner of a database may be no superuser, and can still set these for all its sessions. With
+/// `search_path`, an operator of that owner's would run with compute_ctl's rights (hazard H-P85).
+const AGAINST_OWNERS: &str = "-c search_path=pg_catalog,pg_temp -c role=none \
+    -c default_transaction_isolation=read\\ committed -c standard_conforming_strings=on \
+    -c idle_in_transaction_session_timeout=0";
 
 /// SQLSTATE of a database that does not exist.
 const NO_SUCH_DATABASE: &str = "3D000";
@@ -156,7 +158,7 @@ async fn open_session_in(
     database: &str,
     options: &str,
 ) -> Result<Client, WireError> {
-    let options = format!("{} {SAFE_SEARCH_PATH} {options}", socket.options());
+    let options = format!("{} {AGAINST_OWNERS} {options}", socket.options());
     let parameters = [
         ("user", role),
         ("database", database),

@@ -46,7 +46,8 @@ fn sql(NewPassword { role, verifier }: &NewPassword) -> anyhow::Result<String> {
     let wrong = format!("WHERE rolpassword IS DISTINCT FROM {wanted}");
     Ok(format!(
         "SET log_min_error_statement = panic;\n\
-         LOCK pg_authid IN SHARE MODE; UPDATE pg_authid SET rolpassword = {wanted} {wrong};\n\
+         LOCK pg_authid IN SHARE MODE; \
+         UPDATE pg_authid SET rolpassword = {wanted}, rolvaliduntil = NULL {wrong};\n\
          SELECT 'wrong passwords: ' || count(*) || '.' FROM pg_authid {wrong};\n"
     ))
 }

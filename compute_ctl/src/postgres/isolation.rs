@@ -19,6 +19,8 @@ use std::process::{Command, Stdio};
 
 use libc::{MS_NODEV, MS_NOSUID, MS_REC, MS_SLAVE};
 
+use crate::postgres::socket_filter;
+
 /// `struct landlock_ruleset_attr`, linux/landlock.h.
 #[repr(C)]
 struct Ruleset {
@@ -111,7 +113,20 @@ pub fn restrict_ports(command: &mut Command, port: u16) {
         command.pre_exec(move || {
             let rules = port_rules(port)?;
             check(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_u64, 0_u64, 0_u64, 0_u64))?;
-            check(libc::syscall(libc::SYS_landlock_restrict_self, rules.as_raw_fd(), 0)).map(drop)
+            check(libc::syscall(libc::SYS_landlock_restrict_self, rules.as_raw_fd(), 0))?;
+            socket_filter::install()
+        });
+    }
+}
+
+/// Keeps the descriptors that this process has inherited from `command`. A script that starts Varve
+/// may have left any file open. Linux before 5.11 cannot do this.
+pub fn withhold_descriptors(command: &mut Command) {
+    // SAFETY: one system call, which touches nothing of the parent's.
+    unsafe {
+        command.pre_exec(|| {
+            libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
+            Ok(())
         });
     }
 }

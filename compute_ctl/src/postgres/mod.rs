@@ -14,6 +14,7 @@ pub mod postmaster;
 pub mod program;
 pub mod sessions;
 pub mod single_user;
+mod socket_filter;
 pub mod trusted_extensions;
 pub mod version;
 mod view;

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use crate::Config;
 use crate::postgres::confinement::{Confinement, needs_namespace};
-use crate::postgres::isolation::Sandbox;
+use crate::postgres::isolation::{self, Sandbox};
 use crate::postgres::owner::Owner;
 use crate::postgres::{cgroup, postgres_log, postmaster};
 
@@ -19,6 +19,7 @@ pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
         .env("PATH", "/usr/local/bin:/usr/bin:/bin")
         .env("LC_ALL", "C")
         .current_dir("/");
+    isolation::withhold_descriptors(&mut command);
 
     if cgroup::is_wanted(config) {
         cgroup::join(&mut command, &config.local_dir)?;

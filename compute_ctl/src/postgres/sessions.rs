@@ -16,11 +16,10 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, pr
 /// Longest that the program `prlimit` may take.
 const PRLIMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The titles of processes that exit, or end the whole server, if one of their writes fails.
-const AUXILIARY: [&str; 10] = [
+const AUXILIARY: [&str; 9] = [
     "checkpointer",
     "background writer",
     "walwriter",
-    "walsender",
     "walreceiver",
     "walsummarizer",
     "startup",
@@ -46,7 +45,8 @@ pub fn written_bytes(pid: i32) -> BTreeMap<i32, u64> {
 }
 
 /// A title is `postgres: `, perhaps the `cluster_name` with a colon, and then the kind of process,
-/// or the user and the database of a session.
+/// or the user, the database and the address of a session. Users choose their names, so a title
+/// with an address is a session's, whatever it begins with.
 fn is_session(title: &str) -> bool {
     let is_auxiliary = |part: &str| {
         let rest = |name: &&str| part.strip_prefix(*name);
@@ -55,7 +55,8 @@ fn is_session(title: &str) -> bool {
             .filter_map(rest)
             .any(|rest| rest.is_empty() || rest.starts_with([' ', '\0']))
     };
-    title.starts_with("postgres: ") && !title.split(": ").take(3).any(is_auxiliary)
+    let has_address = title.contains(" [local]") || title.contains(')');
+    title.starts_with("postgres: ") && (has_address || !title.split(": ").take(3).any(is_auxiliary))
 }
 
 /// Lets all writes of a process fail that lie beyond `bytes` of their file: its statement ends
@@ -104,9 +105,12 @@ mod tests {
         {
             assert!(!is_session(&format!("postgres: {title}")), "{title}");
         }
-        for title in
-            ["ann shop [local] SELECT", "startups shop ::1(7) COPY", "parallel worker for PID 7"]
-        {
+        for title in [
+            "ann shop [local] SELECT",
+            "logger shop ::1(7) COPY",
+            "x: startup shop [local] idle",
+            "parallel worker for PID 7",
+        ] {
             assert!(is_session(&format!("postgres: {title}")), "{title}");
         }
         assert!(!is_session("/usr/bin/postgres\0-D\0data"), "it has not set its title yet");

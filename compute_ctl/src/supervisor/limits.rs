@@ -67,9 +67,9 @@ fn report_out_of_memory(config: &Config, board: &Board) {
     let (Some(left), Some(limit)) = (left, config.limits.memory_bytes) else { return };
 
     let message = format!(
-        "it was restarted, because the kernel killed a process of Postgres at the project's limit \
-         on memory, which is now {} MiB. Lower work_mem or the number of clients, or raise the \
-         limit with 'varve project set PROJECT --max-memory'",
+        "it was killed within the last hour, when Postgres reached the project's limit \
+         on memory, which is now {} MiB. Lower work_mem, shared_buffers or the number of clients, \
+         or raise the limit with 'varve project set PROJECT --max-memory'",
         limit >> 20
     );
     let problems = board.problems.clone();

@@ -168,7 +168,8 @@ impl Evictor {
         let message = format!(
             "{} MiB of its pages cannot be evicted, and its share of the budget is {} MiB: they \
              belong to unlogged or temporary tables, to an index that is being built, or to a long \
-             transaction. Drop those tables, or give the node more disk and raise cache_mib",
+             transaction. Drop those tables, or raise what limits it: the node's cache_mib, or \
+             its project's --max-local-disk",
             unevictable >> 20,
             allowed >> 20
         );

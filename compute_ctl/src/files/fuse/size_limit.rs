@@ -27,7 +27,7 @@ const FIRST_USER_RELATION: Oid = 16_384;
 const LARGE_OBJECTS: [Oid; 2] = [2613, 2683];
 /// An empty index has at most this size. `TRUNCATE` makes new ones.
 const EMPTY_INDEX_BYTES: u64 = 16 * BLOCK_SIZE as u64;
-/// How often a full branch may extend catalogs and empty indexes: 16 MiB of single pages.
+/// The pages by which a full branch may extend catalogs and empty indexes: 16 MiB.
 const EXCEPTIONS_MAX: u64 = 2048;
 /// How long a process may take to fall asleep after it has sent its request. A cgroup can hold it
 /// up for a tenth of that.
@@ -41,7 +41,7 @@ pub struct SizeLimit {
     bytes: AtomicU64,
     /// The limit, and the user whose processes are inspected.
     limit: OnceLock<(u64, Owner)>,
-    /// Those that were made since the branch last had room.
+    /// Those that were made since the branch last had room, less the pages that it has freed.
     exceptions: AtomicU64,
     /// Notified when the size changes, if the branch is full before or afterwards.
     pub changed: Notify,
@@ -96,6 +96,11 @@ impl SizeLimit {
         let is_full = self.is_full();
         if was_full && !is_full {
             self.exceptions.store(0, Relaxed);
+        } else if after < before {
+            let freed = (before - after) / BLOCK_SIZE as u64;
+            let give_back = |count: u64| Some(count.min(EXCEPTIONS_MAX).saturating_sub(freed));
+            // The change is never refused.
+            let _ = self.exceptions.fetch_update(Relaxed, Relaxed, give_back);
         }
         if was_full || is_full {
             self.changed.notify_one();
@@ -112,18 +117,20 @@ impl SizeLimit {
     pub fn refuses_caller(&self, pid: u32, file: FileTag, segment: u32) -> bool {
         let Some((_, owner)) = self.limit.get() else { return false };
         // Root may lack the right to inspect the processes of other users.
-        let extended_at = owner.impersonate(|| match system_call(pid, SLEEP_TIMEOUT)? {
+        let extension = owner.impersonate(|| match system_call(pid, SLEEP_TIMEOUT)? {
             Call::Write { descriptor, offset } => {
-                Some(offset).filter(|_| cached_size(pid, descriptor).is_ok_and(|end| offset >= end))
+                Some((offset, offset.checked_sub(cached_size(pid, descriptor).ok()?)?))
             }
-            Call::Copy => Some(u64::MAX),
+            Call::Copy => Some((u64::MAX, 0)),
             Call::Other => None,
         });
-        let Some(offset) = extended_at else { return false };
+        let Some((offset, gap)) = extension else { return false };
 
+        // `CREATE DATABASE` gives each file its whole size by writing its last page.
+        let pages = 1 + gap / BLOCK_SIZE as u64;
         match verdict(file, if segment == 0 { offset } else { u64::MAX }) {
             Verdict::Allowed => false,
-            Verdict::Exception => self.exceptions.fetch_add(1, Relaxed) >= EXCEPTIONS_MAX,
+            Verdict::Exception => self.exceptions.fetch_add(pages, Relaxed) >= EXCEPTIONS_MAX,
             Verdict::Refused => true,
         }
     }
@@ -192,6 +199,16 @@ fn cached_size(pid: u32, descriptor: u64) -> io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_table_that_is_rolled_back_gives_its_exceptions_back() {
+        let limit = SizeLimit::default();
+        limit.set(1 << 20, Owner::find("postgres").unwrap());
+        limit.resize(0, 2 << 20);
+        limit.exceptions.store(EXCEPTIONS_MAX + 50, Relaxed);
+        limit.resize(10 * BLOCK_SIZE as u64, 0);
+        assert_eq!(limit.exceptions.load(Relaxed), EXCEPTIONS_MAX - 10);
+    }
 
     #[test]
     fn a_full_branch_extends_only_what_deleting_needs() {
