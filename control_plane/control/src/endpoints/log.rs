@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use catalog::branch_name;
 use catalog::roles::EndpointKind;
 use node::directory::local_dirs;
-use node::processes::api_client::ApiClient;
+use node::processes::api_client::{ApiClient, CallError};
 use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,13 @@ async fn ask(
     parameters.extend(query.after.map(|after| ("after", after)));
     let api = ApiClient::new(&address, &state.cluster, NODE_TIMEOUT);
     api.get(&path, &parameters).await.map_err(|error| {
-        let message = format!("the log is on {}: {error}", state.node.roster.get().name_of(id));
+        let node = state.node.roster.get().name_of(id);
+        let message = match error {
+            CallError::Refused { .. } => format!("the log is on {node}: {error}"),
+            CallError::Unreachable { .. } => {
+                format!("the log is on {node}, which does not answer: 'varve status' tells more")
+            }
+        };
         ApiError::unavailable(ErrorCode::NoNode, message)
     })
 }

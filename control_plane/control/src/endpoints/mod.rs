@@ -238,10 +238,12 @@ pub async fn restart(
         ApiError { message, ..error }
     })?;
 
-    let _operation =
-        state.node.begin_operation(state.catalog.get().await?.live_branch(branch)?.timeline_id);
+    // An operation may exceed a node's capacity. That is only for an endpoint that has its place.
+    let before = state.catalog.get().await?.live_branch(branch)?.clone();
+    let was = before.placement(kind);
+    let _operation = was.node_id.map(|_| state.node.begin_operation(before.timeline_id));
     let placing = placement::lock(state, branch, kind).await;
-    let has_stopped_it = placement::stop(state, branch, kind, true).await?;
+    let has_stopped_it = placement::stop(state, branch, kind, was.should_run).await?;
     drop(placing);
 
     start_on(state, branch, kind, has_stopped_it).await?;

@@ -45,8 +45,8 @@ pub async fn lock(state: &SharedState, branch: &str, kind: EndpointKind) -> Owne
 }
 
 /// Gives an endpoint a node unless it has one, and returns once it accepts connections. One that is
-/// on its way to another node is left to the planner, unless `has_stopped_it` says that the caller
-/// has taken it from its node.
+/// on its way to another node first has to stop on its last, unless `has_stopped_it` says that the
+/// caller has seen to that.
 pub async fn start(
     state: &SharedState,
     name: &str,
@@ -59,6 +59,11 @@ pub async fn start(
         let branch =
             retry_if_changed(|| place_if_needed(state, name, kind, has_stopped_it)).await?;
         drop(placing);
+        // The planner would not place it during an operation, so this looks again.
+        if branch.placement(kind).node_id.is_none() && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL / 5).await;
+            continue;
+        }
 
         await_serving(state, &branch, kind, deadline).await?;
         // A report may be older than the death of its process.
