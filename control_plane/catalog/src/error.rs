@@ -60,7 +60,7 @@ pub enum CatalogError {
     /// The branch is protected.
     #[error(
         "the branch '{0}' is protected against the loss of its data: 'varve branch set {0} \
-         --protected=false' lifts that. A restore with --keep-as loses nothing, and is allowed"
+         --protected=false' lifts that. It can be restored only with --keep-as"
     )]
     Protected(String),
     /// A project cannot be deleted while it has this protected branch.
@@ -121,8 +121,8 @@ pub enum CatalogError {
     NameOfPurgedProject(String),
     /// The change is possible only in further projects.
     #[error(
-        "that is not possible in the project 'default', which stays for as long as the cluster and \
-         is owned by a superuser"
+        "the project 'default' cannot be deleted, and needs no list of extensions, since its owner \
+         is a superuser"
     )]
     FirstProject,
 }

@@ -50,7 +50,8 @@ impl Catalog {
             None if name == DEFAULT_PROJECT => Err(CatalogError::FirstProject),
             Some(project) if project.deleted_at.is_none() => Ok(project),
             Some(_) if !self.is_purged(name) => Err(CatalogError::ProjectDeleted(name.into())),
-            _ => Err(CatalogError::NoProject(name.into())),
+            Some(_) => Err(CatalogError::ProjectPurged(name.into())),
+            None => Err(CatalogError::NoProject(name.into())),
         }
     }
 

@@ -250,7 +250,10 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
         delete(state, name, true).await?;
         let message = format!("the project was not made: {error}");
         let is_refused = error.message.contains("initdb failed");
-        return Err(if is_refused { invalid(message) } else { ApiError { message, ..error } });
+        if is_refused {
+            return Err(invalid(format!("{message}\nInstall the locale: 'locale -a' shows all")));
+        }
+        return Err(ApiError { message, ..error });
     }
 
     let made = describe(state, &*state.catalog.get().await?, name)?;

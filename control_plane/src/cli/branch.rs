@@ -227,7 +227,10 @@ fn create(
 ) -> anyhow::Result<()> {
     let project = branch_name::project(name);
     if let Some((other, _)) = branch_name::prefix(from).filter(|(other, _)| *other != project) {
-        bail!("a branch is in the project of its parent: add --project {other}");
+        bail!(
+            "a branch is in the project of its parent: call it {other}:{}",
+            branch_name::short(name)
+        );
     }
 
     settings.explain();

@@ -194,12 +194,13 @@ fn set(
     settings: Settings,
     options: &Options,
 ) -> anyhow::Result<(ProjectInfo, String)> {
+    let change = ChangeProject { limits: settings.limits(), extensions: settings.extensions };
+    let mut project: ProjectInfo = session.wait(session.api.put(&project_path(name)?, &change))?;
+    // Last, so that a command which is refused deletes no history.
     if let Some(seconds) = settings.history {
         history::set(session, name, seconds, options)?;
+        project.history_seconds = seconds;
     }
-
-    let change = ChangeProject { limits: settings.limits(), extensions: settings.extensions };
-    let project: ProjectInfo = session.wait(session.api.put(&project_path(name)?, &change))?;
     if change.extensions.is_some() || !(Limits { branches: None, ..change.limits }).is_empty() {
         warn("endpoints that run keep their extensions and limits until 'varve endpoint restart'");
     }

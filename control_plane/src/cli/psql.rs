@@ -20,7 +20,9 @@ use clap::Args;
 use control::branches::NewBranch;
 use control::branches::retention_settings::Period;
 use control::endpoints::Login;
+use control::projects::ProjectInfo;
 use node::directory::cluster::Cluster;
+use node::directory::settings::postgres_for;
 use node::peers::joining::NODE_KEY_FILE;
 use node::processes::Processes;
 use relay::{Identity, Peer, Relay, Routes, Target};
@@ -28,7 +30,7 @@ use wire::client::{ask_for_tls, connect_unix};
 
 use crate::cli::branch::path_of;
 use crate::cli::moment::At;
-use crate::cli::{Options, Session, endpoint, path_in, warn};
+use crate::cli::{Options, Session, endpoint, path_in, project_path, warn};
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
@@ -87,16 +89,10 @@ impl Psql {
         }
 
         let session = Session::open(options)?;
-        let postgres_dir = &session.cluster.settings.postgres_dir;
-        // A node that runs no endpoints may have a client only.
-        let mut command = Command::new(if postgres_dir.as_os_str().is_empty() {
-            "psql".into()
-        } else {
-            postgres_dir.join("bin/psql")
-        });
+        let branch = options.branch(&self.branch);
+        let mut command = psql_for(&session, branch_name::project(&branch))?;
         command.args(self.arguments);
 
-        let branch = options.branch(&self.branch);
         let Some(at) = self.at else {
             let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
             let route = prepare_connection(&session, &branch, kind, &mut command)?;
@@ -129,6 +125,27 @@ impl Psql {
         session.wait(session.api.delete(&format!("{path}?keep_children=true")))?;
         outcome
     }
+}
+
+/// The psql of a project's major if this host has it. The programs beside it, such as `pg_dump`,
+/// come first in its `PATH`.
+fn psql_for(session: &Session, project: &str) -> anyhow::Result<Command> {
+    let settings = &session.cluster.settings;
+    let mut dir = settings.postgres_dir.clone();
+    if project != DEFAULT_PROJECT {
+        let info: ProjectInfo = session.wait(session.api.get(&project_path(project)?, &[]))?;
+        dir = postgres_for(settings, info.postgres_version).unwrap_or(dir);
+    }
+    // A node that runs no endpoints may have a client only.
+    if dir.as_os_str().is_empty() {
+        return Ok(Command::new("psql"));
+    }
+
+    let others = std::env::var_os("PATH").unwrap_or_default();
+    let path = [dir.join("bin")].into_iter().chain(std::env::split_paths(&others));
+    let mut command = Command::new(dir.join("bin/psql"));
+    command.envs(std::env::join_paths(path).map(|path| ("PATH", path)));
+    Ok(command)
 }
 
 /// Runs one statement on a branch as its first superuser, starting its endpoint if needed.
@@ -246,6 +263,12 @@ fn log_in_as_owner(command: &mut Command, Login { user, password }: Login) {
             .any(|option| argument.as_encoded_bytes().starts_with(option.as_bytes()))
     });
 
+    let options = std::env::var("PGOPTIONS").unwrap_or_default();
+    if command.get_args().any(|one| one.to_string_lossy().ends_with(compute_ctl::OWN_ROLE)) {
+        // The owner could have set another role for all sessions of its database.
+        command.env("PGOPTIONS", format!("-c role=none {options}"));
+    }
+
     if let Some(password) = password {
         command.env("PGUSER", user).env("PGPASSWORD", password);
     } else if !names_user {
@@ -253,7 +276,6 @@ fn log_in_as_owner(command: &mut Command, Login { user, password }: Login) {
             "no node can decrypt the password of '{user}', so this is a superuser's session with \
              that role, and without its settings. Set PGPASSWORD to log in as '{user}'"
         ));
-        let options = std::env::var("PGOPTIONS").unwrap_or_default();
         command
             .env("PGUSER", compute_ctl::OWN_ROLE)
             .env("PGOPTIONS", format!("{options} -c role={user}"));

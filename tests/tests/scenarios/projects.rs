@@ -1,6 +1,7 @@
 //! Several projects in one cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::AsRawFd as _;
 
 use harness::{Cluster, Hosts, Ledger, eventually, in_own_network, query};
 use reqwest::Method;
@@ -84,6 +85,12 @@ fn every_operation_stays_in_its_project() {
         3 * 86_400
     );
     within("shop", &["history", "5d"]);
+    cluster.refused(&["project", "set", "shop", "--history", "1h", "--max-memory", "1MB"]);
+    assert!(
+        cluster
+            .varve(&["psql", "shop:main", "-c", r"\! pg_dump -V"])
+            .contains(&format!(" {major}."))
+    );
     assert_eq!(cluster.json(&["branch", "space", "shop:old"])[0]["history"]["seconds"], 5 * 86_400);
 
     let as_owner = ["psql", "blog:main", "-Xwc", "SELECT"];
@@ -243,6 +250,10 @@ fn pageservers_spread_over_the_hosts_and_move_without_a_failed_query() {
         for name in ["a:main", "a:dev", "b:main"] {
             hosts.varve(1, &["endpoint", "stop", name]);
         }
+        for name in ["a:dev", "b:main"] {
+            hosts.varve(1, &["endpoint", "restart", name]);
+            hosts.varve(1, &["endpoint", "stop", name]);
+        }
         let home = hosts.host_of("endpoint-main");
         hosts.varve(1, &["node", "rebalance"]);
         eventually("each host has a pageserver again", || spread(&hosts) == 3);
@@ -296,7 +307,9 @@ fn a_full_node_refuses_a_start_until_there_is_room() {
     cluster.varve(&["down"]);
     cluster.varve(&["up"]);
 
-    assert!(cluster.refused(&["endpoint", "start", "dev"]).1.contains("max_endpoints"));
+    for verb in ["start", "restart"] {
+        assert!(cluster.refused(&["endpoint", verb, "dev"]).1.contains("max_endpoints"));
+    }
     cluster.varve(&["endpoint", "restart", "main"]);
     cluster.varve(&["endpoint", "stop", "main"]);
     assert_eq!(cluster.sql("dev", "SELECT 1"), "1");
@@ -370,6 +383,10 @@ async fn a_branch_can_be_used_as_soon_as_it_is_in_the_catalog() {
 /// Hazards H-V1 and H-V10. `compute_ctl` tests each limit by itself.
 #[test]
 fn a_project_neither_reads_nor_starves_its_neighbour() {
+    // As a script may do, this leaves a file open for all that it starts.
+    let left_open = tempfile::tempfile().expect("a file");
+    // SAFETY: a plain system call on a descriptor that `left_open` owns.
+    let inherited = unsafe { libc::fcntl(left_open.as_raw_fd(), libc::F_DUPFD, 200) };
     let cluster = Cluster::start(&[]);
     cluster.varve(&["project", "create", "shop", "--extensions", "bloom"]);
     cluster.varve(&["project", "create", "hog", "--superuser", "--max-local-disk", "128MB"]);
@@ -380,6 +397,7 @@ fn a_project_neither_reads_nor_starves_its_neighbour() {
         assert!(refusal("shop:main", sql).contains("ERROR"), "{sql}");
     }
 
+    cluster.sql("shop:main", "ALTER DATABASE postgres SET role = 'owner'");
     let file = "SELECT current_setting('data_directory') || '/' || pg_relation_filepath('t')";
     let file = cluster.varve(&["psql", "shop:main", "-U", "varve_compute", "-XAtc", file]);
     let key = cluster.dir.join("auth.key").display().to_string();
@@ -387,6 +405,11 @@ fn a_project_neither_reads_nor_starves_its_neighbour() {
         let message = refusal("hog:main", &format!("SELECT pg_read_binary_file('{path}')"));
         assert!(message.contains("could not open file"), "{message}");
     }
+
+    cluster.sql(
+        "hog:main",
+        &format!("COPY (SELECT) TO PROGRAM 'cat; ! test -L /proc/self/fd/{inherited}'"),
+    );
 
     let sort = "SET temp_file_limit = -1; SELECT count(*) FROM generate_series(1, 2000000000)";
     assert!(refusal("hog:main", sort).contains("File too large"));
