@@ -12,6 +12,7 @@ use catalog::MAIN;
 use catalog::addresses::{
     API, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port,
 };
+use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, pageserver_id, safekeeper_id};
 use catalog::roster::NodeRole;
 use planner::host::duties;
@@ -84,6 +85,11 @@ fn routes(state: &SharedState, view: &View) -> Routes {
         let (Some(node_id), Some(boot_id)) = (branch.placement(kind).node_id, boot_id) else {
             continue;
         };
+
+        // A node whose disk hangs can neither read the catalog nor stop the compute (hazard H-N19).
+        if node_id == view.own_id && view.has_successor(&SeenEndpoint::of(branch, kind)) {
+            continue;
+        }
 
         // Other nodes do not learn the boot id of an endpoint that has no ports.
         let boot_id = if branch.has_ports() { boot_id } else { branch.placement(kind).placed_at };

@@ -28,7 +28,11 @@ fn name(major: &str, branch: &str) -> String {
 fn sql(hosts: &Hosts, host: usize, branch: &str, sql: &str) -> String {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let output = hosts.output(host, &["psql", branch, "-XAtqc", sql]);
+        let mut psql = hosts.command(host, &["psql", branch, "-XAtqc", sql]);
+        let (sender, outcome) = std::sync::mpsc::channel();
+        std::thread::spawn(move || sender.send(psql.output().expect("varve runs")));
+        let output = outcome.recv_timeout(2 * TIMEOUT);
+        let output = output.unwrap_or_else(|_| panic!("{branch} through host {host} hangs"));
         if output.status.success() {
             return String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
         }
