@@ -154,6 +154,8 @@ impl Hosts {
     fn make_disk(&self, host: usize) {
         let (dir, image) = (self.dir(host), self.dir(host).with_extension("disk"));
         std::fs::create_dir(&dir).expect("a directory");
+        // A new file, since a file system that was detached may still write to the old one.
+        let _ = std::fs::remove_file(&image);
         File::create(&image).and_then(|file| file.set_len(DISK_BYTES)).expect("an image");
 
         let [dir, image] = [dir, image].map(|path| path.display().to_string());
