@@ -224,7 +224,19 @@ async fn switch(
     }
 
     let fenced = fence::depose_computes(state, branch).await?;
-    state.catalog.update(|catalog| Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)).await
+    let switch = |catalog: &mut Catalog| {
+        catalog.same_branch(&fenced)?;
+        if catalog.branches.get(draft).is_none_or(|draft| draft.stage != Stage::Draft) {
+            let message = format!(
+                "'{}' is as it was: the change was given up, since its node seemed to have failed. \
+                 If 'varve status' shows no problem, repeat the command",
+                branch.name
+            );
+            return Err(ApiError::conflict(ErrorCode::BranchChanged, message));
+        }
+        Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)
+    };
+    state.catalog.update(switch).await
 }
 
 /// Gives a branch another name. Its endpoints are restarted on the same ports.

@@ -42,6 +42,19 @@ fn sql(hosts: &Hosts, host: usize, branch: &str, sql: &str) -> String {
     }
 }
 
+/// Resets or restores a branch. That is given up if its node seems to fail meanwhile, which a check
+/// that began during the last fault can still bring about.
+fn switch(hosts: &Hosts, host: usize, arguments: &[&str]) {
+    let output = hosts.output(host, arguments);
+    if !output.status.success() {
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains("repeat the command"), "{arguments:?} on host {host}: {error}");
+        print!("         repeated after {error}");
+        hosts.await_ready();
+        hosts.varve(host, arguments);
+    }
+}
+
 impl Projects {
     pub fn create(hosts: &Hosts) -> Projects {
         let mut rows = BTreeMap::new();
@@ -83,7 +96,7 @@ impl Projects {
         let inherited = self.rows[&main].clone();
         match random.random_range(0..5) {
             0 => {
-                varve(&["branch", "reset", &dev]);
+                switch(hosts, host, &["branch", "reset", &dev]);
                 self.rows.insert(dev, inherited);
             }
             1 => {
@@ -95,7 +108,7 @@ impl Projects {
             2 => {
                 let moment = varve(&["lsn", &main]);
                 self.write(hosts, host, &main);
-                varve(&["branch", "restore", &main, "--at", &moment]);
+                switch(hosts, host, &["branch", "restore", &main, "--at", &moment]);
                 self.rows.insert(main, inherited);
             }
             3 => {
