@@ -75,17 +75,3 @@ pub fn decode(file: &[u8]) -> Result<Slot, SlotError> {
         failover: version >= FIRST_WITH_FAILOVER && file[FAILOVER_AT] != 0,
     })
 }
-
-/// The same state with `failover` set.
-pub fn with_failover(file: &[u8]) -> Result<Vec<u8>, SlotError> {
-    decode(file)?;
-    if u32::from(file[8]) < FIRST_WITH_FAILOVER {
-        return Err(SlotError("its version has no failover"));
-    }
-
-    let mut file = file.to_vec();
-    file[FAILOVER_AT] = 1;
-    let checksum = crc32c::crc32c(&file[8..]);
-    file[4..8].copy_from_slice(&checksum.to_le_bytes());
-    Ok(file)
-}

@@ -126,6 +126,9 @@ impl Relay {
         service: &str,
     ) -> io::Result<()> {
         let is_not_here = || io::Error::other(format!("'{service}' is not here"));
+        if !self.admits(service) {
+            return Err(is_not_here());
+        }
         let route = self.routes.borrow().services.get(service).cloned().ok_or_else(is_not_here)?;
         let is_wanted = |routes: &Routes| {
             routes.services.get(service) == Some(&route)

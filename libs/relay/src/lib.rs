@@ -28,8 +28,8 @@ mod incoming;
 mod routes;
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -75,6 +75,10 @@ pub type Connection = Box<dyn Stream>;
 /// profile in `Cargo.toml`.
 pub type Task = BoxFuture<'static, ()>;
 
+/// Hears of each connection to a service, and says whether it may go there now. That wakes a
+/// service which sleeps. It must not block.
+pub type Admission = Box<dyn Fn(&str) -> bool + Send + Sync>;
+
 /// A connection that a service has accepted.
 enum Opened {
     /// Its bytes have to be copied.
@@ -100,6 +104,7 @@ pub struct Relay {
     identity: Arc<Identity>,
     routes: watch::Sender<Routes>,
     unknown_callers: Arc<AtomicU64>,
+    admission: Arc<OnceLock<Admission>>,
     /// For metrics.
     pub role_connections: Arc<RoleConnections>,
 }
@@ -111,6 +116,7 @@ impl Relay {
             identity: Arc::new(identity),
             routes: watch::Sender::default(),
             unknown_callers: Arc::default(),
+            admission: Arc::default(),
             role_connections: Arc::default(),
         }
     }
@@ -119,6 +125,15 @@ impl Relay {
     /// newer routes. A caller that only connects, as a health check does, is not counted.
     pub fn unknown_callers(&self) -> u64 {
         self.unknown_callers.load(Ordering::Relaxed)
+    }
+
+    /// Asks `admission` before each connection from now on. Only the first call counts.
+    pub fn set_admission(&self, admission: Admission) {
+        self.admission.get_or_init(|| admission);
+    }
+
+    fn admits(&self, service: &str) -> bool {
+        self.admission.get().is_none_or(|admits| admits(service))
     }
 
     /// The key by which other nodes know this one.
@@ -257,7 +272,9 @@ impl Relay {
         loop {
             let mut changes = self.routes.subscribe();
             let found = changes.borrow_and_update().find(&service);
-            if let Some((name, route)) = found {
+            if !self.admits(&service) {
+                sleep(RETRY_DELAY / 10).await;
+            } else if let Some((name, route)) = found {
                 let is_current = |routes: &Routes| routes.services.get(&name) == Some(&route);
                 let opening = async {
                     let _turn = match &openings {

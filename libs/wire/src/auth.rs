@@ -29,6 +29,8 @@ pub enum Scope {
     Compute,
     /// Reading one timeline: a read replica. Any superuser of the replica can see the token.
     Replica,
+    /// Leading clients to endpoints: a proxy. It opens no storage.
+    Proxy,
 }
 
 /// What a token says. A newer control plane may add claims, which older roles ignore (hazard
@@ -76,6 +78,11 @@ impl Claims {
         if self.scope == Scope::Admin { Ok(()) } else { Err(self.not_covered("management")) }
     }
 
+    /// Whether the holder may wake endpoints, and ask them how their roles log in.
+    pub fn require_proxy(&self) -> Result<(), AuthError> {
+        if self.scope == Scope::Proxy { Ok(()) } else { self.require_admin() }
+    }
+
     /// Whether the holder may write the timelines that it may read.
     pub fn can_write(&self) -> bool {
         matches!(self.scope, Scope::Admin | Scope::Compute)
@@ -86,7 +93,7 @@ impl Claims {
         match self.scope {
             Scope::Admin | Scope::Storage => Ok(()),
             Scope::Compute | Scope::Replica if self.timeline_id == Some(timeline) => Ok(()),
-            Scope::Compute | Scope::Replica => {
+            Scope::Compute | Scope::Replica | Scope::Proxy => {
                 Err(self.not_covered(&format!("timeline {timeline}")))
             }
         }

@@ -119,3 +119,38 @@ pub struct HandedFile {
 
 /// How a compute's [`Status::reason`] begins while it has no quorum.
 pub const WAITING_FOR_QUORUM: &str = "waiting for a quorum of safekeepers";
+
+/// Body of `POST /v1/login`: who wants to log in through a proxy. Names are the hexadecimal digits
+/// of their bytes, since Postgres knows no encoding for them.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LoginRequest {
+    /// The role.
+    pub role: String,
+    /// The database, if the client has proved its password and wants the pooler.
+    pub pooled_database: Option<String>,
+}
+
+/// How a role logs in now.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LoginAnswer {
+    /// Its password as Postgres keeps it; absent if there is no such role, or no valid password.
+    pub verifier: Option<String>,
+    /// The socket file of the pooler, if that was asked for and runs.
+    pub pooler: Option<String>,
+}
+
+/// Body of `POST /v1/lease`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LeaseRequest {
+    /// Whether another host could start a successor. Otherwise no safekeeper is asked.
+    pub asks_quorum: bool,
+}
+
+/// `GET /v1/activity`: what would be interrupted or lost if Postgres stopped now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Activity {
+    /// The process ids of all clients' sessions.
+    pub sessions: Vec<i32>,
+    /// Each kind of work that goes on, in words.
+    pub work: Vec<String>,
+}

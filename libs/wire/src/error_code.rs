@@ -23,6 +23,22 @@ macro_rules! error_codes {
 error_codes! {
     /// The token is missing, invalid or expired, or does not cover this request.
     Authentication = "authentication",
+    /// An API key has this name already, or there are too many.
+    ApiKeyExists = "api_key_exists",
+    /// An API key cannot have this name or this scope.
+    ApiKeyInvalid = "api_key_invalid",
+    /// There is no such API key.
+    ApiKeyNotFound = "api_key_not_found",
+    /// The cluster has no certificate authority yet, or this node lacks its key.
+    AuthorityMissing = "authority_missing",
+    /// The node that is in control cannot be reached.
+    ControlUnreachable = "control_unreachable",
+    /// That cannot be a domain.
+    DomainInvalid = "domain_invalid",
+    /// The endpoint was stopped on purpose, so no client starts it.
+    EndpointStopped = "endpoint_stopped",
+    /// Postgres would not let this role into this database.
+    LoginRefused = "login_refused",
     /// The branch was restored, replaced or started during the request.
     BranchChanged = "branch_changed",
     /// A branch has this name already.

@@ -11,10 +11,14 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::listener::{Accepted, Listener, Login, Peer};
+use crate::socket::Stream;
 
 /// Longest that a client may take to start a request and send its header. The same limit applies
 /// again to a JSON body. Prometheus and curl reconnect when an idle connection is closed.
@@ -25,8 +29,10 @@ const HEADER_BYTES_MAX: usize = 128 << 10;
 
 /// The connection on which a request has arrived. It is among the extensions of each request.
 #[derive(Clone)]
-pub(crate) struct Caller {
+pub struct Caller {
+    /// Its other end.
     pub peer: Peer,
+    /// Its slot among the connections that have shown no token yet.
     pub login: Arc<Login>,
 }
 
@@ -34,7 +40,10 @@ pub(crate) struct Caller {
 pub async fn serve(mut listener: Listener, router: Router, shutdown: CancellationToken) {
     let connections = TaskTracker::new();
     while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
-        connections.spawn(serve_connection(accepted, router.clone(), shutdown.clone()));
+        let Accepted { socket, peer, login, .. } = accepted;
+        let caller = Caller { peer, login: Arc::new(login) };
+        let (router, shutdown) = (router.clone(), shutdown.clone());
+        connections.spawn(serve_connection(Box::new(socket), caller, router, shutdown));
     }
 
     drop(listener);
@@ -42,13 +51,33 @@ pub async fn serve(mut listener: Listener, router: Router, shutdown: Cancellatio
     connections.wait().await;
 }
 
+/// Serves `router` over TLS, for as long as the future is polled. `tls` gives the present
+/// certificate; without one, connections are closed.
+pub async fn serve_tls(
+    mut listener: Listener,
+    router: Router,
+    tls: impl Fn() -> Option<Arc<ServerConfig>>,
+) {
+    loop {
+        let Accepted { socket, peer, login, .. } = listener.accept().await;
+        let (Some(config), router) = (tls(), router.clone()) else { continue };
+        tokio::spawn(async move {
+            let accepting = timeout(REQUEST_TIMEOUT, TlsAcceptor::from(config).accept(socket));
+            if let Some(Ok(Ok(stream))) = login.unless_evicted(accepting).await {
+                let caller = Caller { peer, login: Arc::new(login) };
+                serve_connection(Box::new(stream), caller, router, CancellationToken::new()).await;
+            }
+        });
+    }
+}
+
 async fn serve_connection(
-    Accepted { socket, peer, login, .. }: Accepted,
+    socket: Box<dyn Stream>,
+    caller: Caller,
     router: Router,
     shutdown: CancellationToken,
 ) {
-    let login = Arc::new(login);
-    let caller = Caller { peer: peer.clone(), login: login.clone() };
+    let Caller { peer, login } = caller.clone();
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(caller.clone());

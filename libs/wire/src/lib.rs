@@ -26,6 +26,7 @@ pub mod port;
 mod problem_code;
 pub mod problems;
 pub mod proposer;
+pub mod proxy;
 pub mod replication;
 pub mod safekeeper;
 pub mod scrub;

@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::direct::Side;
+use crate::direct::{self, Side};
 use crate::socket::{Socket, Transport};
 use crate::sockets::{ShortPath, Sockets};
 use crate::tcp::{make_relayed, make_responsive};
@@ -37,6 +37,9 @@ const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay between two checks that the socket file is still there.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a connection was closed to make room.
+pub(crate) const EVICTED: &str = "no token yet, and too many other clients are waiting to log in";
 
 /// Where a connection comes from.
 #[derive(Clone, Debug)]
@@ -83,7 +86,27 @@ pub struct Accepted {
     /// Its slot among the connections that have shown no token yet.
     pub login: Login,
     /// The role's key, if `socket` leads to its node, which is about to pass the real connection.
-    pub(crate) identity: Option<Arc<Identity>>,
+    identity: Option<Arc<Identity>>,
+}
+
+impl Accepted {
+    /// The connection to the caller itself. For a [direct](crate::direct) one, that is what the
+    /// node passes over the accepted socket.
+    pub async fn open(self) -> io::Result<(Socket, Login)> {
+        let Accepted { socket, peer, login, identity } = self;
+        let socket = match (socket, identity, peer) {
+            (
+                Socket { transport: Transport::Unix(node), .. },
+                Some(identity),
+                Peer::Direct(caller),
+            ) => {
+                let accepted = login.unless_evicted(direct::accept(node, &identity, &caller)).await;
+                accepted.ok_or_else(|| io::Error::other(EVICTED))??
+            }
+            (socket, ..) => socket,
+        };
+        Ok((socket, login))
+    }
 }
 
 /// The connections of one port or socket that have shown no token yet, oldest first.

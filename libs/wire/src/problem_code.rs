@@ -55,6 +55,21 @@ problem_codes! {
             "see its log; restart it";
     }
 
+    "The proxy" {
+        CertificateMissing = "certificate-missing":
+            "a node has no certificate, so its proxy and its public API offer no TLS",
+            "start the other nodes; if the authority's key is lost, `varve ca --renew`";
+        CertificateUnusable = "certificate-unusable":
+            "the certificate in a node's settings cannot be used, or expires within a week",
+            "[replace its files](connect.md#certificates)";
+        PoolerFailed = "pooler-failed":
+            "PgBouncer does not start, so pooled clients get plain connections",
+            "see the endpoint's log";
+        AuditLogWaits = "audit-log-waits":
+            "entries of the log of changes are not in the object store yet",
+            "free disk space; check the object store";
+    }
+
     "Processes" {
         ProcessEnded = "process-ended":
             "a process died, and is being restarted",
@@ -290,8 +305,8 @@ problem_codes! {
              for it",
             "[create the slot](replicas.md#slots), or remove `primary_slot_name`";
         SlotUnprotected = "slot-unprotected":
-            "a logical slot would be lost in a crash",
-            "create it again with `failover = true`";
+            "logical slots may send what the quorum does not have yet",
+            "allow FUSE, or mount the disk without `noexec`";
         SlotsWait = "slots-wait":
             "creating, dropping or advancing a slot waits for the pageserver",
             "check the pageserver and the object store";

@@ -249,3 +249,25 @@ pub struct Boundary {
     #[schema(value_type = String)]
     pub prev_record_lsn: Lsn,
 }
+
+/// For how long a [`Lease`] holds. A new leader waits this long at most for its votes.
+pub const LEASE_TIME: std::time::Duration = std::time::Duration::from_millis(500);
+
+/// Body of `POST /v1/timelines/{id}/lease`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LeaseRequest {
+    /// The term that the caller leads.
+    #[schema(value_type = u64)]
+    pub term: Term,
+}
+
+/// A member's promise to help no other leader for [`LEASE_TIME`].
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Lease {
+    /// The member that promises.
+    #[schema(value_type = Object)]
+    pub member: Member,
+    /// The quorum in which it does.
+    #[schema(value_type = Object)]
+    pub configuration: Configuration,
+}

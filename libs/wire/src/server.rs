@@ -13,10 +13,9 @@ use tokio::time::timeout;
 use types::TimelineId;
 
 use crate::auth::{AuthError, Claims, Verifier};
-use crate::direct;
 use crate::frame::{Message, MessageReader, MessageWriter, WireError, take_string};
-use crate::listener::{Accepted, Peer};
-use crate::socket::{Socket, Transport};
+use crate::listener::Accepted;
+use crate::socket::Socket;
 
 const PROTOCOL_3: u32 = 3 << 16;
 const SSL_REQUEST: u32 = 80_877_103;
@@ -131,37 +130,15 @@ impl Server<Socket> {
         accepted: Accepted,
         verifier: &Verifier,
     ) -> Result<Option<(Server<Socket>, Startup)>, WireError> {
-        let Accepted { socket, peer, login, identity } = accepted;
-        let logging_in = async {
-            let socket = match (socket, identity, peer) {
-                (
-                    Socket { transport: Transport::Unix(node), .. },
-                    Some(identity),
-                    Peer::Direct(caller),
-                ) => {
-                    let accepting = direct::accept(node, &identity, &caller);
-                    match timeout(AUTHENTICATION_TIMEOUT, accepting)
-                        .await
-                        .map_err(io::Error::from)?
-                    {
-                        // The caller has left meanwhile.
-                        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                            return Ok(None);
-                        }
-                        socket => socket?,
-                    }
-                }
-                (socket, ..) => socket,
-            };
-            Server::accept(socket, verifier).await
+        let opening = timeout(AUTHENTICATION_TIMEOUT, accepted.open());
+        let (socket, login) = match opening.await.map_err(io::Error::from)? {
+            // The caller has left meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+            opened => opened?,
         };
 
-        let outcome = login.unless_evicted(logging_in).await;
-        outcome.unwrap_or_else(|| {
-            Err(WireError::protocol(
-                "no token yet, and too many other clients are waiting to log in",
-            ))
-        })
+        let outcome = login.unless_evicted(Server::accept(socket, verifier)).await;
+        outcome.unwrap_or_else(|| Err(WireError::protocol(crate::listener::EVICTED)))
     }
 }
 

@@ -31,12 +31,13 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 pub use tokio_rustls::TlsStream;
 
+/// The ciphers of all our TLS.
 #[expect(
     deprecated,
     reason = "ring lacks post-quantum key exchange, but is built anyway for S3; the other \
               provider takes minutes"
 )]
-static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+pub static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(crypto::ring::default_provider()));
 
 /// What others know a node or a role by: its SubjectPublicKeyInfo in base64.

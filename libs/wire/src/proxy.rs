@@ -1,0 +1,240 @@
+//! What a proxy and its node say to each other, through sockets in the node's private folder.
+//!
+//! The proxy asks for its [`Settings`], for the [`Location`] of an endpoint, and for the start of
+//! one that sleeps. The node asks the proxy whether an endpoint is [in use](Usage).
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+pub use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use types::NodeId;
+
+use crate::problems::Problem;
+
+/// The node's API for its proxy.
+pub const NODE_API: &str = "for-proxy.http";
+/// The proxy's own API.
+pub const PROXY_API: &str = "proxy.http";
+/// Where a proxy takes the clients that other proxies bring.
+pub const PROXY_INNER: &str = "proxy.pg";
+
+/// What every endpoint's id begins with.
+pub const ID_PREFIX: &str = "ep-";
+/// What the id of a read replica ends with.
+pub const REPLICA_SUFFIX: &str = "-ro";
+/// What follows an id to ask for the pooler.
+pub const POOLER_SUFFIX: &str = "-pooler";
+
+/// The node's socket that leads to the proxy of another node.
+pub fn route_to(node_id: NodeId) -> String {
+    format!("to-proxy-{node_id}.pg")
+}
+
+/// `GET /v1/settings` of the node.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// Each `host:port` for clients.
+    pub listen: Vec<String>,
+    /// Host names below this domain name endpoints.
+    pub domain: Option<String>,
+    /// Absent until the node has one.
+    pub certificate: Option<Certificate>,
+    /// Connections from these begin with a header of the PROXY protocol.
+    pub load_balancers: Vec<IpNet>,
+    /// The other nodes.
+    pub peers: Vec<NodeId>,
+}
+
+/// A certificate with its key, in PEM.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// The certificate, and after it those of intermediate authorities.
+    pub chain: String,
+    /// The secret key.
+    pub key: String,
+}
+
+/// Which clients a project takes through the proxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Access {
+    /// Their addresses; any if this is empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub allowed_addresses: Vec<IpNet>,
+    /// Only those that use TLS.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub requires_tls: bool,
+}
+
+impl Access {
+    /// Whether a client may come from `address`.
+    pub fn allows(&self, address: IpAddr) -> bool {
+        let (allowed, address) = (&self.allowed_addresses, address.to_canonical());
+        allowed.is_empty() || allowed.iter().any(|network| network.contains(&address))
+    }
+}
+
+/// An address or a network as people type it: `10.0.0.7`, `10.0.0.0/8`.
+pub fn parse_network(text: &str) -> Result<IpNet, String> {
+    let text = text.trim();
+    let single = || text.parse().map(|address: IpAddr| IpNet::from(address.to_canonical()));
+    let network = text.parse::<IpNet>().or_else(|_| single());
+    let network = network.map_err(|_| {
+        format!("'{text}' is neither an IP address nor a network such as 10.0.0.0/8")
+    })?;
+
+    // As in Postgres's type cidr: `10.1.2.3/8` may be a slip that admits millions.
+    if network.trunc() != network {
+        let (whole, one) = (network.trunc(), network.addr());
+        return Err(format!("'{text}' is no network: write {whole}, or {one} for one host"));
+    }
+    Ok(network)
+}
+
+/// `GET /v1/endpoints/{id}` of the node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Location {
+    /// The endpoint's project.
+    pub project: String,
+    /// Whom that takes.
+    pub access: Access,
+    /// Where the endpoint is.
+    pub home: Home,
+    /// A secret that is the same on all nodes. Roles that do not exist get their salt from it.
+    pub salt_secret: String,
+}
+
+/// The node that runs an endpoint, or wakes it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Home {
+    /// This node.
+    Here,
+    /// Another one.
+    Node(NodeId),
+    /// It has none: `POST /v1/endpoints/{id}/start` gives it one.
+    None,
+    /// It is about to get another one.
+    Moving,
+    /// No client gets there through this node now.
+    Closed(Refusal),
+}
+
+/// Body of `POST /v1/endpoints/{id}/wake` of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wake {
+    /// An endpoint that sleeps goes on sleeping.
+    No,
+    /// For a client that has not proved its password. The endpoint soon sleeps again.
+    Briefly,
+    /// For a client that has.
+    ForLogin,
+}
+
+/// The answer to a [`Wake`]: an endpoint of this node that accepts connections.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Awake {
+    /// Where its Postgres asks every role for a password.
+    pub postgres: PostgresAddress,
+    /// The management API of its compute. Each start has another one.
+    pub listen_http: String,
+    /// Whether it is a primary to which another host could start a successor.
+    pub may_be_replaced: bool,
+    /// Whether it slept until this request.
+    pub has_woken: bool,
+}
+
+/// Where a Postgres or a pooler listens.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum PostgresAddress {
+    /// At `host:port`.
+    Tcp(String),
+    /// At a socket file.
+    Unix(PathBuf),
+}
+
+/// Why a client does not get its session. It is sent to the client as an error of Postgres.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct Refusal {
+    /// The SQLSTATE.
+    pub code: String,
+    /// The cause.
+    pub message: String,
+    /// What to do.
+    pub hint: Option<String>,
+    /// The proxy tries again before it tells the client.
+    pub is_temporary: bool,
+}
+
+impl Refusal {
+    /// `cannot_connect_now`, after which libpq tries its next host.
+    pub const NOT_NOW: &str = "57P03";
+    /// `sqlserver_rejected_establishment_of_sqlconnection`
+    pub const REJECTED: &str = "08004";
+
+    /// A refusal that is final for this connection.
+    pub fn new(code: &str, message: impl Into<String>) -> Refusal {
+        Refusal { code: code.into(), message: message.into(), hint: None, is_temporary: false }
+    }
+
+    /// One whose cause may be over in a moment.
+    pub fn temporary(message: impl Into<String>) -> Refusal {
+        Refusal { is_temporary: true, ..Refusal::new(Refusal::NOT_NOW, message) }
+    }
+
+    /// Adds what to do.
+    pub fn with_hint(self, hint: impl Into<String>) -> Refusal {
+        Refusal { hint: Some(hint.into()), ..self }
+    }
+}
+
+/// `GET /v1/endpoints/{id}` of the proxy: what it has seen of an endpoint of its node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Usage {
+    /// The time since the last byte of a session, if the proxy knows of one.
+    pub idle_millis: Option<u64>,
+    /// The process ids of the sessions that it carries.
+    pub sessions: Vec<i32>,
+}
+
+/// Body of `POST /v1/endpoints/{id}/close` of the proxy. The answer says whether it has ended the
+/// endpoint's sessions.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Close {
+    /// They stay if any of them has carried a byte within this time.
+    pub idle_millis: u64,
+}
+
+/// `GET /v1/status` of the proxy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// Each `host:port` that it has opened.
+    pub listen: Vec<String>,
+    /// Whether it offers TLS.
+    pub has_certificate: bool,
+    /// Its clients.
+    pub clients: u64,
+    /// What needs attention.
+    pub problems: Vec<Problem>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn networks_are_read_as_typed_and_hold_their_addresses_in_both_spellings() {
+        let allowed_addresses = [" 10.0.0.0/8", "::1", "::ffff:192.0.2.1"].map(parse_network);
+        let access = Access {
+            allowed_addresses: allowed_addresses.map(Result::unwrap).into(),
+            requires_tls: false,
+        };
+        let allows = |address: &str| access.allows(address.parse().unwrap());
+
+        assert!(["10.9.8.7", "::ffff:10.0.0.1", "::1", "192.0.2.1"].into_iter().all(allows));
+        assert!(!["11.0.0.1", "::2", "192.0.2.2"].into_iter().any(allows));
+        assert!(parse_network("10.1.2.3/8").unwrap_err().contains("10.0.0.0/8"));
+        assert!(parse_network("db.example.com").is_err() && parse_network("10.0.0.0/33").is_err());
+    }
+}
