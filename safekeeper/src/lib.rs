@@ -73,6 +73,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
 
     let registration::Admitted { data_dir, registration, verdict } =
         registration::admit(&config).await?;
+    let lease_mark = timeline::lease::LeaseMark::outwait(&config.data_dir).await;
     let peers = Peers::new(&config)?;
     let archiver_config = config.clone();
     let standing = verdict.standing();
@@ -90,7 +91,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         "ready"
     );
 
-    let router = http::router(timelines.clone(), peers.clone(), verifier.clone());
+    let router = http::router(timelines.clone(), peers.clone(), verifier.clone(), lease_mark);
     let mut management = tokio::spawn(wire::http_server::serve(http, router, shutdown.clone()));
     let mut jobs = vec![
         tokio::spawn(leaderless_commit::run(timelines.clone(), peers.clone(), shutdown.clone())),

@@ -19,8 +19,8 @@ use wire::http::{
 };
 use wire::pageserver::TimelineIds;
 use wire::safekeeper::{
-    Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, Status, TimelineState,
-    Tombstones,
+    Boundary, ForgetTombstones, Lease, LeaseRequest, LostTimeline, Membership, NewTimeline, Status,
+    TimelineState, Tombstones,
 };
 
 use crate::jobs::membership::{self, Snapshot};
@@ -30,6 +30,7 @@ use crate::listeners::metrics;
 use crate::storage::record_boundary;
 use crate::storage::wal_archive::expired_before;
 use crate::timeline::Timeline;
+use crate::timeline::lease::LeaseMark;
 use crate::timeline::readers::Ending;
 use crate::timelines::{Timelines, on_disk};
 
@@ -38,6 +39,7 @@ struct AppState {
     timelines: Arc<Timelines>,
     peers: Peers,
     verifier: Verifier,
+    lease_mark: Arc<LeaseMark>,
 }
 
 impl FromRef<AppState> for Verifier {
@@ -105,6 +107,7 @@ struct Slot {
         list_tombstones,
         forget_tombstones,
         get_boundary,
+        grant_lease,
         set_membership,
         retire_copy,
         get_snapshot,
@@ -125,7 +128,12 @@ pub fn openapi() -> String {
 }
 
 /// The routes of the API.
-pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Router {
+pub fn router(
+    timelines: Arc<Timelines>,
+    peers: Peers,
+    verifier: Verifier,
+    lease_mark: LeaseMark,
+) -> Router {
     let routes = common_routes(openapi, get_metrics)
         .route("/v1/status", get(status))
         .route("/v1/tombstones", get(list_tombstones))
@@ -135,13 +143,19 @@ pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Ro
         .route("/v1/timelines/{id}", get(get_timeline).put(create_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/hidden", put(hide_timeline))
         .route("/v1/timelines/{id}/boundary", get(get_boundary))
+        .route("/v1/timelines/{id}/lease", post(grant_lease))
         .route("/v1/timelines/{id}/membership", put(set_membership).delete(retire_copy))
         .route("/v1/timelines/{id}/snapshot", get(get_snapshot))
         .route("/v1/timelines/{id}/wal", get(get_wal))
         .route("/v1/timelines/{id}/archived", get(get_archived))
         .route("/v1/timelines/{id}/slots", get(list_slots))
         .route("/v1/timelines/{id}/recovery", get(get_remains).put(recover_timeline));
-    with_errors(routes).with_state(AppState { timelines, peers, verifier })
+    with_errors(routes).with_state(AppState {
+        timelines,
+        peers,
+        verifier,
+        lease_mark: Arc::new(lease_mark),
+    })
 }
 
 /// Runs a change of a timeline to completion, even if the client disconnects.
@@ -567,4 +581,30 @@ async fn list_slots(
 
     let slots = open_archive(&state).await?.slots(id).await.map_err(store_failed)?;
     Ok(Json(slots.into_iter().map(|(name, restart_lsn)| Slot { name, restart_lsn }).collect()))
+}
+
+/// Promises the leader of a term that no other one gets this member's vote for half a second.
+#[utoipa::path(
+    post, path = "/v1/timelines/{id}/lease", request_body = LeaseRequest,
+    responses((status = 200, body = Lease), (status = 409, body = ErrorBody))
+)]
+async fn grant_lease(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Path(id): Path<TimelineId>,
+    Json(LeaseRequest { term }): Json<LeaseRequest>,
+) -> Answer<Lease> {
+    claims.require_timeline(id)?;
+    if !claims.can_write() {
+        claims.require_admin()?;
+    }
+
+    let timeline = state.timelines.get(id)?;
+    state.lease_mark.write().await.map_err(|error| {
+        ApiError::unavailable(ErrorCode::DiskFull, format!("cannot record a lease: {error}"))
+    })?;
+    let configuration = timeline.lease.grant(term).ok_or_else(|| {
+        ApiError::conflict(ErrorCode::Fenced, format!("{term} is not this member's term"))
+    })?;
+    Ok(Json(Lease { member: state.timelines.member(), configuration }))
 }

@@ -8,6 +8,7 @@
 //! for the clients that stream it.
 
 mod durable_acceptor;
+pub mod lease;
 mod local_wal;
 pub mod readers;
 
@@ -34,6 +35,7 @@ use crate::storage::wal_segments::WalSegments;
 
 use durable_acceptor::DurableAcceptor;
 pub use durable_acceptor::wal_len;
+use lease::LeaderLease;
 use local_wal::LocalWal;
 use readers::Readers;
 
@@ -85,6 +87,8 @@ pub struct Timeline {
     pub identity: Identity,
     /// The clients that stream its WAL from here.
     pub readers: Arc<Readers>,
+    /// What it has promised its leader.
+    pub lease: LeaderLease,
     context: Context,
     local_wal: Arc<LocalWal>,
     archived: parking_lot::Mutex<Archived>,
@@ -141,6 +145,10 @@ impl Timeline {
             id,
             identity: identity.clone(),
             readers: Arc::default(),
+            lease: LeaderLease::new(
+                published.term,
+                acceptor.acceptor().saved().configuration.clone(),
+            ),
             context: context.clone(),
             local_wal: acceptor.local_wal().clone(),
             archived: parking_lot::Mutex::new(archived),
@@ -223,10 +231,16 @@ impl Timeline {
         }
     }
 
-    /// Shows others what is on disk now. Does not wake subscribers.
+    /// Shows others what is on disk now. Does not wake subscribers. A new term or quorum first
+    /// waits for the end of the lease.
     fn publish(&self, acceptor: &Acceptor) {
         let saved = acceptor.saved();
         let peer_state = acceptor.peer_state();
+        let leadership = (saved.term, peer_state.generation);
+        if *self.leadership.borrow() != leadership {
+            self.lease.hand_over(saved.term, saved.configuration.clone());
+        }
+
         self.published.send_if_modified(|published| {
             // No subscriber waits for `flush_lsn`: it grows with every write, and says nothing
             // about the quorum.
@@ -247,7 +261,6 @@ impl Timeline {
             false
         });
 
-        let leadership = (saved.term, peer_state.generation);
         self.leadership.send_if_modified(|old| std::mem::replace(old, leadership) != leadership);
     }
 
