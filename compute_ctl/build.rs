@@ -1,18 +1,18 @@
-//! Compiles the module that `src/slot_guard.rs` loads into Postgres: a shared library of a few
-//! kilobytes that needs no other.
+//! Compiles the module that `src/replication/decoding.rs` gives to Postgres: a shared library of a
+//! few kilobytes that needs no other.
 
 use std::env;
 use std::path::PathBuf;
 use std::process::Command;
 
-const SOURCE: &str = "module/slot_failover.rs";
+const SOURCE: &str = "module/decoding.rs";
 
 fn main() {
     println!("cargo::rerun-if-changed={SOURCE}");
     println!("cargo::rerun-if-env-changed=RUSTC_LINKER");
 
     let variable = |name: &str| env::var(name).unwrap_or_else(|_| panic!("cargo sets {name}"));
-    let module = PathBuf::from(variable("OUT_DIR")).join("slot_failover.so");
+    let module = PathBuf::from(variable("OUT_DIR")).join("decoding.so");
     let mut command = Command::new(variable("RUSTC"));
     command
         .args([

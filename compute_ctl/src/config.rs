@@ -99,6 +99,10 @@ pub struct Config {
     /// The project to which the branch belongs. Absent for the cluster's first project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Project>,
+    /// The program PgBouncer, of version 1.21 or later. Without it, clients that ask for a pooler
+    /// get plain connections.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pgbouncer: Option<PathBuf>,
     /// What Postgres may use. SQL cannot change these limits.
     #[serde(default, skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,

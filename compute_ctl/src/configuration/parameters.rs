@@ -27,7 +27,8 @@ pub const BACKENDS_MAX: u32 = 0x3_ffff;
 const OWN_WAL_SENDERS: u32 = 3;
 
 /// Sessions that are added to a limit on connections, and reserved for superusers. compute_ctl may
-/// at once guard a slot, list extensions in two databases, forget differences and check the locale.
+/// at once look up a role, list extensions in two databases, forget differences and check the
+/// locale.
 pub const OWN_SESSIONS: u32 = 5;
 
 /// One setting of Postgres, with the majors that have it. The other majors would refuse to start
@@ -143,8 +144,8 @@ pub const PARAMETERS: &[Parameter] = &[
     // watches the disk instead.
     entry("max_slot_wal_keep_size", ALL, Fixed("-1")),
     entry("idle_replication_slot_timeout", V18..=V19, Fixed("0")),
-    // Logical slots made with `failover` send nothing that the quorum does not have (hazard H-P17).
-    // This is the proposer's slot.
+    // Logical slots made with `failover` wait for these. This is the proposer's slot, and no other
+    // physical slot outlives its compute.
     entry("synchronized_standby_slots", V17..=V19, Fixed("varve")),
     // A stop waits for every walsender, also for one whose receiver is gone.
     entry("wal_sender_timeout", ALL, Fixed("60s")),

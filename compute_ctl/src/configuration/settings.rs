@@ -164,19 +164,8 @@ fn objection(setting: &UserSetting, major: Major) -> Option<String> {
         _ => {}
     }
 
-    match name {
-        "wal_level" if parse_wal_level(value).is_none() => {
-            Some("the quorum needs 'replica' or 'logical'".into())
-        }
-        // Hazard H-P17: only `synchronized_standby_slots` holds logical decoding back to what is
-        // committed.
-        "wal_level" if major < Major::V17 && parse_wal_level(value) == Some("logical") => Some(
-            "logical decoding needs PostgreSQL 17 or later: earlier ones would send changes that \
-             the quorum does not have yet"
-                .into(),
-        ),
-        _ => None,
-    }
+    let is_too_low = name == "wal_level" && parse_wal_level(value).is_none();
+    is_too_low.then(|| "the quorum needs 'replica' or 'logical'".into())
 }
 
 fn is_same_value(asked: &str, fixed: &str) -> bool {

@@ -1,6 +1,7 @@
 //! What a compute says about itself: to the management API and to monitoring.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ pub struct Board {
     pub waiting: watch::Sender<Option<String>>,
     /// Whether the proposer has connected to Postgres.
     pub has_connected: watch::Sender<bool>,
+    /// Whether its mount has unlogged tables, as of the last second.
+    pub has_unlogged: AtomicBool,
     /// When the last part of the start ended.
     last_step: Mutex<Instant>,
     /// What needs an operator's attention.
@@ -66,6 +69,7 @@ impl Board {
             proposer: Mutex::new(None),
             waiting: watch::Sender::new(None),
             has_connected: watch::Sender::new(false),
+            has_unlogged: AtomicBool::new(false),
             last_step: Mutex::new(Instant::now()),
             problems: Problems::default(),
             cache: Arc::new(Cache::bounded(config.cache_bytes.unwrap_or(u64::MAX), share_max)),

@@ -41,6 +41,7 @@ use crate::postgres::local_dir::LocalDir;
 use crate::postgres::owner::replace_file;
 use crate::postgres::postmaster::Postmaster;
 use crate::postgres::program;
+use crate::replication::decoding;
 
 /// How often a starting Postgres is polled.
 const READY_POLL: Duration = Duration::from_millis(2);
@@ -202,6 +203,19 @@ impl<'a> Launch<'a> {
         cron::database(&all).map(str::to_owned)
     }
 
+    /// Whether this Postgres could decode WAL that the quorum does not have. A replica has no such
+    /// WAL.
+    pub fn may_decode_early(&self) -> bool {
+        !self.config.replica
+            && command_line::allows_logical_slots(&self.settings(), self.instance.major)
+    }
+
+    /// Whether Postgres can load the module that holds decoding back.
+    pub async fn can_hold_decoding(&self) -> anyhow::Result<bool> {
+        let data = self.local.data();
+        Ok(spawn_blocking(move || decoding::can_load_from(&data)).await?)
+    }
+
     /// The port on which this Postgres will listen.
     pub fn port(&self) -> u16 {
         self.instance.port
@@ -240,6 +254,9 @@ impl<'a> Launch<'a> {
             access.into_iter().map(|(name, content)| (name, content.into())).collect();
         files.push(("postgresql.conf".into(), postgresql_conf.into()));
         files.push((AUTO_CONF.into(), self.auto_conf.clone()));
+        if !self.config.replica {
+            files.push((decoding::MODULE_PATH.into(), Bytes::from_static(decoding::MODULE)));
+        }
         files
     }
 
@@ -297,6 +314,13 @@ impl<'a> Launch<'a> {
         if (self.hold_jobs || audience == Audience::Nobody) && cron::database(&effective).is_some()
         {
             line.push(cron::HOLD.into());
+        }
+        if (self.may_decode_early() || self.requirements.slots > 0)
+            && self.can_hold_decoding().await?
+        {
+            let libraries = effective.get(settings::SHARED_LIBRARIES).map(String::as_str);
+            let libraries = decoding::with_module(libraries);
+            line.push(format!("{}={libraries}", settings::SHARED_LIBRARIES));
         }
         if self.hold_subscriptions {
             line.extend(

@@ -13,7 +13,12 @@ use crate::postgres::{cgroup, postgres_log, postmaster};
 
 /// `postgres`, run by `owner`, with nothing of this process's environment.
 pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
-    let mut command = Command::new(config.postgres_dir.join("bin/postgres"));
+    beside_postgres(&config.postgres_dir.join("bin/postgres"), config, owner)
+}
+
+/// Any `program`, with the user, the limits and the view of this machine that Postgres has.
+pub fn beside_postgres(program: &Path, config: &Config, owner: Owner) -> io::Result<Command> {
+    let mut command = Command::new(program);
     command
         .env_clear()
         .env("PATH", "/usr/local/bin:/usr/bin:/bin")

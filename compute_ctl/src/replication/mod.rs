@@ -1,7 +1,7 @@
 //! Replication slots, which outlive their compute, the older WAL that they need, and the connection
 //! of a replica's WAL receiver.
 
+pub mod decoding;
 pub mod old_wal;
-pub mod slot_guard;
 pub mod slots;
 pub mod wal_relay;

@@ -9,9 +9,9 @@
 //! correct, and reports the others as lost.
 //!
 //! Two things make a slot uncertain:
-//! - It has no `failover`, because `slot_guard` could not set that. Then its consumer may have got
-//!   what a crash undid. After a clean stop, when everything is committed, the slot is right all
-//!   the same ([`STOPPED`]).
+//! - Nothing held it back to what the quorum has: neither `decoding` ([`HELD_BACK`]) nor its flag
+//!   `failover`. Then its consumer may have got what a crash undid. After a clean stop, when
+//!   everything is committed, the slot is right all the same ([`STOPPED`]).
 //! - A compute ran without FUSE, and saw no changes. What was kept before is outdated
 //!   ([`UNWATCHED`]) until that compute stops cleanly.
 //!
@@ -35,6 +35,8 @@ pub const MAPPINGS_DIRECTORY: &str = "pg_logical/mappings";
 
 /// A mark among the files: the compute stopped cleanly, and none has run since.
 const STOPPED: &str = "varve/stopped";
+/// A mark among the files: all these slots have sent only what was committed.
+const HELD_BACK: &str = "varve/held-back";
 /// A mark among the files: they are from before a compute that cannot report changes.
 const UNWATCHED: &str = "varve/unwatched";
 
@@ -61,8 +63,8 @@ impl Restored {
     /// directory will report changes.
     pub fn to_keep(&self, is_watched: bool) -> io::Result<Bytes> {
         let mut files = self.files.clone();
-        if !is_watched && !files.is_empty() {
-            files.push((UNWATCHED.into(), Bytes::new()));
+        if !files.is_empty() {
+            files.push((if is_watched { HELD_BACK } else { UNWATCHED }.into(), Bytes::new()));
         }
         files.extend(self.settings.clone().map(|settings| (AUTO_CONF.to_owned(), settings)));
 
@@ -71,9 +73,7 @@ impl Restored {
 
     /// Restores a slot from its `state` at `path`, and what else of `files` belongs to it.
     fn add(&mut self, path: &str, state: &Bytes, slot: &Slot, files: &Files) {
-        // Postgres will read `failover` from here: from now on the slot has it in any case.
-        let state = slot::with_failover(state).map_or_else(|_| state.clone(), Bytes::from);
-        self.files.push((path.to_owned(), state));
+        self.files.push((path.to_owned(), state.clone()));
 
         // Several slots may share a snapshot.
         let snapshot = snapshot_path(slot);
@@ -153,6 +153,14 @@ fn snapshot_path(slot: &Slot) -> String {
     )
 }
 
+/// What is to be kept of the `files` of a compute that holds decoding back.
+pub fn held_back(mut files: Files) -> Files {
+    if !files.is_empty() {
+        files.push((HELD_BACK.into(), Bytes::new()));
+    }
+    files
+}
+
 /// What is to be kept of `files` when Postgres has stopped, and all its WAL is committed.
 pub fn stopped(mut files: Files) -> Files {
     let is_unprotected = |(path, content): &(String, Bytes)| {
@@ -223,6 +231,8 @@ struct Conditions {
     was_unwatched: bool,
     /// See [`STOPPED`].
     has_stopped: bool,
+    /// See [`HELD_BACK`].
+    was_held_back: bool,
 }
 
 impl Conditions {
@@ -239,7 +249,7 @@ impl Conditions {
                 "the last compute ran without FUSE and did not stop cleanly, so the slot's \
                  position is unknown",
             )
-        } else if !slot.failover && !self.has_stopped {
+        } else if !(self.was_held_back || slot.failover || self.has_stopped) {
             Some("its consumer may have received transactions that were lost with the compute")
         } else if slot.restart_lsn.max(slot.confirmed_flush_lsn) > self.end_lsn {
             Some("it is ahead of what was committed")
@@ -274,6 +284,7 @@ pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
         was_rewritten: files.iter().any(|(path, _)| path.starts_with(MAPPINGS_DIRECTORY)),
         was_unwatched: has(UNWATCHED),
         has_stopped: has(STOPPED),
+        was_held_back: has(HELD_BACK),
     };
 
     let settings =
@@ -424,12 +435,11 @@ mod tests {
             restored.files.is_empty() && restored.lost[0].reason.contains("lost with the compute")
         );
 
+        assert_eq!(restore(&pack(&held_back(files.clone())).unwrap(), Lsn::MAX, true).count, 1);
+
         let restored = restore(&pack(&stopped(files.clone())).unwrap(), Lsn::MAX, true);
-        assert_eq!(
-            restored.files,
-            [("pg_replslot/one/state".to_owned(), state("one", 0x28, true))],
-            "nothing is lost by a clean stop"
-        );
+        assert_eq!(restored.files, files, "nothing is lost by a clean stop");
+        assert_eq!(restore(&restored.to_keep(true).unwrap(), Lsn::MAX, true).count, 1);
 
         let restored = restore(&restored.to_keep(false).unwrap(), Lsn::MAX, true);
         assert!(restored.files.is_empty() && restored.lost[0].reason.contains("FUSE"));

@@ -15,9 +15,10 @@ use crate::Config;
 use crate::configuration::access::Socket;
 use crate::endpoint::status::Board;
 use crate::files::fuse::Mounted;
+use crate::postgres::owner::Owner;
 use crate::postgres::postmaster::Postmaster;
 use crate::supervisor::differences;
-use crate::supervisor::extensions::Extensions;
+use crate::supervisor::running::{Postgres, Running};
 
 /// How often the number of fetched pages is published.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,8 +37,8 @@ pub struct Compute {
     pub mount: Option<Mounted>,
     /// Its Postgres, once that was started.
     pub postmaster: Option<Postmaster>,
-    /// Lets the management API ask that Postgres for its extensions.
-    pub extensions: Extensions,
+    /// Lets the management API reach that Postgres.
+    pub running: Running,
 }
 
 impl Compute {
@@ -50,7 +51,7 @@ impl Compute {
             installed_major: None,
             mount: None,
             postmaster: None,
-            extensions: Extensions::default(),
+            running: Running::default(),
         }
     }
 
@@ -77,6 +78,18 @@ impl Compute {
             .unwrap_or_else(|| unreachable!("a start leaves a running Postgres"))
     }
 
+    /// Tells the management API that Postgres listens at `socket`, and lets `role` in.
+    pub fn publish(&self, socket: &Socket, role: &str, owner: Owner) {
+        let (socket, role, config) = (socket.clone(), role.to_owned(), self.config.clone());
+        self.running.set(Postgres {
+            socket,
+            role,
+            owner,
+            config,
+            is_mounted: self.mount.is_some(),
+        });
+    }
+
     /// Returns when the mount can no longer be trusted, with the reason.
     pub async fn mount_failed(&self) -> String {
         match &self.mount {
@@ -93,10 +106,10 @@ impl Compute {
         }
     }
 
-    /// Protects new replication slots. Runs until the caller drops it, when Postgres ends.
-    pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
+    /// Has what `ALTER SYSTEM` sets kept from now on. Runs until the caller drops it.
+    pub async fn keep_users_settings(&self) {
         match &self.mount {
-            Some(mount) => mount.guard_slots(socket, superuser).await,
+            Some(mount) => mount.keep_users_settings().await,
             None => pending().await,
         }
     }

@@ -1,6 +1,7 @@
 //! The management API of one compute, `/v1/...`, and its metrics.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::extract::{FromRef, State};
@@ -12,7 +13,9 @@ use tokio_util::sync::CancellationToken;
 use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
 use wire::cache::{CacheShare, CacheStatus};
-use wire::compute::{self, Handover, HandoverRequest, Status};
+use wire::compute::{
+    self, Activity, Handover, HandoverRequest, LeaseRequest, LoginAnswer, LoginRequest, Status,
+};
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Query, common_routes,
     with_errors,
@@ -21,7 +24,10 @@ use wire::listener::Listener;
 
 use crate::endpoint::status::Board;
 use crate::files::handover::Asked;
-use crate::supervisor::extensions::Extensions;
+use crate::supervisor::activity;
+use crate::supervisor::leadership::Leadership;
+use crate::supervisor::logins::Logins;
+use crate::supervisor::running::{Postgres, Running};
 
 /// See [`StatusQuery::wait`].
 const START_WAIT: Duration = Duration::from_secs(1);
@@ -33,7 +39,23 @@ struct AppState {
     stop: CancellationToken,
     /// Passes handover requests to the replica. `None` in a primary.
     handovers: Option<mpsc::Sender<Asked>>,
-    extensions: Extensions,
+    running: Running,
+    logins: Arc<Logins>,
+    leadership: Arc<Leadership>,
+}
+
+impl AppState {
+    /// Its Postgres, while that accepts connections.
+    fn postgres(&self) -> Result<Arc<Postgres>, ApiError> {
+        if self.board.status().state != compute::State::Running {
+            return Err(unavailable(anyhow::anyhow!("Postgres is starting or stopping")));
+        }
+        self.running.get().map_err(unavailable)
+    }
+}
+
+fn unavailable(error: anyhow::Error) -> ApiError {
+    ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}"))
 }
 
 impl FromRef<AppState> for Verifier {
@@ -52,7 +74,10 @@ struct StatusQuery {
 #[derive(OpenApi)]
 #[openapi(
     info(title = "Varve compute", description = "One Postgres on Varve's storage."),
-    paths(get_status, list_extensions, put_cache, stop, hand_over),
+    paths(
+        get_status, list_extensions, get_activity, look_up_login, renew_lease, put_cache, stop,
+        hand_over
+    ),
     modifiers(&Conventions)
 )]
 struct ApiDoc;
@@ -69,18 +94,29 @@ pub async fn serve(
     verifier: Verifier,
     stop: CancellationToken,
     handovers: Option<mpsc::Sender<Asked>>,
-    extensions: Extensions,
+    running: Running,
 ) {
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(get_status))
         .route("/v1/extensions", get(list_extensions))
+        .route("/v1/activity", get(get_activity))
+        .route("/v1/login", post(look_up_login))
+        .route("/v1/lease", post(renew_lease))
         .route("/v1/cache", put(put_cache))
         .route("/v1/stop", post(self::stop));
     let routes = routes.route("/v1/handover", post(hand_over));
 
     wire::http_server::serve(
         listener,
-        with_errors(routes).with_state(AppState { board, verifier, stop, handovers, extensions }),
+        with_errors(routes).with_state(AppState {
+            board,
+            verifier,
+            stop,
+            handovers,
+            running,
+            logins: Arc::default(),
+            leadership: Arc::default(),
+        }),
         CancellationToken::new(),
     )
     .await;
@@ -120,10 +156,45 @@ async fn list_extensions(
     _: Admin,
     State(state): State<AppState>,
 ) -> Result<Json<Vec<String>>, ApiError> {
-    let names = state.extensions.in_use().await.map_err(|error| {
-        ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}"))
-    })?;
+    let names = state.postgres()?.extensions().await.map_err(unavailable)?;
     Ok(Json(names.into_iter().collect()))
+}
+
+/// What would be interrupted or lost if Postgres stopped now.
+#[utoipa::path(get, path = "/v1/activity", responses((status = 200, body = Activity)))]
+async fn get_activity(_: Admin, State(state): State<AppState>) -> Result<Json<Activity>, ApiError> {
+    let has_unlogged = state.board.has_unlogged.load(Ordering::Relaxed);
+    activity::find(&*state.postgres()?, has_unlogged).await.map(Json).map_err(unavailable)
+}
+
+/// For a proxy: how a role logs in now.
+#[utoipa::path(post, path = "/v1/login", request_body = LoginRequest,
+    responses((status = 200, body = LoginAnswer)))]
+async fn look_up_login(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Json(request): Json<LoginRequest>,
+) -> Result<Json<LoginAnswer>, ApiError> {
+    claims.require_proxy()?;
+    state.logins.answer(&*state.postgres()?, &request, &state.board.problems).await.map(Json)
+}
+
+/// For a proxy: succeeds if Postgres runs, and no successor is elected within half a second.
+#[utoipa::path(post, path = "/v1/lease", request_body = LeaseRequest,
+    responses((status = 200, body = bool)))]
+async fn renew_lease(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Json(request): Json<LeaseRequest>,
+) -> Result<Json<bool>, ApiError> {
+    claims.require_proxy()?;
+    let postgres = state.postgres()?;
+    if request.asks_quorum {
+        let confirming = state.leadership.confirm(&postgres.config, state.board.status().term);
+        let no_quorum = |error| ApiError::unavailable(ErrorCode::NoQuorum, format!("{error:#}"));
+        confirming.await.map_err(no_quorum)?;
+    }
+    Ok(Json(true))
 }
 
 /// Sets the share of the local disk that this compute's pages may take. Its node does so each

@@ -9,19 +9,23 @@
 //! The `notes` and the `seal` of a clean stop are the only local state that is read again, so a
 //! crash is harmless at any point.
 
+mod activity;
 mod compute;
 mod differences;
 mod disk_guard;
 pub mod epilogue;
-mod extensions;
 pub mod http;
 mod inherited;
+mod leadership;
 mod lease;
 mod limits;
+mod logins;
 mod outcome;
+mod pooler;
 mod primary;
 mod replica;
 mod report;
+mod running;
 mod start;
 mod unlogged;
 mod working_set;
@@ -70,10 +74,10 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let handovers = config.replica.then_some(handovers);
     let mut compute = Compute::new(config, board.clone(), stop.clone());
 
-    let extensions = compute.extensions.clone();
+    let running = compute.running.clone();
     let outcome = tokio::select! {
         outcome = live(&mut compute, requests) => outcome,
-        () = http::serve(listener, board.clone(), verifier, stop, handovers, extensions) => {
+        () = http::serve(listener, board.clone(), verifier, stop, handovers, running) => {
             Err(anyhow!("the management API ended"))
         }
     };

@@ -246,7 +246,7 @@ async fn accompany(
         () = unlogged::keep_noting(compute) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}
-        () = compute.guard_slots(&started.socket, &started.role) => {}
+        () = compute.keep_users_settings() => {}
         () = compute.forget_differences(&started.socket, Some(&started.role)) => {}
         () = follow_working_set(compute, started, working_set) => {}
         () = lease::follow_slots(&started.page_client, &started.local),
@@ -273,7 +273,7 @@ async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
         Notes::of(&compute.config).forget_inherited_subscriptions();
     }
 
-    compute.extensions.set_postgres(&started.socket, &started.role);
+    compute.publish(&started.socket, &started.role, started.local.owner());
     compute.board.update(|status| status.state = State::Running);
     tracing::info!(
         listen = compute.config.listen_pg,

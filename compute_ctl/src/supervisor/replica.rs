@@ -99,7 +99,7 @@ async fn follow(
     };
 
     let (compute, postmaster) = (&*compute, compute.postmaster());
-    started.role.iter().for_each(|role| compute.extensions.set_postgres(&started.socket, role));
+    started.role.iter().for_each(|role| compute.publish(&started.socket, role, owner));
     compute.board.update(|status| status.state = State::Running);
     tracing::info!(
         listen = compute.config.listen_pg,

@@ -154,6 +154,14 @@ pub fn unusable_index(board: &Board, database: &str, index: &str) {
     board.problems.set(ProblemCode::IndexUnusable, format!("{database}.{index}"), message);
 }
 
+/// Logical decoding is not held back to what the quorum has.
+pub fn unprotected_slots(board: &Board) {
+    let message = "logical replication slots may send what the quorum does not have yet, because \
+                   Postgres cannot load a library from a disk that is mounted with noexec. Allow \
+                   FUSE, or mount the disk without noexec, and restart the endpoint";
+    board.problems.set(ProblemCode::SlotUnprotected, "", message);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

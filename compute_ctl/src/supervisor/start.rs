@@ -174,6 +174,9 @@ pub async fn start(
         notes.forget_early_crashes();
     }
     report::left_out_settings(board, launched.left_out);
+    if launch.may_decode_early() && !launch.can_hold_decoding().await? {
+        report::unprotected_slots(board);
+    }
     let socket = launch.socket();
     let role = launched.role.unwrap_or_default();
     Ok(Started {

@@ -4,6 +4,7 @@
 //! tables, and removed once they are sealed. A stop that fails only adds its reason. The next start
 //! leaves the note until Postgres runs, since that start may fail or be given up.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -38,6 +39,7 @@ pub async fn keep_noting(compute: &Compute) {
     let mut is_noted = None;
     loop {
         let is_due = sealing_mount(compute).is_some_and(Mounted::may_have_unlogged);
+        compute.board.has_unlogged.store(is_due, Ordering::Relaxed);
         if is_noted.replace(is_due) != Some(is_due) {
             let notes = Notes::of(&compute.config);
             // Not on another thread: a write that outlasted this future could follow the seal.

@@ -105,7 +105,7 @@ async fn compute_ctl_runs_no_code_of_the_databases_owner() {
         ALTER DATABASE postgres SET search_path = public, pg_catalog";
     owner.batch_execute(operator).await.unwrap();
     let slot = "SELECT pg_create_logical_replication_slot('s', 'pgoutput')";
-    admin.batch_execute(slot).await.expect("this test needs PostgreSQL 17 or later");
+    admin.batch_execute(slot).await.expect("a slot");
 
     assert_eq!(number(&owner, "SELECT nextval('calls')").await, 1);
     compute.stop(&storage).await;

@@ -13,17 +13,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use pagefs::{Inode, ROOT};
 use parking_lot::MutexGuard;
-use pgformat::slot;
-use tokio::sync::{Mutex, mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::sync::Mutex;
+use tokio::time::sleep;
 use wire::problems::{ProblemCode, Problems};
 
 use super::files::Files as MountedFiles;
 use super::health::Health;
-use crate::configuration::access::Socket;
 use crate::configuration::settings::AUTO_CONF;
 use crate::page_client::{PageClientError, PageSource};
-use crate::replication::slot_guard::{self, Request};
 use crate::replication::slots::{self, Files, MAPPINGS_DIRECTORY, SLOTS_DIRECTORY};
 
 /// Delay before the pageserver is asked again to keep something. The process that changed a slot
@@ -31,8 +28,6 @@ use crate::replication::slots::{self, Files, MAPPINGS_DIRECTORY, SLOTS_DIRECTORY
 const DELAY: Duration = Duration::from_secs(1);
 /// How long the pageserver may take for one answer before that problem is reported.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests to the guard that may wait; each has a backend that waits for it.
-const REQUESTS_MAX: usize = 16;
 
 /// Stores slots and settings in the pageserver whenever Postgres changes their files.
 pub struct KeptFiles {
@@ -45,10 +40,6 @@ pub struct KeptFiles {
     stopped: OnceLock<Bytes>,
     settings: parking_lot::Mutex<Settings>,
     problems: Problems,
-    /// Requests to protect new slots.
-    requests: mpsc::Sender<Request>,
-    /// The receiving end of `requests`. The task that holds this lock answers them.
-    guard: Mutex<mpsc::Receiver<Request>>,
 }
 
 /// `ALTER SYSTEM`'s file.
@@ -73,7 +64,6 @@ impl KeptFiles {
         settings: Bytes,
         problems: Problems,
     ) -> KeptFiles {
-        let (requests, guard) = mpsc::channel(REQUESTS_MAX);
         let settings =
             Settings { found: settings, kept: slots::settings(&kept), may_be_users: false };
         KeptFiles {
@@ -84,8 +74,6 @@ impl KeptFiles {
             stopped: OnceLock::new(),
             settings: parking_lot::Mutex::new(settings),
             problems,
-            requests,
-            guard: Mutex::new(guard),
         }
     }
 
@@ -119,28 +107,7 @@ impl KeptFiles {
         if parent == ROOT {
             return self.keep_settings().await;
         }
-        if let Some(slot) = self.slot_at(parent) {
-            self.protect_slot(&slot).await;
-        }
-
         self.keep_all(|files| files).await;
-
-        // A slot that was dropped is no problem any more.
-        for problem in self
-            .problems
-            .list()
-            .into_iter()
-            .filter(|problem| problem.code == ProblemCode::SlotUnprotected)
-        {
-            if self
-                .files
-                .read()
-                .resolve(&format!("{SLOTS_DIRECTORY}/{}", problem.subject))
-                .is_none()
-            {
-                self.problems.clear(ProblemCode::SlotUnprotected, &problem.subject);
-            }
-        }
     }
 
     async fn keep_settings(&self) {
@@ -161,13 +128,10 @@ impl KeptFiles {
         self.keep_all(|files| files).await;
     }
 
-    /// Protects new slots for as long as Postgres runs, and keeps settings from now on: users may
-    /// connect.
-    pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
-        let mut requests = self.guard.lock().await;
+    /// Keeps settings from now on: users may connect.
+    pub async fn keep_users_settings(&self) {
         self.settings().may_be_users = true;
         self.keep_settings().await;
-        slot_guard::run(&mut requests, socket, superuser, &self.problems).await;
     }
 
     /// Has the pageserver keep everything as it is after a clean stop, when all WAL is committed.
@@ -238,71 +202,9 @@ impl KeptFiles {
             entries.into_iter().flatten().map(|entry| entry.name.to_owned()).collect()
         };
 
-        let mut files = slots::collect(list, |path| self.files.read_small_file(path))?;
+        let mut files =
+            slots::held_back(slots::collect(list, |path| self.files.read_small_file(path))?);
         files.extend(self.settings().kept.clone().map(|settings| (AUTO_CONF.to_owned(), settings)));
         Ok(files)
-    }
-
-    /// Sets `failover` for a logical slot that has none. That happens when Postgres is about to
-    /// write the slot's state for the second time: then the slot exists, and the backend that
-    /// creates it still holds it.
-    async fn protect_slot(&self, slot: &str) {
-        let Some(file) = self.files.find(&format!("{SLOTS_DIRECTORY}/{slot}/state")) else {
-            return;
-        };
-        // A state that cannot be read is for the next compute to report.
-        let Ok(state) = file.read_whole() else { return };
-
-        if slot::decode(&state)
-            .is_ok_and(|slot| slot.database != 0 && !slot.failover && !slot.is_invalidated)
-            && self.ask_guard(slot).await
-            && let Ok(state) = slot::with_failover(&state)
-            && let Err(error) = file.write(0, &state)
-        {
-            self.health.fail(format!("the replication slot '{slot}' cannot be written: {error}"));
-        }
-    }
-
-    /// Has the guard protect `slot` in Postgres's memory; `false` if that does not succeed in time.
-    async fn ask_guard(&self, slot: &str) -> bool {
-        // The guard's lock is held from before users come until Postgres is stopped. After that
-        // no request is answered, and each slot would wait for the whole timeout.
-        let is_guard_gone = self.settings().may_be_users && self.guard.try_lock().is_ok();
-        if is_guard_gone {
-            return false;
-        }
-
-        let (done, is_protected) = oneshot::channel();
-        let asking = async {
-            // The receiver is in `self`: it cannot be gone.
-            let _ = self.requests.send(Request { slot: slot.into(), done }).await;
-            is_protected.await.unwrap_or(false)
-        };
-        timeout(slot_guard::TIMEOUT, asking).await.unwrap_or(false)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::StockFiles;
-
-    #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_a_guard_that_has_gone() {
-        let files = Arc::new(MountedFiles::new(types::Major::V17));
-        let health = Arc::new(Health::new("/nonexistent".into()));
-        let pages = Arc::new(StockFiles("/".into()));
-        let kept =
-            KeptFiles::new(files, health, pages, Bytes::new(), Bytes::new(), Problems::default());
-        let waited = async || {
-            let start = tokio::time::Instant::now();
-            assert!(!kept.ask_guard("one").await);
-            start.elapsed()
-        };
-
-        assert!(waited().await >= slot_guard::TIMEOUT, "it may still come");
-
-        kept.settings().may_be_users = true;
-        assert_eq!(waited().await, Duration::ZERO);
     }
 }

@@ -28,14 +28,12 @@ use super::reader::Reader;
 use super::reserve::is_full;
 use super::sealing;
 use super::store::Store;
-use crate::configuration::access::Socket;
 use crate::configuration::settings::AUTO_CONF;
 use crate::endpoint::backpressure::Backpressure;
 use crate::endpoint::cache::Cache;
 use crate::files::data_directory::DataDirectory;
 use crate::page_client::PageSource;
 use crate::postgres::owner::Owner;
-use crate::replication::slot_guard;
 
 /// Threads that take requests from the kernel. One would let a slow local read hold up all others;
 /// more gain nothing (measured).
@@ -153,13 +151,6 @@ fn mount_blocking(
             options.problems.clone(),
         ))
     });
-
-    if kept.is_some() {
-        // The guard of slots loads this into Postgres. It lies in the mount because other places
-        // may be closed to programs (`noexec`).
-        let added = files.add_small_file(slot_guard::MODULE_PATH, slot_guard::MODULE, &store);
-        added.map_err(|error| system(io::Error::other(error)))?;
-    }
 
     let reader = Reader::new(health.clone(), options.cache.clone(), runtime.clone());
     reader.warm_up(&files, &sizes);
@@ -416,12 +407,10 @@ impl Mounted {
         }
     }
 
-    /// Protects new replication slots for as long as Postgres runs, and has settings kept from now
-    /// on: see `slot_guard` and `kept_files`. The future never completes: drop it to end the
-    /// protection.
-    pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
+    /// Has settings kept from now on: see `kept_files`. The future never completes.
+    pub async fn keep_users_settings(&self) {
         if let Some(kept) = &self.kept {
-            kept.guard_slots(socket, superuser).await;
+            kept.keep_users_settings().await;
         }
         std::future::pending().await
     }

@@ -1,0 +1,118 @@
+//! Tells a proxy how a role logs in. Postgres is asked each time, so no answer outlives an `ALTER
+//! ROLE` or a restore (hazard H-V6).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use axum::http::StatusCode;
+use tokio::sync::Mutex;
+use wire::client::{Client, Row};
+use wire::compute::{LoginAnswer, LoginRequest};
+use wire::http::{ApiError, ErrorCode};
+use wire::problems::{ProblemCode, Problems};
+
+use crate::supervisor::pooler::Pooler;
+use crate::supervisor::running::Postgres;
+
+/// Logins that follow each other closely share a session. It ends after this time, since `DROP
+/// DATABASE` and `CREATE DATABASE` may wait for it.
+const SESSION_TIME: Duration = Duration::from_secs(1);
+/// Postgres cuts names to this length.
+const NAME_LEN_MAX: usize = 63;
+
+/// Answers the proxies of one compute.
+#[derive(Default)]
+pub struct Logins {
+    /// One at a time, so that a flood of logins takes one of Postgres's reserved connections.
+    session: Arc<Mutex<Option<Client>>>,
+    pooler: Mutex<Pooler>,
+}
+
+impl Logins {
+    /// The role's verifier, and the pooler if it is asked for.
+    pub async fn answer(
+        &self,
+        postgres: &Postgres,
+        request: &LoginRequest,
+        problems: &Problems,
+    ) -> Result<LoginAnswer, ApiError> {
+        let role = decode_name(&request.role)?;
+        let database = request.pooled_database.as_deref().map(decode_name).transpose()?;
+        let sql = lookup(&role, database.as_deref().unwrap_or_default());
+        let rows = self.query(postgres, &sql).await.map_err(|error| {
+            ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}"))
+        })?;
+
+        let Some([Some(verifier), may_connect]) = rows.first().map(Vec::as_slice) else {
+            return Ok(LoginAnswer { verifier: None, pooler: None });
+        };
+        let mut answer = LoginAnswer { verifier: Some(verifier.clone()), pooler: None };
+        if database.is_none() || postgres.config.pgbouncer.is_none() {
+            return Ok(answer);
+        }
+
+        // The pooler's sessions have logged in long ago.
+        match may_connect.as_deref() {
+            Some("t") => {}
+            // Postgres says that there is no such database.
+            None => return Ok(answer),
+            Some(_) => {
+                let message = "this role may not log in, or may not connect to this database";
+                return Err(ApiError::new(StatusCode::FORBIDDEN, ErrorCode::LoginRefused, message));
+            }
+        }
+        match self.pooler.lock().await.admit(postgres, &role, verifier).await {
+            Ok(socket) => {
+                problems.clear(ProblemCode::PoolerFailed, "");
+                answer.pooler = socket;
+            }
+            Err(error) => {
+                let message = format!("pooled clients get plain connections: {error:#}");
+                problems.set(ProblemCode::PoolerFailed, "", message);
+            }
+        }
+        Ok(answer)
+    }
+
+    async fn query(&self, postgres: &Postgres, sql: &str) -> anyhow::Result<Vec<Row>> {
+        let mut slot = self.session.lock().await;
+        // It is taken out, so that a request which is given up leaves no answer for the next one.
+        let mut client = match slot.take() {
+            Some(client) => client,
+            None => {
+                let (client, session) = (postgres.connect().await?, self.session.clone());
+                tokio::spawn(async move {
+                    tokio::time::sleep(SESSION_TIME).await;
+                    session.lock().await.take();
+                });
+                client
+            }
+        };
+        let rows = client.query(sql).await.context("cannot look up the role")?;
+        *slot = Some(client);
+        Ok(rows)
+    }
+}
+
+fn decode_name(digits: &str) -> Result<Vec<u8>, ApiError> {
+    let mut name = hex::decode(digits)
+        .map_err(|error| ApiError::bad_request(ErrorCode::RequestMalformed, error.to_string()))?;
+    name.truncate(NAME_LEN_MAX);
+    Ok(name)
+}
+
+/// Asks for the valid password of `role`, and whether it could connect to `database`.
+fn lookup(role: &[u8], database: &[u8]) -> String {
+    let (role, database) = (hex::encode(role), hex::encode(database));
+    format!(
+        "SELECT rolpassword,
+                (SELECT rolcanlogin AND datallowconn
+                        AND has_database_privilege(r.oid, d.oid, 'CONNECT')
+                 FROM pg_database d
+                 WHERE convert_to(datname::text, 'SQL_ASCII') = decode('{database}', 'hex'))
+         FROM pg_authid r
+         WHERE convert_to(rolname::text, 'SQL_ASCII') = decode('{role}', 'hex')
+               AND (rolvaliduntil < now()) IS NOT TRUE"
+    )
+}

@@ -1,0 +1,73 @@
+//! Lets the management API reach the compute's Postgres, once that runs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use wire::client::Client;
+
+use crate::Config;
+use crate::configuration::access::{self, Socket};
+use crate::postgres::owner::Owner;
+
+/// Reading these catalogs is no business of the users' audit logs.
+const QUIET: &str = "-c log_statement=none -c log_min_duration_statement=-1";
+
+/// A Postgres that accepts connections.
+pub struct Postgres {
+    /// Where it listens.
+    pub socket: Socket,
+    /// The role as which compute_ctl logs in.
+    pub role: String,
+    /// Its user.
+    pub owner: Owner,
+    /// The configuration with which it was started.
+    pub config: Config,
+    /// Whether its data directory is a mount of ours.
+    pub is_mounted: bool,
+}
+
+/// The compute's Postgres. Clones share it.
+#[derive(Clone, Default)]
+pub struct Running(Arc<Mutex<Option<Arc<Postgres>>>>);
+
+impl Running {
+    /// This Postgres runs now.
+    pub fn set(&self, postgres: Postgres) {
+        *self.0.lock() = Some(Arc::new(postgres));
+    }
+
+    /// Fails before the first start has ended.
+    pub fn get(&self) -> anyhow::Result<Arc<Postgres>> {
+        self.0.lock().clone().context("Postgres does not run yet")
+    }
+}
+
+impl Postgres {
+    /// A session of compute_ctl's own, in some database.
+    pub async fn connect(&self) -> anyhow::Result<Client> {
+        Ok(access::connect_for_sql(&self.socket, &self.role, QUIET).await?)
+    }
+
+    /// The names of the extensions in all databases, so that the endpoint stays on hosts which have
+    /// them. Templates are left out, because a session there would delay `CREATE DATABASE`.
+    pub async fn extensions(&self) -> anyhow::Result<BTreeSet<String>> {
+        let listing = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate";
+        let databases = self.connect().await?.query(listing).await?;
+
+        let mut names = BTreeSet::new();
+        for database in databases.into_iter().flatten().flatten() {
+            // The database may have been dropped since.
+            let Ok(mut client) =
+                access::connect_to_database(&self.socket, &self.role, &database, QUIET).await
+            else {
+                continue;
+            };
+            let rows = client.query("SELECT extname FROM pg_catalog.pg_extension").await?;
+            names.extend(rows.into_iter().flatten().flatten());
+        }
+
+        Ok(names)
+    }
+}
