@@ -16,7 +16,7 @@ const PURE_LIBRARIES: &[&str] = &["bytes", "crc32c", "lz4_flex", "serde", "thise
 /// the clock.
 const FOR_PLANNER: &[&str] = &["catalog", "jiff"];
 /// Processes of their own: they meet in `wire`, not in each other.
-const DRIVERS: &[&str] = &["compute_ctl", "safekeeper", "pageserver"];
+const DRIVERS: &[&str] = &["compute_ctl", "safekeeper", "pageserver", "proxy"];
 
 /// Fails with every dependency that breaks a rule.
 pub fn check(root: &Path) -> anyhow::Result<()> {

@@ -1,0 +1,133 @@
+//! What a proxy does for the endpoints of its own node, for its own clients and for those of other
+//! proxies.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt as _;
+use wire::compute::{LoginAnswer, LoginRequest};
+use wire::proxy::{Awake, PostgresAddress, Refusal, Wake};
+
+use crate::backend::{self, Backend};
+use crate::messages;
+use crate::parsers::scram::Keys;
+use crate::parsers::startup::{CancelKey, Startup, cancel_packet};
+use crate::sessions::{Endpoint, Session};
+use crate::shared::Proxy;
+
+/// Longest that a server may take to act on a cancel request.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Asks how a role logs in.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Lookup {
+    /// The endpoint's id.
+    pub endpoint: String,
+    /// The role.
+    pub role: Vec<u8>,
+    /// Whether an endpoint that sleeps may be woken for this.
+    pub may_wake: bool,
+}
+
+/// The answer to a [`Lookup`].
+#[derive(Serialize, Deserialize)]
+pub enum Found {
+    /// The endpoint sleeps, and was not to be woken.
+    Asleep,
+    /// The endpoint has answered.
+    Role {
+        /// The role's verifier, if it has a valid one.
+        verifier: Option<String>,
+        /// Whether the endpoint was woken for this.
+        has_woken: bool,
+    },
+}
+
+/// Asks for the session of a client that has proved its password.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Login {
+    /// The endpoint's id.
+    pub endpoint: String,
+    /// Whether the client has asked for the pooler.
+    pub is_pooled: bool,
+    /// What it wants of its session.
+    pub startup: Startup,
+    /// What its proof has revealed.
+    pub keys: Keys,
+    /// Its address.
+    pub address: IpAddr,
+}
+
+async fn wake(
+    proxy: &Proxy,
+    id: &str,
+    wake: Wake,
+) -> Result<Option<(Awake, Arc<Endpoint>)>, Refusal> {
+    let path = format!("/v1/endpoints/{id}/wake");
+    let awake = proxy.node.post::<Result<Option<Awake>, Refusal>>(&path, &wake).await??;
+    Ok(awake.map(|awake| {
+        let endpoint = proxy.sessions.endpoint(id, &awake, &proxy.config);
+        (awake, endpoint)
+    }))
+}
+
+async fn ask_compute(
+    endpoint: &Endpoint,
+    role: &[u8],
+    pooled_database: Option<&[u8]>,
+) -> Result<LoginAnswer, Refusal> {
+    let request =
+        LoginRequest { role: hex::encode(role), pooled_database: pooled_database.map(hex::encode) };
+    endpoint.lease.compute.post("/v1/login", &request).await
+}
+
+/// Fetches a role's verifier from Postgres.
+pub async fn look_up(proxy: &Proxy, lookup: &Lookup) -> Result<Found, Refusal> {
+    let how = if lookup.may_wake { Wake::Briefly } else { Wake::No };
+    let Some((awake, endpoint)) = wake(proxy, &lookup.endpoint, how).await? else {
+        return Ok(Found::Asleep);
+    };
+    let LoginAnswer { verifier, .. } = ask_compute(&endpoint, &lookup.role, None).await?;
+    Ok(Found::Role { verifier, has_woken: awake.has_woken })
+}
+
+/// Begins a session. Nothing of the client has reached Postgres yet, so this can be repeated.
+pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), Refusal> {
+    let woken = wake(proxy, &login.endpoint, Wake::ForLogin).await?;
+    let (awake, endpoint) = woken.ok_or_else(|| Refusal::temporary("the endpoint sleeps"))?;
+
+    let mut startup = login.startup.clone();
+    let mut pooler = None;
+    if login.is_pooled && !startup.is_replication() {
+        pooler = ask_compute(&endpoint, startup.user(), Some(startup.database())).await?.pooler;
+    }
+    if pooler.is_none() {
+        startup.set(b"varve.client_address", login.address.to_string().into());
+    }
+
+    let address = pooler.map_or(awake.postgres, |socket| PostgresAddress::Unix(socket.into()));
+    let stream = backend::connect(&address).await?;
+    // If that start of the endpoint still runs, its address was not another's meanwhile (hazard
+    // H-V5). A login is a read too: a role may have been locked on a successor.
+    endpoint.lease.renew().await?;
+    let backend = backend::log_in(stream, &startup, &login.keys).await?;
+
+    let is_physical = startup.is_physical_replication();
+    let session = proxy.sessions.add(endpoint, backend.cancel_key, address, is_physical)?;
+    Ok((backend, session))
+}
+
+/// Cancels the statement of a session of this node, and returns whether there is such a session.
+pub async fn cancel(proxy: &Proxy, key: CancelKey) -> bool {
+    let Some(address) = proxy.sessions.server_of(key) else { return false };
+    // The client sends its next statement when this connection ends, so the server must have acted.
+    let cancelling = async {
+        let mut stream = backend::connect(&address).await.ok()?;
+        messages::send(&mut stream, &cancel_packet(key)).await.ok()?;
+        stream.read_u8().await.ok()
+    };
+    let _ = tokio::time::timeout(CANCEL_TIMEOUT, cancelling).await;
+    true
+}

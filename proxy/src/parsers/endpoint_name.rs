@@ -1,0 +1,142 @@
+//! Finds the endpoint that a client means.
+//!
+//! Branches share passwords, so a client that reached the wrong one would not notice. Therefore
+//! there is no default, and all ways to name an endpoint must agree (hazards H-V5 and H-N7).
+
+use wire::proxy::{ID_PREFIX, POOLER_SUFFIX, Refusal};
+
+use super::startup::Startup;
+
+/// What the name follows among the `options`.
+const OPTION: &[u8] = b"endpoint=";
+/// An id is a label of a host name.
+const LEN_MAX: usize = 63;
+
+/// An endpoint, and how to reach it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct EndpointName {
+    /// Lower-case letters, digits and hyphens.
+    pub id: String,
+    /// Through its pooler.
+    pub is_pooled: bool,
+}
+
+/// Takes the endpoint's name out of `startup`, since Postgres would not understand it. `host` is
+/// the name that the client has sent for TLS, and counts only below `domain`.
+pub fn take(
+    startup: &mut Startup,
+    host: Option<&str>,
+    domain: Option<&str>,
+) -> Result<EndpointName, Refusal> {
+    let mut names = take_from_options(startup);
+    names.extend(take_from_database(startup));
+    names.extend(host.zip(domain).and_then(|(host, domain)| {
+        let host = host.trim_end_matches('.').to_ascii_lowercase();
+        let label = host.strip_suffix(domain)?.strip_suffix('.')?;
+        label.starts_with(ID_PREFIX).then(|| label.as_bytes().to_vec())
+    }));
+
+    let mut names = names.iter().map(|name| parse(name));
+    let first = names.next().ok_or_else(|| {
+        Refusal::new(Refusal::REJECTED, "the connection names no endpoint").with_hint(
+            "'varve connection-string --proxy' prints a string that does. Add \
+             options=endpoint%3DID to yours, or write the database as DATABASE@ID",
+        )
+    })??;
+    for other in names {
+        let other = other?;
+        if other != first {
+            let message = format!("the connection names two endpoints: {first} and {other}");
+            return Err(Refusal::new(Refusal::REJECTED, message));
+        }
+    }
+    Ok(first)
+}
+
+fn parse(name: &[u8]) -> Result<EndpointName, Refusal> {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'-';
+    let text = String::from_utf8_lossy(&name[..name.len().min(LEN_MAX)]).to_ascii_lowercase();
+    if name.len() > LEN_MAX || !name.iter().all(is_plain) || !text.starts_with(ID_PREFIX) {
+        let message = format!("\"{}\" is not the id of an endpoint", text.escape_debug());
+        let hint = "Ids begin with ep-: 'varve endpoint list' shows them";
+        return Err(Refusal::new(Refusal::REJECTED, message).with_hint(hint));
+    }
+
+    let id = text.strip_suffix(POOLER_SUFFIX);
+    Ok(EndpointName { is_pooled: id.is_some(), id: id.unwrap_or(&text).to_owned() })
+}
+
+impl std::fmt::Display for EndpointName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}{}", self.id, if self.is_pooled { POOLER_SUFFIX } else { "" })
+    }
+}
+
+/// Options are separated by spaces, and a backslash keeps the byte after it in its option.
+fn take_from_options(startup: &mut Startup) -> Vec<Vec<u8>> {
+    let (options, mut is_escaped) = (startup.get(b"options").to_vec(), false);
+    let words = options.split(|byte| {
+        let is_separator = byte.is_ascii_whitespace() && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        is_separator
+    });
+    let (names, others): (Vec<&[u8]>, Vec<&[u8]>) =
+        words.filter(|word| !word.is_empty()).partition(|word| word.starts_with(OPTION));
+
+    if others.is_empty() {
+        startup.remove(b"options");
+    } else {
+        startup.set(b"options", others.join(&b' '));
+    }
+    names.iter().map(|word| word[OPTION.len()..].to_vec()).collect()
+}
+
+/// The name of a database may have an `@` of its own.
+fn take_from_database(startup: &mut Startup) -> Option<Vec<u8>> {
+    let database = startup.get(b"database").to_vec();
+    let at = database.iter().rposition(|byte| *byte == b'@')?;
+    let name = Some(&database[at + 1..]).filter(|name| name.starts_with(ID_PREFIX.as_bytes()))?;
+    startup.set(b"database", database[..at].to_vec());
+    Some(name.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The name or the refusal, and the database and the options that Postgres would get.
+    fn read(database: &str, options: &str, host: &str) -> String {
+        let mut startup = Startup::default();
+        startup.set(b"database", database.into());
+        startup.set(b"options", options.into());
+        let name = take(&mut startup, Some(host), Some("db.example"));
+        let text = |name| String::from_utf8_lossy(startup.get(name)).into_owned();
+        name.map_or_else(
+            |refusal| refusal.message,
+            |name| format!("{name}|{}|{}", text(b"database"), text(b"options")),
+        )
+    }
+
+    #[test]
+    fn each_way_names_the_endpoint_and_leaves_the_rest_to_postgres() {
+        assert_eq!(read("a@b", "", "EP-1-pooler.DB.example."), "ep-1-pooler|a@b|");
+        assert_eq!(read("a@b@ep-1-ro", "", "other"), "ep-1-ro|a@b|");
+        assert_eq!(
+            read("a", r"-c x=y\ endpoint=z  endpoint=ep-1 -c v=\\", "db.example"),
+            r"ep-1|a|-c x=y\ endpoint=z -c v=\\"
+        );
+        assert_eq!(read("a@ep-1", "endpoint=ep-1", "ep-1.db.example"), "ep-1|a|");
+    }
+
+    #[test]
+    fn no_name_two_names_and_a_foreign_host_lead_nowhere() {
+        for host in ["db.example", "node1.db.example", "ep-1.other.example", "ep-1.xdb.example"] {
+            assert!(read("a", "", host).contains("no endpoint"), "{host}");
+        }
+        assert!(read("a@ep-1", "", "ep-2.db.example").contains("two endpoints"));
+        assert!(read("a", "endpoint=ep-1 endpoint=ep-1-pooler", "").contains("two endpoints"));
+        for name in ["main", "ep-1/../x", ""] {
+            assert!(read("a", &format!("endpoint={name}"), "").contains("not the id"), "{name}");
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Runs a proxy: follows its node's settings, keeps its ports open, and answers its node.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{FromRef, State};
+use axum::routing::{get, post};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpSocket, lookup_host};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use wire::auth::Verifier;
+use wire::direct::Side;
+use wire::http::{Admin, Json, Monitor, Path, with_errors};
+use wire::listener::Listener;
+use wire::problems::ProblemCode;
+use wire::proxy::{Close, PROXY_API, PROXY_INNER, Settings, Status, Usage};
+use wire::tcp::make_relayed;
+
+use crate::shared::{Current, Proxy};
+use crate::tls::{POSTGRES_PROTOCOL, Tls};
+use crate::{Config, edge, peers};
+
+/// How often the node is asked for the settings, and a port that is taken is tried again.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after a connection could not be accepted, usually for lack of file descriptors.
+const ACCEPT_DELAY: Duration = Duration::from_millis(100);
+/// Connections that the kernel holds until they are accepted.
+const BACKLOG: u32 = 4096;
+
+#[derive(Clone)]
+struct App {
+    proxy: Arc<Proxy>,
+    /// The tasks that accept clients, by address.
+    ports: Arc<Mutex<BTreeMap<String, AbortOnDropHandle<()>>>>,
+    /// Held while the settings are applied.
+    refreshing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl FromRef<App> for Verifier {
+    fn from_ref(app: &App) -> Verifier {
+        app.proxy.verifier.clone()
+    }
+}
+
+/// Runs a proxy until `shutdown`.
+///
+/// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(serve(config, shutdown))
+}
+
+async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
+    let proxy = Arc::new(Proxy::new(config)?);
+    let mut inner = Listener::bind_with(PROXY_INNER, &proxy.sockets, Some(Side::Handover)).await?;
+    let api = Listener::bind(PROXY_API, &proxy.sockets).await?;
+    let app = App { proxy: proxy.clone(), ports: Arc::default(), refreshing: Arc::default() };
+
+    let routes = Router::new()
+        .route("/metrics", get(metrics))
+        .route("/v1/status", get(status))
+        .route("/v1/refresh", post(refresh))
+        .route("/v1/endpoints/{id}", get(usage))
+        .route("/v1/endpoints/{id}/close", post(close));
+    let router = with_errors(routes).with_state(app.clone());
+
+    let serving_peers = async {
+        loop {
+            tokio::spawn(peers::serve(proxy.clone(), inner.accept().await));
+        }
+    };
+    let following = async {
+        loop {
+            app.follow_node().await;
+            app.end_stale_sessions().await;
+        }
+    };
+    let api = wire::http_server::serve(api, router, CancellationToken::new());
+    let running = Box::pin(async { tokio::join!(serving_peers, following, api) });
+    shutdown.run_until_cancelled(running).await;
+    Ok(())
+}
+
+impl App {
+    /// Applies the node's settings. While the node does not answer, the last ones stay.
+    async fn follow_node(&self) {
+        let _turn = self.refreshing.lock().await;
+        let proxy = &self.proxy;
+        if let Ok(settings) = proxy.node.get::<Settings>("/v1/settings").await
+            && settings != proxy.current().settings
+        {
+            // The node has tried the certificate.
+            let tls = settings.certificate.as_ref().map(|own| Tls::new(own, POSTGRES_PROTOCOL));
+            *proxy.current.lock() = Arc::new(Current { tls: tls.and_then(Result::ok), settings });
+        }
+
+        let wanted = proxy.current().settings.listen.clone();
+        self.ports.lock().retain(|address, _| wanted.contains(address));
+        let mut failures = Vec::new();
+        for address in wanted {
+            if self.ports.lock().contains_key(&address) {
+                continue;
+            }
+            match listen(&address).await {
+                Ok(listener) => {
+                    let task = tokio::spawn(keep_accepting(proxy.clone(), listener));
+                    self.ports.lock().insert(address, AbortOnDropHandle::new(task));
+                }
+                Err(error) => failures.push((address, error)),
+            }
+        }
+
+        proxy.problems.clear_all();
+        for (address, error) in failures {
+            let message = format!(
+                "it cannot listen on {address}: {error}. End the program that has the port, or \
+                 choose another address"
+            );
+            proxy.problems.set(ProblemCode::PortTaken, address, message);
+        }
+    }
+
+    /// Takes [`POLL_INTERVAL`], in which a Postgres that stops can end its sessions itself.
+    async fn end_stale_sessions(&self) {
+        let Proxy { sessions, sockets, node, .. } = &*self.proxy;
+        let mut in_use = sessions.in_use(|api| sockets.file(api).is_some_and(|own| !own.exists()));
+        let mut moved: Vec<String> = Vec::new();
+        if !in_use.is_empty() {
+            let ids = Vec::from_iter(in_use.keys());
+            moved = node.post("/v1/moved", &ids).await.unwrap_or_default();
+        }
+        in_use.retain(|id, _| moved.contains(id));
+
+        sleep(POLL_INTERVAL).await;
+        in_use.iter().for_each(|(id, endpoint)| sessions.end(id, endpoint));
+    }
+
+    fn status(&self) -> Status {
+        let current = self.proxy.current();
+        Status {
+            listen: self.ports.lock().keys().cloned().collect(),
+            has_certificate: current.tls.is_some(),
+            clients: self.proxy.clients.lock().values().sum(),
+            problems: self.proxy.problems.list(),
+        }
+    }
+}
+
+async fn listen(address: &str) -> std::io::Result<TcpListener> {
+    let address = lookup_host(address).await?.next().ok_or(std::io::ErrorKind::AddrNotAvailable)?;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+async fn keep_accepting(proxy: Arc<Proxy>, listener: TcpListener) {
+    loop {
+        match listener.accept().await {
+            // This fails for a client that has left already.
+            Ok((socket, _)) if make_relayed(&socket).is_err() => {}
+            Ok((socket, peer)) => drop(tokio::spawn(edge::serve(proxy.clone(), socket, peer.ip()))),
+            Err(error) => {
+                proxy.log.write(&format!("cannot accept a connection: {error}"));
+                sleep(ACCEPT_DELAY).await;
+            }
+        }
+    }
+}
+
+async fn status(_: Admin, State(app): State<App>) -> Json<Status> {
+    Json(app.status())
+}
+
+/// Answers once the node's present settings count.
+async fn refresh(_: Admin, State(app): State<App>) -> Json<Status> {
+    app.follow_node().await;
+    Json(app.status())
+}
+
+async fn usage(_: Admin, State(app): State<App>, Path(id): Path<String>) -> Json<Usage> {
+    Json(app.proxy.sessions.usage(&id))
+}
+
+async fn close(
+    _: Admin,
+    State(app): State<App>,
+    Path(id): Path<String>,
+    Json(close): Json<Close>,
+) -> Json<bool> {
+    Json(app.proxy.sessions.close_if_idle(&id, close.idle_millis))
+}
+
+async fn metrics(_: Monitor, State(app): State<App>) -> String {
+    let (proxy, read) = (&app.proxy, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+    let unfinished = proxy.logins.lock().count() as u64;
+
+    let mut text = proxy.problems.metrics();
+    for (name, help, value) in [
+        ("clients", "Clients that have logged in here", app.status().clients),
+        ("sessions", "Sessions of this node's endpoints", proxy.sessions.count() as u64),
+        ("unfinished_logins", "Clients that are logging in", unfinished),
+        ("logins_total", "Sessions that have begun", read(&proxy.counters.logins)),
+        ("refusals_total", "Clients that got an error instead", read(&proxy.counters.refusals)),
+        ("wakes_total", "Endpoints that clients have woken", read(&proxy.counters.wakes)),
+        ("dropped_log_lines_total", "Lines that the disk did not take", read(&proxy.log.dropped)),
+    ] {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        let name = format!("varve_proxy_{name}");
+        // Writing into a string cannot fail.
+        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+    }
+    text
+}

@@ -1,0 +1,190 @@
+//! The sessions of this node's endpoints: when each endpoint was last used, and whose statement a
+//! cancel request means.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use wire::proxy::{Awake, PostgresAddress, Refusal, Usage};
+
+use crate::Config;
+use crate::api_client::ApiClient;
+use crate::copy::{Observer, Wait};
+use crate::lease::{self, Lease};
+use crate::parsers::startup::CancelKey;
+
+/// The time of the last byte once the sessions were ended for a sleep.
+const CLOSED: u64 = u64::MAX;
+
+/// One start of an endpoint.
+pub struct Endpoint {
+    /// Its lease, and its API.
+    pub lease: Arc<Lease>,
+    /// When a session has last carried a byte, or 0, or [`CLOSED`].
+    used_at: AtomicU64,
+    closed: CancellationToken,
+    /// The backends of its sessions.
+    pids: Mutex<BTreeSet<i32>>,
+}
+
+/// All sessions whose Postgres is on this node.
+#[derive(Default)]
+pub struct Sessions {
+    endpoints: Mutex<HashMap<String, Arc<Endpoint>>>,
+    cancel_keys: Arc<Mutex<HashMap<CancelKey, PostgresAddress>>>,
+}
+
+/// A session that is registered until this is dropped.
+pub struct Session {
+    endpoint: Arc<Endpoint>,
+    cancel_key: CancelKey,
+    cancel_keys: Arc<Mutex<HashMap<CancelKey, PostgresAddress>>>,
+    /// Whether it is a walsender that belongs to no database.
+    is_physical: bool,
+}
+
+/// The backend that a cancel key belongs to.
+pub fn pid_in([a, b, c, d, ..]: CancelKey) -> i32 {
+    i32::from_be_bytes([a, b, c, d])
+}
+
+fn asleep() -> Refusal {
+    let message = "terminating connection, because the endpoint was idle and goes to sleep";
+    Refusal::new("57P05", message).with_hint("Connect again to wake it")
+}
+
+impl Sessions {
+    /// The endpoint `id` in the start that its node has named.
+    pub fn endpoint(&self, id: &str, awake: &Awake, config: &Config) -> Arc<Endpoint> {
+        let mut endpoints = self.endpoints.lock();
+        let is_same = |known: &&Arc<Endpoint>| known.lease.compute.address == awake.listen_http;
+        if let Some(known) = endpoints.get(id).filter(is_same) {
+            return known.clone();
+        }
+
+        let compute = ApiClient::new("the endpoint", &awake.listen_http, config);
+        let new = Arc::new(Endpoint {
+            lease: Arc::new(Lease::new(compute, awake.may_be_replaced)),
+            used_at: AtomicU64::new(0),
+            closed: CancellationToken::new(),
+            pids: Mutex::default(),
+        });
+        endpoints.insert(id.to_owned(), new.clone()).inspect(|old| old.closed.cancel());
+        new
+    }
+
+    /// Adds a session with the server at `address`.
+    pub fn add(
+        &self,
+        endpoint: Arc<Endpoint>,
+        cancel_key: CancelKey,
+        address: PostgresAddress,
+        is_physical: bool,
+    ) -> Result<Session, Refusal> {
+        endpoint.pids.lock().insert(pid_in(cancel_key));
+        self.cancel_keys.lock().insert(cancel_key, address);
+        let session =
+            Session { endpoint, cancel_key, cancel_keys: self.cancel_keys.clone(), is_physical };
+        session.note_use().ok_or_else(|| Refusal::temporary("the endpoint goes to sleep"))?;
+        Ok(session)
+    }
+
+    /// The server that has given out a cancel key.
+    pub fn server_of(&self, key: CancelKey) -> Option<PostgresAddress> {
+        self.cancel_keys.lock().get(&key).cloned()
+    }
+
+    /// How many sessions there are.
+    pub fn count(&self) -> usize {
+        self.cancel_keys.lock().len()
+    }
+
+    /// What has been seen of the endpoint `id`.
+    pub fn usage(&self, id: &str) -> Usage {
+        let Some(endpoint) = self.endpoints.lock().get(id).cloned() else {
+            return Usage::default();
+        };
+        let used_at = Some(endpoint.used_at.load(Ordering::Relaxed)).filter(|time| *time != 0);
+        Usage {
+            idle_millis: used_at.map(|time| lease::now().saturating_sub(time) / 1000),
+            sessions: endpoint.pids.lock().iter().copied().collect(),
+        }
+    }
+
+    /// Ends the sessions of the endpoint `id`, unless one has carried a byte within `idle_millis`.
+    /// Each byte either prevents this or is not passed on, so no statement is cut off.
+    pub fn close_if_idle(&self, id: &str, idle_millis: u64) -> bool {
+        let mut endpoints = self.endpoints.lock();
+        let Some(endpoint) = endpoints.get(id) else { return true };
+        let limit = lease::now().saturating_sub(idle_millis.saturating_mul(1000));
+        let close = |used_at| (used_at <= limit).then_some(CLOSED);
+        let is_closed =
+            endpoint.used_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, close).is_ok();
+        if is_closed {
+            endpoint.closed.cancel();
+            endpoints.remove(id);
+        }
+        is_closed
+    }
+
+    /// The endpoints with sessions, by their ids. Forgets the others if their compute `has_ended`.
+    pub fn in_use(&self, has_ended: impl Fn(&str) -> bool) -> HashMap<String, Arc<Endpoint>> {
+        let is_used = |endpoint: &Arc<Endpoint>| Arc::strong_count(endpoint) > 1;
+        let mut endpoints = self.endpoints.lock();
+        endpoints.retain(|_, one| is_used(one) || !has_ended(&one.lease.compute.address));
+        let used = endpoints.iter().filter(|(_, one)| is_used(one));
+        used.map(|(id, one)| (id.clone(), one.clone())).collect()
+    }
+
+    /// Ends the sessions of one start of the endpoint `id`.
+    pub fn end(&self, id: &str, endpoint: &Arc<Endpoint>) {
+        self.endpoints.lock().retain(|own, one| own != id || !Arc::ptr_eq(one, endpoint));
+        endpoint.closed.cancel();
+    }
+}
+
+impl Session {
+    /// Returns when the session has to end, with the reason.
+    pub async fn closed(&self) -> Refusal {
+        self.endpoint.closed.cancelled().await;
+        if self.endpoint.used_at.load(Ordering::Relaxed) == CLOSED {
+            return asleep();
+        }
+        let message = "terminating connection, because the endpoint has stopped or moved";
+        Refusal::new("57P01", message).with_hint("Connect again")
+    }
+
+    /// Returns the time, unless the session was ended for a sleep.
+    fn note_use(&self) -> Option<u64> {
+        let now = lease::now();
+        (self.endpoint.used_at.fetch_max(now, Ordering::Relaxed) != CLOSED).then_some(now)
+    }
+}
+
+impl Observer for Session {
+    fn on_request(&self, bytes: &[u8]) -> Option<Wait> {
+        let refuse = |refusal| Some(std::future::ready(Err(refusal)).boxed());
+        let Some(now) = self.note_use() else { return refuse(asleep()) };
+
+        // A compute would send WAL that the quorum may never get (hazard H-N8).
+        if self.is_physical && bytes.get(5..).is_some_and(|sql| sql.starts_with(b"START_REPL")) {
+            let hint = "Use pg_basebackup -X none, and let standbys follow the safekeepers";
+            return refuse(Refusal::new("0A000", "an endpoint streams no WAL").with_hint(hint));
+        }
+        self.endpoint.lease.check(now)
+    }
+
+    fn on_answer(&self) {
+        self.note_use();
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.endpoint.pids.lock().remove(&pid_in(self.cancel_key));
+        self.cancel_keys.lock().remove(&self.cancel_key);
+    }
+}

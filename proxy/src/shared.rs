@@ -1,0 +1,107 @@
+//! What all connections of a proxy share.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::Semaphore;
+use wire::auth::Verifier;
+use wire::problems::Problems;
+use wire::proxy::{NODE_API, Settings};
+use wire::sockets::Sockets;
+
+use crate::Config;
+use crate::api_client::ApiClient;
+use crate::limits::{Logins, Wakes};
+use crate::log::Log;
+use crate::sessions::Sessions;
+use crate::tls::Tls;
+
+/// A client whose endpoint is on another host takes this many file descriptors.
+const FILES_PER_CLIENT: u64 = 4;
+/// Cancel requests that are passed on to all other proxies at the same time.
+const BROADCASTS_MAX: usize = 16;
+
+/// The node's settings, as connections use them.
+#[derive(Default)]
+pub struct Current {
+    /// As the node has told them.
+    pub settings: Settings,
+    /// Their certificate.
+    pub tls: Option<Tls>,
+}
+
+/// What has happened since the start.
+#[derive(Default)]
+pub struct Counters {
+    /// Connections of clients. Each takes its number from this.
+    pub connections: AtomicU64,
+    /// Sessions that have begun.
+    pub logins: AtomicU64,
+    /// Clients that got an error instead.
+    pub refusals: AtomicU64,
+    /// Endpoints that clients of this proxy have woken.
+    pub wakes: AtomicU64,
+}
+
+/// One proxy.
+pub struct Proxy {
+    /// Its configuration.
+    pub config: Config,
+    /// Checks tokens.
+    pub verifier: Verifier,
+    /// The sockets of its node.
+    pub sockets: Sockets,
+    /// Its node.
+    pub node: ApiClient,
+    /// Replaced as a whole when something changes.
+    pub current: Mutex<Arc<Current>>,
+    /// The sessions of its node's endpoints.
+    pub sessions: Sessions,
+    /// Its own clients that have not logged in yet.
+    pub logins: Mutex<Logins>,
+    /// Those that have, by project.
+    pub clients: Mutex<HashMap<String, u64>>,
+    /// The most that it takes in all.
+    pub clients_max: u64,
+    /// Wakes without a login.
+    pub wakes: Mutex<Wakes>,
+    /// See [`BROADCASTS_MAX`].
+    pub broadcasts: Semaphore,
+    /// For metrics.
+    pub counters: Counters,
+    /// The log of logins.
+    pub log: Log,
+    /// What needs attention.
+    pub problems: Problems,
+}
+
+impl Proxy {
+    /// A proxy that has not asked its node yet.
+    pub fn new(config: Config) -> anyhow::Result<Proxy> {
+        let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id)?;
+        Ok(Proxy {
+            verifier: verifier.with_keys_file(config.auth_keys_file.clone()),
+            sockets: Sockets::new(Some(config.socket_dir.clone())),
+            node: ApiClient::new("the proxy's node", NODE_API, &config),
+            config,
+            current: Mutex::default(),
+            sessions: Sessions::default(),
+            logins: Mutex::default(),
+            clients: Mutex::default(),
+            clients_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / FILES_PER_CLIENT,
+            wakes: Mutex::default(),
+            broadcasts: Semaphore::new(BROADCASTS_MAX),
+            counters: Counters::default(),
+            log: Log::start()?,
+            problems: Problems::default(),
+        })
+    }
+
+    /// The settings that count now.
+    pub fn current(&self) -> Arc<Current> {
+        self.current.lock().clone()
+    }
+}
