@@ -61,14 +61,15 @@ enum Command {
     /// Make, list, restore and delete branches.
     #[command(subcommand)]
     Branch(cli::branch::Branch),
-    /// Start, stop and list the computes that serve branches.
+    /// Start, stop and list the computes that serve branches, and let them sleep.
     #[command(subcommand)]
     Endpoint(cli::endpoint::Endpoint),
     /// Print how to connect to a branch, starting its endpoint if needed.
     ///
-    /// The password is the generated one. It is left out if it was changed since, or if no node has
-    /// its key.
-    ConnectionString(cli::endpoint::ConnectionString),
+    /// The string leads through the proxy, except in the first project. The password is the
+    /// generated one. It is left out if no node has its key, and in the first project if it was
+    /// changed since.
+    ConnectionString(cli::connection_string::ConnectionString),
     /// Open psql on a branch, or on its past.
     ///
     /// It needs no password, except for a further project's owner who has changed the generated
@@ -99,6 +100,15 @@ enum Command {
     Node(cli::node::Node),
     /// Print a token for the management API, or for a stock standby.
     Token(cli::key::Token),
+    /// Make, list and revoke keys for the management API on other machines.
+    #[command(subcommand)]
+    ApiKey(cli::api_key::ApiKey),
+    /// Show who has changed what through the management API.
+    Audit(cli::audit::Audit),
+    /// Print the certificate by which clients can verify the proxy and the management API.
+    Ca(cli::service::Ca),
+    /// Show or set the domain below which each endpoint has a host name.
+    Domain(cli::service::Domain),
     /// Exchange the keys that sign tokens.
     #[command(subcommand)]
     Key(cli::key::Key),
@@ -131,6 +141,25 @@ enum Command {
     },
 }
 
+impl Command {
+    /// Whether it works on a cluster's directory or its object store, and not through the API.
+    fn needs_host(&self) -> bool {
+        use Command::{Archive, Doctor, Down, Init, Key, Node, Store, Token, Up};
+        matches!(
+            self,
+            Archive(_)
+                | Doctor
+                | Down(_)
+                | Init(_)
+                | Key(_)
+                | Node(_)
+                | Store(_)
+                | Token(_)
+                | Up(_)
+        )
+    }
+}
+
 /// Earlier versions offered this with the commands about the quorum.
 const SAFEKEEPER_ROLE_HELP: &str = "A safekeeper itself is run with 'varve role safekeeper \
                                     --config FILE [--cluster DIR --id ID]', or the same without \
@@ -153,12 +182,17 @@ fn main() -> ExitCode {
         cli::role::with_current_spelling(std::env::args_os()),
     );
     let Arguments { options, command } = Arguments::parse_from(arguments);
+    if options.api().is_some() && command.needs_host() {
+        let message = "this command needs one of the cluster's hosts: run it there, without --api \
+                       and VARVE_API";
+        return cli::exit_with(Err(anyhow::anyhow!(message)));
+    }
 
     let outcome = match command {
         Command::Safekeeper(safekeeper) => safekeeper.run(&options),
         Command::Archive(archive) => return archive.run(&options),
         Command::Role(role) => return role.run(&options),
-        Command::Openapi { role } => cli::print(cli::role::openapi(role)),
+        Command::Openapi { role } => cli::role::openapi(role).and_then(cli::print),
         Command::Reference { page } => cli::print(page.render(&Arguments::command())),
         Command::Completion { shell } => completion(shell),
         Command::History(history) => history.run(&options),
@@ -167,6 +201,10 @@ fn main() -> ExitCode {
         Command::Init(init) => init.run(&options),
         Command::Node(node) => return node.run(&options),
         Command::Token(token) => token.run(&options),
+        Command::ApiKey(key) => key.run(&options),
+        Command::Audit(audit) => audit.run(&options),
+        Command::Ca(ca) => ca.run(&options),
+        Command::Domain(domain) => domain.run(&options),
         Command::Key(key) => key.run(&options),
         Command::Up(up) => up.run(&options),
         Command::Down(down) => down.run(&options),

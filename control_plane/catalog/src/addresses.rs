@@ -1,7 +1,9 @@
 //! Ports, and the names by which the relay knows services. No IO.
 //!
 //! ```text
-//! at the node's address     5432     Postgres: the endpoint of main
+//! at the node's address     5432     the endpoint of main, or the proxy if there is a domain
+//!                           7430     the proxy
+//!                           7431     the management API, over TLS
 //!                           7432     other nodes, over TLS
 //!                           7433     its safekeeper, for stock standbys
 //!                           7600...  Postgres: the other endpoints
@@ -19,6 +21,8 @@ use crate::roles::pageserver_id;
 
 /// Where clients reach the endpoint of `main`.
 pub const POSTGRES_PORT: u16 = 5432;
+/// Where clients reach the proxy. The management API has the next port.
+pub const PROXY_PORT: u16 = 7430;
 /// Where other nodes reach the first node of a host.
 pub const NODE_PORT: u16 = 7432;
 /// A node's own port, and that for stock standbys after it.
@@ -49,6 +53,11 @@ pub fn http_service(id: &str) -> String {
 /// there (hazard H-N5).
 pub fn socket_service(id: &str) -> String {
     format!("{id}/socket")
+}
+
+/// Where a node's proxy takes the clients that other proxies bring.
+pub fn proxy_service(node_id: NodeId) -> String {
+    format!("proxy-{node_id}/pg")
 }
 
 /// One node's own management API.

@@ -87,6 +87,9 @@ pub struct Placement {
     /// While the endpoint has no node: the one that it had last. Earlier versions drop this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_node_id: Option<NodeId>,
+    /// It was stopped on purpose, so no client starts it. Earlier versions drop this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopped: bool,
 }
 
 impl Placement {
@@ -219,6 +222,13 @@ pub struct Branch {
     /// Postgres's settings for its endpoints, where they differ from its project's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
+    /// Its endpoints sleep after this time without work; never if it is 0, and as its project says
+    /// if it is absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep_after_seconds: Option<u64>,
+    /// The name of the API key for own branches with which it was made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten)]
     #[schema(ignore, value_type = Object)]
@@ -268,6 +278,8 @@ impl Branch {
             resets_passwords: false,
             has_own_passwords: false,
             settings: BTreeMap::new(),
+            sleep_after_seconds: None,
+            created_by: None,
             unknown: serde_json::Map::new(),
         }
     }
@@ -336,6 +348,13 @@ impl Branch {
             EndpointKind::Primary => self.placement,
             EndpointKind::Replica => self.replica_placement,
         }
+    }
+
+    /// Whether a client of the proxy may start an endpoint that is not to run. A branch gets its
+    /// replica only by a command.
+    pub fn is_startable_by_clients(&self, kind: EndpointKind) -> bool {
+        let Placement { is_stopped, last_node_id, .. } = self.placement(kind);
+        !is_stopped && (kind == EndpointKind::Primary || last_node_id.is_some())
     }
 
     /// See [`Branch::placement`].

@@ -11,6 +11,7 @@ use crate::addresses::FIRST_BRANCH_PORT;
 use crate::branch::{Branch, Placement, Position, Stage};
 use crate::branch_name;
 use crate::branch_tree::BranchTree;
+use crate::clients::{Service, is_default};
 use crate::error::CatalogError;
 use crate::project::{DatabaseSystem, Projects};
 use crate::roles::EndpointKind;
@@ -59,6 +60,9 @@ pub struct Catalog {
     /// The port that an endpoint got last. Absent in catalogs of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_last: Option<u16>,
+    /// How clients reach the cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub service: Service,
     /// The further projects. `catalog_file` stores those that changed.
     #[serde(skip)]
     pub projects: Projects,
@@ -89,6 +93,7 @@ impl Catalog {
             is_recovering: false,
             pg_timeline_id_last: main.pg_timeline_id,
             port_last: Some(FIRST_BRANCH_PORT - 1),
+            service: Service::default(),
             projects: Projects::default(),
             branches: BranchTree::default(),
         };
@@ -317,9 +322,15 @@ impl Catalog {
 
         for kind in EndpointKind::ALL {
             // A compute that was placed meanwhile belongs to the old timeline.
-            let Placement { should_run, last_node_id, .. } = old.placement(kind);
+            let Placement { should_run, last_node_id, is_stopped, .. } = old.placement(kind);
             let placed_at = self.version + 1;
-            let stopped = Placement { should_run, placed_at, last_node_id, ..Placement::default() };
+            let stopped = Placement {
+                should_run,
+                placed_at,
+                last_node_id,
+                is_stopped,
+                ..Placement::default()
+            };
             new.set_placement(kind, stopped);
             old.set_placement(kind, Placement { last_node_id, ..Placement::default() });
         }

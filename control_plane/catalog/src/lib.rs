@@ -5,6 +5,7 @@
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod branch_name;
 
+pub mod clients;
 mod error;
 pub mod project;
 pub mod roles;
@@ -13,9 +14,11 @@ pub mod addresses;
 pub mod branch;
 pub mod branch_tree;
 mod catalog;
+pub mod endpoint_id;
 pub mod placement;
 mod project_changes;
 pub mod roster;
+mod service;
 pub mod settings;
 
 pub mod store;

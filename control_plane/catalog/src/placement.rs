@@ -123,6 +123,17 @@ impl Catalog {
         Ok(branch)
     }
 
+    /// As [`Catalog::release`], and no client starts the endpoint until a command has.
+    pub fn stop_on_purpose(&mut self, seen: &SeenEndpoint) -> Result<(), CatalogError> {
+        let mut branch = self.release(seen, false)?;
+        branch.set_placement(
+            seen.kind,
+            Placement { is_stopped: true, ..branch.placement(seen.kind) },
+        );
+        self.branches.put(branch);
+        Ok(())
+    }
+
     /// Begins a recovery of the quorum, and returns the generation for its new quorum. All
     /// endpoints are taken from their nodes: they may have WAL that is lost now.
     pub fn begin_recovery(&mut self) -> Result<Generation, CatalogError> {

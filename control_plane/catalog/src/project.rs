@@ -13,6 +13,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Major, PageserverId};
 
+use crate::clients::{Clients, is_default};
+
 /// Longest name of a project. With the name of a branch it still fits into a label of a host name.
 const NAME_LEN_MAX: usize = 40;
 
@@ -148,6 +150,9 @@ pub struct Project {
     pub history_seconds: u64,
     /// The extensions that its owner may create, beside those that Postgres trusts.
     pub extensions: BTreeSet<String>,
+    /// What holds for its clients.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub clients: Clients,
     /// When it was deleted. It can be recovered until its `main` expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_at: Option<Timestamp>,

@@ -13,6 +13,8 @@ use crate::branch_name;
 pub const CONTROL_PLANE: &str = "control-plane";
 /// The id of the first pageserver, and what those of the others begin with.
 pub const PAGESERVER: &str = "pageserver";
+/// The id of the proxy.
+pub const PROXY: &str = "proxy";
 const SAFEKEEPER_PREFIX: &str = "safekeeper-";
 
 /// What a process is there for.
@@ -39,6 +41,8 @@ pub enum Role {
     Pageserver,
     /// A Postgres.
     Compute,
+    /// One port for all endpoints.
+    Proxy,
 }
 
 impl Role {
@@ -49,6 +53,7 @@ impl Role {
             Role::Safekeeper => "safekeeper",
             Role::Pageserver => "pageserver",
             Role::Compute => "compute",
+            Role::Proxy => PROXY,
         }
     }
 }
@@ -68,12 +73,15 @@ pub fn safekeeper_of(id: &str) -> Option<NodeId> {
     id.strip_prefix(SAFEKEEPER_PREFIX)?.parse().ok().map(NodeId)
 }
 
-/// Whether `id` may be a pageserver's, a safekeeper's or an endpoint's: those have a directory
-/// each.
+/// Whether `id` may be a pageserver's, a safekeeper's, an endpoint's or the proxy's: those have a
+/// directory each.
 pub fn has_directory(id: &str) -> bool {
     let number = id.strip_prefix(PAGESERVER).and_then(|rest| rest.strip_prefix('-'));
     let is_pageserver = id == PAGESERVER || number.is_some_and(|text| text.parse::<u32>().is_ok());
-    is_pageserver || id.starts_with(SAFEKEEPER_PREFIX) || EndpointKind::of_process(id).is_some()
+    is_pageserver
+        || id == PROXY
+        || id.starts_with(SAFEKEEPER_PREFIX)
+        || EndpointKind::of_process(id).is_some()
 }
 
 /// A branch may have two endpoints: one that writes, and a read replica.

@@ -89,6 +89,7 @@ pub fn add_project_on(
         origin,
         history_seconds: 3600,
         extensions: Default::default(),
+        clients: Default::default(),
         deleted_at: None,
         unknown: Default::default(),
     };

@@ -16,13 +16,14 @@ use node::shared::threads::Threads;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
-use catalog::roles::{CONTROL_PLANE, safekeeper_id};
+use catalog::roles::{CONTROL_PLANE, PROXY, safekeeper_id};
 use node::directory::config::NodeConfig;
 use node::peers::joining::{self, Joined};
 use node::peers::polling::{REGISTRATION_INTERVAL, SHORT_INTERVAL, must_list_registrations};
 use node::peers::routing::Routing;
 use node::peers::{following, founding, readiness, reports, signing_keys};
 use node::processes::{CLUSTER, Processes};
+use node::public::{self, proxy_api, proxy_process};
 use node::shared::blocking;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
@@ -36,8 +37,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::safekeepers::membership;
-use crate::usage;
-use crate::{executor, server};
+use crate::{audit, executor, gateway, server, usage};
 
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -90,7 +90,7 @@ async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> 
             tracing::info!("this node was removed from the cluster, or replaced");
             kill_roles(&state).await?;
         } else {
-            usage::save_last(&state).await;
+            tokio::join!(usage::save_last(&state), audit::save_last(&state));
         }
         if is_removed || !state.profile().roles_outlive_node {
             stop(&state).await?;
@@ -143,6 +143,7 @@ async fn start_tasks(
     let routing = relay.spawn(Routing::start(state.clone())).await?;
     tasks.spawn(routing.publish_safekeepers()?);
     tasks.spawn_on(routing.run(), relay);
+    tasks.spawn_on(relay.spawn(proxy_api::open(state.clone())).await??, relay);
     tasks.spawn_on(probes::run(state.clone(), Handle::current()), heartbeats);
 
     if let Some(listener) = listener {
@@ -164,6 +165,10 @@ async fn start_tasks(
     tasks.spawn(hosting::run(state.clone()));
     tasks.spawn(caches::run(state.clone()));
     tasks.spawn(hosting::keep_sweeping(state.clone()));
+    tasks.spawn(public::run(state.clone()));
+    tasks.spawn(proxy_process::supervise(state.clone()));
+    tasks.spawn(gateway::run(state.clone()));
+    tasks.spawn(audit::run(state.clone()));
     tasks.spawn(executor::run(state.clone()));
     tasks.spawn(membership::keep_filling_gaps_across_cuts(state.clone()));
     Ok(tasks)
@@ -259,8 +264,8 @@ async fn stop(state: &SharedState) -> anyhow::Result<()> {
 
     let processes = state.processes.clone();
     let safekeepers = state.own_safekeepers().into_iter().map(|own| safekeeper_id(own.node_id));
-    let ids: Vec<String> =
-        storage_roles::running_pageservers(state).into_iter().chain(safekeepers).collect();
+    let pageservers = storage_roles::running_pageservers(state);
+    let ids = Vec::from_iter([PROXY.into()].into_iter().chain(pageservers).chain(safekeepers));
     let stop = move || {
         processes.keep_stopped(CLUSTER)?;
         ids.iter().try_for_each(|id| processes.stop(id, STORAGE_TIMEOUT))

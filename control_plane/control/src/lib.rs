@@ -14,6 +14,8 @@
 //!    meanwhile were held, and go on.
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
+pub mod api_keys;
+pub mod audit;
 pub mod endpoints;
 pub mod usage;
 
@@ -30,4 +32,5 @@ pub mod api;
 pub mod executor;
 
 pub mod agent;
+mod gateway;
 pub mod server;

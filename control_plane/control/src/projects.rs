@@ -7,12 +7,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use catalog::branch::Stage;
+use catalog::clients::Clients;
 use catalog::project::{DatabaseSystem, Limits, Origin, Project};
 use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
+use planner::host::sleep::PERIOD_DEFAULT;
 use planner::observed::report::major_suffix;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -23,6 +25,7 @@ use wire::http::{ApiError, ErrorCode};
 use crate::branches::retention_settings::{self, check_seconds};
 use crate::branches::{branch_reconciler, expiry, first_data, from_now};
 use crate::endpoints;
+use crate::endpoints::clients::ClientRules;
 use crate::usage::{self, Usage};
 
 /// How long a deleted project can be recovered.
@@ -71,9 +74,13 @@ pub struct NewProject {
     /// As in a change of a project.
     #[serde(default, deserialize_with = "known_limits")]
     pub limits: Limits,
+    /// Its rules for clients.
+    #[serde(default, skip_serializing_if = "ClientRules::is_empty")]
+    pub clients: ClientRules,
 }
 
-/// A change of a project. What is absent stays. Endpoints take it at their next start.
+/// A change of a project. What is absent stays. Endpoints take extensions and limits at their next
+/// start.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangeProject {
@@ -83,6 +90,9 @@ pub struct ChangeProject {
     /// New limits; 0 removes one.
     #[serde(default, deserialize_with = "known_limits")]
     pub limits: Limits,
+    /// New rules for its clients.
+    #[serde(default, skip_serializing_if = "ClientRules::is_empty")]
+    pub clients: ClientRules,
 }
 
 /// Reads limits, and refuses a misspelt one, which would leave the project without it.
@@ -137,6 +147,9 @@ pub struct ProjectInfo {
     pub extensions: BTreeSet<String>,
     /// What it may use.
     pub limits: Limits,
+    /// Its rules for clients.
+    #[serde(default)]
+    pub clients: ClientRules,
     /// The process that serves its pages.
     #[serde(default)]
     pub pageserver: String,
@@ -187,6 +200,7 @@ pub fn describe(
         history_seconds: retention_settings::of_project(state, catalog, name).seconds,
         extensions: project.map(|project| project.extensions.clone()).unwrap_or_default(),
         limits: system.limits,
+        clients: ClientRules::of(catalog.clients_of(name)),
         pageserver: pageserver_id(project.map(|project| project.pageserver).unwrap_or_default()),
         branches: catalog.live_branches_of(name).count() as u64,
         recoverable_until: main.and_then(|main| main.expires_at),
@@ -330,6 +344,10 @@ fn plan_project(
     let extensions = new.extensions.unwrap_or_else(|| EXTENSIONS.map(String::from).into());
     check_extensions(&extensions)?;
 
+    let mut clients =
+        Clients { sleep_after_seconds: Some(PERIOD_DEFAULT.as_secs()), ..Clients::default() };
+    new.clients.apply(&mut clients)?;
+
     let created_at = Timestamp::now();
     let system = DatabaseSystem {
         // As in Postgres, the upper half tells when the system was made.
@@ -350,6 +368,7 @@ fn plan_project(
             .history_seconds
             .unwrap_or(retention_settings::of_cluster(state).seconds),
         extensions,
+        clients,
         deleted_at: None,
         unknown: Default::default(),
     })
@@ -391,7 +410,7 @@ fn check_extensions(names: &BTreeSet<String>) -> Result<(), ApiError> {
     }
 }
 
-/// Changes the extensions or the limits of a project.
+/// Changes the extensions, the limits or the rules for the clients of a project.
 pub async fn change(
     state: &SharedState,
     name: &str,
@@ -408,9 +427,21 @@ pub async fn change(
             state.require_projects(catalog)?;
         }
         catalog.change_system(name, |system| system.limits = limits)?;
+        catalog.change_clients(name, |clients| change.clients.apply(clients))??;
         describe(state, catalog, name)
     };
-    Ok(with_warnings(state, state.catalog.update(set).await?, change.extensions.as_ref()))
+    let mut project =
+        with_warnings(state, state.catalog.update(set).await?, change.extensions.as_ref());
+    state.update_view().await;
+
+    let restricts = change.clients.require_tls == Some(true)
+        || change.clients.allowed_addresses.as_ref().is_some_and(|list| !list.is_empty());
+    if restricts && name == DEFAULT_PROJECT {
+        let warning =
+            "these rules hold at the proxy, and not at the ports of this project's endpoints";
+        project.warnings.push(warning.into());
+    }
+    Ok(project)
 }
 
 /// Closes a project, and returns once its endpoints have stopped. Its data stays for a week, unless
@@ -446,7 +477,7 @@ pub async fn delete(state: &SharedState, name: &str, now: bool) -> Result<Projec
     Ok(deleted)
 }
 
-/// Opens a deleted project again. Its endpoints stay stopped until they are started.
+/// Opens a deleted project again. Its endpoints start when they are needed.
 pub async fn recover(state: &SharedState, name: &str) -> Result<ProjectInfo, ApiError> {
     let _changing = state.locks.project(name).await;
     let open = |catalog: &mut Catalog| {

@@ -6,7 +6,7 @@
 //! A crash loses the seconds of compute since the last save. A crash between storing a new object
 //! and deleting the older ones leaves those to the next save.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -17,8 +17,11 @@ use jiff::Timestamp;
 use node::shared::state::SharedState;
 use planner::observed::usage::{Meter, Totals};
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use types::{Lsn, TimelineId};
+
+use crate::endpoints::sleep as sleeping;
 
 /// The interval between two counts.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -38,7 +41,7 @@ pub struct Usage {
     pub stored_bytes: u64,
     /// All WAL that its branches have ever written.
     pub wal_bytes: u64,
-    /// For how long its endpoints have accepted connections, all added up.
+    /// For how long its endpoints have been awake, all added up.
     pub compute_seconds: u64,
 }
 
@@ -54,15 +57,29 @@ pub async fn run(state: &SharedState) {
         tracing::debug!("usage is not counted yet: {error:#}");
         sleep(INTERVAL).await;
     }
-    tokio::join!(count_compute(state), count_storage(state));
+    let sleepers = watch::Sender::default();
+    tokio::join!(
+        count_compute(state, &sleepers),
+        find_sleepers(state, &sleepers),
+        count_storage(state)
+    );
 }
 
 fn with_meter<T>(state: &SharedState, change: impl FnOnce(&mut Meter) -> T) -> Option<T> {
     state.meter.lock().as_mut().map(change)
 }
 
+/// Keeps the ids of the processes up to date whose endpoints sleep. No report tells of that.
+async fn find_sleepers(state: &SharedState, sleepers: &watch::Sender<BTreeSet<String>>) {
+    loop {
+        let asleep = sleeping::of_all(state, None).await.into_iter().filter(|one| one.asleep);
+        sleepers.send_replace(asleep.map(|one| one.process).collect());
+        sleep(INTERVAL).await;
+    }
+}
+
 /// This asks no other process, so it goes on whatever hangs.
-async fn count_compute(state: &SharedState) {
+async fn count_compute(state: &SharedState, sleepers: &watch::Sender<BTreeSet<String>>) {
     const STEP: Duration = Duration::from_secs(1);
     loop {
         let began = Instant::now();
@@ -71,7 +88,10 @@ async fn count_compute(state: &SharedState) {
         let (time, view) = (began.elapsed().min(2 * STEP), state.node.view());
         let Some(catalog) = &view.catalog else { continue };
         with_meter(state, |meter| {
-            let serving = view.wanted_endpoints().filter(|(one, kind)| view.is_serving(one, *kind));
+            let sleepers = sleepers.borrow();
+            let serving = view.wanted_endpoints().filter(|(one, kind)| {
+                view.is_serving(one, *kind) && !sleepers.contains(&kind.process_id(&one.name))
+            });
             serving.for_each(|(branch, _)| meter.note_compute(catalog, branch, time));
         });
     }

@@ -13,3 +13,4 @@ pub mod shared;
 pub mod supervisor;
 
 pub mod peers;
+pub mod public;

@@ -76,6 +76,8 @@ pub enum CatalogChange {
     Release(SeenEndpoint),
     /// Lets an endpoint stay stopped.
     Stop(SeenEndpoint),
+    /// Takes an endpoint from its node until a client or a command starts it.
+    LetRest(SeenEndpoint),
     /// See [`Catalog::confirm_first_start`].
     ConfirmFirstStart(SeenEndpoint),
     /// Goes from this quorum to a joint one with these successors.
@@ -177,7 +179,8 @@ impl CatalogChange {
                 catalog.place(seen, *node_id, *generation).map(drop)
             }
             CatalogChange::Release(seen) => catalog.release(seen, true).map(drop),
-            CatalogChange::Stop(seen) => catalog.release(seen, false).map(drop),
+            CatalogChange::Stop(seen) => catalog.stop_on_purpose(seen),
+            CatalogChange::LetRest(seen) => catalog.release(seen, false).map(drop),
             CatalogChange::ConfirmFirstStart(seen) => catalog.confirm_first_start(seen),
             CatalogChange::BeginQuorumChange(seen, successors) => {
                 let is_same = catalog.quorum == *seen;

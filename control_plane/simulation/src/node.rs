@@ -10,7 +10,7 @@ use catalog::roles::EndpointKind;
 use catalog::roster::NodeRole;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::store::roster_store::RosterStore;
-use planner::host::{duties, health, omissions};
+use planner::host::{duties, health, omissions, sleep};
 use planner::observed::heartbeat::SILENCE_MAX;
 use planner::observed::history::History;
 use planner::observed::report::{EndpointReport, Health, PageserverReport, Report};
@@ -26,6 +26,10 @@ use crate::world::{Compute, Disk, Node, OTHER_MAJOR, OTHER_MAJOR_PREFIX, Phase, 
 /// Some request of a node finds within this time that the store is away.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(18);
 const PAGESERVER_SILENCE_MAX: Duration = Duration::from_secs(8);
+/// An endpoint that may sleep does so at one second of this many, and is wanted at another.
+const SLEEP_CYCLE: u64 = 30;
+/// A sleeper's hour passes in twelve seconds.
+const TIME_LAPSE: u32 = 300;
 const EXTENSION: &str = "vector";
 
 impl World {
@@ -357,6 +361,7 @@ impl World {
             }
             Phase::Starting(since) => self.try_start(id, branch, compute, since),
             Phase::Running => self.keep_running(id, branch, compute),
+            Phase::Asleep(since) => self.keep_sleeping(id, branch, compute, since),
             Phase::Down(until) => {
                 self.is_busy |= until > self.now && until - self.now < Duration::from_secs(3)
             }
@@ -371,6 +376,7 @@ impl World {
 
         let report = &mut compute.report;
         (report.boot_id, report.is_down, report.awaits_confirmation) = (None, true, false);
+        report.is_asleep = false;
         report.is_failing = is_counted && compute.failures >= health::FAILURES_MAX;
         self.is_busy = true;
     }
@@ -389,6 +395,7 @@ impl World {
             let learned =
                 if self.has(Flaw::GenerationIsNotLearned) { Generation(0) } else { promised };
             (compute.phase, compute.report.fenced_by) = (Phase::Down(Duration::MAX), Some(learned));
+            compute.report.boot_id = None;
             return self.note_fenced_start(branch);
         }
         if is_primary && promised < compute.generation {
@@ -446,8 +453,10 @@ impl World {
         // The earlier version leaves the confirmation to the endpoint's node.
         compute.report.awaits_confirmation =
             is_primary && branch.may_inherit_subscriptions && !self.is_mixed();
-        if compute.report.boot_id.is_none() && !compute.report.awaits_confirmation {
-            let (placed_at, boot_id) = (compute.seen.placed_at, Some(self.random.random()));
+        let is_new = compute.report.boot_id.is_none() || compute.report.is_asleep;
+        if is_new && !compute.report.awaits_confirmation {
+            let boot_id = compute.report.boot_id.or_else(|| Some(self.random.random()));
+            let placed_at = compute.seen.placed_at;
             (compute.report, compute.failures) =
                 (EndpointReport { placed_at, boot_id, ..EndpointReport::default() }, 0);
         }
@@ -457,6 +466,26 @@ impl World {
             && World::uses_extension(branch);
         if let Some(node) = self.node(id).filter(|_| is_asked) {
             compute.report.extensions = node.history.disputed_extensions(&node.view);
+        }
+
+        if self.has_sleep && !self.is_mixed() && self.second_of_cycle(compute) == Some(0) {
+            (compute.phase, compute.report.is_asleep) = (Phase::Asleep(self.now), true);
+        }
+    }
+
+    fn second_of_cycle(&self, compute: &Compute) -> Option<u64> {
+        Some((compute.report.boot_id? % SLEEP_CYCLE + self.now.as_secs()) % SLEEP_CYCLE)
+    }
+
+    /// Of two sleepers, one is woken before it would offer its placement.
+    fn keep_sleeping(&self, id: NodeId, branch: &Branch, compute: &mut Compute, since: Duration) {
+        let Some(node) = self.node(id) else { return };
+        let asleep_for = self.now - since;
+        let is_wanted = asleep_for.as_secs() > [5, 20][compute.seen.placed_at as usize % 2];
+        compute.report.offers_placement =
+            !is_wanted && sleep::offers_placement(&node.view, branch, asleep_for * TIME_LAPSE);
+        if is_wanted {
+            compute.phase = Phase::Down(self.now);
         }
     }
 }

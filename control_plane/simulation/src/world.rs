@@ -109,6 +109,8 @@ pub enum Phase {
     /// Since this time.
     Starting(Duration),
     Running,
+    /// Since this time.
+    Asleep(Duration),
     /// Until this time.
     Down(Duration),
     /// Until this time.
@@ -167,6 +169,8 @@ pub struct World {
     pub flaw: Option<Flaw>,
     /// The most endpoints that each node takes.
     pub capacity: Option<usize>,
+    /// Whether endpoints sleep now and then.
+    pub has_sleep: bool,
     pub now: Duration,
     /// When a fault last began or ended, or a command was given.
     pub disturbed_at: Duration,

@@ -240,6 +240,7 @@ fn create(
         from: Some(from.to_owned()),
         at: at.for_api(),
         ephemeral: false,
+        created_by: None,
         history_seconds: settings.history.and_then(|choice| choice.0),
         expires_seconds: settings.expires.as_ref().and_then(|expires| expires.seconds),
     };

@@ -107,6 +107,15 @@ fn check_before_first_start(report: &mut impl FnMut(&str, Outcome)) {
     );
 }
 
+fn check_pooler() -> Outcome {
+    match node::directory::pgbouncer::find() {
+        Ok((program, version)) => Outcome::Ok(format!("{version} in {}", program.display())),
+        Err(reason) => Outcome::Note(format!(
+            "{reason}, so -pooler names give plain connections: install pgbouncer 1.21 or later"
+        )),
+    }
+}
+
 fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
     // The directory is empty on a node whose roles need no Postgres.
     if !cluster.settings.postgres_dir.as_os_str().is_empty() {
@@ -115,6 +124,7 @@ fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
         report("FUSE", check_fuse(cluster));
         report("isolation", check_isolation(cluster));
         report("projects", check_projects(cluster));
+        report("pooler", check_pooler());
     }
 
     report("disk", check_disk(&cluster.dir));

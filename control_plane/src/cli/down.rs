@@ -192,7 +192,7 @@ pub fn stop_all(processes: &Processes) -> anyhow::Result<()> {
     processes.await_deleted_records();
     processes.resume_all();
     processes.stop(CONTROL_PLANE, TIMEOUT)?;
-    for role in [Role::Compute, Role::Pageserver, Role::Safekeeper] {
+    for role in [Role::Compute, Role::Proxy, Role::Pageserver, Role::Safekeeper] {
         let running = processes
             .list()
             .into_iter()

@@ -1,23 +1,16 @@
-//! `varve endpoint` and `varve connection-string`
+//! `varve endpoint`
 
-use std::time::Duration;
-
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use catalog::roles::EndpointKind;
-use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::{Args, Subcommand};
+use control::endpoints::sleep::SetSleep;
 use control::endpoints::{Endpoint as EndpointRecord, EndpointState};
 use serde::Serialize;
-use serde_json::json;
 use wire::problems::{Problem, ProblemCode};
 
 use crate::cli::{
-    Options, Session, path_among, path_in, print, print_json, print_table, warn, word,
+    Options, Session, duration, path_among, path_in, print, print_json, print_table, warn, word,
 };
-
-/// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a
-/// quorum answers later, and its address is good all the same.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names one endpoint.
 #[derive(Args)]
@@ -40,12 +33,33 @@ pub enum Endpoint {
     ///
     /// Like 'restart', it prints the endpoint's problems, such as settings that were left out.
     Start(EndpointName),
-    /// Stop it until it is started again; all data stays.
+    /// Stop it until a command starts it again; all data stays.
     Stop(EndpointName),
     /// Stop and start it. If something is missing that a start needs, it goes on running.
     Restart(EndpointName),
+    /// Set after how long without work a branch's endpoints sleep. The next client wakes them.
+    Set {
+        /// The branch; --branch BRANCH says the same.
+        #[arg(default_value = "main")]
+        branch: String,
+        /// A time such as 5m, 'never', or 'default' for that of the project.
+        #[arg(long, value_name = "DURATION|never|default", value_parser = sleep_after)]
+        sleep_after: SetSleep,
+    },
     /// List the endpoints of a project.
     List,
+}
+
+/// Reads a time of idleness as the API takes it, with 0 for `never`.
+pub fn idle_seconds(text: &str) -> Result<u64, String> {
+    if ["never", "none", "off"].contains(&text.trim()) {
+        return Ok(0);
+    }
+    duration::seconds(text).map_err(|error| error.to_string())
+}
+
+fn sleep_after(text: &str) -> Result<SetSleep, String> {
+    Ok(SetSleep { seconds: (text.trim() != "default").then(|| idle_seconds(text)).transpose()? })
 }
 
 /// What `start`, `stop` and `restart` print with `--json`.
@@ -65,6 +79,9 @@ impl Endpoint {
             Endpoint::Start(name) => (name, "start"),
             Endpoint::Stop(name) => (name, "stop"),
             Endpoint::Restart(name) => (name, "restart"),
+            Endpoint::Set { branch, sleep_after } => {
+                return set_sleep(&session, &options.branch(&branch), sleep_after, options);
+            }
             Endpoint::List => return list(&session, options),
         };
 
@@ -122,6 +139,25 @@ fn problems_of(session: &Session, path: &str, endpoint: &EndpointRecord) -> Vec<
     })
 }
 
+fn set_sleep(
+    session: &Session,
+    branch: &str,
+    sleep: SetSleep,
+    options: &Options,
+) -> anyhow::Result<()> {
+    let path = format!("{}/sleep", path_among("endpoints", branch)?);
+    let endpoint: EndpointRecord = session.wait(session.api.put(&path, &sleep))?;
+    if options.json {
+        return print_json(&endpoint);
+    }
+    match endpoint.sleep_after_seconds.map(duration::in_words) {
+        Some(time) => {
+            print(format_args!("The endpoints of '{branch}' sleep after {time} without work."))
+        }
+        None => print(format_args!("The endpoints of '{branch}' never sleep.")),
+    }
+}
+
 fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
     let path = path_in(options.project(), "endpoints")?;
     let endpoints: Vec<EndpointRecord> = session.wait(session.api.get(&path, &[]))?;
@@ -137,15 +173,20 @@ fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
         } else {
             "primary"
         };
-        let state = match endpoint.node {
+        let mut state = match endpoint.node {
+            _ if endpoint.state == EndpointState::Asleep => word(endpoint.state),
             Some(node) if endpoint.state == EndpointState::Running => format!("running on {node}"),
             Some(node) if endpoint.node_is_down => format!("on {node}, which does not answer"),
             Some(node) => format!("starting on {node}"),
             None => word(endpoint.state),
         };
-        vec![endpoint.branch, kind.into(), state, endpoint.connection_string.unwrap_or_default()]
+        if !endpoint.kept_awake_by.is_empty() {
+            state += &format!(" ({})", endpoint.kept_awake_by.join("; "));
+        }
+        let url = endpoint.connection_string.unwrap_or_default();
+        vec![endpoint.branch, kind.into(), state, endpoint.id, url]
     });
-    print_table(&["BRANCH", "KIND", "STATE", "CONNECTION STRING"], &rows.collect::<Vec<_>>())
+    print_table(&["BRANCH", "KIND", "STATE", "ID", "CONNECTION STRING"], &rows.collect::<Vec<_>>())
 }
 
 /// Starts an endpoint of the branch with this full name if needed, and returns it running.
@@ -158,82 +199,8 @@ pub fn start(
     let endpoint: EndpointRecord =
         session.wait(session.api.post(&format!("{path}/start?replica={is_replica}"), &()))?;
     ensure!(
-        endpoint.state == EndpointState::Running,
+        endpoint.state != EndpointState::Stopped,
         "the endpoint stopped again right after its start: 'varve logs {branch}' shows its log"
     );
     Ok(endpoint)
-}
-
-/// Options of `varve connection-string`.
-#[derive(Args)]
-pub struct ConnectionString {
-    /// The branch.
-    #[arg(default_value = "main")]
-    branch: String,
-    /// Print that of its read replica, which is started if needed.
-    #[arg(long)]
-    replica: bool,
-}
-
-impl ConnectionString {
-    /// Prints the connection string.
-    pub fn run(self, options: &Options) -> anyhow::Result<()> {
-        let session = Session::open(options)?;
-        let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
-        let branch = options.branch(&self.branch);
-        ensure!(
-            branch_name::project(&branch) == DEFAULT_PROJECT,
-            "only the first project's endpoints have ports: connect with 'varve psql {branch}'"
-        );
-
-        let url = start(&session, &branch, kind)?.connection_string;
-        let mut url = url.context("the endpoint has no address")?;
-        if without_password(&url) != url && session.block_on(is_password_wrong(&url)) {
-            warn(
-                "the password that Varve generated has been changed: put the new one after \
-                 'postgres:'",
-            );
-            url = without_password(&url);
-        }
-        if options.json {
-            print_json(&json!({ "branch": branch, "connection_string": url }))
-        } else {
-            print(url)
-        }
-    }
-}
-
-/// Whether the server refuses the password in `url`. Other errors are ignored: the user sees them
-/// when connecting.
-async fn is_password_wrong(url: &str) -> bool {
-    let connecting =
-        tokio::time::timeout(LOGIN_TIMEOUT, tokio_postgres::connect(url, tokio_postgres::NoTls));
-    let Ok(Err(error)) = connecting.await else { return false };
-    error.code() == Some(&tokio_postgres::error::SqlState::INVALID_PASSWORD)
-}
-
-/// `postgresql://user:password@...` with nothing between `:` and `@`.
-fn without_password(url: &str) -> String {
-    let parts =
-        url.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.split_once('@')?)));
-    let parts = parts
-        .and_then(|(scheme, (login, address))| Some((scheme, login.split_once(':')?.0, address)));
-    parts.map_or_else(
-        || url.to_owned(),
-        |(scheme, user, address)| format!("{scheme}://{user}:@{address}"),
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_url_without_its_password() {
-        assert_eq!(
-            without_password("postgresql://postgres:a%40b@127.0.0.1:1/postgres"),
-            "postgresql://postgres:@127.0.0.1:1/postgres"
-        );
-        assert_eq!(without_password("nonsense"), "nonsense");
-    }
 }

@@ -1,9 +1,12 @@
 //! The commands. Most call the management API, and all print for people or as JSON.
 
+pub mod api_key;
 pub mod archive;
+pub mod audit;
 pub mod branch;
 pub mod config;
 mod confirm;
+pub mod connection_string;
 pub mod doctor;
 pub mod down;
 mod duration;
@@ -21,6 +24,7 @@ mod restore;
 pub mod role;
 pub mod safekeeper;
 pub mod scrub;
+pub mod service;
 mod size;
 mod space;
 pub mod spelling;
@@ -32,14 +36,18 @@ mod waiting;
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use ::node::directory::cluster::Cluster;
 use ::node::directory::mistakes;
 use ::node::processes::Processes;
 use ::node::processes::api_client::{ApiClient, CallError};
+use ::node::processes::remote_api::RemoteApi;
+use anyhow::Context as _;
+use catalog::clients::{ApiKey, KEY_PREFIX};
 use catalog::roles::CONTROL_PLANE;
 use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
@@ -56,6 +64,10 @@ const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const EXIT_CLOSED_PIPE: u8 = 141;
 const DEFAULT_DIR: &str = ".varve";
 
+/// No option takes it, since all users of a machine can see the arguments of a process.
+static API_KEY: LazyLock<String> =
+    LazyLock::new(|| std::env::var("VARVE_API_KEY").unwrap_or_default().trim().to_owned());
+
 /// Options of every command.
 #[derive(Args)]
 pub struct Options {
@@ -63,9 +75,16 @@ pub struct Options {
     #[arg(long, global = true, default_value = DEFAULT_DIR, value_name = "DIR", env = "VARVE_DIR")]
     pub dir: PathBuf,
     /// The project, for commands about branches and their settings. A branch can also be named
-    /// PROJECT:BRANCH [default: the first, 'default']
+    /// PROJECT:BRANCH [default: that of the API key, or else the first, 'default']
     #[arg(long, global = true, value_name = "PROJECT", env = "VARVE_PROJECT")]
     project: Option<String>,
+    /// Work on a cluster on other machines, with the key in VARVE_API_KEY
+    #[arg(long, global = true, value_name = "URL", env = "VARVE_API")]
+    api: Option<String>,
+    /// With --api: a file with what 'varve ca' prints [default: the authorities that this machine
+    /// trusts]
+    #[arg(long, global = true, value_name = "FILE", env = "VARVE_CA_FILE")]
+    ca_file: Option<String>,
     /// Print JSON.
     #[arg(long, global = true)]
     pub json: bool,
@@ -77,7 +96,23 @@ pub struct Options {
 impl Options {
     /// The project that the command means. An empty variable counts as one that is not set.
     pub fn project(&self) -> &str {
-        self.project.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
+        let of_key = || self.api().and_then(|_| ApiKey::project_in(&API_KEY));
+        self.named_project().or_else(of_key).unwrap_or(DEFAULT_PROJECT)
+    }
+
+    /// The project that the user has named, if any.
+    pub fn named_project(&self) -> Option<&str> {
+        self.project.as_deref().filter(|name| !name.is_empty())
+    }
+
+    /// The address of the cluster, if that is on other machines.
+    pub fn api(&self) -> Option<&str> {
+        self.api.as_deref().filter(|url| !url.is_empty())
+    }
+
+    /// The file with the authority of that cluster.
+    pub fn ca_file(&self) -> Option<&Path> {
+        self.ca_file.as_deref().filter(|file| !file.is_empty()).map(Path::new)
     }
 
     /// The full name of the branch that the user calls `name`.
@@ -133,8 +168,8 @@ pub enum NotRunning {
 
 /// A connection to the management API of a cluster, with a runtime to wait on it.
 pub struct Session {
-    /// The cluster.
-    pub cluster: Cluster,
+    /// The cluster's directory, unless the cluster is on other machines.
+    local: Option<Cluster>,
     /// Its API.
     pub api: ApiClient,
     runtime: tokio::runtime::Runtime,
@@ -144,12 +179,32 @@ impl Session {
     /// Opens the cluster, which must be running, and warns of mistakes in its files.
     pub fn open(options: &Options) -> anyhow::Result<Session> {
         let session = Session::connect(options)?;
-        mistakes::find(&session.cluster).iter().for_each(|mistake| warn(&mistake.message));
+        session.local.iter().flat_map(mistakes::find).for_each(|mistake| warn(mistake.message));
         Ok(session)
+    }
+
+    /// The cluster's directory.
+    pub fn cluster(&self) -> anyhow::Result<&Cluster> {
+        self.local.as_ref().context("this needs one of the cluster's hosts")
+    }
+
+    /// Whether the cluster is known to be run by `varve up`.
+    pub fn is_made_by_up(&self) -> bool {
+        self.local.as_ref().is_some_and(|cluster| cluster.settings.node.is_none())
     }
 
     /// As [`Session::open`] without warnings, for commands that show all problems anyway.
     pub fn connect(options: &Options) -> anyhow::Result<Session> {
+        if let Some(url) = options.api() {
+            anyhow::ensure!(
+                API_KEY.starts_with(KEY_PREFIX)
+                    && API_KEY.bytes().all(|one| one.is_ascii_graphic()),
+                "--api needs a key in VARVE_API_KEY: 'varve api-key create' makes one"
+            );
+            let remote = RemoteApi::new(url, options.ca_file())?;
+            return Session::with(None, ApiClient::remote(remote, API_KEY.clone(), TIMEOUT));
+        }
+
         let cluster = Cluster::open(&options.dir)?;
         let processes = Processes::new(&cluster.dir);
         let session = Session::new(cluster)?;
@@ -165,7 +220,7 @@ impl Session {
             let is_watched = processes.list().iter().any(|process| process.running);
             if is_late || processes.is_stopped(CONTROL_PLANE) || !is_watched {
                 // 'varve up' tells why it does not start.
-                let node = session.cluster.settings.node.map(NotRunning::Node);
+                let node = session.cluster()?.settings.node.clone().map(NotRunning::Node);
                 return Err(node
                     .unwrap_or_else(|| NotRunning::Cluster(options.dir.display().to_string()))
                     .into());
@@ -180,8 +235,12 @@ impl Session {
         // Report an unusable key here, rather than as a refusal of the API.
         cluster.issuer()?;
         let api = ApiClient::of_control_plane(&cluster, TIMEOUT);
+        Session::with(Some(cluster), api)
+    }
+
+    fn with(local: Option<Cluster>, api: ApiClient) -> anyhow::Result<Session> {
         Ok(Session {
-            cluster,
+            local,
             api,
             runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
         })

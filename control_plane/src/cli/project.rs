@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use catalog::project::Limits;
 use catalog::{DEFAULT_PROJECT, MAIN};
 use clap::{Args, Subcommand};
+use control::endpoints::clients::ClientRules;
 use control::projects::{ChangeProject, NewProject, ProjectInfo, ProjectState};
 use control::usage::Usage;
 use indicatif::BinaryBytes;
 use types::Major;
 
 use crate::cli::{
-    Options, Session, confirm, duration, history, moment, print, print_json, print_table,
+    Options, Session, confirm, duration, endpoint, history, moment, print, print_json, print_table,
     project_path, size, warn, word,
 };
 
@@ -49,7 +50,7 @@ pub enum Project {
         #[arg(long, value_name = "TEXT")]
         prefix: Option<String>,
     },
-    /// Change a project's retention period, extensions or limits.
+    /// Change a project's retention period, extensions, limits or rules for clients.
     ///
     /// Endpoints take extensions and limits at their next start. 'none' removes a limit.
     #[command(mut_group("Settings", |group| group.required(true)))]
@@ -103,6 +104,16 @@ pub struct Settings {
     /// The most processor time for each endpoint: 2, 0.5.
     #[arg(long, value_name = "CORES", value_parser = limit(size::millicores))]
     max_cpu: Option<u64>,
+    /// After how long without work its endpoints sleep. A new project begins with 5m.
+    #[arg(long, value_name = "DURATION|never", value_parser = endpoint::idle_seconds)]
+    sleep_after: Option<u64>,
+    /// The addresses and networks from which the proxy takes its clients: 10.0.0.0/8,192.0.2.7
+    #[arg(long, value_name = "ADDRESS,...|all", value_parser = networks)]
+    allow: Option<BTreeSet<String>>,
+    /// Whether the proxy refuses its clients unless they use TLS.
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    require_tls: Option<bool>,
 }
 
 /// Reads a limit as the API takes it, with 0 for `none`.
@@ -120,7 +131,22 @@ fn extensions(text: &str) -> Result<BTreeSet<String>, String> {
     Ok(names.map(Into::into).collect())
 }
 
+fn networks(text: &str) -> Result<BTreeSet<String>, String> {
+    if text.trim() == "all" {
+        return Ok(BTreeSet::new());
+    }
+    text.split(',').map(|one| wire::proxy::parse_network(one).map(|own| own.to_string())).collect()
+}
+
 impl Settings {
+    fn clients(&self) -> ClientRules {
+        ClientRules {
+            allowed_addresses: self.allow.clone().map(Vec::from_iter),
+            require_tls: self.require_tls,
+            sleep_after_seconds: self.sleep_after,
+        }
+    }
+
     fn limits(&self) -> Limits {
         Limits {
             branches: self.max_branches,
@@ -157,6 +183,7 @@ impl Project {
                     superuser,
                     history_seconds: settings.history,
                     limits: settings.limits(),
+                    clients: settings.clients(),
                     extensions: settings.extensions,
                 };
                 create(&session, &new)?
@@ -194,7 +221,11 @@ fn set(
     settings: Settings,
     options: &Options,
 ) -> anyhow::Result<(ProjectInfo, String)> {
-    let change = ChangeProject { limits: settings.limits(), extensions: settings.extensions };
+    let change = ChangeProject {
+        limits: settings.limits(),
+        clients: settings.clients(),
+        extensions: settings.extensions,
+    };
     let mut project: ProjectInfo = session.wait(session.api.put(&project_path(name)?, &change))?;
     // Last, so that a command which is refused deletes no history.
     if let Some(seconds) = settings.history {
@@ -215,6 +246,17 @@ fn set(
     if !project.extensions.is_empty() {
         let names = Vec::from_iter(project.extensions.iter().cloned());
         text += &format!(" Its list of extensions: {}.", names.join(", "));
+    }
+
+    let ClientRules { allowed_addresses, require_tls, sleep_after_seconds } = &project.clients;
+    if let Some(seconds) = sleep_after_seconds.filter(|seconds| *seconds > 0) {
+        text += &format!(" Its endpoints sleep after {}.", duration::in_words(seconds));
+    }
+    if let Some(list) = allowed_addresses.as_ref().filter(|list| !list.is_empty()) {
+        text += &format!(" The proxy takes its clients from {}.", list.join(", "));
+    }
+    if *require_tls == Some(true) {
+        text += " It requires TLS.";
     }
     Ok((project, text))
 }

@@ -25,12 +25,13 @@ use node::directory::cluster::Cluster;
 use node::directory::settings::postgres_for;
 use node::peers::joining::NODE_KEY_FILE;
 use node::processes::Processes;
+use node::processes::api_client::ApiClient;
 use relay::{Identity, Peer, Relay, Routes, Target};
 use wire::client::{ask_for_tls, connect_unix};
 
 use crate::cli::branch::path_of;
 use crate::cli::moment::At;
-use crate::cli::{Options, Session, endpoint, path_in, project_path, warn};
+use crate::cli::{Options, Session, connection_string, endpoint, path_in, project_path, warn};
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
@@ -95,7 +96,7 @@ impl Psql {
 
         let Some(at) = self.at else {
             let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
-            let route = prepare_connection(&session, &branch, kind, &mut command)?;
+            let route = prepare(&session, options, (&branch, kind), &mut command)?;
             if route.relay.is_some() {
                 return run_beside(&mut command);
             }
@@ -114,9 +115,9 @@ impl Psql {
         };
         session.wait(session.api.post::<Branch>(&path_in(project, "branches")?, &new))?;
 
-        let renewing = keep_renewing(session.cluster.clone(), format!("{path}/renew"));
+        let renewing = keep_renewing(session.api.clone(), format!("{path}/renew"));
         // If this process does not live to delete the branch, the branch expires.
-        let outcome = prepare_connection(&session, &name, EndpointKind::Primary, &mut command)
+        let outcome = prepare(&session, options, (&name, EndpointKind::Primary), &mut command)
             .and_then(|_route| run_beside(&mut command));
 
         drop(renewing);
@@ -130,7 +131,7 @@ impl Psql {
 /// The psql of a project's major if this host has it. The programs beside it, such as `pg_dump`,
 /// come first in its `PATH`.
 fn psql_for(session: &Session, project: &str) -> anyhow::Result<Command> {
-    let settings = &session.cluster.settings;
+    let Ok(Cluster { settings, .. }) = session.cluster() else { return Ok(Command::new("psql")) };
     let mut dir = settings.postgres_dir.clone();
     if project != DEFAULT_PROJECT {
         let info: ProjectInfo = session.wait(session.api.get(&project_path(project)?, &[]))?;
@@ -150,7 +151,7 @@ fn psql_for(session: &Session, project: &str) -> anyhow::Result<Command> {
 
 /// Runs one statement on a branch as its first superuser, starting its endpoint if needed.
 pub fn run_sql(session: &Session, branch: &str, sql: &str) -> anyhow::Result<()> {
-    let mut command = Command::new(session.cluster.settings.postgres_dir.join("bin/psql"));
+    let mut command = Command::new(session.cluster()?.settings.postgres_dir.join("bin/psql"));
     command.args(["-Xq", "-v", "ON_ERROR_STOP=1"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let _route = prepare_connection(session, branch, EndpointKind::Primary, &mut command)?;
 
@@ -182,14 +183,14 @@ fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
 }
 
 /// Renews an ephemeral branch at `path`, until the returned sender is dropped.
-fn keep_renewing(cluster: Cluster, path: String) -> mpsc::Sender<()> {
+fn keep_renewing(api: ApiClient, path: String) -> mpsc::Sender<()> {
     let (sender, end) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
-            // Each renewal uses a new token. Failures are not printed: the lease does not run down
-            // while the control plane is down, and the terminal belongs to psql.
-            let _ = Session::new(cluster.clone()).and_then(|session| {
-                Ok(session.block_on(session.api.post::<Branch>(&path, &LEASE))?)
+            // Failures are not printed: the lease does not run down while the control plane is
+            // down, and the terminal belongs to psql.
+            let _ = super::block_on(async {
+                Ok(api.on_new_connections().post::<Branch>(&path, &LEASE).await?)
             });
             if end.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 break;
@@ -197,6 +198,49 @@ fn keep_renewing(cluster: Cluster, path: String) -> mpsc::Sender<()> {
         }
     });
     sender
+}
+
+/// Variables with which psql would not take the way that it is given.
+const UNWANTED: [&str; 7] = [
+    "PGHOSTADDR",
+    "PGSERVICE",
+    "PGPASSWORD",
+    "PGSSLMODE",
+    "PGREQUIREAUTH",
+    "PGCHANNELBINDING",
+    "PGTARGETSESSIONATTRS",
+];
+
+/// Puts into psql's environment how to connect: through the proxy if the cluster is on other
+/// machines.
+fn prepare(
+    session: &Session,
+    options: &Options,
+    (branch, kind): (&str, EndpointKind),
+    command: &mut Command,
+) -> anyhow::Result<Route> {
+    if options.api().is_none() {
+        return prepare_connection(session, branch, kind, command);
+    }
+
+    let way = connection_string::through_proxy(session, branch, kind, false)?;
+    UNWANTED.iter().for_each(|name| _ = command.env_remove(name));
+    let own_options = std::env::var("PGOPTIONS").unwrap_or_default();
+    let password = std::env::var_os("PGPASSWORD").or(way.password.map(Into::into));
+    command
+        .env("PGHOST", way.hosts.join(","))
+        .env("PGPORT", way.port.to_string())
+        .env("PGUSER", way.user)
+        .env("PGDATABASE", "postgres")
+        .env("PGOPTIONS", format!("endpoint={} {own_options}", way.endpoint))
+        .env("PGCONNECT_TIMEOUT", if way.hosts.len() > 1 { "10" } else { "60" })
+        .envs(password.map(|password| ("PGPASSWORD", password)));
+    match options.ca_file() {
+        Some(file) => command.env("PGSSLMODE", "verify-full").env("PGSSLROOTCERT", file),
+        // The server then proves with the password that it is the one which has ended TLS.
+        None => command.env("PGSSLMODE", "require").env("PGCHANNELBINDING", "require"),
+    };
+    Ok(Route::default())
 }
 
 /// Starts the branch's endpoint if needed, and puts into psql's environment how to connect.
@@ -215,7 +259,7 @@ fn prepare_connection(
     let socket = if let Some((_, dir)) = &route.relay {
         dir.path().join(SOCKET_NAME)
     } else {
-        let process = Processes::new(&session.cluster.dir).find(&id);
+        let process = Processes::new(&session.cluster()?.dir).find(&id);
         process
             .context("the endpoint stopped again right after its start: 'varve status' tells why")?
             .record
@@ -229,17 +273,7 @@ fn prepare_connection(
     (host, route._socket_dir) =
         if is_short { (run.display().to_string(), None) } else { short_path(run)? };
 
-    for unwanted in [
-        "PGHOSTADDR",
-        "PGSERVICE",
-        "PGPASSWORD",
-        "PGSSLMODE",
-        "PGREQUIREAUTH",
-        "PGCHANNELBINDING",
-        "PGTARGETSESSIONATTRS",
-    ] {
-        command.env_remove(unwanted);
-    }
+    UNWANTED.iter().for_each(|name| _ = command.env_remove(name));
     command
         .env("PGHOST", host)
         .env("PGPORT", port)
@@ -291,15 +325,14 @@ fn start_within_reach(
     branch: &str,
     kind: EndpointKind,
 ) -> anyhow::Result<Option<OwnRelay>> {
-    let mut deadline = None;
+    let (cluster, mut deadline) = (session.cluster()?, None);
     loop {
         let node = endpoint::start(session, branch, kind)?.node;
-        let Some(node) = node.filter(|node| Some(node) != session.cluster.settings.node.as_ref())
-        else {
+        let Some(node) = node.filter(|node| Some(node) != cluster.settings.node.as_ref()) else {
             return Ok(None);
         };
-        let roster = roster_store::read_copy(&session.cluster.dir)?
-            .context("this node has not started yet")?;
+        let roster =
+            roster_store::read_copy(&cluster.dir)?.context("this node has not started yet")?;
         let peer = roster.named(&node)?.peer();
         let peer = peer.context("the endpoint's node is not known here yet: try again")?;
 
@@ -308,7 +341,7 @@ fn start_within_reach(
         let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let socket = dir.path().join(SOCKET_NAME);
         let answers = runtime.block_on(async {
-            relay_to(&session.cluster.dir, peer, &kind.process_id(branch), &socket).await?;
+            relay_to(&cluster.dir, peer, &kind.process_id(branch), &socket).await?;
             let asking = async { ask_for_tls(&mut connect_unix(&socket).await?).await };
             let answer = tokio::time::timeout(PROBE_INTERVAL, asking).await;
             anyhow::Ok(answer.is_ok_and(|answer| answer.is_ok()))

@@ -101,12 +101,12 @@ pub fn run(
     let key = PasswordKey::read_or_make(&cluster.dir)?;
     let session = Session::new(cluster)?;
     let bucket = session.block_on(bucket::open(&url))?;
-    session.block_on(founding::replace_nodes(&session.cluster, bucket.clone()))?;
-    session.block_on(control_plane_process::start(&session.cluster))?;
+    session.block_on(founding::replace_nodes(session.cluster()?, bucket.clone()))?;
+    session.block_on(control_plane_process::start(session.cluster()?))?;
 
     let restored = recover(&session)?;
     let rosters =
-        session.block_on(RosterStore::of_tenant(bucket, session.cluster.settings.tenant_id))?;
+        session.block_on(RosterStore::of_tenant(bucket, session.cluster()?.settings.tenant_id))?;
     if key.decrypt(&rosters.get()).is_none() {
         set_new_password(&session, options, &rosters, key)?;
     }

@@ -24,7 +24,7 @@ use wire::text_file::Toml;
 
 use crate::cli::{Options, exit_with};
 
-/// Descriptors that a node and a pageserver ask for.
+/// Descriptors that a node, a pageserver and a proxy ask for.
 const OPEN_FILES: u64 = 65_536;
 
 /// Subcommands of `varve role`, named as [`Role::name`] says.
@@ -38,6 +38,8 @@ pub enum RunRole {
     Pageserver(RoleArguments),
     /// Run one Postgres on Varve's storage.
     Compute(RoleArguments),
+    /// Run a proxy.
+    Proxy(RoleArguments),
 }
 
 /// What the storage roles and computes need to know.
@@ -86,6 +88,7 @@ impl RunRole {
             RunRole::Safekeeper(_) => Role::Safekeeper,
             RunRole::Pageserver(_) => Role::Pageserver,
             RunRole::Compute(_) => Role::Compute,
+            RunRole::Proxy(_) => Role::Proxy,
         }
     }
 
@@ -102,6 +105,7 @@ impl RunRole {
             RunRole::Safekeeper(arguments) => arguments.run_safekeeper(),
             RunRole::Pageserver(arguments) => arguments.run_pageserver(),
             RunRole::Compute(arguments) => arguments.run_compute(),
+            RunRole::Proxy(arguments) => arguments.run_proxy(),
         };
         if let Err(error) = &outcome {
             tracing::error!("{} is exiting: {error:#}", role.name());
@@ -225,6 +229,14 @@ impl RoleArguments {
         self.run(record, config.token_file.clone(), |shutdown| compute_ctl::run(config, shutdown))
     }
 
+    fn run_proxy(&self) -> anyhow::Result<()> {
+        raise_open_files()?;
+        let config: proxy::Config = self.read_config()?;
+        let dir = self.config.parent().unwrap_or(Path::new("."));
+        let record = self.record(Role::Proxy, "", wire::proxy::PROXY_API, dir);
+        self.run(record, config.token_file.clone(), |shutdown| proxy::run(config, shutdown))
+    }
+
     fn read_config<C: DeserializeOwned>(&self) -> anyhow::Result<C> {
         Toml::read(&self.config)?.parse().context("the file is not a configuration for this role")
     }
@@ -271,7 +283,7 @@ impl RoleArguments {
             control_plane_process::end_with_node(cluster_dir)?;
         } else if role == Role::Compute {
             control_plane_process::end_with_stalled_node(cluster_dir.clone())?;
-        } else {
+        } else if role != Role::Proxy {
             control_plane_process::watch(cluster_dir.clone(), id.clone());
         }
 
@@ -329,6 +341,8 @@ where
         // A page that Postgres waits for passes through several tasks, and each of them would wake
         // a second thread for nothing.
         Role::Compute => 1,
+        // Postgres takes several times as long for a query as the proxy does.
+        Role::Proxy => cores.div_ceil(4),
         Role::ControlPlane | Role::Pageserver => cores,
     };
 
@@ -352,13 +366,14 @@ where
 }
 
 /// The description of a role's API, as `docs/openapi` has it.
-pub fn openapi(role: Role) -> String {
-    match role {
+pub fn openapi(role: Role) -> anyhow::Result<String> {
+    Ok(match role {
+        Role::Proxy => anyhow::bail!("a proxy answers only its own node"),
         Role::ControlPlane => api::openapi(),
         Role::Safekeeper => safekeeper::openapi(),
         Role::Pageserver => pageserver::openapi(),
         Role::Compute => compute_ctl::openapi(),
-    }
+    })
 }
 
 #[cfg(test)]
@@ -369,13 +384,13 @@ mod tests {
 
     #[test]
     fn api_descriptions_are_checked_in() {
-        for role in Role::value_variants() {
+        for role in Role::value_variants().iter().filter(|role| **role != Role::Proxy) {
             let name = role.name();
             let file =
                 Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/openapi/{name}.json"));
             let checked_in = std::fs::read_to_string(&file).unwrap_or_default();
             assert!(
-                checked_in.trim_end() == openapi(*role).trim_end(),
+                checked_in.trim_end() == openapi(*role).unwrap().trim_end(),
                 "an API changed: varve openapi {name} > docs/openapi/{name}.json"
             );
         }

@@ -53,9 +53,7 @@ impl Safekeeper {
                     // Skip the question if the API will refuse the removal anyway.
                     let all = list()?;
                     let exists = all.iter().any(|safekeeper| safekeeper.node_id == NodeId(node_id));
-                    let is_possible = exists
-                        && all.len() > MEMBERS_MIN
-                        && session.cluster.settings.node.is_none();
+                    let is_possible = exists && all.len() > MEMBERS_MIN && session.is_made_by_up();
                     Ok(is_possible.then_some(loss))
                 })?;
                 session
@@ -91,11 +89,7 @@ fn recover(session: &Session, json: bool) -> anyhow::Result<()> {
     print_table(&["BRANCH", "RESUMES AT"], &rows.collect::<Vec<_>>())?;
     warn_of_new_beginnings(&branches);
 
-    let start = if session.cluster.settings.node.is_some() {
-        "'varve endpoint start'"
-    } else {
-        "'varve up'"
-    };
+    let start = if session.is_made_by_up() { "'varve up'" } else { "'varve endpoint start'" };
     print(format_args!("What was committed later is lost. {start} starts the branch main."))
 }
 

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use catalog::roles;
 use catalog::roster::NodeState;
+use control::endpoints::sleep::SleepStatus;
 use control::status::nodes::NodeStatus;
+use control::status::proxy::ProxyStatus;
 use control::status::{BranchStatus, ClusterStatus};
 use types::{Lsn, NodeId};
 use wire::cache::ProcessCache;
@@ -45,6 +47,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         let pid = if process.running { record.pid.to_string() } else { "-".into() };
         vec![name, state.into(), pid, record.listen_pg.clone(), record.listen_http.clone()]
     });
+    let processes = processes.chain(status.proxies.iter().map(proxy_row));
     print_table(
         &["PROCESS", "STATE", "PID", "POSTGRES PROTOCOL", "HTTP"],
         &processes.collect::<Vec<_>>(),
@@ -70,6 +73,8 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         )?;
     }
 
+    print_sleep(&status.sleep)?;
+
     for (heading, entries) in
         [("Doing", &status.plan.actions), ("Waiting to", &status.plan.waiting)]
     {
@@ -88,6 +93,31 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         print(format_args!("\nNote on {}: {}", notice.process, notice.problem.message))?;
     }
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {problem}")))
+}
+
+fn proxy_row(ProxyStatus { node, pid, listen, api, .. }: &ProxyStatus) -> Vec<String> {
+    vec![
+        node.as_ref().map_or_else(|| roles::PROXY.into(), |node| format!("proxy on {node}")),
+        if pid.is_some() { "running" } else { "stopped" }.into(),
+        pid.map_or_else(|| "-".into(), |pid| pid.to_string()),
+        listen.join(" "),
+        Vec::from_iter(api.iter().map(|address| format!("https://{address}"))).join(" "),
+    ]
+}
+
+/// Counts the endpoints that sleep, and says why the others that may sleep do not.
+fn print_sleep(endpoints: &[SleepStatus]) -> anyhow::Result<()> {
+    let (asleep, awake): (Vec<_>, Vec<_>) = endpoints.iter().partition(|one| one.asleep);
+    if !endpoints.is_empty() {
+        print(format_args!("\nAsleep on their nodes: {}. Awake: {}.", asleep.len(), awake.len()))?;
+    }
+    for one in awake.iter().take(PLAN_LINES_MAX) {
+        print(format_args!("  {}: {}", one.process, one.kept_awake_by.join("; ")))?;
+    }
+    if awake.len() > PLAN_LINES_MAX {
+        print(format_args!("  and {} more: --json lists all", awake.len() - PLAN_LINES_MAX))?;
+    }
+    Ok(())
 }
 
 fn node_row(status: &NodeStatus) -> Vec<String> {

@@ -5,17 +5,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use catalog::addresses::with_port;
 use catalog::roles::{CONTROL_PLANE, PAGESERVER, Role};
 use catalog::store::roster_store;
 use catalog::{MAIN, branch_name};
 use clap::Args;
 use control::branches::retention_settings::Period;
-use control::endpoints::Endpoint;
+use control::endpoints::{Endpoint, EndpointState};
 use control::status::ClusterStatus;
 use control::status::machine_status::MachineStatus;
 use futures::StreamExt as _;
 use indicatif::ProgressBar;
 use node::directory::cluster::{Cluster, HISTORY_KEY, MOVING_FILE, NewCluster, history_in};
+use node::directory::networks::ListenAddress;
 use node::directory::postgres;
 use node::processes::{Process, Processes, control_plane_process};
 use node::supervisor::process_start;
@@ -30,6 +32,8 @@ use crate::cli::{Options, Session, confirm, duration, print, print_json, waiting
 const PARALLEL: usize = 8;
 /// Longest that the control plane may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// What `--listen` takes in place of an address.
+const NOWHERE: &str = "none";
 
 /// Options of `varve up`.
 #[derive(Args, Default)]
@@ -61,6 +65,10 @@ pub struct Up {
     /// hosts, while the cluster runs
     #[arg(long, value_name = "HOST", value_parser = parse_address)]
     address: Option<String>,
+    /// Let the proxy take clients from other machines, at port 7430 by default, and the management
+    /// API at the next port. 0.0.0.0 means all addresses, and 'none' undoes this
+    #[arg(long, value_name = "HOST[:PORT]|none", value_parser = parse_listen)]
+    listen: Option<String>,
     /// Bring back the cluster that --object-store has, on a machine that has nothing else of it.
     /// The old one must not run any more
     #[arg(long, value_name = "TENANT", requires = "object_store")]
@@ -77,12 +85,19 @@ fn parse_address(text: &str) -> anyhow::Result<String> {
     Ok(address)
 }
 
+fn parse_listen(text: &str) -> Result<String, String> {
+    if text == NOWHERE { Ok(text.into()) } else { text.parse::<ListenAddress>().map(String::from) }
+}
+
 /// What `varve up --json` prints.
 #[derive(Serialize)]
 pub struct Ready {
     api: String,
     connection_string: Option<String>,
     dir: PathBuf,
+    /// Where the proxy takes clients from other machines, if `--listen` has said so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    listen: Option<ListenAddress>,
     /// After `--restore`, how far each branch has come back.
     #[serde(skip_serializing_if = "Option::is_none")]
     restored: Option<Vec<RestoredBranch>>,
@@ -115,6 +130,10 @@ impl Up {
         print(format_args!("Varve is up in {}.", ready.dir.display()))?;
         print(format_args!("  Postgres  {}", ready.connection_string.unwrap_or_default()))?;
         print(format_args!("  API       {}", ready.api))?;
+        if let Some(ListenAddress { host, port }) = &ready.listen {
+            let [proxy, api] = [*port, port + 1].map(|port| with_port(host, port));
+            print(format_args!("  Proxy     {proxy}, and the API for keys at https://{api}"))?;
+        }
         self.history.map_or(Ok(()), |seconds| {
             print(format_args!("  History   {}", duration::in_words(seconds)))
         })
@@ -122,7 +141,7 @@ impl Up {
 
     /// Starts the cluster, and prints only warnings.
     pub fn start(&self, options: &Options) -> anyhow::Result<Ready> {
-        let cluster = self.open_or_create(options)?;
+        let cluster = self.apply_listen(self.open_or_create(options)?)?;
 
         let spinner = ProgressBar::new_spinner();
         spinner.enable_steady_tick(Duration::from_millis(100));
@@ -145,14 +164,14 @@ impl Up {
             session.block_on(session.api.put::<Period>("/v1/history", &Period { seconds }))?;
         }
         // Each control plane of this version keeps a copy of the roster.
-        if roster_store::read_copy(&session.cluster.dir).is_ok_and(|copy| copy.is_none()) {
+        if roster_store::read_copy(&session.cluster()?.dir).is_ok_and(|copy| copy.is_none()) {
             let advice =
                 "an earlier version runs this cluster: 'varve down' and 'varve up' upgrade it";
             ensure!(self.address.is_none(), "{advice}, and then it can get an address");
             warn(advice);
         }
-        if let Some(address) = self.new_address(&session.cluster) {
-            session = restart_with_address(&session.cluster, address)?;
+        if let Some(address) = self.new_address(session.cluster()?) {
+            session = restart_with_address(session.cluster()?, address)?;
             session.block_on(session.api.post::<ClusterStatus>("/v1/up", &()))?;
         }
 
@@ -181,13 +200,27 @@ impl Up {
         spinner.finish_and_clear();
         let _ = std::fs::remove_file(options.dir.join(MOVING_FILE));
 
-        let Cluster { dir, .. } = session.cluster.clone();
+        let Cluster { dir, .. } = session.cluster()?.clone();
         Ok(Ready {
-            api: session.cluster.api_url(),
+            api: session.cluster()?.api_url(),
             connection_string: main.connection_string,
             dir,
+            listen: session.cluster()?.settings.listen.clone(),
             restored: None,
         })
+    }
+
+    /// Puts `--listen` into the settings, where the node finds it.
+    fn apply_listen(&self, cluster: Cluster) -> anyhow::Result<Cluster> {
+        let Some(given) = &self.listen else { return Ok(cluster) };
+        if let Ok(ListenAddress { host, .. }) = given.parse()
+            && given != NOWHERE
+        {
+            TcpListener::bind((host.as_str(), 0))
+                .with_context(|| format!("{host} is not an address of this machine"))?;
+        }
+        cluster.set_listen((given != NOWHERE).then(|| given.clone()))?;
+        Cluster::adopt_edits(&cluster.dir)
     }
 
     /// A cluster gets its first address only after this, once its files have taken effect. But the
@@ -199,8 +232,8 @@ impl Up {
         }
 
         let session = Session::new(cluster)?;
-        match (session.block_on(control_plane_process::start(&session.cluster)), address) {
-            (Err(_), Some(address)) => restart_with_address(&session.cluster, address),
+        match (session.block_on(control_plane_process::start(session.cluster()?)), address) {
+            (Err(_), Some(address)) => restart_with_address(session.cluster()?, address),
             (started, _) => started.map(|()| session),
         }
     }
@@ -353,7 +386,7 @@ fn restart_with_address(cluster: &Cluster, address: &str) -> anyhow::Result<Sess
     }
 
     let session = Session::new(Cluster::adopt_edits(&cluster.dir)?)?;
-    session.block_on(control_plane_process::start(&session.cluster))?;
+    session.block_on(control_plane_process::start(session.cluster()?))?;
     Ok(session)
 }
 
@@ -371,6 +404,7 @@ async fn start_endpoints(
     let endpoints: Vec<Endpoint> = session.api.get("/v1/endpoints", &[]).await?;
     let others = endpoints
         .iter()
+        .filter(|endpoint| endpoint.state != EndpointState::Asleep)
         .filter(|endpoint| endpoint.should_run && (endpoint.replica || endpoint.branch != MAIN));
     let starting_others =
         futures::stream::iter(others).for_each_concurrent(PARALLEL, async |endpoint| {

@@ -1,11 +1,13 @@
 //! Routes that make, change and delete branches.
 
+use axum::Extension;
 use axum::extract::State;
 use catalog::branch::Branch;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::http::{ErrorBody, Json, Query};
 
+use super::access::OwnBranches;
 use super::scope::{BranchName, InProject, Page, shown};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
@@ -68,8 +70,12 @@ pub async fn create_branch(
     InProject(project): InProject,
     State(state): Shared,
     Query(CreateQuery { wait }): Query<CreateQuery>,
-    Json(new): Json<NewBranch>,
+    key: Option<Extension<OwnBranches>>,
+    Json(mut new): Json<NewBranch>,
 ) -> Answer<Created> {
+    // The holder of such a key must not get the passwords of the parent.
+    new.created_by = key.map(|Extension(OwnBranches(name))| name);
+    new.new_passwords |= new.created_by.is_some();
     let created =
         to_the_end(async move { branches::create(&state, &project, &new, wait).await }).await?;
     Ok(Json(Created { branch: shown(created.branch), ..created }))

@@ -1,18 +1,22 @@
 //! Routes that start and stop endpoints, read their logs, and set Postgres's settings.
 
 use axum::extract::State;
+use axum::http::HeaderMap;
 use catalog::roles::EndpointKind;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::http::{ErrorBody, Json, Query};
 use wire::problems::Problem;
 
+use super::access::HOST_HEADER;
 use super::scope::{BranchName, InProject, Page};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::branch_reconciler::await_storage;
 use crate::endpoints::config::{self, ConfigChanged, SetConfig, Setting};
+use crate::endpoints::connection::{self, Connection};
 use crate::endpoints::log::{self, Log, LogQuery};
-use crate::endpoints::{self, Endpoint};
+use crate::endpoints::sleep::{self, SetSleep};
+use crate::endpoints::{self, Endpoint, EndpointState};
 use crate::status::machine_status;
 
 /// One of a branch's computes.
@@ -32,6 +36,18 @@ impl EndpointQuery {
     fn kind(&self) -> EndpointKind {
         if self.replica || self.standby { EndpointKind::Replica } else { EndpointKind::Primary }
     }
+}
+
+/// Which way to an endpoint is wanted.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+pub struct ConnectionQuery {
+    /// To the read replica.
+    #[serde(default)]
+    replica: bool,
+    /// Through the pooler.
+    #[serde(default)]
+    pooled: bool,
 }
 
 /// Whose settings are listed.
@@ -54,12 +70,25 @@ pub async fn list_endpoints(
     State(state): Shared,
     Query(page): Query<Page>,
 ) -> Answer<Vec<Endpoint>> {
+    let sleepers = sleep::of_all(&state, Some(&project)).await;
+    let catalog = state.catalog.get().await?;
+    let describe = |branch, kind: EndpointKind| {
+        let mut endpoint = endpoints::describe(&state, &catalog, branch, kind);
+        let id = kind.process_id(&branch.name);
+        match sleepers.iter().find(|one| one.process == id) {
+            Some(one) if one.asleep => endpoint.state = EndpointState::Asleep,
+            Some(one) => endpoint.kept_awake_by.clone_from(&one.kept_awake_by),
+            None => {}
+        }
+        endpoint
+    };
+
     let mut endpoints = Vec::new();
-    for branch in page.of_branches(&*state.catalog.get().await?, &project) {
-        endpoints.push(endpoints::describe(&state, branch, EndpointKind::Primary));
+    for branch in page.of_branches(&catalog, &project) {
+        endpoints.push(describe(branch, EndpointKind::Primary));
         let replica = branch.replica_placement;
         if branch.replica_port != 0 || replica.node_id.or(replica.last_node_id).is_some() {
-            endpoints.push(endpoints::describe(&state, branch, EndpointKind::Replica));
+            endpoints.push(describe(branch, EndpointKind::Replica));
         }
     }
     Ok(Json(endpoints))
@@ -91,7 +120,68 @@ pub async fn start_endpoint(
     to_the_end(start).await.map(Json)
 }
 
-/// Stops a branch's compute cleanly.
+/// For a node whose proxy has a client: gives the endpoint a node, unless it was stopped.
+pub async fn place_endpoint(
+    BranchName(branch): BranchName,
+    State(state): Shared,
+    Query(query): Query<EndpointQuery>,
+) -> Answer<Endpoint> {
+    let place = async move {
+        await_storage(&state, &branch).await?;
+        endpoints::place_for_client(&state, &branch, query.kind()).await
+    };
+    to_the_end(place).await.map(Json)
+}
+
+/// How to reach a branch's compute through the proxy. This does not start it.
+#[utoipa::path(
+    get,
+    path = "/v1/endpoints/{branch}/connection",
+    params(("branch" = String, Path), ConnectionQuery),
+    responses((status = 200, body = Connection))
+)]
+pub async fn endpoint_connection(
+    BranchName(name): BranchName,
+    State(state): Shared,
+    Query(query): Query<ConnectionQuery>,
+    headers: HeaderMap,
+) -> Answer<Connection> {
+    let called = headers.get(HOST_HEADER).and_then(|value| {
+        let authority: axum::http::uri::Authority = value.to_str().ok()?.parse().ok()?;
+        catalog::addresses::check_host(authority.host()).ok()
+    });
+    let kind = if query.replica { EndpointKind::Replica } else { EndpointKind::Primary };
+    let catalog = state.catalog.get().await?;
+    let endpoint = (catalog.live_branch(&name)?, kind);
+    Ok(Json(connection::describe(&state, &catalog, endpoint, query.pooled, called.as_deref())))
+}
+
+/// Sets after how long without work a branch's computes sleep.
+#[utoipa::path(
+    put,
+    path = "/v1/endpoints/{branch}/sleep",
+    params(("branch" = String, Path)),
+    request_body = SetSleep,
+    responses((status = 200, body = Endpoint))
+)]
+pub async fn set_sleep(
+    BranchName(name): BranchName,
+    State(state): Shared,
+    Json(new): Json<SetSleep>,
+) -> Answer<Endpoint> {
+    let set = async move {
+        let branch = sleep::set(&state, &name, new).await?;
+        Ok(endpoints::describe(
+            &state,
+            &*state.catalog.get().await?,
+            &branch,
+            EndpointKind::Primary,
+        ))
+    };
+    to_the_end(set).await.map(Json)
+}
+
+/// Stops a branch's compute cleanly. No client of the proxy starts it.
 #[utoipa::path(
     post,
     path = "/v1/endpoints/{branch}/stop",
@@ -107,7 +197,7 @@ pub async fn stop_endpoint(
         if query.standby {
             endpoints::set_standby(&state, &branch, false).await?;
         }
-        endpoints::stop(&state, &branch, query.kind()).await
+        endpoints::stop_on_purpose(&state, &branch, query.kind()).await
     };
     to_the_end(stop).await.map(Json)
 }

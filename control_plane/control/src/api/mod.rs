@@ -1,12 +1,15 @@
 //! The control plane's management API.
 
+pub(crate) mod access;
 mod branches;
 mod cluster;
 mod endpoints;
 mod history;
+mod permissions;
 mod projects;
 mod safekeepers;
 mod scope;
+mod service;
 
 use std::sync::Arc;
 
@@ -20,10 +23,11 @@ use wire::http::{ApiError, Conventions, ErrorBody, Json, Monitor, common_routes,
 
 pub use self::history::BranchLsn;
 use self::scope::PROJECT_PREFIX;
+pub use self::service::{Authority, Domain};
 use crate::status;
 
 #[derive(Clone)]
-struct AppState {
+pub(crate) struct AppState {
     shared: Arc<SharedState>,
     verifier: Verifier,
 }
@@ -57,7 +61,7 @@ async fn to_the_end<T: Send + 'static>(
     info(
         title = "Varve control plane",
         description = "Projects, branches, endpoints and the state of a cluster. Every call needs \
-                       a token: `Authorization: Bearer ...`."
+                       a token or an API key: `Authorization: Bearer ...`."
     ),
     paths(
         cluster::status,
@@ -97,8 +101,18 @@ async fn to_the_end<T: Send + 'static>(
         endpoints::restart_endpoint,
         endpoints::endpoint_problems,
         endpoints::endpoint_log,
+        endpoints::endpoint_connection,
+        endpoints::set_sleep,
         endpoints::list_config,
         endpoints::set_config,
+        service::get_domain,
+        service::set_domain,
+        service::get_authority,
+        service::renew_authority,
+        service::list_keys,
+        service::create_key,
+        service::revoke_key,
+        service::audit_log,
         safekeepers::list_safekeepers,
         safekeepers::add_safekeeper,
         safekeepers::remove_safekeeper,
@@ -153,6 +167,14 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/projects/{project}/storage", post(projects::make_storage))
         .route("/metrics/node", get(node_metrics))
         .route("/v1/machine", get(cluster::machine))
+        .route("/v1/machine/sleep", get(service::sleepers))
+        .route("/v1/machine/sleep/{id}/wake", post(service::wake))
+        .route(node::public::authority::KEY_PATH, get(service::authority_key))
+        .route("/v1/domain", get(service::get_domain).put(service::set_domain))
+        .route("/v1/ca", get(service::get_authority).post(service::renew_authority))
+        .route("/v1/api-keys", get(service::list_keys).post(service::create_key))
+        .route("/v1/api-keys/{key}", axum::routing::delete(service::revoke_key))
+        .route("/v1/audit", get(service::audit_log))
         .route("/v1/up", post(cluster::up))
         .route("/v1/scrub", get(cluster::get_scrub).post(cluster::begin_scrub))
         .route(
@@ -162,7 +184,9 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/safekeepers/recover", post(safekeepers::recover_safekeepers))
         .route("/v1/safekeepers/{node_id}", axum::routing::delete(safekeepers::remove_safekeeper))
         .route("/v1/safekeepers/{node_id}/replace", post(safekeepers::replace_safekeeper));
-    Ok(with_errors(routes).with_state(AppState { shared, verifier }))
+    let app = AppState { shared, verifier };
+    let guard = axum::middleware::from_fn_with_state(app.clone(), access::guard);
+    Ok(with_errors(routes).layer(guard).with_state(app))
 }
 
 /// The routes that each project has.
@@ -193,6 +217,9 @@ fn project_routes() -> Router<AppState> {
         .route("/config", get(endpoints::list_config).put(endpoints::set_config))
         .route("/branches/{name}/protection", put(branches::set_protection))
         .route("/branches/{name}/login", get(branches::branch_login))
+        .route("/endpoints/{branch}/place", post(endpoints::place_endpoint))
+        .route("/endpoints/{branch}/connection", get(endpoints::endpoint_connection))
+        .route("/endpoints/{branch}/sleep", put(endpoints::set_sleep))
         .route("/endpoints/{branch}/log", get(endpoints::endpoint_log))
 }
 

@@ -62,7 +62,7 @@ pub async fn get_project(
     Ok(Json(projects::describe_with_usage(&state, &catalog, &[&name]).await?.remove(0)))
 }
 
-/// Changes the extensions or the limits of a project.
+/// Changes the extensions, the limits or the rules for the clients of a project.
 #[utoipa::path(
     put,
     path = "/v1/projects/{project}",

@@ -76,6 +76,9 @@ pub struct NewBranch {
     /// Its owner gets a new password, and all other roles lose theirs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub new_passwords: bool,
+    /// See [`Branch::created_by`]. No request can give it.
+    #[serde(skip)]
+    pub created_by: Option<String>,
 }
 
 /// A branch that has just been made.
@@ -155,6 +158,7 @@ pub async fn create(
             parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,
             settings: present.settings,
+            created_by: new.created_by.clone(),
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
             resets_passwords: parent.needs_password_reset(password.as_ref(), moment.is_some()),

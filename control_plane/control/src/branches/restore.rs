@@ -224,19 +224,25 @@ async fn switch(
     }
 
     let fenced = fence::depose_computes(state, branch).await?;
-    let switch = |catalog: &mut Catalog| {
-        catalog.same_branch(&fenced)?;
-        if catalog.branches.get(draft).is_none_or(|draft| draft.stage != Stage::Draft) {
-            let message = format!(
-                "'{}' is as it was: the change was given up, since its node seemed to have failed. \
-                 If 'varve status' shows no problem, repeat the command",
-                branch.name
-            );
-            return Err(ApiError::conflict(ErrorCode::BranchChanged, message));
-        }
-        Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)
-    };
-    state.catalog.update(switch).await
+    state.catalog.update(|catalog| switch_in(catalog, &fenced, draft, keep_as)).await
+}
+
+fn switch_in(
+    catalog: &mut Catalog,
+    fenced: &Branch,
+    draft: TimelineId,
+    keep_as: Option<&str>,
+) -> Result<Branch, ApiError> {
+    catalog.same_branch(fenced)?;
+    if catalog.branches.get(draft).is_none_or(|draft| draft.stage != Stage::Draft) {
+        let message = format!(
+            "'{}' is as it was: the change was given up, since its node seemed to have failed. If \
+             'varve status' shows no problem, repeat the command",
+            fenced.name
+        );
+        return Err(ApiError::conflict(ErrorCode::BranchChanged, message));
+    }
+    Ok(catalog.switch_timeline(fenced, draft, keep_as)?)
 }
 
 /// Gives a branch another name. Its endpoints are restarted on the same ports.
@@ -271,4 +277,23 @@ pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<S
     let mut warnings = paused.start_as(state, new_name).await;
     warnings.extend(left.map(|error| error.message));
     Ok(Switched { branch, warnings })
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::testing::{add_draft, catalog};
+
+    use super::*;
+
+    #[test]
+    fn a_restore_that_the_planner_has_given_up_says_so() {
+        let mut catalog = catalog();
+        let main = catalog.branch(catalog::MAIN).unwrap().clone();
+        let draft = add_draft(&mut catalog, 9);
+        assert_eq!(switch_in(&mut catalog.clone(), &main, draft, None).unwrap().timeline_id, draft);
+
+        catalog.branches.change(draft, |draft| draft.stage = Stage::Incomplete);
+        let error = switch_in(&mut catalog, &main, draft, None).unwrap_err();
+        assert!(error.message.contains("given up"), "{error}");
+    }
 }

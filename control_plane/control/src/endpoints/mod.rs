@@ -1,24 +1,28 @@
 //! What commands do with the endpoints of branches: describe, start, stop and restart them.
 
+pub mod clients;
 pub mod config;
+pub mod connection;
 pub mod log;
 pub(crate) mod placement;
+pub mod sleep;
 
 use anyhow::Context as _;
 use catalog::Catalog;
-use catalog::addresses::with_port;
+use catalog::addresses::{POSTGRES_PORT, with_port};
 use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
-use catalog::roster::{NodeEntry, NodeRole, NodeState};
 use node::shared::blocking::internal;
 use node::shared::node::Operation;
 use node::shared::state::SharedState;
 use node::supervisor::{computes, endpoint_files};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use types::Generation;
 use wire::http::{ApiError, ErrorCode};
+
+use self::connection::{proxy_hosts, urlencode};
+use self::placement::Stop;
 
 /// Whether an endpoint accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +30,8 @@ use wire::http::{ApiError, ErrorCode};
 pub enum EndpointState {
     /// It does.
     Running,
+    /// It has no process, and its next client wakes it.
+    Asleep,
     /// It was stopped, or has not started yet.
     Stopped,
 }
@@ -35,12 +41,15 @@ pub enum EndpointState {
 pub struct Endpoint {
     /// The branch that it serves.
     pub branch: String,
+    /// Its name for the proxy. It stays when the branch is renamed or restored.
+    #[serde(default)]
+    pub id: String,
     /// Whether it only reads.
     pub replica: bool,
     /// Whether it is a replica whose pages the next primary takes over.
     #[serde(default)]
     pub standby: bool,
-    /// `running` or `stopped`.
+    /// `running` or `stopped`; `asleep` only if it has been told to sleep.
     #[schema(value_type = String)]
     pub state: EndpointState,
     /// How to connect, with the generated password if the cluster keeps it; only while it is
@@ -59,6 +68,12 @@ pub struct Endpoint {
     /// That node does not answer.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub node_is_down: bool,
+    /// It sleeps after this time without work.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep_after_seconds: Option<u64>,
+    /// In a listing: why it does not sleep now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_awake_by: Vec<String>,
 }
 
 /// Who logs in to a branch.
@@ -84,29 +99,46 @@ pub fn is_running(state: &SharedState, branch: &Branch, kind: EndpointKind) -> b
     state.node.view().endpoint(branch, kind).is_some_and(|report| !report.is_down)
 }
 
-/// Where clients reach an endpoint now, as libpq lists hosts.
+/// Where clients reach an endpoint's own port now, as libpq lists hosts.
 fn hosts_of(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Option<String> {
+    let (view, port) = (state.node.view(), branch.port_of(kind));
     if state.node.is_standalone() {
         let process = state.processes.find(&kind.process_id(&branch.name));
-        return process.filter(|process| process.running).map(|process| process.record.listen_pg);
+        let is_asleep = view.endpoint(branch, kind).is_some_and(|report| report.is_asleep);
+        return match process.filter(|process| process.running).map(|process| process.record) {
+            Some(record) if !is_asleep && !computes::is_relayed(&record) => Some(record.listen_pg),
+            None if !is_asleep => None,
+            _ => Some(with_port(computes::DIRECT_HOST, port)),
+        };
     }
 
-    let view = state.node.view();
-    let is_proxy = |node: &&NodeEntry| {
-        node.is(NodeRole::Proxy) && node.key.is_some() && node.state != NodeState::Leaving
-    };
-    let proxies = view.roster.nodes.iter().filter(is_proxy);
-    let hosts: Vec<String> =
-        proxies.map(|node| with_port(&node.address, branch.port_of(kind))).collect();
+    let hosts = Vec::from_iter(proxy_hosts(&view.roster).map(|host| with_port(host, port)));
     view.is_serving(branch, kind).then(|| hosts.join(","))
 }
 
-/// An endpoint of `branch` as it is now.
-pub fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Endpoint {
+/// An endpoint of `branch` as it is now. A further project's endpoint that sleeps on another node
+/// counts as running.
+pub fn describe(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+    kind: EndpointKind,
+) -> Endpoint {
     let (node, placement) = (&state.node, branch.placement(kind));
-    let hosts = hosts_of(state, branch, kind);
-    let is_running = hosts.is_some();
+    let (hosts, period) = (hosts_of(state, branch, kind), catalog.sleep_period(branch, kind));
+    let rests = period.is_some() && !placement.should_run && branch.is_startable_by_clients(kind);
+    let endpoint_state = match node.view().endpoint(branch, kind) {
+        Some(report) if report.is_asleep => EndpointState::Asleep,
+        _ if hosts.is_some() => EndpointState::Running,
+        _ if rests => EndpointState::Asleep,
+        _ => EndpointState::Stopped,
+    };
+
     let connection_string = hosts.filter(|_| branch.has_ports()).map(|hosts| {
+        if catalog.service.domain.is_some() && branch.port_of(kind) == POSTGRES_PORT {
+            return connection::describe(state, catalog, (branch, kind), false, None)
+                .connection_string;
+        }
         let password = node
             .password_of(branch)
             .map(|password| format!(":{}", urlencode(&password)))
@@ -122,7 +154,10 @@ pub fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) -> End
         branch: branch.short_name().into(),
         replica: kind == EndpointKind::Replica,
         standby: kind == EndpointKind::Replica && branch.has_standby,
-        state: if is_running { EndpointState::Running } else { EndpointState::Stopped },
+        id: catalog.endpoint_id(branch.branch_id, kind),
+        state: endpoint_state,
+        sleep_after_seconds: period.map(|period| period.as_secs()),
+        kept_awake_by: vec![],
         connection_string,
         generation: branch.generation,
         should_run: placement.should_run && !is_stopped_by_hand && !branch.ephemeral,
@@ -139,7 +174,8 @@ async fn describe_named(
     name: &str,
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
-    Ok(describe(state, state.catalog.get().await?.branch(name)?, kind))
+    let catalog = state.catalog.get().await?;
+    Ok(describe(state, &catalog, catalog.branch(name)?, kind))
 }
 
 /// Starts a branch's compute if it is not running, and returns once it accepts connections. From
@@ -151,12 +187,26 @@ pub async fn start(
 ) -> Result<Endpoint, ApiError> {
     start_on(state, name, kind, false).await?;
     let endpoint = describe_named(state, name, kind).await?;
-    if endpoint.state == EndpointState::Running || state.node.is_standalone() {
+    if endpoint.state != EndpointState::Stopped || state.node.is_standalone() {
         return Ok(endpoint);
     }
 
     // Its node was lost in this moment: wait for the next one.
     start_on(state, name, kind, false).await?;
+    describe_named(state, name, kind).await
+}
+
+/// Gives an endpoint a node for a client of the proxy, who waits there for its start.
+pub async fn place_for_client(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<Endpoint, ApiError> {
+    placement::check_startable(state.catalog.get().await?.live_branch(name)?, kind)?;
+    if kind == EndpointKind::Replica {
+        write_checkpoint(state, name).await?;
+    }
+    placement::place_for_client(state, name, kind).await?;
     describe_named(state, name, kind).await
 }
 
@@ -197,22 +247,42 @@ pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), Api
     let _operation = state.node.begin_operation(branch.timeline_id);
     placement::start(state, name, EndpointKind::Primary, false).await?;
     if !branch.placement.should_run {
-        stop(state, name, EndpointKind::Primary).await?;
+        let how = if branch.placement.is_stopped { Stop::OnPurpose } else { Stop::UntilNeeded };
+        stop_as(state, name, EndpointKind::Primary, how).await?;
     }
     Ok(())
 }
 
-/// Stops a branch's compute until it is started again; committed data stays.
+/// Stops a branch's compute until a command or a client of the proxy starts it again; committed
+/// data stays.
 pub async fn stop(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
+    stop_as(state, name, kind, Stop::UntilNeeded).await
+}
+
+/// The same until a command starts it.
+pub async fn stop_on_purpose(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<Endpoint, ApiError> {
+    stop_as(state, name, kind, Stop::OnPurpose).await
+}
+
+async fn stop_as(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+    how: Stop,
+) -> Result<Endpoint, ApiError> {
     let _placing = placement::lock(state, name, kind).await;
     let branch = state.catalog.get().await?.branch(name)?.clone();
     let is_here = branch.placement(kind).node_id == Some(state.node.id());
 
-    match placement::stop(state, name, kind, false).await {
+    match placement::stop(state, name, kind, how).await {
         Err(error) if error.code == ErrorCode::ObjectStore && is_here && !branch.deleting => {
             placement::stop_by_hand(state, &kind.process_id(name)).await?;
         }
@@ -243,7 +313,8 @@ pub async fn restart(
     let was = before.placement(kind);
     let _operation = was.node_id.map(|_| state.node.begin_operation(before.timeline_id));
     let placing = placement::lock(state, branch, kind).await;
-    let has_stopped_it = placement::stop(state, branch, kind, was.should_run).await?;
+    let has_stopped_it =
+        placement::stop(state, branch, kind, Stop::as_before(was.should_run)).await?;
     drop(placing);
 
     start_on(state, branch, kind, has_stopped_it).await?;
@@ -299,15 +370,17 @@ impl Paused {
             }
         }
 
-        let branch = state.catalog.get().await?.live_branch(name)?.clone();
+        let catalog = state.catalog.get().await?;
+        let branch = catalog.live_branch(name)?;
         let mut paused = Paused {
             were_running: vec![],
             locks,
             _operation: state.node.begin_operation(branch.timeline_id),
         };
         for kind in [EndpointKind::Replica, EndpointKind::Primary] {
-            let should_run = describe(state, &branch, kind).should_run;
-            let has_stopped_it = placement::stop(state, name, kind, should_run).await?;
+            let should_run = describe(state, &catalog, branch, kind).should_run;
+            let has_stopped_it =
+                placement::stop(state, name, kind, Stop::as_before(should_run)).await?;
             paused.were_running.extend(should_run.then_some((kind, has_stopped_it)));
         }
         Ok(paused)
@@ -328,13 +401,6 @@ impl Paused {
         }
         reasons
     }
-}
-
-/// `text` encoded for use anywhere in a URL.
-fn urlencode(text: &str) -> String {
-    const ENCODED: &AsciiSet =
-        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-    utf8_percent_encode(text, ENCODED).to_string()
 }
 
 #[cfg(test)]

@@ -26,6 +26,8 @@ use tokio::time::{Instant, timeout};
 use types::{Generation, NodeId};
 use wire::http::{ApiError, ErrorCode};
 
+use super::sleep;
+
 /// Longer than a node waits for a start or a stop itself.
 const TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a start waits for the last nodes to open the endpoint's port.
@@ -38,6 +40,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PORT_ATTEMPTS: usize = 20;
 /// How often a change is made again because the planner has changed the placement meanwhile.
 const ATTEMPTS: usize = 5;
+
+/// For how long an endpoint is stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Stop {
+    /// It still should run.
+    ForNow,
+    /// Until a command or a client of the proxy starts it.
+    UntilNeeded,
+    /// Until a command does.
+    OnPurpose,
+}
+
+impl Stop {
+    /// The stop that leaves open whether the endpoint `should_run`.
+    pub fn as_before(should_run: bool) -> Stop {
+        if should_run { Stop::ForNow } else { Stop::UntilNeeded }
+    }
+}
 
 /// Keeps this node's other requests from starting or stopping an endpoint.
 pub async fn lock(state: &SharedState, branch: &str, kind: EndpointKind) -> OwnedMutexGuard<()> {
@@ -66,6 +86,7 @@ pub async fn start(
         }
 
         await_serving(state, &branch, kind, deadline).await?;
+        sleep::wake(state, &branch, kind).await?;
         // A report may be older than the death of its process.
         let is_here = state.node.view().own().endpoints.contains_key(&kind.process_id(name));
         if !is_here
@@ -75,6 +96,33 @@ pub async fn start(
             return Ok(());
         }
     }
+}
+
+/// Fails if a client of the proxy may not start an endpoint.
+pub fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiError> {
+    if branch.placement(kind).should_run || branch.is_startable_by_clients(kind) {
+        return Ok(());
+    }
+    let message = format!("the endpoint of '{}' is stopped", branch.name);
+    Err(ApiError::conflict(ErrorCode::EndpointStopped, message))
+}
+
+/// Gives an endpoint a node, unless it should run already or was stopped on purpose.
+pub async fn place_for_client(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<(), ApiError> {
+    let _placing = lock(state, name, kind).await;
+    let attempt = || async {
+        let branch = state.catalog.get().await?.live_branch(name)?.clone();
+        check_startable(&branch, kind)?;
+        if branch.placement(kind).should_run {
+            return Ok(branch);
+        }
+        place_if_needed(state, name, kind, false).await
+    };
+    retry_if_changed(attempt).await.map(drop)
 }
 
 async fn retry_if_changed<F: Future<Output = Result<Branch, ApiError>>>(
@@ -110,6 +158,7 @@ async fn place_if_needed(
     let has_died = |report: &EndpointReport| {
         placement.node_id == Some(view.own_id)
             && report.boot_id.is_some()
+            && !report.is_asleep
             && !state.processes.is_running(&id)
     };
     let is_marked = placement.node_id == Some(view.own_id) && state.processes.is_stopped_alone(&id);
@@ -246,12 +295,15 @@ pub async fn stop(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,
-    should_run: bool,
+    how: Stop,
 ) -> Result<bool, ApiError> {
+    let should_run = how == Stop::ForNow;
     let release = || async {
         let before = state.catalog.get().await?.branch(name)?.clone();
         let (placement, seen) = (before.placement(kind), SeenEndpoint::of(&before, kind));
-        if placement.node_id.is_some() || placement.should_run != should_run {
+        if how == Stop::OnPurpose && !placement.is_stopped {
+            state.catalog.update(|catalog| Ok(catalog.stop_on_purpose(&seen)?)).await?;
+        } else if placement.node_id.is_some() || placement.should_run != should_run {
             state.catalog.update(|catalog| Ok(catalog.release(&seen, should_run)?)).await?;
         }
         Ok(before)

@@ -460,7 +460,9 @@ async fn await_handover(
             break Err(ApiError::unavailable(ErrorCode::SafekeepersChanging, message));
         }
 
-        let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary);
+        // One that may sleep is woken.
+        let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary)
+            && catalog.sleep_period(branch, EndpointKind::Primary).is_none();
         if matches!(missing, NotYet::Successors { .. })
             && !has_leader
             && !branch.deleting

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use bucket::guard::Guard;
 use catalog::branch::{Branch, Stage};
-use catalog::roles::EndpointKind;
+use catalog::roles::{EndpointKind, PROXY};
 use catalog::roster::SAFEKEEPERS_MIN;
 use catalog::{Catalog, MAIN};
 use jiff::{SignedDuration, Timestamp};
 use node::peers::following;
 use node::processes::Process;
+use node::public::{self, proxy_process};
 use node::shared::state::SharedState;
 use node::supervisor::{endpoint_files, storage_roles};
 use wire::http::{ApiError, ErrorCode};
@@ -35,6 +36,21 @@ const REPAIR_AT_START_MAX: usize = 500;
 /// The node would do most of that by itself. This waits for it, returns its errors, and also starts
 /// what was stopped on purpose.
 pub async fn up(state: &SharedState) -> Result<(), ApiError> {
+    // A proxy that does not start is a problem of the cluster, whose own ports work without it.
+    let starting_proxy = async {
+        state.processes.allow_start(PROXY)?;
+        proxy_process::start(state).await
+    };
+    let (outcome, _) = tokio::join!(Box::pin(start_storage(state)), starting_proxy);
+    outcome?;
+
+    state.update_view().await;
+    let _ = tokio::time::timeout(STORE_CHECK_TIMEOUT, public::refresh(state)).await;
+    proxy_process::refresh(state).await;
+    Ok(())
+}
+
+async fn start_storage(state: &SharedState) -> Result<(), ApiError> {
     refuse_older_store(state).await?;
     // A role that hangs must not hold up other commands.
     storage_roles::start_all(state, &storage_roles::all(state)).await?;

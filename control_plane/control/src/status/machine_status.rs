@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use node::directory::mistakes;
 use node::processes::Process;
 use node::processes::api_client::{ApiClient, CallError};
+use node::shared::gate::Gate;
 use node::shared::state::SharedState;
 use node::supervisor::computes;
 use planner::host::{duties, restarts};
@@ -19,7 +20,9 @@ use wire::cache::ProcessCache;
 use wire::compute;
 use wire::problems::ProblemCode;
 
+use crate::endpoints::sleep::{self, SleepStatus};
 use crate::status::findings::{ClusterProblem, Findings};
+use crate::status::proxy::{self, ProxyStatus};
 
 /// Longest that another node may take for its answer. It waits two seconds for its computes.
 const NODE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -32,6 +35,12 @@ pub struct MachineStatus {
     /// The caches on its disk.
     #[serde(default)]
     pub caches: Vec<ProcessCache>,
+    /// Its proxy.
+    #[serde(default)]
+    pub proxies: Vec<ProxyStatus>,
+    /// Its endpoints that may sleep.
+    #[serde(default)]
+    pub sleep: Vec<SleepStatus>,
     /// What is wrong there.
     pub problems: Vec<ClusterProblem>,
     /// What the starts and stops of its computes have to tell. It needs no attention afterwards.
@@ -49,6 +58,8 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     let mut processes = state.processes.list();
     let mut findings = Findings::default();
     check_processes(state, &processes, &mut findings);
+    processes.retain(|process| process.record.role != Role::Proxy);
+    let proxies = vec![proxy::collect(state, &mut findings).await];
     check_disk(state, &mut findings);
     findings.add_all(CONTROL_PLANE, mistakes::find(&state.cluster));
     let mut notices = Findings::default();
@@ -96,7 +107,8 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
         }
     }
     findings.add_all(name, state.node.problems.list());
-    MachineStatus { processes, caches, problems: findings.0, notices: notices.0 }
+    let sleep = sleep::of_machine(state);
+    MachineStatus { processes, caches, proxies, sleep, problems: findings.0, notices: notices.0 }
 }
 
 /// The status of the machine of the node `id`, which is this one or one that it can call.
@@ -140,6 +152,8 @@ pub async fn collect_all(state: &SharedState) -> MachineStatus {
     for machine in join_all(asked).await {
         all.processes.extend(machine.processes);
         all.caches.extend(machine.caches);
+        all.proxies.extend(machine.proxies);
+        all.sleep.extend(machine.sleep);
         all.notices.extend(machine.notices);
         all.problems.extend(machine.problems);
     }
@@ -151,8 +165,11 @@ async fn ask_computes(
     state: &SharedState,
     processes: &[Process],
 ) -> Vec<(String, Result<compute::Status, CallError>)> {
-    let running =
-        processes.iter().filter(|process| process.running && process.record.role == Role::Compute);
+    // One that goes to sleep may be gone before it is asked.
+    let gates = state.node.gates.lock().clone();
+    let is_awake = |process: &&Process| !gates.get(&process.record.id).is_some_and(Gate::is_closed);
+    let running = processes.iter().filter(|one| one.running && one.record.role == Role::Compute);
+    let running = running.filter(is_awake);
     let reports = running.map(async |process| {
         let api =
             ApiClient::new(&process.record.listen_http, &state.cluster, Duration::from_secs(5));

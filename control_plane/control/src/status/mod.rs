@@ -5,6 +5,7 @@ pub mod machine_status;
 pub(crate) mod node_metrics;
 pub mod nodes;
 pub mod plan;
+pub mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -32,8 +33,10 @@ use wire::http::ApiError;
 use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
 
+use crate::endpoints::sleep::{self, SleepStatus};
 use crate::safekeepers::lost_quorum::describe_loss;
 use crate::status::plan::PlanStatus;
+use crate::status::proxy::ProxyStatus;
 use crate::usage;
 
 use crate::status::findings::{ClusterProblem, Findings, store_outage};
@@ -55,6 +58,12 @@ pub struct ClusterStatus {
     /// The caches on the nodes' local disks.
     #[serde(default)]
     pub caches: Vec<wire::cache::ProcessCache>,
+    /// Each node's proxy.
+    #[serde(default)]
+    pub proxies: Vec<ProxyStatus>,
+    /// The endpoints that have a node and may sleep, with what keeps them awake.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sleep: Vec<SleepStatus>,
     /// The history of each branch of the project, if it has storage.
     #[serde(deserialize_with = "read_timelines")]
     pub timelines: Vec<BranchStatus>,
@@ -235,7 +244,7 @@ async fn collect_with(
         let safekeepers = state.storage.safekeeper_reports_on(selection.as_deref());
         Some(tokio::join!(safekeepers, join_all(asked)))
     };
-    let (MachineStatus { processes, caches, problems, notices }, storage) =
+    let (MachineStatus { processes, caches, proxies, sleep, problems, notices }, storage) =
         tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
 
@@ -290,6 +299,8 @@ async fn collect_with(
         plan,
         processes,
         caches,
+        proxies,
+        sleep,
         timelines,
     })
 }
@@ -374,6 +385,11 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
             u8::from(node.ready)
         );
     }
+
+    let asleep = sleep::of_machine(state).iter().filter(|one| one.asleep).count();
+    text += "# HELP varve_endpoints_asleep Endpoints that sleep on this node\n# TYPE \
+             varve_endpoints_asleep gauge\n";
+    let _ = writeln!(text, "varve_endpoints_asleep {asleep}");
 
     Ok(text + &usage::metrics(state))
 }

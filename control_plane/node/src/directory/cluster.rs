@@ -11,6 +11,9 @@
 //! DIR/auth.keys          the public keys whose tokens count, read by all roles (see `tokens`)
 //! DIR/password.key       decrypts the first superuser's password (see `password`)
 //! DIR/node.key           this node's key for TLS between hosts
+//! DIR/authority.key      the key of the cluster's certificate authority (see `public`)
+//! DIR/proxy.ports        the ports on loopback of the proxy and of the API over TLS
+//! DIR/audit              changes that are not in the object store's log yet
 //! DIR/roster             a copy of the newest roster that was seen
 //! DIR/catalog.version    the newest version of the catalog that was seen in the object store
 //! DIR/run/ID.json        one running process each, locked by it for as long as it lives
@@ -48,6 +51,12 @@ pub const SAFEKEEPERS_FILE: &str = "safekeepers.toml";
 pub const KEY_FILE: &str = "auth.key";
 /// `auth.keys`, below DIR.
 pub const PUBLIC_KEYS_FILE: &str = "auth.keys";
+/// `authority.key`, below DIR.
+pub const AUTHORITY_KEY_FILE: &str = "authority.key";
+/// `proxy.ports`, below DIR.
+pub const PROXY_PORTS_FILE: &str = "proxy.ports";
+/// Entries of the log of changes that wait, and those that are being sent, below DIR.
+pub const AUDIT_FILES: [&str; 2] = ["audit", "audit.sending"];
 /// Exists while `varve store move` has the cluster stopped.
 pub const MOVING_FILE: &str = "moving";
 /// A process's configuration, in its directory.
@@ -203,6 +212,10 @@ impl Cluster {
             api,
             node: None,
             address: None,
+            listen: None,
+            tls_cert_file: None,
+            tls_key_file: None,
+            load_balancers: vec![],
             pageserver,
             configuration,
         };
@@ -238,6 +251,18 @@ impl Cluster {
             &file,
             &format!("address = {}\n{}\n", toml::Value::from(address), others.join("\n")),
         )
+    }
+
+    /// Puts into `cluster.toml` where the proxy takes clients from other machines, or that it takes
+    /// none.
+    pub fn set_listen(&self, address: Option<String>) -> anyhow::Result<()> {
+        let file = self.dir.join(SETTINGS_FILE);
+        let text = Toml::read(&file)?.text;
+        let stays = |line: &&str| line.split('=').next().map(str::trim) != Some("listen");
+        let own = address.map(|address| format!("listen = {}", toml::Value::from(address)));
+        let lines = Vec::from_iter(own.as_deref().into_iter().chain(text.lines().filter(stays)));
+        write_private(&file, &(lines.join("\n") + "\n"))?;
+        sync_dir(&self.dir)
     }
 
     /// Puts the cluster's retention period into `cluster.toml`. That makes the file the good copy,

@@ -10,6 +10,7 @@ use types::Major;
 use wire::text_file::{self, Toml};
 
 use crate::directory::cluster::HISTORY_KEY;
+use crate::directory::networks::Network;
 use crate::directory::password::PasswordKey;
 use crate::directory::settings::Configuration;
 use crate::directory::{config_file, postgres};
@@ -48,6 +49,14 @@ pub struct NodeConfig {
     /// Decrypts the first superuser's password, so that commands can print it. `varve init` prints
     /// this key; nodes pass it on to each other.
     pub password_key: Option<String>,
+    /// A certificate in PEM, with its intermediate authorities, for the proxy and the management
+    /// API. Without one, the cluster's own authority makes one.
+    pub tls_cert_file: Option<PathBuf>,
+    /// The key of that certificate.
+    pub tls_key_file: Option<PathBuf>,
+    /// Connections to the proxy from these addresses begin with a header of the PROXY protocol.
+    #[serde(default)]
+    pub load_balancers: Vec<Network>,
     /// Further keys for the roles, as in `cluster.toml`.
     #[serde(default)]
     pub configuration: Configuration,

@@ -17,6 +17,7 @@ use wire::nodes::Node;
 use wire::text_file::{Toml, good_copy};
 
 use crate::directory::advice::Deployment;
+use crate::directory::networks::{ListenAddress, Network};
 use crate::directory::{config_file, postgres};
 
 /// `cluster.toml`, below the cluster's directory.
@@ -44,8 +45,8 @@ impl Configuration {
             Role::Safekeeper => self.safekeeper,
             Role::Pageserver => self.pageserver,
             Role::Compute => self.compute,
-            // The control plane has no configuration file: it reads `cluster.toml`.
-            Role::ControlPlane => toml::Table::new(),
+            // These two have their settings at the top of `cluster.toml`.
+            Role::ControlPlane | Role::Proxy => toml::Table::new(),
         }
     }
 }
@@ -86,6 +87,20 @@ pub struct Settings {
     /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// `host:port` at which the proxy takes clients from other machines, as `varve up --listen` has
+    /// set it. The management API has the next port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listen: Option<ListenAddress>,
+    /// A certificate in PEM, with its intermediate authorities, for the proxy and the management
+    /// API. Without one, the cluster's own authority makes one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_cert_file: Option<PathBuf>,
+    /// The key of that certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_key_file: Option<PathBuf>,
+    /// Connections to the proxy from these addresses begin with a header of the PROXY protocol.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub load_balancers: Vec<Network>,
     /// Where the pageserver listens.
     pub pageserver: Node,
     /// What the cluster's owner adds to the configuration of the roles.

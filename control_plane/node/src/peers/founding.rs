@@ -346,7 +346,7 @@ fn with_placements(state: &SharedState, mut branch: Branch, placed_at: u64) -> B
                     node_id: Some(FOUNDER),
                     placed_at,
                     generation,
-                    last_node_id: None,
+                    ..Placement::default()
                 },
             );
         }

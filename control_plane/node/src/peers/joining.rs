@@ -328,6 +328,10 @@ fn prepare_dir(
         api: node.loopback.route_to_api(),
         node: Some(config.name.clone()),
         address: None,
+        listen: None,
+        tls_cert_file: config.tls_cert_file.as_deref().map(std::path::absolute).transpose()?,
+        tls_key_file: config.tls_key_file.as_deref().map(std::path::absolute).transpose()?,
+        load_balancers: config.load_balancers.clone(),
         pageserver: node.loopback.route_to_pageserver(),
         configuration: config.configuration.clone(),
     };

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use catalog::MAIN;
 use catalog::addresses::{
-    API, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port,
+    API, POSTGRES_PORT, api_service, http_service, pg_service, proxy_service, socket_service,
+    with_port,
 };
 use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, pageserver_id, safekeeper_id};
@@ -28,11 +29,13 @@ use wire::client::Address;
 use wire::direct::Side;
 use wire::listener::Listener;
 use wire::problems::ProblemCode;
+use wire::proxy::{PROXY_INNER, route_to};
 use wire::sockets::Sockets;
 
 use crate::peers::joining;
 use crate::shared::node::Node;
 use crate::shared::state::SharedState;
+use crate::supervisor::computes;
 
 /// How long a client is held while its endpoint starts or moves.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,6 +80,7 @@ fn routes(state: &SharedState, view: &View) -> Routes {
 
     for node in &view.roster.nodes {
         add(api_service(node.node_id), node.node_id, 0, Some(listener(&state.own_api())));
+        add(proxy_service(node.node_id), node.node_id, 0, Some(listener(PROXY_INNER)));
     }
 
     let serving = state.node.serving.lock();
@@ -178,7 +182,9 @@ fn wanted_role_ports(state: &SharedState, view: &View) -> BTreeSet<Port> {
     for other in
         view.roster.nodes.iter().filter(|other| other.node_id != node.id() && other.key.is_some())
     {
-        ports.insert(inner_port(node, api_service(other.node_id)));
+        let id = other.node_id;
+        ports.insert(inner_port(node, api_service(id)));
+        ports.insert(role_port(&route_to(id), proxy_service(id), Duration::ZERO));
     }
     for (_, id) in other_safekeepers(view) {
         let id = safekeeper_id(id);
@@ -201,7 +207,12 @@ fn wanted_client_ports(state: &SharedState, view: &View, history: &History, now:
     let node = &state.node;
     let is_proxy = node.entry.is(NodeRole::Proxy) && !node.is_standalone();
     let mut ports = Vec::new();
+    let has_domain = view.catalog.as_ref().is_some_and(|catalog| catalog.service.domain.is_some());
     let mut open = |host: &str, port: u16, id: &str| {
+        if has_domain && port == POSTGRES_PORT {
+            // The proxy has it.
+            return;
+        }
         let (address, service) = (with_port(host, port), pg_service(id));
         ports.push(Port {
             address,
@@ -229,8 +240,11 @@ fn wanted_client_ports(state: &SharedState, view: &View, history: &History, now:
 
         // The connection strings from before other hosts joined stay valid.
         let is_elsewhere = branch.placement(kind).node_id.is_some_and(|id| id != view.own_id);
-        if state.profile().listens_directly && is_elsewhere {
-            open("127.0.0.1", port, &id);
+        let may_sleep = || view.catalog.as_ref()?.sleep_period(branch, kind);
+        let record = node.serving.lock().get(&id).map(computes::is_relayed);
+        let is_relayed = record.unwrap_or_else(|| may_sleep().is_some());
+        if state.profile().listens_directly && (is_elsewhere || is_relayed) {
+            open(computes::DIRECT_HOST, port, &id);
         }
     }
     ports
@@ -250,6 +264,12 @@ pub struct Routing {
 impl Routing {
     /// Opens the ports that roles need from their start on.
     pub async fn start(state: Arc<SharedState>) -> Routing {
+        let node = Arc::downgrade(&state.node);
+        state.node.relay.set_admission(Box::new(move |service| {
+            let gate = || node.upgrade()?.gates.lock().get(service.split('/').next()?).cloned();
+            gate().is_none_or(|gate| gate.admits())
+        }));
+
         let mut routing = Routing {
             state,
             open: BTreeMap::new(),
@@ -294,7 +314,10 @@ impl Routing {
         loop {
             changes.mark_unchanged();
             self.follow().await;
-            let _ = timeout(RETRY_DELAY, changes.changed()).await;
+            tokio::select! {
+                _ = timeout(RETRY_DELAY, changes.changed()) => {}
+                () = self.state.node.reroute.notified() => {}
+            }
         }
     }
 

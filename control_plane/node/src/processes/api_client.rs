@@ -1,5 +1,6 @@
 //! Calls a management API: JSON, a token, and errors that keep the server's own words.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::roles::CONTROL_PLANE;
@@ -11,6 +12,7 @@ use wire::sockets::{self, Sockets};
 
 use crate::directory::cluster::Cluster;
 use crate::processes::Processes;
+use crate::processes::remote_api::{Failure, RemoteApi};
 
 /// Longest that [`ApiClient::get_quickly`] waits.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,12 +23,12 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The server did not answer, or not in time.
-    #[error("{address} does not answer: {}", root_cause(source))]
+    #[error("{address} does not answer: {}", root_cause(&**source))]
     Unreachable {
         /// The server's address, `host:port`.
         address: String,
         /// What the network said.
-        source: reqwest::Error,
+        source: Failure,
     },
     /// The server refused.
     #[error("{}", body.message)]
@@ -46,8 +48,7 @@ impl CallError {
 }
 
 /// The innermost error: those around it only say that something failed.
-fn root_cause(error: &reqwest::Error) -> String {
-    let mut cause: &dyn std::error::Error = error;
+fn root_cause(mut cause: &(dyn std::error::Error + 'static)) -> String {
     while let Some(source) = cause.source() {
         cause = source;
     }
@@ -64,10 +65,12 @@ fn root_cause(error: &reqwest::Error) -> String {
 #[derive(Clone)]
 pub struct ApiClient {
     sockets: Sockets,
+    /// Takes the place of the sockets if the cluster is on other machines.
+    remote: Option<Arc<RemoteApi>>,
     address: String,
     timeout: Duration,
     /// Gives the token for the next call.
-    token: std::sync::Arc<dyn Fn() -> String + Send + Sync>,
+    token: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
 impl ApiClient {
@@ -78,13 +81,24 @@ impl ApiClient {
         let cluster = cluster.clone();
         // Issue a new token for each call, since the key may have been replaced. If that fails, the
         // token is empty and the server refuses the call.
-        let token = std::sync::Arc::new(move || {
+        let token = Arc::new(move || {
             cluster
                 .admin_token()
                 .inspect_err(|error| tracing::error!("{error:#}"))
                 .unwrap_or_default()
         });
-        ApiClient { sockets, address: address.into(), timeout, token }
+        ApiClient { sockets, remote: None, address: address.into(), timeout, token }
+    }
+
+    /// The API of a cluster on other machines, for the holder of an API `key`.
+    pub fn remote(remote: RemoteApi, key: String, timeout: Duration) -> ApiClient {
+        ApiClient {
+            sockets: Sockets::default(),
+            address: remote.address.clone(),
+            remote: Some(Arc::new(remote)),
+            timeout,
+            token: Arc::new(move || key.clone()),
+        }
     }
 
     /// The API of the control plane of `cluster`.
@@ -107,6 +121,11 @@ impl ApiClient {
         ApiClient { address: address.into(), ..self.clone() }
     }
 
+    /// The same API for another runtime, which cannot use the connections that this one has kept.
+    pub fn on_new_connections(&self) -> ApiClient {
+        ApiClient { sockets: self.sockets.clone().keeping_connections(), ..self.clone() }
+    }
+
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
         sockets::request(method, &self.address, path)
             .timeout(self.timeout)
@@ -114,8 +133,14 @@ impl ApiClient {
     }
 
     async fn send(&self, request: RequestBuilder) -> Result<reqwest::Response, CallError> {
-        let unreachable = |source| CallError::Unreachable { address: self.address.clone(), source };
-        let response = self.sockets.send(&self.address, request).await.map_err(unreachable)?;
+        let unreachable = |source| self.unreachable(source);
+        let response = match &self.remote {
+            None => self.sockets.send(&self.address, request).await.map_err(unreachable)?,
+            Some(remote) => {
+                let sending = Box::pin(remote.send(request.build().map_err(unreachable)?));
+                sending.await.map_err(|source| self.unreachable(source))?
+            }
+        };
         let status = response.status();
         if status.is_success() {
             return Ok(response);
@@ -129,12 +154,13 @@ impl ApiClient {
         Err(CallError::Refused { status, body })
     }
 
+    fn unreachable(&self, source: impl Into<Failure>) -> CallError {
+        CallError::Unreachable { address: self.address.clone(), source: source.into() }
+    }
+
     async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CallError> {
         let response = self.send(request).await?;
-        response
-            .json()
-            .await
-            .map_err(|source| CallError::Unreachable { address: self.address.clone(), source })
+        response.json().await.map_err(|source| self.unreachable(source))
     }
 
     /// `GET`, with query parameters.
@@ -159,10 +185,7 @@ impl ApiClient {
         query: &[(&str, String)],
     ) -> Result<Vec<u8>, CallError> {
         let response = self.send(self.request(Method::GET, path).query(query)).await?;
-        let body = response
-            .bytes()
-            .await
-            .map_err(|source| CallError::Unreachable { address: self.address.clone(), source })?;
+        let body = response.bytes().await.map_err(|source| self.unreachable(source))?;
         Ok(body.into())
     }
 

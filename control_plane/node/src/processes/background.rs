@@ -26,9 +26,9 @@ pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Resul
     command.arg0("varve").args(["role", role.name()]).args(arguments).current_dir("/");
     command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file);
 
-    if role == Role::Compute {
-        // SQL can start programs that could read the object store's keys from the environment, and
-        // a compute needs none of those keys.
+    if matches!(role, Role::Compute | Role::Proxy) {
+        // Neither needs the object store's keys. SQL can start programs that could read them from
+        // the environment, and a proxy reads what strangers send.
         for (name, _) in
             std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_"))
         {

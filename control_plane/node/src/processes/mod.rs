@@ -24,6 +24,7 @@ pub mod api_client;
 pub(crate) mod background;
 pub mod control_plane_process;
 pub mod own_files;
+pub mod remote_api;
 pub mod role_log;
 
 use std::fs::{File, OpenOptions};

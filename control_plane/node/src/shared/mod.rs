@@ -2,10 +2,12 @@
 
 pub mod blocking;
 pub mod clock;
+pub mod gate;
 pub mod lag;
 pub mod locks;
 pub mod node;
 pub mod pageserver_client;
+pub mod public_side;
 pub mod state;
 pub mod storage;
 pub mod threads;

@@ -6,6 +6,8 @@ use std::sync::atomic::AtomicU64;
 
 use catalog::addresses::Loopback;
 use catalog::branch::{Branch, Password};
+use catalog::placement::SeenEndpoint;
+use catalog::roles::EndpointKind;
 use catalog::roster::{NodeEntry, Roster};
 use catalog::store::roster_store::RosterStore;
 use parking_lot::Mutex;
@@ -23,6 +25,8 @@ use wire::problems::Problems;
 use crate::directory::password::{self, PasswordKey};
 use crate::processes::ProcessRecord;
 use crate::shared::clock;
+use crate::shared::gate::Gate;
+use crate::shared::public_side::PublicSide;
 
 /// One node of a cluster.
 pub struct Node {
@@ -46,6 +50,12 @@ pub struct Node {
     pub routes_to_apis: Mutex<BTreeMap<NodeId, String>>,
     /// Where the endpoints listen that serve here, by the ids of their processes.
     pub serving: Mutex<BTreeMap<String, ProcessRecord>>,
+    /// The gates of the endpoints that are placed here, by the same ids.
+    pub gates: Mutex<BTreeMap<String, Gate>>,
+    /// Tells of a change of `serving` that the view does not show.
+    pub reroute: tokio::sync::Notify,
+    /// What it offers to clients.
+    pub public_side: watch::Sender<PublicSide>,
     /// By how many seconds the clock of each node that it hears is ahead of its own.
     pub clock_offsets: Mutex<BTreeMap<NodeId, i64>>,
     /// The key of generated passwords, if this or another node has it.
@@ -93,6 +103,9 @@ impl Node {
             storage: Mutex::default(),
             routes_to_apis: Mutex::default(),
             serving: Mutex::default(),
+            gates: Mutex::default(),
+            reroute: tokio::sync::Notify::new(),
+            public_side: watch::Sender::default(),
             clock_offsets: Mutex::default(),
             password_key: Mutex::default(),
             writes: AtomicU64::new(0),
@@ -135,6 +148,12 @@ impl Node {
         let (plain, key) = (password::generate(), *self.password_key.lock());
         let stored = password::protect(&plain, key, self.roster.get().tenant_id)?;
         Ok((plain, stored))
+    }
+
+    /// The gate of an endpoint, if this node runs it for its present placement.
+    pub fn gate_of(&self, branch: &Branch, kind: EndpointKind) -> Option<Gate> {
+        let seen = SeenEndpoint::of(branch, kind);
+        self.gates.lock().get(&seen.process_id()).filter(|gate| *gate.endpoint == seen).cloned()
     }
 
     /// What the node knows now.

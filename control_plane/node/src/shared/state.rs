@@ -21,6 +21,7 @@ use crate::shared::lag::Lags;
 use crate::shared::locks::{ChangeLocks, NamedLocks};
 use crate::shared::node::Node;
 use crate::shared::pageserver_client::PageserverClient;
+use crate::shared::public_side::MadeCertificate;
 use crate::shared::storage::Storage;
 
 /// Longest wait for the object store's answer to a check.
@@ -53,6 +54,8 @@ pub struct SharedState {
     pub meter: Mutex<Option<Meter>>,
     /// The caches on this machine's disk, as of the last second.
     pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
+    /// This node's own certificate for clients.
+    pub made_certificate: Mutex<MadeCertificate>,
 
     process_locks: NamedLocks,
 }
@@ -80,6 +83,7 @@ impl SharedState {
             troubled_timelines: Mutex::default(),
             meter: Mutex::default(),
             caches: Mutex::default(),
+            made_certificate: Mutex::default(),
             process_locks: NamedLocks::default(),
         }
     }

@@ -10,8 +10,8 @@ use catalog::roles::{self, EndpointKind};
 use catalog::store::roster_store;
 
 use crate::directory::cluster::{
-    Cluster, KEY_FILE, MOVING_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE,
-    SOCKETS_DIR,
+    AUDIT_FILES, AUTHORITY_KEY_FILE, Cluster, KEY_FILE, MOVING_FILE, OBJECTS_DIR, PROXY_PORTS_FILE,
+    PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR,
 };
 use crate::directory::local_dirs;
 use crate::directory::password;
@@ -100,6 +100,10 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         KEY_FILE,
         PUBLIC_KEYS_FILE,
         OLD_KEY_FILE,
+        AUTHORITY_KEY_FILE,
+        PROXY_PORTS_FILE,
+        AUDIT_FILES[0],
+        AUDIT_FILES[1],
         "catalog.version",
         "auth.next",
         "node.key",

@@ -23,14 +23,16 @@ use wire::port::free_ports;
 use crate::directory::cluster::Cluster;
 use crate::directory::private_files::make_private_dir;
 use crate::directory::settings::postgres_for;
-use crate::directory::{local_dirs, postgres};
+use crate::directory::{local_dirs, pgbouncer, postgres};
 use crate::processes::api_client::ApiClient;
 use crate::processes::background::log_tail;
-use crate::processes::{Process, Processes};
+use crate::processes::{Process, ProcessRecord, Processes};
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
 use crate::supervisor::process_start;
 
+/// Where the connection strings of a standalone node lead.
+pub const DIRECT_HOST: &str = "127.0.0.1";
 /// Longest that a compute may take to accept connections: it waits for a quorum and for the
 /// pageserver to catch up.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -81,9 +83,20 @@ pub async fn launch(
         notes.forget_inherited_subscriptions();
     }
 
+    // The node has the port of an endpoint that may sleep, and relays its clients.
+    let catalog = state.catalog.get().await?;
     let port = if state.profile().listens_directly { branch.port_of(kind) } else { 0 };
-    let port = usable_port(port).await?;
-    spawn_compute(state, &*state.catalog.get().await?, branch, kind, port).await
+    let is_relayed = port != 0 && catalog.sleep_period(branch, kind).is_some();
+    let address = |port| {
+        if is_relayed { state.node.loopback.at(port) } else { format!("{DIRECT_HOST}:{port}") }
+    };
+    let listen_pg = address(usable_port(port, address).await?);
+    spawn_compute(state, &catalog, branch, kind, listen_pg).await
+}
+
+/// Whether a compute has left its port on loopback to the node.
+pub fn is_relayed(record: &ProcessRecord) -> bool {
+    record.listen_pg.split(':').next() != Some(DIRECT_HOST)
 }
 
 async fn spawn_compute(
@@ -91,7 +104,7 @@ async fn spawn_compute(
     catalog: &Catalog,
     branch: &Branch,
     kind: EndpointKind,
-    port: u16,
+    listen_pg: String,
 ) -> anyhow::Result<()> {
     let cluster = &state.cluster;
     let settings = cluster.current_settings()?;
@@ -123,7 +136,7 @@ async fn spawn_compute(
         auth_public_key: cluster.issuer()?.public_key(),
         auth_keys_file: Some(cluster.public_keys_file()),
         token_file,
-        listen_pg: format!("127.0.0.1:{port}"),
+        listen_pg,
         listen_http: format!("127.0.0.1:{}", free_ports(1)?[0]),
         socket_dir: Some(cluster.socket_dir()),
         local_dir: local_dirs::of_compute(cluster, &id)?,
@@ -155,6 +168,7 @@ async fn spawn_compute(
             number: project.number,
             extensions: project.extensions.clone(),
         }),
+        pgbouncer: pgbouncer::find().ok().map(|(program, _)| program),
         limits: compute_limits(catalog.system_of(branch).limits),
         settings: BTreeMap::new(),
     };
@@ -244,6 +258,18 @@ pub async fn stop(state: &SharedState, id: &str) -> Result<(), ApiError> {
     blocking::run(move || processes.stop(&id, STOP_TIMEOUT)).await
 }
 
+/// Drops the record of a compute that has stopped, after removing what it has left if it had to be
+/// killed. Needs its lock.
+pub async fn forget(state: &SharedState, id: &str) {
+    let (processes, cluster, id) = (state.processes.clone(), state.cluster.clone(), id.to_owned());
+    let forget = move || {
+        let unclean = processes.find(&id).filter(|process| process.record.exit_code != Some(0));
+        unclean.inspect(|process| clean_up_after(&cluster, process));
+        processes.forget(&id);
+    };
+    let _ = tokio::task::spawn_blocking(forget).await;
+}
+
 /// The warning to print if the last stop of the compute `id` has lost its unlogged tables.
 pub fn unlogged_loss(cluster: &Cluster, id: &str) -> Option<String> {
     Notes::in_dir(cluster.process_dir(id)).unlogged_loss()
@@ -280,10 +306,10 @@ pub fn clean_up_after(cluster: &Cluster, Process { record, running, .. }: &Proce
 /// The port that an endpoint had before, so that connection strings stay right, or a temporary one
 /// if another program has taken it. This waits a little first: the Postgres of a killed compute
 /// needs a moment to release its port.
-async fn usable_port(assigned: u16) -> Result<u16, ApiError> {
+async fn usable_port(assigned: u16, address: impl Fn(u16) -> String) -> Result<u16, ApiError> {
     let deadline = Instant::now() + PORT_TIMEOUT;
     while assigned != 0 && Instant::now() < deadline {
-        if TcpListener::bind(("127.0.0.1", assigned)).is_ok() {
+        if TcpListener::bind(address(assigned)).is_ok() {
             return Ok(assigned);
         }
         sleep(POLL_INTERVAL).await;

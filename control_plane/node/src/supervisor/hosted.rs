@@ -1,5 +1,6 @@
-//! One placement of an endpoint on this node: starts its compute, starts it again when it dies, and
-//! stops it in the end. All that the planner has to know goes into the node's report.
+//! One placement of an endpoint on this node: starts its compute, starts it again when it dies,
+//! lets it sleep and wakes it, and stops it in the end. All that the planner has to know goes into
+//! the node's report.
 //!
 //! Every start has the placement's generation, so a crashed compute comes back without the object
 //! store, and only the node in control writes the catalog (hazard H-V3).
@@ -14,6 +15,7 @@ use catalog::roles::EndpointKind;
 use compute_ctl::Notes;
 use jiff::Timestamp;
 use planner::host::restarts::{self, Decision, ERROR_DELAY, HEALTHY_UPTIME};
+use planner::host::sleep::offers_placement;
 use planner::host::{duties, health};
 use planner::observed::report::{EndpointReport, Omissions};
 use planner::observed::view::View;
@@ -26,13 +28,29 @@ use wire::problems::ProblemCode;
 
 use crate::processes::background::log_tail;
 use crate::shared::blocking::internal;
+use crate::shared::gate::Gate;
 use crate::shared::state::SharedState;
-use crate::supervisor::{computes, watchdog};
+use crate::supervisor::{computes, sleep as sleeping, watchdog};
 
 /// The interval between checks of whether a compute is alive.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A start that takes longer waits for something else than this host, and lets the next one begin.
 const START_TURN: Duration = Duration::from_secs(5);
+/// How often a sleeper checks whether it should still sleep, and keep its placement.
+const SLEEP_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// For how long a placement is offered, and for how long a change may still land after that.
+const OFFER_TIME: Duration = Duration::from_secs(2);
+/// The delay after an offer that was not taken.
+const OFFER_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why a compute that has served does so no more.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    /// Its process has exited.
+    Exited,
+    /// It has no work, and its gate is closed.
+    Idle,
+}
 
 /// One endpoint that is placed here.
 #[derive(Clone)]
@@ -41,12 +59,15 @@ pub struct Hosted {
     seen: SeenEndpoint,
     id: String,
     starts: Arc<Semaphore>,
+    gate: Gate,
 }
 
 impl Hosted {
     /// The endpoint is in the node's report from now until [`Hosted::run`] ends.
     pub fn new(state: Arc<SharedState>, seen: SeenEndpoint, starts: Arc<Semaphore>) -> Hosted {
-        let hosted = Hosted { state, id: seen.process_id(), seen, starts };
+        let hosted =
+            Hosted { state, id: seen.process_id(), gate: Gate::new(seen.clone()), seen, starts };
+        hosted.state.node.gates.lock().insert(hosted.id.clone(), hosted.gate.clone());
         hosted.report(|_| {});
         hosted
     }
@@ -64,6 +85,8 @@ impl Hosted {
         let (state, id) = (&*self.state, &self.id);
         stop.run_until_cancelled(Box::pin(self.keep_serving(is_resumed))).await;
         self.close();
+        self.gate.end();
+        state.node.gates.lock().remove(id);
 
         // Wait for a process that is being spawned.
         let _stopping = state.process_lock(id).lock_owned().await;
@@ -94,7 +117,11 @@ impl Hosted {
 
     /// Leads no more clients here.
     fn close(&self) {
-        self.report(|report| (report.boot_id, report.awaits_confirmation) = (None, false));
+        self.gate.set_starting();
+        self.report(|report| {
+            (report.boot_id, report.awaits_confirmation) = (None, false);
+            (report.is_asleep, report.offers_placement) = (false, false);
+        });
         self.state.node.serving.lock().remove(&self.id);
     }
 
@@ -105,7 +132,11 @@ impl Hosted {
             tracing::error!("{error:#}");
         }
 
-        if is_resumed && self.seen.kind == EndpointKind::Replica {
+        if is_resumed && !processes.is_running(id) && sleeping::is_marked(&self.state, &self.seen) {
+            self.gate.close_unless_used_since(None);
+            self.report(|report| (report.boot_id, report.is_asleep) = (Some(rand::random()), true));
+            self.sleep_until_wanted().await;
+        } else if is_resumed && self.seen.kind == EndpointKind::Replica {
             // After a reboot the safekeepers start too, and a replica does not wait for them.
             let _ = timeout(START_TURN, async {
                 while 2 * self.state.storage.answering_members().await.len()
@@ -130,14 +161,21 @@ impl Hosted {
 
             let attempted_at = Instant::now();
             self.report(|report| report.is_down = false);
+            self.gate.set_starting();
             let outcome = tokio::select! {
                 outcome = self.serve() => outcome,
                 never = watchdog::watch(&self.state, &self.seen, |change| self.report(change)) => {
                     match never {}
                 }
             };
-            self.close();
             has_run |= outcome.is_ok();
+            if matches!(outcome, Ok(End::Idle)) {
+                self.go_to_sleep().await;
+                self.sleep_until_wanted().await;
+                failures = 0;
+                continue;
+            }
+            self.close();
 
             if let Err(error) = &outcome {
                 self.note_failed_start(error).await;
@@ -160,6 +198,46 @@ impl Hosted {
         }
     }
 
+    /// Stops the compute. To the other nodes the endpoint still serves.
+    async fn go_to_sleep(&self) {
+        let (state, id) = (&*self.state, &self.id);
+        tracing::info!("{id} goes to sleep");
+        self.report(|report| report.is_asleep = true);
+
+        let _stopping = state.process_lock(id).lock_owned().await;
+        if let Err(error) = computes::stop(state, id).await {
+            tracing::error!("{id} was not stopped: {error}");
+        }
+        // If Postgres had the endpoint's port itself, the node opens that now.
+        state.node.serving.lock().remove(id);
+        state.node.reroute.notify_one();
+        state.problems.clear_subject(id);
+        computes::forget(state, id).await;
+        sleeping::mark(state, &self.seen);
+    }
+
+    /// Returns when a client has come, or the endpoint is not to sleep any more.
+    async fn sleep_until_wanted(&self) {
+        let (since, mut next_offer) = (Instant::now(), Instant::now());
+        while self.gate.is_closed()
+            && sleeping::rule(&self.state, &self.seen).is_some()
+            && timeout(SLEEP_POLL_INTERVAL, self.gate.wanted()).await.is_err()
+        {
+            let is_due =
+                |branch| offers_placement(&self.state.node.view(), &branch, since.elapsed());
+            if Instant::now() >= next_offer && self.branch().is_ok_and(is_due) {
+                // Clients wait meanwhile. If the planner takes the offer, this task is cancelled
+                // and they start the endpoint anew.
+                for is_offered in [true, false] {
+                    self.report(|report| report.offers_placement = is_offered);
+                    sleep(OFFER_TIME).await;
+                }
+                next_offer = Instant::now() + OFFER_INTERVAL;
+            }
+        }
+        sleeping::unmark(&self.state, &self.seen);
+    }
+
     /// Does not return if the compute has ended and is not to be started for this placement again.
     async fn stay_down_if_meant(&self, has_run: bool) {
         // The session for which an ephemeral branch was made has ended with its compute.
@@ -169,6 +247,8 @@ impl Hosted {
         // With automatic restarts, two computes would depose each other for ever (hazard H-D26).
         let is_deposed = has_run && self.was_fenced();
         if is_stopped_by_hand || is_deposed {
+            self.close();
+            self.gate.fail("it was stopped on its host, or another compute has taken over".into());
             self.report(|report| {
                 (report.is_down, report.is_stopped_by_hand) = (true, is_stopped_by_hand)
             });
@@ -213,9 +293,9 @@ impl Hosted {
         Ok(catalog.same_endpoint(&self.seen)?.clone())
     }
 
-    /// Starts the compute unless it runs, and returns when it has ended. Fails if it never accepted
-    /// connections.
-    async fn serve(&self) -> Result<(), ApiError> {
+    /// Starts the compute unless it runs, and returns when it has ended or may sleep. Fails if it
+    /// never accepted connections.
+    async fn serve(&self) -> Result<End, ApiError> {
         let (state, id) = (&*self.state, &self.id);
         let branch = self.start().await?;
         if branch.may_inherit_subscriptions && self.seen.kind == EndpointKind::Primary {
@@ -224,24 +304,26 @@ impl Hosted {
 
         tracing::info!("{id} accepts connections");
         state.problems.clear(ProblemCode::StartFailed, id);
-        state
-            .node
-            .serving
-            .lock()
-            .extend(state.processes.find(id).map(|process| (id.clone(), process.record)));
+        let Some(record) = state.processes.find(id).map(|process| process.record) else {
+            return Ok(End::Exited);
+        };
+        state.node.serving.lock().insert(id.clone(), record.clone());
         self.report(|report| {
-            let placed_at = report.placed_at;
-            *report = EndpointReport {
-                placed_at,
-                boot_id: Some(rand::random()),
-                ..EndpointReport::default()
-            };
+            // It keeps its number across a sleep, so that the routes of other nodes stay.
+            let boot_id = report.boot_id.or_else(|| Some(rand::random()));
+            *report = EndpointReport { placed_at: report.placed_at, boot_id, ..Default::default() };
         });
+        self.gate.open(record.clone());
 
-        while state.processes.is_running(id) {
-            sleep(POLL_INTERVAL).await;
+        let exiting = async {
+            while state.processes.is_running(id) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = exiting => Ok(End::Exited),
+            () = sleeping::until_idle(state, &self.gate, &record) => Ok(End::Idle),
         }
-        Ok(())
     }
 
     /// Returns once a compute for this placement accepts connections.
@@ -358,6 +440,7 @@ impl Hosted {
         }
 
         tracing::error!("{id} does not start: {error}");
+        self.gate.fail(error.message.clone());
         let message = format!("{id} does not start, and is being retried: {error}");
         state.problems.set(ProblemCode::StartFailed, id, message);
         self.report(|report| report.failure = Some(error.message.clone()));

@@ -10,6 +10,7 @@ pub mod hosting;
 pub mod pages;
 pub mod probes;
 pub mod process_start;
+pub mod sleep;
 pub mod storage_roles;
 pub mod successor;
 pub mod supervision;

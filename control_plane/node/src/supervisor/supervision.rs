@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use catalog::roles::{EndpointKind, Role};
+use catalog::roles::{EndpointKind, PROXY, Role};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use planner::host::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
@@ -70,7 +70,7 @@ impl Supervisor {
     fn forget_failed_starts(&self, processes: &BTreeMap<String, Process>, storage: &[StorageRole]) {
         let is_missing = |id: &str| match processes.get(id) {
             Some(process) => !process.running && !self.state.processes.is_stopped(id),
-            None => storage.iter().any(|role| role.id() == id),
+            None => id == PROXY || storage.iter().any(|role| role.id() == id),
         };
         for problem in self.state.problems.list() {
             let is_storage = EndpointKind::of_process(&problem.subject).is_none();

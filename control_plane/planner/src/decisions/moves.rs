@@ -67,7 +67,7 @@ pub fn plan_endpoint(
     let is_closed = |catalog: &Arc<Catalog>| catalog.check_project(branch.project()).is_err();
     // A change of the quorum may run the primary of a deleted project for a moment.
     if view.catalog.as_ref().is_some_and(is_closed) && !view.is_in_operation(branch.timeline_id) {
-        let (id, stop) = (id_of(subject), CatalogChange::Stop(SeenEndpoint::of(branch, kind)));
+        let (id, stop) = (id_of(subject), CatalogChange::LetRest(SeenEndpoint::of(branch, kind)));
         return plan.act(
             Action::Catalog(stop),
             &id,
@@ -106,6 +106,11 @@ pub fn plan_endpoint(
 
     if report.is_some_and(|report| report.is_stopped_by_hand) {
         return change(&CatalogChange::Stop, "keep stopped:", "it was stopped on its host");
+    }
+    if report.is_some_and(|report| report.offers_placement)
+        && !view.is_in_operation(branch.timeline_id)
+    {
+        return change(&CatalogChange::LetRest, "free the place of", "it sleeps");
     }
     if branch.may_inherit_subscriptions && report.is_some_and(|report| report.awaits_confirmation) {
         let why = "the subscriptions that came with its branch are disabled";

@@ -5,3 +5,4 @@ pub mod duties;
 pub mod health;
 pub mod omissions;
 pub mod restarts;
+pub mod sleep;

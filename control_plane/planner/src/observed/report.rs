@@ -120,8 +120,10 @@ impl Report {
         let allowed = std::mem::take(&mut brief.omissions.allowed);
         brief.endpoints.retain(|id, endpoint| {
             let (placed_at, boot_id) = (endpoint.placed_at, endpoint.boot_id);
+            // Sleep is the business of this node alone.
+            let is_asleep = endpoint.is_asleep;
             let has_no_news =
-                *endpoint == EndpointReport { placed_at, boot_id, ..EndpointReport::default() };
+                *endpoint == EndpointReport { placed_at, boot_id, is_asleep, ..Default::default() };
             !(boot_id.is_some() && has_no_news && allowed.contains(id))
         });
         brief.omissions.count = self.endpoints.len() - brief.endpoints.len();
@@ -200,6 +202,12 @@ pub struct EndpointReport {
     /// While it accepts connections: a number that is new with each start.
     #[serde(rename = "life")]
     pub boot_id: Option<u64>,
+    /// It has no process until a client comes. It keeps its `boot_id`, and counts as serving.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_asleep: bool,
+    /// It sleeps, and its node holds its clients for a moment so that it can lose its placement.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub offers_placement: bool,
     /// Why its last start failed, until one succeeds.
     pub failure: Option<String>,
     /// It fails again and again, or its start makes no progress: another node may do better.

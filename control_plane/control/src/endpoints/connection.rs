@@ -1,0 +1,100 @@
+//! How a client reaches an endpoint through the proxy.
+
+use catalog::Catalog;
+use catalog::addresses::{POSTGRES_PORT, PROXY_PORT, with_port};
+use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use catalog::roster::{NodeEntry, NodeRole, NodeState, Roster};
+use node::shared::public_side::host_name;
+use node::shared::state::SharedState;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+use wire::proxy::POOLER_SUFFIX;
+
+/// The way to one endpoint through the proxy.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Connection {
+    /// The endpoint's id, with `-pooler` if that was asked for.
+    pub endpoint: String,
+    /// The hosts to try, in this order.
+    pub hosts: Vec<String>,
+    /// The port on each of them.
+    pub port: u16,
+    /// The owner of the project.
+    pub user: String,
+    /// The password that Varve has generated, if a node can decrypt it. SQL may have changed it.
+    pub password: Option<String>,
+    /// All of this as a URL.
+    pub connection_string: String,
+    /// No client starts the endpoint: a command has to.
+    pub is_stopped: bool,
+}
+
+/// `text` encoded for use anywhere in a URL.
+pub fn urlencode(text: &str) -> String {
+    const ENCODED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, ENCODED).to_string()
+}
+
+/// The addresses of the nodes that take clients.
+pub fn proxy_hosts(roster: &Roster) -> impl Iterator<Item = &String> {
+    let is_proxy = |node: &&NodeEntry| {
+        node.is(NodeRole::Proxy) && node.key.is_some() && node.state != NodeState::Leaving
+    };
+    roster.nodes.iter().filter(is_proxy).map(|node| &node.address)
+}
+
+/// The hosts and the port of the cluster's proxies. A standalone node that listens on all its
+/// addresses names the one that was `called`.
+fn address(state: &SharedState, has_domain: bool, called: Option<&str>) -> (Vec<String>, u16) {
+    let own = state.node.public_side.borrow().addresses.last().cloned();
+    match own.filter(|_| state.node.is_standalone()) {
+        Some(own) if own.is_unspecified() => {
+            (vec![called.map_or_else(host_name, String::from)], own.port)
+        }
+        Some(own) => (vec![own.host], own.port),
+        None => {
+            let hosts = proxy_hosts(&state.node.roster.get()).cloned().collect();
+            (hosts, if has_domain { POSTGRES_PORT } else { PROXY_PORT })
+        }
+    }
+}
+
+/// The way to an endpoint of `branch`, for a caller who knows this node as the host `called`.
+pub fn describe(
+    state: &SharedState,
+    catalog: &Catalog,
+    (branch, kind): (&Branch, EndpointKind),
+    is_pooled: bool,
+    called: Option<&str>,
+) -> Connection {
+    let suffix = if is_pooled { POOLER_SUFFIX } else { "" };
+    let endpoint = catalog.endpoint_id(branch.branch_id, kind) + suffix;
+    let domain = catalog.service.domain.as_ref();
+    let (mut hosts, port) = address(state, domain.is_some(), called);
+
+    let mut options = String::from("sslmode=require");
+    match domain {
+        Some(domain) => hosts = vec![format!("{endpoint}.{domain}")],
+        None => options += &format!("&options=endpoint%3D{endpoint}"),
+    }
+    if hosts.len() > 1 {
+        // libpq tries the next host only after a timeout, which also limits the wait for a wake.
+        options += "&connect_timeout=10";
+    }
+
+    let (user, password) = (catalog.owner_of(branch.project()), state.node.password_of(branch));
+    let secret =
+        password.as_deref().map(|text| format!(":{}", urlencode(text))).unwrap_or_default();
+    let places = Vec::from_iter(hosts.iter().map(|host| with_port(host, port))).join(",");
+    Connection {
+        connection_string: format!("postgresql://{user}{secret}@{places}/postgres?{options}"),
+        is_stopped: !branch.placement(kind).should_run && !branch.is_startable_by_clients(kind),
+        user: user.into(),
+        endpoint,
+        hosts,
+        port,
+        password,
+    }
+}

@@ -1,0 +1,73 @@
+//! Starts this node's proxy, and starts it again when it dies.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::roles::{PROXY, Role};
+use jiff::Timestamp;
+use planner::host::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
+use tokio::time::{sleep, timeout};
+use wire::auth::Scope;
+use wire::problems::ProblemCode;
+use wire::proxy::{PROXY_API, Status};
+
+use crate::processes::api_client::ApiClient;
+use crate::shared::state::SharedState;
+use crate::supervisor::process_start;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Supervises the proxy for as long as the node runs.
+pub async fn supervise(state: Arc<SharedState>) {
+    loop {
+        let dead = state.processes.find(PROXY).filter(|process| !process.running);
+        let log = state.cluster.process_log(PROXY);
+        let failures = dead.map(|dead| state.processes.note_failure(&dead.record, &log));
+        if restarts::decide(&failures.unwrap_or_default(), Timestamp::now()) == Decision::Start
+            && let Err(error) = start(&state).await
+        {
+            let message = format!("the proxy does not start, and is being retried: {error:#}");
+            state.problems.set(ProblemCode::StartFailed, PROXY, message);
+            sleep(ERROR_DELAY).await;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Starts the proxy, unless it runs or was stopped on purpose.
+pub async fn start(state: &SharedState) -> anyhow::Result<()> {
+    let _starting = state.process_lock(PROXY).lock_owned().await;
+    if state.processes.is_running(PROXY) || state.processes.is_stopped(PROXY) {
+        return Ok(());
+    }
+
+    let cluster = &state.cluster;
+    let config = proxy::Config {
+        tenant_id: cluster.settings.tenant_id,
+        auth_public_key: cluster.issuer()?.public_key(),
+        auth_keys_file: Some(cluster.public_keys_file()),
+        token_file: process_start::write_token(cluster, PROXY, Scope::Proxy, None)?,
+        socket_dir: cluster.socket_dir(),
+    };
+    process_start::start_as_given(state, Role::Proxy, PROXY, &config).await?;
+    state.problems.clear(ProblemCode::StartFailed, PROXY);
+    Ok(())
+}
+
+/// The proxy's API.
+pub fn api(state: &SharedState) -> ApiClient {
+    ApiClient::new(PROXY_API, &state.cluster, CALL_TIMEOUT)
+}
+
+/// Returns once a proxy that runs goes by the node's present settings. It also asks for them each
+/// second, so a failure only delays that.
+pub async fn refresh(state: &SharedState) {
+    let asking = async {
+        while state.processes.is_running(PROXY)
+            && api(state).post::<Status>("/v1/refresh", &()).await.is_err()
+        {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let _ = timeout(CALL_TIMEOUT, asking).await;
+}

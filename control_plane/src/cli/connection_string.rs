@@ -1,0 +1,121 @@
+//! `varve connection-string`
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use catalog::roles::EndpointKind;
+use catalog::{DEFAULT_PROJECT, branch_name};
+use clap::Args;
+use control::endpoints::connection::Connection;
+use serde_json::json;
+
+use crate::cli::{Options, Session, endpoint, path_among, print, print_json, warn};
+
+/// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a
+/// quorum answers later, and its address is good all the same.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Options of `varve connection-string`.
+#[derive(Args)]
+pub struct ConnectionString {
+    /// The branch.
+    #[arg(default_value = "main")]
+    branch: String,
+    /// Print that of its read replica, which is started if needed.
+    #[arg(long)]
+    replica: bool,
+    /// Through the proxy, also in the first project. With --api that is always so.
+    #[arg(long)]
+    proxy: bool,
+    /// Through the proxy and PgBouncer, which shares a few sessions among many clients.
+    #[arg(long)]
+    pooled: bool,
+}
+
+impl ConnectionString {
+    /// Prints the connection string.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let session = Session::open(options)?;
+        let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
+        let branch = options.branch(&self.branch);
+        let has_port = branch_name::project(&branch) == DEFAULT_PROJECT && options.api().is_none();
+        let url = if has_port && !self.proxy && !self.pooled {
+            of_own_port(&session, &branch, kind)?
+        } else {
+            through_proxy(&session, &branch, kind, self.pooled)?.connection_string
+        };
+
+        if options.json {
+            print_json(&json!({ "branch": branch, "connection_string": url }))
+        } else {
+            print(url)
+        }
+    }
+}
+
+/// The way to an endpoint through the proxy. One that no client would start is started.
+pub fn through_proxy(
+    session: &Session,
+    branch: &str,
+    kind: EndpointKind,
+    is_pooled: bool,
+) -> anyhow::Result<Connection> {
+    let path = format!("{}/connection", path_among("endpoints", branch)?);
+    let flags = [("replica", kind == EndpointKind::Replica), ("pooled", is_pooled)];
+    let query = flags.map(|(name, flag)| (name, flag.to_string()));
+    let connection: Connection = session.wait(session.api.get(&path, &query))?;
+    if connection.is_stopped {
+        endpoint::start(session, branch, kind)?;
+    }
+    if connection.password.is_none() {
+        warn(format_args!("no node can decrypt the password of '{}': add it", connection.user));
+    }
+    Ok(connection)
+}
+
+fn of_own_port(session: &Session, branch: &str, kind: EndpointKind) -> anyhow::Result<String> {
+    let url = endpoint::start(session, branch, kind)?.connection_string;
+    let url = url.context("the endpoint has no address")?;
+    if without_password(&url) != url && session.block_on(is_password_wrong(&url)) {
+        warn(
+            "the password that Varve generated has been changed: put the new one after 'postgres:'",
+        );
+        return Ok(without_password(&url));
+    }
+    Ok(url)
+}
+
+/// Whether the server refuses the password in `url`. Other errors are ignored: the user sees them
+/// when connecting.
+async fn is_password_wrong(url: &str) -> bool {
+    let connecting =
+        tokio::time::timeout(LOGIN_TIMEOUT, tokio_postgres::connect(url, tokio_postgres::NoTls));
+    let Ok(Err(error)) = connecting.await else { return false };
+    error.code() == Some(&tokio_postgres::error::SqlState::INVALID_PASSWORD)
+}
+
+/// `postgresql://user:password@...` with nothing between `:` and `@`.
+fn without_password(url: &str) -> String {
+    let parts =
+        url.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.split_once('@')?)));
+    let parts = parts
+        .and_then(|(scheme, (login, address))| Some((scheme, login.split_once(':')?.0, address)));
+    parts.map_or_else(
+        || url.to_owned(),
+        |(scheme, user, address)| format!("{scheme}://{user}:@{address}"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_without_its_password() {
+        assert_eq!(
+            without_password("postgresql://postgres:a%40b@127.0.0.1:1/postgres"),
+            "postgresql://postgres:@127.0.0.1:1/postgres"
+        );
+        assert_eq!(without_password("nonsense"), "nonsense");
+    }
+}
