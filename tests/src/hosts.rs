@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::delay::Delay;
 use crate::namespaces::{Namespace, run_network_tool};
-use crate::{Cluster, TIMEOUT, eventually, lock_machine, postgres_dir, varve_binary};
+use crate::{Cluster, TIMEOUT, Way, eventually, lock_machine, postgres_dir, varve_binary};
 
 /// Where clients and the object store are.
 const OUTSIDE: &str = "10.74.0.254";
@@ -259,6 +259,36 @@ impl Hosts {
         format!("postgresql://postgres:{}@{}:5432/postgres", self.password, self.address(host))
     }
 
+    /// The way to a branch through the proxies. No node knows the owner's `password`.
+    pub fn way(&self, branch: &str, password: &str) -> Way {
+        let url = self.varve(self.running()[0], &["connection-string", "--proxy", branch]);
+        Way(url.replacen('@', &format!(":{password}@"), 1))
+    }
+
+    /// Makes a project with these options, and returns the way to its `main`.
+    pub fn create_project(&self, name: &str, options: &[&str]) -> Way {
+        let made = self.varve(1, &[&["project", "create", name, "--json"], options].concat());
+        let made: Value = serde_json::from_str(&made).expect("JSON");
+        self.way(&format!("{name}:main"), made["password"].as_str().expect("a password"))
+    }
+
+    /// Writes what `varve ca` prints into a file.
+    pub fn authority_file(&self) -> PathBuf {
+        let file = self.scratch.path().join("ca.pem");
+        std::fs::write(&file, self.varve(self.running()[0], &["ca"])).expect("a file");
+        file
+    }
+
+    /// Waits until the endpoint with this process id sleeps.
+    pub fn await_sleep(&self, id: &str) {
+        eventually(&format!("{id} sleeps"), || {
+            std::thread::sleep(Duration::from_millis(200));
+            let status = self.status(self.running()[0]);
+            let mut all = status["sleep"].as_array().into_iter().flatten();
+            all.any(|one| one["process"] == id && one["asleep"] == true)
+        });
+    }
+
     /// The hosts whose nodes were started, and neither killed nor stopped.
     pub fn running(&self) -> Vec<usize> {
         self.running.keys().copied().collect()
@@ -494,7 +524,7 @@ impl Hosts {
 
     /// Loses the packets that reach `host` from the object store, but not those of clients.
     pub fn cut_store(&self, host: usize) {
-        let rule = format!("ip saddr {OUTSIDE} tcp dport != 5432 drop;");
+        let rule = format!("ip saddr {OUTSIDE} tcp dport != {{ 5432, 7430 }} drop;");
         self.namespaces[&host].run(&[
             "nft",
             &format!(

@@ -7,11 +7,14 @@
 
 mod delay;
 mod disk;
+pub mod histories;
 mod hosts;
 mod ledger;
 mod line;
 mod namespaces;
+mod pgbouncer;
 mod slow_store;
+mod way;
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -31,7 +34,9 @@ pub use hosts::{FrozenDisk, Hosts};
 pub use ledger::Ledger;
 pub use line::line;
 pub use namespaces::{Namespace, in_own_network, isolate, run_network_tool};
+pub use pgbouncer::PgBouncer;
 pub use slow_store::SlowStore;
+pub use way::{Way, allow_many_files, make_certificate, tool_with_tls};
 
 /// How long a test waits for something that should happen soon.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -232,14 +237,7 @@ impl Cluster {
 
     /// Sets the budget of all caches, once. It counts within a second.
     pub fn limit_caches(&self, mib: u32) {
-        let file = self.dir.join("cluster.toml");
-        let settings = std::fs::read_to_string(&file).expect("settings");
-        wire::durable_file::replace(
-            &self.dir,
-            "cluster.toml",
-            format!("cache_mib = {mib}\n{settings}").as_bytes(),
-        )
-        .expect("settings");
+        self.add_settings(&format!("cache_mib = {mib}"));
     }
 
     /// A figure of the cache of a process in `varve status`; zero if that lists none.
@@ -560,7 +558,11 @@ fn run_tool(name: &str, arguments: &[&str], user: Option<u32>) -> String {
 
 /// The metrics of a `process` of `varve status`. It may be called inside a runtime.
 pub fn metrics_of(process: &Value) -> String {
-    let url = format!("http://{}/metrics", process["listen_http"].as_str().expect("an address"));
+    fetch(process, "metrics")
+}
+
+fn fetch(process: &Value, path: &str) -> String {
+    let url = format!("http://{}/{path}", process["listen_http"].as_str().expect("an address"));
     let fetch = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async { reqwest::get(url).await?.text().await })

@@ -65,7 +65,7 @@ enum Task {
     },
     /// Break a cluster of several hosts at random, or time its failovers; needs root.
     Hosts {
-        /// `chaos` or `failover`; `-- --help` tells more.
+        /// `chaos`, `failover`, `histories` or `clients`; `-- --help` tells more.
         #[arg(allow_hyphen_values = true)]
         options: Vec<String>,
     },

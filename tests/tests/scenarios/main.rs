@@ -1,6 +1,7 @@
 //! What people may do to a cluster, and what must hold afterwards. All files are one program, so
 //! that it is linked once.
 
+mod api_keys;
 mod branches;
 mod command_line;
 mod disposable;
@@ -20,10 +21,12 @@ mod owners;
 mod pages;
 mod postgres;
 mod projects;
+mod proxy;
 mod released;
 mod restore;
 mod retention;
 mod scrub;
+mod sleep;
 mod standbys;
 mod starts;
 mod strangers;

@@ -3,7 +3,8 @@
 
 use std::process::Command;
 
-use harness::{Cluster, postgres_dir, postgres_tool, varve_binary};
+use harness::{Cluster, eventually, postgres_dir, postgres_tool, query, varve_binary};
+use tokio_postgres::error::SqlState;
 
 /// Statements that produce every kind of record or file that some major has changed.
 const WORK: &[&str] = &[
@@ -170,4 +171,49 @@ fn clusters_of_two_majors_run_side_by_side() {
         refusal.contains(&format!("is {}, and the cluster needs {}", majors[0], majors[1])),
         "{refusal}"
     );
+}
+
+/// Hazard H-P17.
+#[tokio::test(flavor = "multi_thread")]
+async fn logical_decoding_gives_out_only_what_the_quorum_has() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "ALTER SYSTEM SET wal_level = 'logical'");
+    cluster.varve(&["endpoint", "restart"]);
+    let url = cluster.url("main");
+    query(&url, "CREATE TABLE t (v text)");
+    for slot in ["streamed", "polled"] {
+        query(
+            &url,
+            &format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')"),
+        );
+    }
+
+    let file = cluster.dir.with_file_name("changes");
+    let mut receiver = Command::new(postgres_dir().join("bin/pg_recvlogical"));
+    receiver.args(["-d", &url, "-S", "streamed", "--start", "--no-loop", "-f"]).arg(&file);
+    let mut receiver = receiver.spawn().expect("pg_recvlogical runs");
+    let received = || std::fs::read_to_string(&file).unwrap_or_default();
+    query(&url, "INSERT INTO t VALUES ('safe')");
+    eventually("a commit arrives", || received().contains("safe"));
+
+    let client = Cluster::connect(&url).await.expect("a connection");
+    for id in ["safekeeper-1", "safekeeper-2", "safekeeper-3"] {
+        cluster.kill(id);
+    }
+    let insert = "SET synchronous_commit = local; INSERT INTO t VALUES ('doomed')";
+    client.batch_execute(insert).await.expect("a commit that only the endpoint has");
+    let peek = "SELECT data FROM pg_logical_slot_peek_changes('polled', NULL, NULL)";
+    let polled = client.simple_query(&format!("SET statement_timeout = '2s'; {peek}")).await;
+    assert!(polled.is_err_and(|error| error.code() == Some(&SqlState::QUERY_CANCELED)));
+    assert!(!received().contains("doomed"));
+
+    cluster.kill("endpoint-main");
+    receiver.wait().expect("pg_recvlogical ends");
+    cluster.varve(&["up"]);
+    cluster.sql("main", "INSERT INTO t VALUES ('later')");
+    for slot in ["streamed", "polled"] {
+        let changes = cluster.sql("main", &peek.replace("polled", slot));
+        assert!(changes.contains("later") && !changes.contains("doomed"), "{changes}");
+    }
+    assert_eq!(cluster.problems(), "[]");
 }

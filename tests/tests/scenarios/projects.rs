@@ -213,6 +213,30 @@ fn a_project_outlives_its_host_and_its_log_follows_it() {
     });
 }
 
+/// Hazard H-N19.
+#[test]
+fn a_session_ends_when_its_host_hangs_on_its_disk_and_a_successor_serves() {
+    in_own_network(async {
+        let hosts = Hosts::start_on_own_disks(3).await;
+        let way = hosts.create_project("shop", &[]);
+        way.sql("CREATE TABLE t (v int)");
+        let home = hosts.host_of("endpoint-shop%3Amain");
+        let (other, long) = (home % 3 + 1, "SELECT pg_sleep(600)");
+        let mut psql = hosts.command(other, &["psql", "shop:main", "-c", long]);
+        let mut psql = psql.spawn().expect("varve runs");
+        let way = way.at(&hosts.address(other));
+        let session = way.connect().await.expect("a connection");
+        let proxied = tokio::spawn(async move { session.batch_execute(long).await });
+        let sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+        eventually("both statements run", || way.sql(sleepers) == "2");
+
+        let _frozen = hosts.freeze_disk(home);
+        eventually("psql ends", || psql.try_wait().expect("a child").is_some());
+        eventually("the proxy's client is told", || proxied.is_finished());
+        eventually("the successor serves", || way.psql("INSERT INTO t VALUES (1)").is_ok());
+    });
+}
+
 /// The hosts of the pageservers that run, by the ids of their processes.
 fn pageservers(hosts: &Hosts) -> BTreeMap<String, String> {
     let status = hosts.status(hosts.running()[0]);
@@ -453,6 +477,7 @@ async fn a_start_with_many_branches_loses_none_and_repairs_them_later() {
     let [id, address] = [id, address].map(|text| text.as_str().expect("text").to_owned());
     let waking = http.get(format!("http://{address}/v1/timelines/{id}/boundary?lsn=0/0"));
     waking.bearer_auth(&token).send().await.expect("an answer");
+    assert!(cluster.metrics("safekeeper-2").contains(&id), "the timeline is awake");
     assert_eq!(cluster.problems(), "[]");
     assert_eq!(["late", "p0:main"].map(|name| cluster.sql(name, "TABLE t")), ["1", "2"]);
 }

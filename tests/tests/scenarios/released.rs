@@ -107,6 +107,29 @@ fn stored_projects_keep_all_that_was_set() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), "1|app|9MB\n");
 }
 
+/// `tests/released/make-service` has made this cluster.
+#[test]
+fn stored_keys_rules_and_ids_still_count() {
+    let (cluster, facts) = open_with_facts("service-1");
+    assert!(cluster.varve(&["ca"]).contains(&facts["authority"]));
+    assert!(cluster.varve(&["audit"]).contains("PUT /v1/domain"));
+    let changes = "SELECT data FROM pg_logical_slot_peek_changes('s', NULL, NULL)";
+    assert!(cluster.sql("main", changes).contains("v[integer]:7"));
+
+    let authority = cluster.authority_file();
+    let dev = cluster.way("dev").with("hostaddr=127.0.0.1");
+    assert!(dev.address().starts_with(&format!("{}.db.example.org:", facts["id"])), "{dev:?}");
+    assert_eq!(dev.verifying(&authority).sql("TABLE t"), "2");
+    dev.plain().with(&format!("dbname=postgres%40{}", facts["id"])).is_refused_with("with TLS");
+    assert_eq!(cluster.endpoint("dev")["sleep_after_seconds"], 2);
+
+    let api = cluster.json(&["status"])["proxies"][0]["api"][0].clone();
+    let mut remote = cluster.command(&["branch", "delete", "dev", "--ca-file"]);
+    remote.arg(authority).args(["--api", api.as_str().expect("an address")]);
+    let output = remote.env("VARVE_API_KEY", &facts["key"]).output().expect("varve runs");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("made with it"), "{output:?}");
+}
+
 /// `tests/released/make-pageservers` has made these projects on three hosts.
 #[test]
 fn projects_on_several_pageservers_are_restored_on_one_machine() {

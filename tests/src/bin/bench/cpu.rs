@@ -52,3 +52,13 @@ pub fn busy_during(time: Duration) -> f64 {
     let unused = TICK * unused(&ticks().1).saturating_sub(unused(&before)) as u32;
     (cpus as f64 - unused.div_duration_f64(start.elapsed())).max(0.0)
 }
+
+/// The CPU time that the threads of a process have taken.
+pub fn time_of(pid: u32) -> Duration {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a process").flatten();
+    let nanoseconds = threads.filter_map(|thread| {
+        let figures = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        figures.split(' ').next()?.parse::<u64>().ok()
+    });
+    Duration::from_nanos(nanoseconds.sum())
+}

@@ -14,8 +14,8 @@ mod neighbours;
 mod node;
 mod pageserver;
 mod pgbench;
-mod pgbouncer;
 mod profile;
+mod proxy;
 mod reads;
 mod replicated;
 mod safekeeper;
@@ -85,6 +85,10 @@ enum Part {
     Requests,
     /// Making a branch.
     Branching,
+    /// The proxy beside PgBouncer, and its idle clients.
+    Proxy,
+    /// From a sleeping endpoint to its first answer.
+    Wake,
     /// The same as `machine` on three nodes; needs root.
     Nodes,
     /// The same with a millisecond between the hosts.
@@ -169,6 +173,8 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Start => starts::endpoints(bench),
         Part::Requests => starts::requests(bench),
         Part::Branching => starts::branches(bench),
+        Part::Proxy => proxy::clients(bench),
+        Part::Wake => proxy::wakes(bench),
         Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),
         Part::Distant if !harness::can_delay() => {
             eprintln!("NOT RUN: a delay between hosts needs /dev/net/tun.");

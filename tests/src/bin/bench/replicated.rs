@@ -6,7 +6,6 @@ use std::time::Duration;
 use harness::{Hosts, isolate, query};
 
 use crate::pgbench;
-use crate::pgbouncer::PgBouncer;
 use crate::reads::READ_ALL;
 use crate::servers::Servers;
 use crate::stock::Stock;
@@ -41,7 +40,7 @@ pub fn three_nodes(bench: &Bench, round_trip: Duration) {
     let [own, second, third] = [0, 1, 2].map(|step| hosts.network((first - 1 + step) % 3 + 1));
     let address = hosts.address(first);
     let mut stock = own.within(|| Stock::start_at(&address));
-    let pgbouncer = own.within(|| PgBouncer::start(&stock));
+    let pgbouncer = own.within(|| stock.start_pgbouncer());
 
     let url = hosts.url(first);
     [&url, &stock.url].into_iter().for_each(|url| pgbench::load(url, bench.size.scale));

@@ -9,6 +9,7 @@ use crate::api::Api;
 use crate::floor::small_file_floor;
 use crate::growth::create_tables;
 use crate::servers::Servers;
+use crate::stock::Stock;
 use crate::table::{Bench, Goal, Work};
 use crate::{median, milliseconds};
 
@@ -30,15 +31,7 @@ pub fn endpoints(bench: &Bench) {
         bench.measure(varve_start)
     };
 
-    let stock = |_| {
-        stock.stop("fast");
-        bench.measure(|| {
-            let start = Instant::now();
-            stock.begin_start();
-            bench.block_on(first_answer(&stock.url));
-            milliseconds(start.elapsed())
-        })
-    };
+    let stock = |_| restart_stock(bench, stock);
 
     let work = |name: &str, goal| Work {
         name: name.into(),
@@ -65,6 +58,17 @@ pub fn endpoints(bench: &Bench) {
         varve,
         stock,
     );
+}
+
+/// The milliseconds from the start of stock Postgres to its first answer.
+pub fn restart_stock(bench: &Bench, stock: &Stock) -> f64 {
+    stock.stop("fast");
+    bench.measure(|| {
+        let start = Instant::now();
+        stock.begin_start();
+        bench.block_on(first_answer(&stock.url));
+        milliseconds(start.elapsed())
+    })
 }
 
 /// How many requests to the object store, one after the other, a start waits for besides those of

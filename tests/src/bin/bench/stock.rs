@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use harness::{Namespace, as_postgres, query};
+use harness::{Namespace, PgBouncer, as_postgres, query};
 
 /// A primary, perhaps with standbys. All of it ends and disappears when this is dropped.
 pub struct Stock {
@@ -100,6 +100,12 @@ impl Stock {
     pub fn remove_standbys(&mut self) {
         self.set("synchronous_standby_names", "");
         self.servers.drain(1..).for_each(|standby| pg_ctl(&standby, &["-m", "immediate", "stop"]));
+    }
+
+    /// Puts PgBouncer in front of the primary, whose host must be this thread's network.
+    pub fn start_pgbouncer(&self) -> PgBouncer {
+        let server = format!("host=127.0.0.1 port={} user=postgres", self.port);
+        PgBouncer::start(&self.host, &server, "")
     }
 
     /// Changes a setting of the primary.

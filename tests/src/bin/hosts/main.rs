@@ -4,13 +4,15 @@
 mod projects;
 
 mod chaos;
+mod clients;
 mod upgrade;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use harness::{Hosts, Ledger, eventually, in_own_network};
+use harness::{Hosts, Ledger, eventually, histories, in_own_network};
+use rand::seq::IndexedRandom as _;
 
 /// Delay between two transactions of one client. All hosts share this machine's cores.
 const CLIENT_DELAY: Duration = Duration::from_millis(5);
@@ -40,6 +42,16 @@ enum Run {
         #[arg(long)]
         standby: bool,
     },
+    /// Let an endpoint sleep, move and fail at random, and look for anomalies in what the clients
+    /// of the proxies have seen.
+    Histories {
+        /// How many such events.
+        #[arg(long, default_value = "100")]
+        events: usize,
+    },
+    /// Connect with common drivers and tools through each node's proxy, also after a sleep and a
+    /// failover. They are installed first.
+    Clients,
     /// Upgrade a cluster under load, and check that a node which knows no projects gets none.
     Upgrade {
         /// The `varve` program of such a version.
@@ -53,6 +65,11 @@ fn main() {
             in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed, projects))
         }
         Run::Failover { tries, standby } => in_own_network(time_failovers(tries, standby)),
+        Run::Histories { events } => {
+            let choose = |_| *histories::EVENTS.choose(&mut rand::rng()).expect("an event");
+            in_own_network(histories::run((0..events).map(choose)))
+        }
+        Run::Clients => in_own_network(clients::run(clients::install())),
         Run::Upgrade { earlier } => in_own_network(upgrade::run(earlier)),
     }
 }

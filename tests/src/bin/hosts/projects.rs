@@ -48,7 +48,7 @@ fn switch(hosts: &Hosts, host: usize, arguments: &[&str]) {
     let output = hosts.output(host, arguments);
     if !output.status.success() {
         let error = String::from_utf8_lossy(&output.stderr);
-        assert!(error.contains("repeat the command"), "{arguments:?} on host {host}: {error}");
+        assert!(error.contains("given up"), "{arguments:?} on host {host}: {error}");
         print!("         repeated after {error}");
         hosts.await_ready();
         hosts.varve(host, arguments);
