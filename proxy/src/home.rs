@@ -114,8 +114,8 @@ pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), 
     endpoint.lease.renew().await?;
     let backend = backend::log_in(stream, &startup, &login.keys).await?;
 
-    let is_physical = startup.is_physical_replication();
-    let session = proxy.sessions.add(endpoint, backend.cancel_key, address, is_physical)?;
+    let session =
+        proxy.sessions.add(endpoint, backend.cancel_key, address, startup.is_replication())?;
     Ok((backend, session))
 }
 

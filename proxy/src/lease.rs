@@ -6,7 +6,7 @@
 //! measures a length of time.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -35,8 +35,9 @@ pub fn now() -> u64 {
 pub struct Lease {
     /// That start's API.
     pub compute: ApiClient,
-    /// Otherwise it is a replica, or has the only host.
-    is_needed: bool,
+    is_primary: bool,
+    /// Whether it has the only host. That may end while its sessions go on.
+    is_standalone: Arc<AtomicBool>,
     /// It had no successor before this time.
     until: AtomicU64,
     renewing: Arc<Mutex<()>>,
@@ -44,14 +45,19 @@ pub struct Lease {
 
 impl Lease {
     /// Without a promise yet.
-    pub fn new(compute: ApiClient, is_needed: bool) -> Lease {
-        Lease { compute, is_needed, until: AtomicU64::new(0), renewing: Arc::default() }
+    pub fn new(compute: ApiClient, is_primary: bool, is_standalone: Arc<AtomicBool>) -> Lease {
+        let (until, renewing) = Default::default();
+        Lease { compute, is_primary, is_standalone, until, renewing }
+    }
+
+    fn is_needed(&self) -> bool {
+        self.is_primary && !self.is_standalone.load(Ordering::Relaxed)
     }
 
     /// What bytes that have arrived at the time `arrival` must wait for, if anything.
     pub fn check(self: &Arc<Lease>, arrival: u64) -> Option<Wait> {
         let left = self.until.load(Ordering::Relaxed).saturating_sub(arrival);
-        if !self.is_needed || left > USED_MICROS / 2 {
+        if !self.is_needed() || left > USED_MICROS / 2 {
             return None;
         }
         if left == 0 {
@@ -72,7 +78,7 @@ impl Lease {
 
     /// Succeeds if the compute runs, and has no successor now.
     pub async fn renew(&self) -> Result<(), Refusal> {
-        let (asked_at, request) = (now(), LeaseRequest { asks_quorum: self.is_needed });
+        let (asked_at, request) = (now(), LeaseRequest { asks_quorum: self.is_needed() });
         self.compute.post::<bool>("/v1/lease", &request).await?;
         self.until.fetch_max(asked_at + USED_MICROS, Ordering::Relaxed);
         Ok(())

@@ -7,8 +7,6 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::parsers::scram::Verifier;
-
 /// Unfinished logins in all. One takes some 30 KiB.
 const LOGINS_MAX: usize = 8192;
 /// Unfinished logins of one address, and of one project: all clients of a large application may
@@ -20,10 +18,9 @@ const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
 /// How often one address may wake an endpoint without logging in.
 const FREE_WAKES: u32 = 3;
 /// After those it may do so once in this time.
-const WAKE_INTERVAL: Duration = Duration::from_secs(300);
-/// Pairs of an address and an endpoint that are remembered, and roles for each of them.
+const WAKE_INTERVAL: Duration = Duration::from_secs(60);
+/// Pairs of an address and an endpoint that are remembered.
 const WAKERS_MAX: usize = 10_000;
-const ROLES_MAX: usize = 8;
 
 /// One host has a whole network of IPv6 addresses.
 fn origin(address: IpAddr) -> IpAddr {
@@ -93,54 +90,32 @@ impl Logins {
     }
 }
 
-/// The wakes after which no login came, as those of `pg_isready`.
+/// The wakes after which no login came: how many, and when the last one was.
 ///
-/// An application often has the address of its health check, and must not be locked out by it. So
-/// the verifiers are remembered: a password can be checked before the endpoint wakes. An outdated
-/// one admits nobody, since Postgres checks each login again.
+/// An application may have the address of a client with a wrong password, and must not be locked
+/// out by it. So further wakes are only delayed.
 #[derive(Default)]
-pub struct Wakes(HashMap<(IpAddr, String), Waker>);
-
-struct Waker {
-    count: u32,
-    last: Instant,
-    verifiers: BTreeMap<Vec<u8>, Verifier>,
-}
+pub struct Wakes(HashMap<(IpAddr, String), (u32, Instant)>);
 
 impl Wakes {
-    /// Whether a client at `address` may wake `endpoint` before it has proved its password.
-    pub fn is_allowed(&self, address: IpAddr, endpoint: &str, now: Instant) -> bool {
-        let waker = self.0.get(&(origin(address), endpoint.to_owned()));
-        waker.is_none_or(|waker| waker.count < FREE_WAKES || now >= waker.last + WAKE_INTERVAL)
+    /// How long a client at `address` has to wait before it may wake `endpoint`.
+    pub fn delay(&self, address: IpAddr, endpoint: &str, now: Instant) -> Duration {
+        match self.0.get(&(origin(address), endpoint.to_owned())) {
+            Some((FREE_WAKES.., last)) => (*last + WAKE_INTERVAL).saturating_duration_since(now),
+            _ => Duration::ZERO,
+        }
     }
 
-    /// Notes such a wake.
+    /// Notes a wake.
     pub fn count(&mut self, address: IpAddr, endpoint: &str, now: Instant) {
         if self.0.len() >= WAKERS_MAX {
-            self.0.retain(|_, waker| now < waker.last + WAKE_INTERVAL);
+            self.0.retain(|_, (_, last)| now < *last + WAKE_INTERVAL);
         }
         if self.0.len() >= WAKERS_MAX {
             self.0.clear();
         }
-
-        let new = Waker { count: 0, last: now, verifiers: BTreeMap::new() };
-        let waker = self.0.entry((origin(address), endpoint.to_owned())).or_insert(new);
-        (waker.count, waker.last) = (waker.count.saturating_add(1), now);
-    }
-
-    /// Remembers the verifier that a client with wakes to its name has been given.
-    pub fn remember(&mut self, address: IpAddr, endpoint: &str, role: &[u8], verifier: &Verifier) {
-        let Some(waker) = self.0.get_mut(&(origin(address), endpoint.to_owned())) else { return };
-        if role.len() < 64
-            && (waker.verifiers.len() < ROLES_MAX || waker.verifiers.contains_key(role))
-        {
-            waker.verifiers.insert(role.to_vec(), verifier.clone());
-        }
-    }
-
-    /// What [`Wakes::remember`] was told last.
-    pub fn verifier(&self, address: IpAddr, endpoint: &str, role: &[u8]) -> Option<Verifier> {
-        self.0.get(&(origin(address), endpoint.to_owned()))?.verifiers.get(role).cloned()
+        let (count, last) = self.0.entry((origin(address), endpoint.into())).or_insert((0, now));
+        (*count, *last) = (count.saturating_add(1), now);
     }
 
     /// A client at `address` has logged in.
@@ -177,14 +152,16 @@ mod tests {
         let (mut wakes, now) = (Wakes::default(), Instant::now());
         let [host, same, other] = ["1::1", "1::2", "2::1"].map(|text| text.parse().unwrap());
         for _ in 0..FREE_WAKES {
-            assert!(wakes.is_allowed(host, "ep-1", now));
+            assert!(wakes.delay(host, "ep-1", now).is_zero());
             wakes.count(host, "ep-1", now);
         }
 
-        assert!(!wakes.is_allowed(same, "ep-1", now));
-        assert!(wakes.is_allowed(other, "ep-1", now) && wakes.is_allowed(host, "ep-2", now));
-        assert!(wakes.is_allowed(host, "ep-1", now + WAKE_INTERVAL));
+        assert_eq!(wakes.delay(same, "ep-1", now), WAKE_INTERVAL);
+        assert!(
+            wakes.delay(other, "ep-1", now).is_zero() && wakes.delay(host, "ep-2", now).is_zero()
+        );
+        assert!(wakes.delay(host, "ep-1", now + WAKE_INTERVAL).is_zero());
         wakes.forgive(host, "ep-1");
-        assert!(wakes.is_allowed(host, "ep-1", now));
+        assert!(wakes.delay(host, "ep-1", now).is_zero());
     }
 }

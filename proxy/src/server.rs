@@ -95,6 +95,7 @@ impl App {
         if let Ok(settings) = proxy.node.get::<Settings>("/v1/settings").await
             && settings != proxy.current().settings
         {
+            proxy.sessions.is_standalone.store(settings.is_standalone, Ordering::Relaxed);
             // The node has tried the certificate.
             let tls = settings.certificate.as_ref().map(|own| Tls::new(own, POSTGRES_PROTOCOL));
             *proxy.current.lock() = Arc::new(Current { tls: tls.and_then(Result::ok), settings });

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -33,6 +33,8 @@ pub struct Endpoint {
 /// All sessions whose Postgres is on this node.
 #[derive(Default)]
 pub struct Sessions {
+    /// See [`wire::proxy::Settings::is_standalone`].
+    pub is_standalone: Arc<AtomicBool>,
     endpoints: Mutex<HashMap<String, Arc<Endpoint>>>,
     cancel_keys: Arc<Mutex<HashMap<CancelKey, PostgresAddress>>>,
 }
@@ -42,13 +44,19 @@ pub struct Session {
     endpoint: Arc<Endpoint>,
     cancel_key: CancelKey,
     cancel_keys: Arc<Mutex<HashMap<CancelKey, PostgresAddress>>>,
-    /// Whether it is a walsender that belongs to no database.
-    is_physical: bool,
+    is_walsender: bool,
 }
 
 /// The backend that a cancel key belongs to.
 pub fn pid_in([a, b, c, d, ..]: CancelKey) -> i32 {
     i32::from_be_bytes([a, b, c, d])
+}
+
+/// Whether a client's `bytes` are the command `START_REPLICATION`, without `LOGICAL`.
+fn asks_for_physical_wal(bytes: &[u8]) -> bool {
+    let [b'Q', _, _, _, _, sql @ ..] = bytes else { return false };
+    let mut words = sql.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    words.next() == Some(b"START_REPLICATION") && !words.any(|word| word == b"LOGICAL")
 }
 
 fn asleep() -> Refusal {
@@ -67,7 +75,7 @@ impl Sessions {
 
         let compute = ApiClient::new("the endpoint", &awake.listen_http, config);
         let new = Arc::new(Endpoint {
-            lease: Arc::new(Lease::new(compute, awake.may_be_replaced)),
+            lease: Arc::new(Lease::new(compute, awake.is_primary, self.is_standalone.clone())),
             used_at: AtomicU64::new(0),
             closed: CancellationToken::new(),
             pids: Mutex::default(),
@@ -82,12 +90,12 @@ impl Sessions {
         endpoint: Arc<Endpoint>,
         cancel_key: CancelKey,
         address: PostgresAddress,
-        is_physical: bool,
+        is_walsender: bool,
     ) -> Result<Session, Refusal> {
         endpoint.pids.lock().insert(pid_in(cancel_key));
         self.cancel_keys.lock().insert(cancel_key, address);
         let session =
-            Session { endpoint, cancel_key, cancel_keys: self.cancel_keys.clone(), is_physical };
+            Session { endpoint, cancel_key, cancel_keys: self.cancel_keys.clone(), is_walsender };
         session.note_use().ok_or_else(|| Refusal::temporary("the endpoint goes to sleep"))?;
         Ok(session)
     }
@@ -170,7 +178,7 @@ impl Observer for Session {
         let Some(now) = self.note_use() else { return refuse(asleep()) };
 
         // A compute would send WAL that the quorum may never get (hazard H-N8).
-        if self.is_physical && bytes.get(5..).is_some_and(|sql| sql.starts_with(b"START_REPL")) {
+        if self.is_walsender && asks_for_physical_wal(bytes) {
             let hint = "Use pg_basebackup -X none, and let standbys follow the safekeepers";
             return refuse(Refusal::new("0A000", "an endpoint streams no WAL").with_hint(hint));
         }

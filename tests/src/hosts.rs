@@ -487,7 +487,10 @@ impl Hosts {
 
     /// Sends a signal to a host's safekeeper alone.
     pub fn signal_safekeeper(&self, host: usize, signal: i32) {
-        let record = std::fs::read(self.dir(host).join(format!("run/safekeeper-{host}.json")));
+        let files = std::fs::read_dir(self.dir(host).join("run")).expect("a folder").flatten();
+        let mut files = files.map(|file| file.path().display().to_string());
+        let file = files.find(|path| path.contains("run/safekeeper-") && path.ends_with(".json"));
+        let record = std::fs::read(file.expect("a safekeeper"));
         let record: Value = serde_json::from_slice(&record.expect("a file")).expect("JSON");
         // SAFETY: a plain system call on a process that this test's cluster started.
         unsafe { libc::kill(record["pid"].as_i64().expect("a process id") as i32, signal) };

@@ -346,13 +346,13 @@ mod tests {
     }
 
     #[test]
-    fn logical_decoding_is_refused_where_nothing_holds_it_back() {
+    fn every_major_may_have_logical_decoding() {
         let left_out = |major| {
             user_settings(&Settings::new(), &settings(&[("wal_level", "Logical")]), major, false)
                 .1
                 .len()
         };
-        assert_eq!(Major::ALL.map(left_out), [1, 1, 0, 0, 0]);
+        assert_eq!(Major::ALL.map(left_out), [0; 5]);
     }
 
     #[test]

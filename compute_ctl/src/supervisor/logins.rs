@@ -44,7 +44,7 @@ impl Logins {
             ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}"))
         })?;
 
-        let Some([Some(verifier), may_connect]) = rows.first().map(Vec::as_slice) else {
+        let Some([Some(verifier), Some(oid), may_connect]) = rows.first().map(Vec::as_slice) else {
             return Ok(LoginAnswer { verifier: None, pooler: None });
         };
         let mut answer = LoginAnswer { verifier: Some(verifier.clone()), pooler: None };
@@ -62,7 +62,7 @@ impl Logins {
                 return Err(ApiError::new(StatusCode::FORBIDDEN, ErrorCode::LoginRefused, message));
             }
         }
-        match self.pooler.lock().await.admit(postgres, &role, verifier).await {
+        match self.pooler.lock().await.admit(postgres, &role, oid, verifier).await {
             Ok(socket) => {
                 problems.clear(ProblemCode::PoolerFailed, "");
                 answer.pooler = socket;
@@ -106,13 +106,13 @@ fn decode_name(digits: &str) -> Result<Vec<u8>, ApiError> {
 fn lookup(role: &[u8], database: &[u8]) -> String {
     let (role, database) = (hex::encode(role), hex::encode(database));
     format!(
-        "SELECT rolpassword,
+        "SELECT rolpassword, oid,
                 (SELECT rolcanlogin AND datallowconn
                         AND has_database_privilege(r.oid, d.oid, 'CONNECT')
                  FROM pg_database d
-                 WHERE convert_to(datname::text, 'SQL_ASCII') = decode('{database}', 'hex'))
+                 WHERE namesend(datname) = decode('{database}', 'hex'))
          FROM pg_authid r
-         WHERE convert_to(rolname::text, 'SQL_ASCII') = decode('{role}', 'hex')
+         WHERE namesend(rolname) = decode('{role}', 'hex')
                AND (rolvaliduntil < now()) IS NOT TRUE"
     )
 }

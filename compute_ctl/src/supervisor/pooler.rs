@@ -20,13 +20,14 @@ use crate::postgres::owner::replace_file;
 use crate::postgres::program;
 use crate::supervisor::running::Postgres;
 
-/// Part of the name of its socket. No Postgres of ours has this port.
-const PORT: u16 = 1;
+/// Part of the name of its socket. No Postgres of ours has this port, and a replica's relay of WAL
+/// has 1.
+const PORT: u16 = 2;
 const SETTINGS_FILE: &str = "pgbouncer.ini";
 const ROLES_FILE: &str = "pgbouncer.roles";
 /// Most clients of one pooler.
 const CLIENTS_MAX: u32 = 10_000;
-/// Most roles that it remembers. One that was forgotten is added again at its next login.
+/// Most roles that it remembers. Then it is restarted.
 const ROLES_MAX: usize = 10_000;
 /// Sessions for each role and database, unless the project has a smaller limit.
 const POOL_SIZE: u32 = 20;
@@ -42,6 +43,8 @@ pub struct Pooler {
     process: Option<Child>,
     /// The verifiers in its file, by role.
     roles: BTreeMap<Vec<u8>, String>,
+    /// The role that had each of those names when it came.
+    oids: BTreeMap<Vec<u8>, String>,
     failure: Option<(Instant, String)>,
 }
 
@@ -51,6 +54,7 @@ impl Pooler {
         &mut self,
         postgres: &Postgres,
         role: &[u8],
+        oid: &str,
         verifier: &str,
     ) -> anyhow::Result<Option<String>> {
         if role.iter().copied().chain(verifier.bytes()).any(|byte| byte.is_ascii_control()) {
@@ -59,11 +63,17 @@ impl Pooler {
         let dir = postgres.config.local_dir.canonicalize()?.join("run");
         let socket = dir.join(format!(".s.PGSQL.{PORT}"));
 
+        // It finds sessions by name, and must not give a role those of another one (hazard H-V6).
+        let is_other = self.oids.get(role).map(|known| known != oid);
+        if is_other.unwrap_or(self.oids.len() >= ROLES_MAX)
+            && let Some(mut process) = std::mem::take(self).process
+        {
+            process.kill().await?;
+        }
+        self.oids.insert(role.to_vec(), oid.to_owned());
+
         if self.pid().is_none() || self.roles.get(role).is_none_or(|known| known != verifier) {
             let mut roles = std::mem::take(&mut self.roles);
-            if roles.len() >= ROLES_MAX {
-                roles.pop_first();
-            }
             roles.insert(role.to_vec(), verifier.to_owned());
             write(postgres, &dir, ROLES_FILE, roles_file(&roles)).await?;
             if let Some(pid) = self.pid() {
@@ -130,7 +140,9 @@ fn settings(Postgres { config, socket, .. }: &Postgres) -> String {
         Some((host, _)) if config.project.is_none() => host,
         _ => "/proc/self/cwd",
     };
-    let pool_size = config.limits.connections.unwrap_or(POOL_SIZE).min(POOL_SIZE);
+    // Some stay free for plain connections.
+    let pool_size =
+        config.limits.connections.map_or(POOL_SIZE, |all| (all / 2).clamp(1, POOL_SIZE));
 
     // Its idle sessions end soon, because they keep the endpoint awake.
     format!(

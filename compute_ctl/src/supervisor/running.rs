@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
@@ -11,8 +12,12 @@ use crate::Config;
 use crate::configuration::access::{self, Socket};
 use crate::postgres::owner::Owner;
 
-/// Reading these catalogs is no business of the users' audit logs.
-const QUIET: &str = "-c log_statement=none -c log_min_duration_statement=-1";
+/// Reading these catalogs is no business of the users' audit logs. Their names may be in any
+/// database's encoding, and are not converted.
+const QUIET: &str =
+    "-c log_statement=none -c log_min_duration_statement=-1 -c client_encoding=SQL_ASCII";
+/// A session that takes longer to begin probably waits for a lock on its database.
+const LOCK_TIME: Duration = Duration::from_millis(500);
 
 /// A Postgres that accepts connections.
 pub struct Postgres {
@@ -47,7 +52,15 @@ impl Running {
 impl Postgres {
     /// A session of compute_ctl's own, in some database.
     pub async fn connect(&self) -> anyhow::Result<Client> {
-        Ok(access::connect_for_sql(&self.socket, &self.role, QUIET).await?)
+        let Postgres { socket, role, .. } = self;
+        let other = async {
+            tokio::time::sleep(LOCK_TIME).await;
+            access::connect_to_database(socket, role, "template1", QUIET).await
+        };
+        tokio::select! {
+            usual = access::connect_for_sql(socket, role, QUIET) => Ok(usual?),
+            Ok(client) = other => Ok(client),
+        }
     }
 
     /// The names of the extensions in all databases, so that the endpoint stays on hosts which have

@@ -72,8 +72,13 @@ impl Catalog {
 
     /// Fails if a project has all the branches that it may have.
     pub fn check_room(&self, project: &str) -> Result<(), CatalogError> {
+        self.check_room_for(project, false)
+    }
+
+    /// The same for an ephemeral branch or another one. Each kind has the whole limit.
+    pub fn check_room_for(&self, project: &str, ephemeral: bool) -> Result<(), CatalogError> {
         let Some(limit) = self.system(project).limits.branches else { return Ok(()) };
-        let count = self.live_branches_of(project).filter(|branch| !branch.ephemeral).count();
+        let count = self.live_branches_of(project).filter(|own| own.ephemeral == ephemeral).count();
         if (count as u64) < limit {
             return Ok(());
         }

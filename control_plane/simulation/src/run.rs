@@ -103,7 +103,8 @@ impl World {
         let capacity = random.random_ratio(1, 8).then(|| random.random_range(2..6));
         let mut world = World {
             capacity,
-            has_sleep: seed % 4 == 3,
+            // No flaw needs it, and the search for one takes longer with it.
+            has_sleep: flaw.is_none() && seed % 4 == 3,
             random,
             flaw,
             now: Duration::ZERO,

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use control::audit::Entry;
-use jiff::Timestamp;
 
-use crate::cli::{Options, Session, print_json, print_table};
+use crate::cli::moment::At;
+use crate::cli::{Options, Session, print_json, print_table, warn};
 
 /// Options of `varve audit`.
 #[derive(Args)]
@@ -12,9 +12,9 @@ pub struct Audit {
     /// How many of the newest entries to show. With --project, only that project's count.
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     limit: u16,
-    /// Only entries from before this time: 2026-03-01T12:00:00Z
+    /// Only entries from before this time: "2026-11-22 10:00:00+01", "yesterday 17:30"
     #[arg(long, value_name = "TIME")]
-    before: Option<Timestamp>,
+    before: Option<String>,
 }
 
 impl Audit {
@@ -22,13 +22,20 @@ impl Audit {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let mut query = vec![("limit", self.limit.to_string())];
-        query.extend(self.before.map(|time| ("before", time.to_string())));
+        match At::read_and_tell(self.before.as_deref())? {
+            At::Now => {}
+            At::Lsn(_) => anyhow::bail!("--before takes a time, and no LSN"),
+            At::Time(time) => query.push(("before", time.to_string())),
+        }
         query.extend(options.named_project().map(|name| ("project", name.to_owned())));
         let entries: Vec<Entry> = session.wait(session.api.get("/v1/audit", &query))?;
         if options.json {
             return print_json(&entries);
         }
 
+        if let Some(name) = options.named_project().filter(|_| entries.is_empty()) {
+            warn(format_args!("no entry names a project '{name}'"));
+        }
         let rows = entries.into_iter().map(
             |Entry { time, actor, address, request, body, status, .. }| {
                 // A caller has chosen the body, and must not control the terminal with it.

@@ -42,7 +42,14 @@ impl ConnectionString {
         let url = if has_port && !self.proxy && !self.pooled {
             of_own_port(&session, &branch, kind)?
         } else {
-            through_proxy(&session, &branch, kind, self.pooled)?.connection_string
+            let way = through_proxy(&session, &branch, kind, self.pooled)?;
+            if way.password.is_none() {
+                warn(format_args!(
+                    "no node knows the password of '{0}': write '{0}:PASSWORD@', or set PGPASSWORD",
+                    way.user
+                ));
+            }
+            way.connection_string
         };
 
         if options.json {
@@ -66,9 +73,6 @@ pub fn through_proxy(
     let connection: Connection = session.wait(session.api.get(&path, &query))?;
     if connection.is_stopped {
         endpoint::start(session, branch, kind)?;
-    }
-    if connection.password.is_none() {
-        warn(format_args!("no node can decrypt the password of '{}': add it", connection.user));
     }
     Ok(connection)
 }

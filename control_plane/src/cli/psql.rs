@@ -17,8 +17,8 @@ use catalog::roles::EndpointKind;
 use catalog::store::roster_store;
 use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
-use control::branches::NewBranch;
 use control::branches::retention_settings::Period;
+use control::branches::{Created, NewBranch};
 use control::endpoints::Login;
 use control::projects::ProjectInfo;
 use node::directory::cluster::Cluster;
@@ -113,12 +113,16 @@ impl Psql {
             ephemeral: true,
             ..NewBranch::default()
         };
-        session.wait(session.api.post::<Branch>(&path_in(project, "branches")?, &new))?;
+        let created: Created =
+            session.wait(session.api.post(&path_in(project, "branches")?, &new))?;
 
         let renewing = keep_renewing(session.api.clone(), format!("{path}/renew"));
         // If this process does not live to delete the branch, the branch expires.
         let outcome = prepare(&session, options, (&name, EndpointKind::Primary), &mut command)
-            .and_then(|_route| run_beside(&mut command));
+            .and_then(|_route| {
+                // A key for its own branches gets a new password with each of them.
+                run_beside(command.envs(created.new_password.map(|new| ("PGPASSWORD", new))))
+            });
 
         drop(renewing);
         // The first token may have run out by now.
@@ -200,6 +204,11 @@ fn keep_renewing(api: ApiClient, path: String) -> mpsc::Sender<()> {
     sender
 }
 
+/// The password that the user has given for psql.
+fn given_password() -> Option<std::ffi::OsString> {
+    std::env::var_os("PGPASSWORD").filter(|password| !password.is_empty())
+}
+
 /// Variables with which psql would not take the way that it is given.
 const UNWANTED: [&str; 7] = [
     "PGHOSTADDR",
@@ -226,7 +235,7 @@ fn prepare(
     let way = connection_string::through_proxy(session, branch, kind, false)?;
     UNWANTED.iter().for_each(|name| _ = command.env_remove(name));
     let own_options = std::env::var("PGOPTIONS").unwrap_or_default();
-    let password = std::env::var_os("PGPASSWORD").or(way.password.map(Into::into));
+    let password = given_password().or(way.password.map(Into::into));
     command
         .env("PGHOST", way.hosts.join(","))
         .env("PGPORT", way.port.to_string())
@@ -290,7 +299,7 @@ fn prepare_connection(
 /// Makes psql log in to a further project as its owner, unless its arguments name another user.
 /// Without the owner's password it logs in as Varve's own superuser, and takes the owner's role.
 fn log_in_as_owner(command: &mut Command, Login { user, password }: Login) {
-    let password = std::env::var_os("PGPASSWORD").or(password.map(Into::into));
+    let password = given_password().or(password.map(Into::into));
     let names_user = command.get_args().any(|argument| {
         ["-U", "--user"]
             .iter()

@@ -44,6 +44,8 @@ pub struct Settings {
     pub load_balancers: Vec<IpNet>,
     /// The other nodes.
     pub peers: Vec<NodeId>,
+    /// No other host can start a successor to a primary of this node.
+    pub is_standalone: bool,
 }
 
 /// A certificate with its key, in PEM.
@@ -138,8 +140,8 @@ pub struct Awake {
     pub postgres: PostgresAddress,
     /// The management API of its compute. Each start has another one.
     pub listen_http: String,
-    /// Whether it is a primary to which another host could start a successor.
-    pub may_be_replaced: bool,
+    /// Otherwise it is a replica.
+    pub is_primary: bool,
     /// Whether it slept until this request.
     pub has_woken: bool,
 }

@@ -4,6 +4,7 @@
 //! The lookup and the login each find the home anew, and are repeated while the endpoint starts,
 //! sleeps or moves. The client notices only a delay.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -60,8 +61,11 @@ pub async fn log_in(
     check_access(client, &location)?;
     waiting.join(Group::Project(location.project.clone()))?;
 
-    let verifier = find_verifier(proxy, client, &name.id, startup.user(), &location).await?;
-    let (last_words, keys) = in_time(check_password(client, &startup, &verifier)).await?;
+    // A client without a password, such as `pg_isready`, leaves here and has woken nothing.
+    let first = in_time(ask_for_password(client, &startup)).await?;
+    let verifier =
+        find_verifier(proxy, client.address, &name.id, startup.user(), &location).await?;
+    let (last_words, keys) = in_time(check_password(client, &startup, &verifier, &first)).await?;
     messages::send(client.stream()?, &last_words).await?;
 
     let place = Place::take(proxy, &location.project)?;
@@ -104,7 +108,7 @@ async fn locate(proxy: &Proxy, id: &str) -> Result<Location, Refusal> {
     proxy.node.get(&format!("/v1/endpoints/{id}")).await?
 }
 
-fn check_access(client: &Client, Location { access, .. }: &Location) -> Result<(), Refusal> {
+fn check_access(client: &Client, Location { access, home, .. }: &Location) -> Result<(), Refusal> {
     if !access.allows(client.address) {
         let message = format!("the address {} may not connect to this project", client.address);
         let hint = "'varve project set --allow' changes the list";
@@ -114,7 +118,7 @@ fn check_access(client: &Client, Location { access, .. }: &Location) -> Result<(
         let refusal = Refusal::new("28000", "this project takes only connections with TLS");
         return Err(refusal.with_hint("Connect with sslmode=require"));
     }
-    Ok(())
+    if let Home::Closed(refusal) = home { Err(refusal.clone()) } else { Ok(()) }
 }
 
 /// Where to go for an endpoint.
@@ -147,14 +151,13 @@ async fn find_way(proxy: &Proxy, id: &str, may_start: bool) -> Result<(Way, bool
 /// The verifier against which the client has to prove its password.
 async fn find_verifier(
     proxy: &Proxy,
-    Client { address, .. }: &mut Client,
+    address: IpAddr,
     id: &str,
     role: &[u8],
     location: &Location,
 ) -> Result<Verifier, Refusal> {
-    let may_wake = proxy.wakes.lock().is_allowed(*address, id, Instant::now());
-    let lookup = Lookup { endpoint: id.into(), role: role.into(), may_wake };
-    let attempt = async || {
+    let attempt = async |may_wake| {
+        let lookup = Lookup { endpoint: id.into(), role: role.into(), may_wake };
         let (way, has_started) = find_way(proxy, id, may_wake).await?;
         let found = match way {
             Way::Here => home::look_up(proxy, &lookup).await?,
@@ -164,37 +167,42 @@ async fn find_verifier(
         Ok((found, has_started))
     };
 
-    let (Found::Role { verifier, has_woken }, has_started) = hold(attempt).await? else {
-        return proxy.wakes.lock().verifier(*address, id, role).ok_or_else(|| {
-            let message = "the endpoint sleeps, and this address has woken it too often without \
-                           logging in";
-            Refusal::new(Refusal::NOT_NOW, message).with_hint("Try again in five minutes")
-        });
-    };
-
-    let verifier = verifier.as_deref().and_then(Verifier::parse);
-    let verifier = verifier.unwrap_or_else(|| Verifier::of_nobody(&location.salt_secret, role));
-    let mut wakes = proxy.wakes.lock();
-    if has_woken || has_started {
-        proxy.counters.wakes.fetch_add(1, Ordering::Relaxed);
-        wakes.count(*address, id, Instant::now());
+    let mut delay = proxy.wakes.lock().delay(address, id, Instant::now());
+    loop {
+        let may_wake = delay.is_zero();
+        if let (Found::Role { verifier, has_woken }, has_started) =
+            hold(|| attempt(may_wake)).await?
+        {
+            if has_woken || has_started {
+                proxy.counters.wakes.fetch_add(1, Ordering::Relaxed);
+                proxy.wakes.lock().count(address, id, Instant::now());
+            }
+            let verifier = verifier.as_deref().and_then(Verifier::parse);
+            return Ok(verifier.unwrap_or_else(|| Verifier::of_nobody(&location.salt_secret, role)));
+        }
+        proxy
+            .log
+            .write(&format!("delayed address={address} endpoint={id}: too many failed logins"));
+        sleep(std::mem::take(&mut delay)).await;
     }
-    wakes.remember(*address, id, role, &verifier);
-    Ok(verifier)
 }
 
-/// SCRAM with the client. Returns the message that proves the server, and the client's keys.
+/// Offers SCRAM, and returns the client's first message.
+async fn ask_for_password(client: &mut Client, startup: &Startup) -> Result<Vec<u8>, Stop> {
+    let mechanisms = client.binding.mechanisms().join("\0") + "\0\0";
+    let mut offer = startup.declined.as_deref().map(messages::decline).unwrap_or_default();
+    offer.extend(messages::authentication(step::OFFER, mechanisms.as_bytes()));
+    ask(client, &offer).await
+}
+
+/// The rest of SCRAM. Returns the message that proves the server, and the client's keys.
 async fn check_password(
     client: &mut Client,
     startup: &Startup,
     verifier: &Verifier,
+    first: &[u8],
 ) -> Result<(Vec<u8>, Keys), Stop> {
-    let mechanisms = client.binding.mechanisms().join("\0") + "\0\0";
-    let mut offer = startup.declined.as_deref().map(messages::decline).unwrap_or_default();
-    offer.extend(messages::authentication(step::OFFER, mechanisms.as_bytes()));
-    let first = ask(client, &offer).await?;
-    let exchange = Exchange::begin(verifier, &client.binding, &first, &scram::nonce())?;
-
+    let exchange = Exchange::begin(verifier, &client.binding, first, &scram::nonce())?;
     let challenge = messages::authentication(step::CONTINUE, exchange.server_first.as_bytes());
     match exchange.finish(&ask(client, &challenge).await?) {
         Ok((last, keys)) => Ok((messages::authentication(step::FINAL, last.as_bytes()), keys)),

@@ -133,11 +133,6 @@ impl Startup {
         !matches!(value[..], [] | [b'f' | b'n' | b'0', ..] | [b'o', b'f', ..])
     }
 
-    /// Whether it asks for a walsender that belongs to no database.
-    pub fn is_physical_replication(&self) -> bool {
-        self.is_replication() && self.get(b"replication") != b"database"
-    }
-
     /// The whole packet, for protocol 3.0.
     pub fn encode(&self) -> Vec<u8> {
         let mut body = VERSION_3.to_be_bytes().to_vec();

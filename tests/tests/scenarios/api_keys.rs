@@ -129,6 +129,7 @@ fn no_key_reaches_beyond_its_project() {
     let has = |words: [&str; 3]| log.lines().any(|line| words.iter().all(|one| line.contains(one)));
     assert!(has(["key deploy", "127.0.0.1  200", r#""name":"dev""#]), "{log}");
     assert!(has(["key deploy", "403", "PUT"]) && !log.contains("varve_"), "{log}");
+    assert!(has(["key admin", "200", "DELETE /v1/api-keys/deploy"]), "{log}");
 }
 
 #[test]
@@ -166,6 +167,7 @@ fn the_recipe_for_a_branch_per_pull_request_works() {
         ci.is_refused_with(command, "made with it");
     }
 
+    assert_eq!(ci.varve(&["psql", "pr-17", "--at", "now", "-XAtc", "TABLE made"]), "1");
     run(closing);
     assert!(!ci.varve(&["branch", "list"]).contains("pr-17"));
 }

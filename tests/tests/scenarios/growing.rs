@@ -215,6 +215,8 @@ fn one_machine_grows_into_three_hosts_under_load_and_then_leaves() {
         let ledger =
             Ledger::start_persistent(std::slice::from_ref(&url), 2, Duration::from_millis(20))
                 .await;
+        let way = harness::Way(hosts.varve(1, &["connection-string", "--proxy"]));
+        let proxied = way.connect().await.expect("a connection");
         hosts.varve(1, &["up", "--address", &hosts.address(1)]);
         hosts.add(2);
         hosts.add(3);
@@ -227,6 +229,13 @@ fn one_machine_grows_into_three_hosts_under_load_and_then_leaves() {
         });
         session.batch_execute("SELECT 1").await.expect("no session has ended");
         assert!(hosts.varve(3, &["connection-string"]).contains(&hosts.password));
+
+        // A session of the proxy from before needs a lease now.
+        [2, 3].into_iter().for_each(|host| hosts.signal_safekeeper(host, libc::SIGSTOP));
+        let mut reading = std::pin::pin!(proxied.batch_execute("SELECT 1"));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut reading).await.is_err());
+        [2, 3].into_iter().for_each(|host| hosts.signal_safekeeper(host, libc::SIGCONT));
+        reading.await.expect("an answer");
 
         // Hazard H-N19: the first host's Postgres takes its clients without the relay.
         let status = hosts.status(1);

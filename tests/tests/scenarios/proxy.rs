@@ -54,7 +54,9 @@ fn a_client_reaches_the_endpoint_that_it_names_or_learns_why_not() {
     });
 
     let replica = Way(cluster.varve(&["connection-string", "shop:main", "--replica"]));
-    assert_eq!(replica.sql("SELECT v, pg_is_in_recovery() FROM t"), "main|t");
+    for way in [&replica, &Way(replica.0.replace("-ro", "-ro-pooler"))] {
+        assert_eq!(way.sql("SELECT v, pg_is_in_recovery() FROM t"), "main|t");
+    }
 
     cluster.varve(&["project", "set", "shop", "--require-tls", "--allow", "127.0.0.0/8"]);
     dev.plain().is_refused_with("only connections with TLS");
@@ -81,6 +83,12 @@ fn a_client_reaches_the_endpoint_that_it_names_or_learns_why_not() {
     cluster.varve(&["up"]);
     assert_eq!(main.sql("TABLE t"), "main");
     assert_eq!(cluster.problems(), "[]");
+
+    // A proxy that hangs is replaced.
+    let pid = cluster.json(&["status"])["proxies"][0]["pid"].as_i64().expect("a process id");
+    // SAFETY: a plain system call on a process that this test's cluster started.
+    unsafe { libc::kill(pid as i32, libc::SIGSTOP) };
+    eventually("it answers again", || main.with("connect_timeout=2").psql("SELECT").is_ok());
 }
 
 /// Hazards H-V6 and H-N5.
@@ -106,6 +114,19 @@ async fn the_proxy_and_the_pooler_admit_only_whom_postgres_would() {
         superuser.sql("ALTER ROLE app VALID UNTIL 'infinity' NOLOGIN");
         second.is_refused_with("log in");
     }
+
+    superuser.sql("ALTER ROLE app RENAME TO earlier; CREATE ROLE app LOGIN PASSWORD 'one'");
+    assert_eq!(pooled.with("user=app&password=one").sql("SELECT current_user"), "app");
+
+    superuser.sql("CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0");
+    let latin = superuser.with("dbname=latin");
+    latin.sql(r#"CREATE ROLE U&"jos\00e9""#);
+    let locker = latin.connect().await.expect("a connection");
+    let others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'";
+    locker.batch_execute(others).await.expect("the pooler's session ends");
+    locker.batch_execute("BEGIN; ALTER DATABASE postgres RENAME TO x").await.expect("a lock");
+    latin.with("connect_timeout=20").sql("SELECT");
+    locker.batch_execute("ROLLBACK").await.expect("an end");
 
     let mut clients = Vec::new();
     for _ in 0..150 {
@@ -229,8 +250,10 @@ fn each_node_leads_to_the_endpoint_and_cancels_its_statements() {
         way.sql("INSERT INTO t VALUES (7)");
         let end = way.sql("SELECT pg_current_wal_lsn()");
         assert!(receive(&ways[1], &["--start", "-f-", "-E", &end]).contains("v[integer]:7"));
-        let physical = ways[2].with("replication=true").psql("START_REPLICATION 0/1000000");
-        assert!(physical.is_err_and(|error| error.contains("streams no WAL")));
+        for kind in ["replication=true", "replication=database"] {
+            let physical = ways[2].with(kind).psql(" START_REPLICATION 0/1000000");
+            assert!(physical.is_err_and(|error| error.contains("streams no WAL")));
+        }
 
         // Port 5432 leads to `main` until there is a domain.
         assert_eq!(harness::query(&hosts.url(2), "SELECT 1"), "1");

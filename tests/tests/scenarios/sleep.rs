@@ -90,14 +90,19 @@ async fn a_sleeper_is_woken_by_each_way_in_and_by_nothing_else() {
     assert_eq!(cluster.sql("shop:main", "TABLE t"), "1");
 
     // Hazard H-V11.
-    for is_woken in [true, true, true, false] {
-        cluster.await_sleep("shop:main");
-        shop.with("password=wrong").is_refused_with("password authentication failed");
-        assert_eq!(cluster.endpoint("shop:main")["state"] == "running", is_woken);
-    }
-    assert_eq!(shop.sql("TABLE t"), "1");
-
     cluster.await_sleep("shop:main");
+    let probe =
+        harness::tool_with_tls("pg_isready").args(["-d", &shop.with("password=").0]).status();
+    assert!(probe.expect("pg_isready runs").success());
+    assert_eq!(cluster.endpoint("shop:main")["state"], "asleep");
+    let wrong = shop.with("password=wrong&connect_timeout=3");
+    for _ in 0..3 {
+        wrong.with("connect_timeout=30").is_refused_with("password authentication failed");
+        cluster.await_sleep("shop:main");
+    }
+    wrong.is_refused_with("timeout expired");
+    assert_eq!(cluster.endpoint("shop:main")["state"], "asleep");
+
     cluster.varve(&[
         "project",
         "set",
@@ -107,7 +112,7 @@ async fn a_sleeper_is_woken_by_each_way_in_and_by_nothing_else() {
         "--max-connections",
         "10000",
     ]);
-    shop.is_refused_with("the endpoint cannot start");
+    cluster.way("shop:dev").is_refused_with("the endpoint cannot start");
 }
 
 /// Hazard H-V5. `VARVE_SIBLINGS=100` is the test in full.

@@ -104,10 +104,14 @@ pub async fn guard(State(app): State<AppState>, request: Request, next: Next) ->
 async fn handle(app: AppState, request: Request, next: Next) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
     let target = Target::of(&mut parts).await;
-    let is_logged = target.is_logged(&parts.method);
+    let mut is_logged = target.is_logged(&parts.method);
     let (actor, permission) = match secret_in(&parts.headers).map(String::from) {
         Some(secret) => {
             let (name, permission) = authorize(&app, &secret, &target, &mut parts).await?;
+            // The first project's list of endpoints has their connection strings.
+            is_logged |= permission.is_err()
+                || (target.route == "/endpoints"
+                    && target.project.as_deref() == Some(DEFAULT_PROJECT));
             (Some(format!("key {name}")), permission)
         }
         None => {
@@ -153,6 +157,9 @@ fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry 
     let project = match target.route.as_str() {
         "/v1/projects" => field("name"),
         "/v1/api-keys" => field("project"),
+        "/v1/api-keys/{key}" => {
+            parts.uri.query().and_then(|query| query.strip_prefix("project=")).map(String::from)
+        }
         _ => target.project,
     };
     Entry {

@@ -129,7 +129,7 @@ pub async fn create(
     let from = branch_name::full(project, new.from.as_deref().unwrap_or(MAIN));
     let check = |catalog: &Catalog| {
         catalog.check_new_name(&name)?;
-        if new.ephemeral { Ok(()) } else { catalog.check_room(project) }
+        catalog.check_room_for(project, new.ephemeral)
     };
 
     let _changing = state.locks.project(project).await;

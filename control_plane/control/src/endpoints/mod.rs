@@ -247,10 +247,15 @@ pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), Api
     let _operation = state.node.begin_operation(branch.timeline_id);
     placement::start(state, name, EndpointKind::Primary, false).await?;
     if !branch.placement.should_run {
-        let how = if branch.placement.is_stopped { Stop::OnPurpose } else { Stop::UntilNeeded };
-        stop_as(state, name, EndpointKind::Primary, how).await?;
+        stop_again(state, &branch).await?;
     }
     Ok(())
+}
+
+/// Stops a primary that Varve has started for itself, in the way in which it was stopped `before`.
+pub async fn stop_again(state: &SharedState, before: &Branch) -> Result<(), ApiError> {
+    let how = if before.placement.is_stopped { Stop::OnPurpose } else { Stop::UntilNeeded };
+    stop_as(state, &before.name, EndpointKind::Primary, how).await.map(drop)
 }
 
 /// Stops a branch's compute until a command or a client of the proxy starts it again; committed

@@ -476,15 +476,15 @@ async fn await_handover(
             });
             if running.is_some() && state.catalog.get().await?.same_branch(branch).is_ok() {
                 endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
-                to_stop = (!branch.placement.should_run).then(|| branch.name.clone());
+                to_stop = (!branch.placement.should_run).then(|| branch.clone());
             }
         }
 
         sleep(POLL_INTERVAL).await;
     };
 
-    if let Some(name) = to_stop {
-        endpoints::stop(state, &name, EndpointKind::Primary).await?;
+    if let Some(before) = to_stop {
+        endpoints::stop_again(state, &before).await?;
     }
     outcome
 }

@@ -23,12 +23,12 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The server did not answer, or not in time.
-    #[error("{address} does not answer: {}", root_cause(&**source))]
+    #[error("{address} does not answer: {}", root_cause(&**cause))]
     Unreachable {
         /// The server's address, `host:port`.
         address: String,
         /// What the network said.
-        source: Failure,
+        cause: Failure,
     },
     /// The server refused.
     #[error("{}", body.message)]
@@ -155,7 +155,7 @@ impl ApiClient {
     }
 
     fn unreachable(&self, source: impl Into<Failure>) -> CallError {
-        CallError::Unreachable { address: self.address.clone(), source: source.into() }
+        CallError::Unreachable { address: self.address.clone(), cause: source.into() }
     }
 
     async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CallError> {

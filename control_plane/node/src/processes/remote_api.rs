@@ -87,9 +87,14 @@ impl RemoteApi {
             let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
             tokio::spawn(connection);
 
-            let (head, body) = sender.send_request(request).await?.into_parts();
+            let (head, body) = match sender.send_request(request).await {
+                Err(error) if error.is_parse() => {
+                    return Err("this is not the API, whose port follows that of the proxy".into());
+                }
+                answer => answer?.into_parts(),
+            };
             let body = axum::body::to_bytes(axum::body::Body::new(body), ANSWER_BYTES_MAX).await?;
-            Ok(Response::from_parts(head, body).into())
+            Ok::<_, Failure>(Response::from_parts(head, body).into())
         };
         tokio::time::timeout(time_limit, exchange).await?
     }
@@ -99,8 +104,9 @@ impl RemoteApi {
 fn explain(error: std::io::Error) -> Failure {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(reason)) => format!(
-            "its certificate is not trusted ({reason}). Run 'varve ca' on one of the cluster's \
-             hosts, and name a file with its output in --ca-file or VARVE_CA_FILE"
+            "its certificate is not trusted ({reason}). --ca-file or VARVE_CA_FILE must have its \
+             authority: what 'varve ca' prints on one of the hosts, or the one that has signed \
+             tls_cert_file"
         )
         .into(),
         _ => error.into(),

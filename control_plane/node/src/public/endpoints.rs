@@ -76,6 +76,9 @@ pub async fn locate(state: &SharedState, id: &str) -> Result<Location, Refusal> 
         Some(node_id) => Home::Node(node_id),
         None if placement.should_run => Home::Moving,
         None if branch.is_startable_by_clients(kind) => Home::None,
+        None if kind == EndpointKind::Replica => {
+            closed("the read replica is stopped", "'varve endpoint start --replica' starts it")
+        }
         None => closed("the endpoint is stopped", "'varve endpoint start' starts it"),
     };
 
@@ -154,7 +157,7 @@ pub async fn wake(state: &SharedState, id: &str, how: Wake) -> Result<Option<Awa
             PostgresAddress::Unix(record.socket())
         },
         listen_http: record.listen_http.clone(),
-        may_be_replaced: kind == EndpointKind::Primary && !state.node.is_standalone(),
+        is_primary: kind == EndpointKind::Primary,
         has_woken,
     }))
 }

@@ -68,6 +68,7 @@ async fn settings(_: FromProxy, State(App { state, .. }): State<App>) -> Json<Se
         certificate: side.certificate,
         load_balancers: side.load_balancers,
         peers: started.filter(|id| *id != state.node.id()).collect(),
+        is_standalone: state.node.is_standalone(),
     })
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use catalog::roles::{PROXY, Role};
 use jiff::Timestamp;
+use planner::host::health::{HUNG, PROBE_INTERVAL};
 use planner::host::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
 use tokio::time::{sleep, timeout};
 use wire::auth::Scope;
@@ -12,6 +13,8 @@ use wire::problems::ProblemCode;
 use wire::proxy::{PROXY_API, Status};
 
 use crate::processes::api_client::ApiClient;
+use crate::processes::wants_to_run;
+use crate::shared::blocking;
 use crate::shared::state::SharedState;
 use crate::supervisor::process_start;
 
@@ -19,6 +22,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Supervises the proxy for as long as the node runs.
 pub async fn supervise(state: Arc<SharedState>) {
+    tokio::join!(keep_running(state.clone()), watch(state));
+}
+
+async fn keep_running(state: Arc<SharedState>) {
     loop {
         let dead = state.processes.find(PROXY).filter(|process| !process.running);
         let log = state.cluster.process_log(PROXY);
@@ -31,6 +38,25 @@ pub async fn supervise(state: Arc<SharedState>) {
             sleep(ERROR_DELAY).await;
         }
         sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Ends a proxy that hangs. The endpoints of this node are out of reach without it.
+async fn watch(state: Arc<SharedState>) {
+    let mut silent_for = Duration::ZERO;
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        let running = state.processes.find(PROXY).filter(|process| process.running);
+        let answer = api(&state).get::<Status>("/v1/status", &[]).await;
+        let hangs = answer.is_err() && running.is_some_and(|own| !wants_to_run(own.record.pid));
+        silent_for =
+            if hangs { silent_for + PROBE_INTERVAL + CALL_TIMEOUT } else { Duration::ZERO };
+        if silent_for >= HUNG {
+            tracing::error!("the proxy hangs, and is killed");
+            let state = state.clone();
+            // If it cannot be killed, the next probe tries again.
+            let _ = blocking::run(move || state.processes.stop(PROXY, Duration::ZERO)).await;
+        }
     }
 }
 

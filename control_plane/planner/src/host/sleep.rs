@@ -34,7 +34,9 @@ pub fn is_due(period: Duration, since_start: Duration, since_use: Option<Duratio
 /// proxy sees.
 pub fn reasons(mut work: Vec<String>, sessions: &[i32], proxied: &[i32]) -> Vec<String> {
     if sessions.iter().any(|pid| !proxied.contains(pid)) {
-        work.push("a session is open that does not come through the proxy".into());
+        work.push(
+            "a session is open that is the pooler's or does not come through the proxy".into(),
+        );
     }
     work
 }
