@@ -2,8 +2,8 @@
 //! that real systems fail.
 //!
 //! A [`Cluster`] lives in a directory of its own and is stopped when it is dropped; a failing test
-//! prints the end of every log. Clusters exist one at a time on a machine ([`Cluster::start`] waits
-//! for a lock), since each needs the whole machine.
+//! prints the end of every log. [`Cluster::start`] waits for a lock, so a machine has one cluster
+//! at a time, or as many as nextest allows.
 
 mod delay;
 mod disk;
@@ -92,10 +92,11 @@ pub struct Cluster {
     _lock: File,
 }
 
-/// Waits until no other test's cluster exists on this machine.
+/// Waits until no other test's cluster exists on this machine, or in this one of nextest's slots.
 fn lock_machine() -> File {
-    let file =
-        File::create(std::env::temp_dir().join("varve-scenarios.lock")).expect("a lock file");
+    let slot = std::env::var("NEXTEST_TEST_GROUP_SLOT").unwrap_or_default();
+    let file = std::env::temp_dir().join(format!("varve-scenarios{slot}.lock"));
+    let file = File::create(file).expect("a lock file");
     // SAFETY: flock on a descriptor that `file` owns.
     let outcome = unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX) };
     assert_eq!(outcome, 0, "{}", std::io::Error::last_os_error());
