@@ -79,6 +79,8 @@ async fn a_sleeper_is_woken_by_each_way_in_and_by_nothing_else() {
     drop(session);
 
     cluster.await_sleep("main");
+    eventually("the node has taken over the port", || query(&own_port, "SELECT 1") == "1");
+    cluster.await_sleep("main");
     assert_eq!(query(&own_port, "SELECT 1"), "1");
     cluster.await_sleep("shop:main");
     cluster.varve(&["branch", "create", "shop:dev"]);
