@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -113,6 +114,8 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
 
     send(&mut caller, &Ok::<_, Refusal>(sessions::pid_in(backend.cancel_key))).await?;
     messages::send(&mut caller, &std::mem::take(&mut backend.greeting)).await?;
+    proxy.guests.fetch_add(1, Ordering::Relaxed);
     copy::carry(&mut caller, &mut *backend.stream, &session, session.closed()).await;
+    proxy.guests.fetch_sub(1, Ordering::Relaxed);
     Ok(())
 }

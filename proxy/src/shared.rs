@@ -19,8 +19,6 @@ use crate::log::Log;
 use crate::sessions::Sessions;
 use crate::tls::Tls;
 
-/// A client whose endpoint is on another host takes this many file descriptors.
-const FILES_PER_CLIENT: u64 = 4;
 /// Cancel requests that are passed on to all other proxies at the same time.
 const BROADCASTS_MAX: usize = 16;
 
@@ -64,7 +62,10 @@ pub struct Proxy {
     pub logins: Mutex<Logins>,
     /// Those that have, by project.
     pub clients: Mutex<HashMap<String, u64>>,
-    /// The most that it takes in all.
+    /// Sessions that other proxies have brought.
+    pub guests: AtomicU64,
+    /// The most clients and guests that it takes in all. Each has two file descriptors, and a fifth
+    /// of those stays for logins.
     pub clients_max: u64,
     /// Wakes without a login.
     pub wakes: Mutex<Wakes>,
@@ -91,7 +92,8 @@ impl Proxy {
             sessions: Sessions::default(),
             logins: Mutex::default(),
             clients: Mutex::default(),
-            clients_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / FILES_PER_CLIENT,
+            guests: AtomicU64::new(0),
+            clients_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 5 * 2,
             wakes: Mutex::default(),
             broadcasts: Semaphore::new(BROADCASTS_MAX),
             counters: Counters::default(),

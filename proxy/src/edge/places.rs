@@ -66,12 +66,13 @@ pub struct Place {
 }
 
 impl Place {
-    /// A project may take as many places as are free, so some always stay for the others.
+    /// A project may take three times as many places as are free, so some stay for the others.
     pub fn take(proxy: &Arc<Proxy>, project: &str) -> Result<Place, Refusal> {
         let mut clients = proxy.clients.lock();
-        let free = proxy.clients_max.saturating_sub(clients.values().sum());
+        let taken = clients.values().sum::<u64>() + proxy.guests.load(Ordering::Relaxed);
+        let free = proxy.clients_max.saturating_sub(taken);
         let own = clients.get(project).copied().unwrap_or_default();
-        if own >= free {
+        if own / 3 >= free {
             let message =
                 format!("this proxy takes no more than {own} clients of this project now");
             return Err(Refusal::new(TOO_MANY, message).with_hint("Connect through another node"));
