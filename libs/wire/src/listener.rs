@@ -90,7 +90,7 @@ pub struct Accepted {
 }
 
 impl Accepted {
-    /// The connection to the caller itself. For a [direct](crate::direct) one, that is what the
+    /// The connection to the caller itself. For a [direct] one, that is what the
     /// node passes over the accepted socket.
     pub async fn open(self) -> io::Result<(Socket, Login)> {
         let Accepted { socket, peer, login, identity } = self;
