@@ -215,5 +215,5 @@ async fn logical_decoding_gives_out_only_what_the_quorum_has() {
         let changes = cluster.sql("main", &peek.replace("polled", slot));
         assert!(changes.contains("later") && !changes.contains("doomed"), "{changes}");
     }
-    assert_eq!(cluster.problems(), "[]");
+    eventually("the outage is over", || cluster.problems() == "[]");
 }
