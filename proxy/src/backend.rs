@@ -14,6 +14,7 @@ use wire::tcp::make_relayed;
 use crate::messages::{self, step};
 use crate::parsers::scram::{self, Keys};
 use crate::parsers::startup::{CancelKey, Startup};
+use crate::server_socket::ServerSocket;
 
 /// All that a server may say before it is ready. A trigger on logins may send notices.
 const GREETING_BYTES_MAX: usize = 1 << 20;
@@ -41,14 +42,17 @@ fn unproved() -> Refusal {
 
 /// A new connection.
 pub async fn connect(address: &PostgresAddress) -> Result<Box<dyn Stream>, Refusal> {
-    Ok(match address {
-        PostgresAddress::Unix(path) => Box::new(connect_unix(path).await.map_err(broken)?),
-        PostgresAddress::Tcp(address) => {
-            let stream = TcpStream::connect(address).await.map_err(broken)?;
-            make_relayed(&stream).map_err(broken)?;
-            Box::new(stream)
-        }
-    })
+    let connecting = async {
+        ServerSocket::new(match address {
+            PostgresAddress::Unix(path) => connect_unix(path).await?.into_std()?.into(),
+            PostgresAddress::Tcp(address) => {
+                let stream = TcpStream::connect(address).await?;
+                make_relayed(&stream)?;
+                stream.into_std()?.into()
+            }
+        })
+    };
+    Ok(Box::new(connecting.await.map_err(broken)?))
 }
 
 /// Begins a session on a new connection.

@@ -1,11 +1,11 @@
 //! Copies the bytes of a session in both directions. **Every query passes here.**
 //!
-//! Bytes go through a buffer on the stack, with one read and one write. A session has memory of its
-//! own only for what the other side has not taken yet, so an idle one costs none.
+//! Bytes go through a buffer of the thread, with one read and one write. A session has memory of
+//! its own only for what the other side has not taken yet, so an idle one costs none.
 
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
-use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
@@ -24,6 +24,11 @@ const BUFFER_BYTES: usize = 32 << 10;
 const READY: &[u8] = b"Z\0\0\0\x05";
 /// Longest that the last bytes may take to reach a client.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(5);
+
+thread_local! {
+    /// Not on the stack, where each call would have to touch all of its pages.
+    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER_BYTES].into());
+}
 
 /// Ends when bytes may go on, or with the reason to end the session.
 pub type Wait = BoxFuture<'static, Result<(), Refusal>>;
@@ -65,11 +70,11 @@ impl Direction {
     fn poll(
         &mut self,
         context: &mut Context<'_>,
+        space: &mut [u8],
         from: &mut dyn Stream,
         to: &mut dyn Stream,
         observe: impl Fn(&[u8]) -> Option<Wait>,
     ) -> Poll<End> {
-        let mut space = [MaybeUninit::uninit(); BUFFER_BYTES];
         loop {
             if let Some(wait) = &mut self.wait {
                 let outcome = ready!(wait.as_mut().poll(context));
@@ -82,7 +87,7 @@ impl Direction {
                 return Poll::Ready(End::Destination);
             }
 
-            let mut buffer = ReadBuf::uninit(&mut space);
+            let mut buffer = ReadBuf::new(space);
             let outcome = ready!(Pin::new(&mut *from).poll_read(context, &mut buffer));
             let mut bytes = buffer.filled();
             if outcome.is_err() || bytes.is_empty() {
@@ -130,18 +135,19 @@ pub async fn carry(
 ) {
     let (mut requests, mut answers) = (Some(Direction::default()), Direction::default());
     let (mut end, is_ready) = (pin!(end), AtomicBool::new(true));
-    let refusal = poll_fn(|context| {
+    let mut step = |context: &mut Context<'_>, space: &mut [u8]| {
         let on_answer = |bytes: &[u8]| {
             observer.on_answer();
             is_ready.store(bytes[..bytes.len() - 1].ends_with(READY), Ordering::Relaxed);
             None
         };
-        if answers.poll(context, server, client, on_answer).is_ready() {
+        if answers.poll(context, space, server, client, on_answer).is_ready() {
             return Poll::Ready(None);
         }
 
         if let Some(direction) = &mut requests {
-            match direction.poll(context, client, server, |bytes| observer.on_request(bytes)) {
+            let on_request = |bytes: &[u8]| observer.on_request(bytes);
+            match direction.poll(context, space, client, server, on_request) {
                 Poll::Ready(End::Refused(refusal)) => return Poll::Ready(Some(refusal)),
                 // Postgres may still have something to say, such as why it ends the session.
                 Poll::Ready(End::Source | End::Destination) => {
@@ -152,8 +158,8 @@ pub async fn carry(
             }
         }
         end.as_mut().poll(context).map(Some)
-    });
-    let refusal = refusal.await;
+    };
+    let refusal = poll_fn(|context| BUFFER.with_borrow_mut(|space| step(context, space))).await;
 
     let goodbye = async {
         // An error in the middle of an answer would be taken for data.

@@ -17,6 +17,7 @@ pub mod parsers;
 mod limits;
 mod log;
 mod messages;
+mod server_socket;
 pub mod tls;
 
 mod api_client;

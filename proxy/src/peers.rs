@@ -12,6 +12,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use types::NodeId;
 use wire::auth::read_token;
@@ -28,6 +29,8 @@ use crate::{copy, messages, sessions};
 const MESSAGE_LEN_MAX: usize = 128 << 10;
 /// Longest that a caller may take for its request, and another proxy for a cancel request.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Cancel requests that are under way to one proxy. One that hangs delays only its own.
+const CANCELS_MAX: usize = 16;
 
 #[derive(Serialize, Deserialize)]
 enum Request {
@@ -78,9 +81,13 @@ pub async fn log_in(
 
 /// A cancel request names no endpoint, so all other proxies are asked (hazard H-N24).
 pub async fn cancel(proxy: &Proxy, key: CancelKey) {
-    let _turn = proxy.broadcasts.acquire().await;
-    let current = proxy.current();
-    let asked = current.settings.peers.iter().map(|id| ask(proxy, *id, Request::Cancel(key)));
+    let ask_one = async |node_id: NodeId| {
+        let new = || Arc::new(Semaphore::new(CANCELS_MAX));
+        let turns = proxy.cancel_turns.lock().entry(node_id).or_insert_with(new).clone();
+        let _turn = turns.acquire().await;
+        ask(proxy, node_id, Request::Cancel(key)).await
+    };
+    let asked = proxy.current().settings.peers.clone().into_iter().map(ask_one);
     let is_done = |answer| std::future::ready(matches!(answer, Ok((true, _))));
     let _ = timeout(TIMEOUT, FuturesUnordered::from_iter(asked).any(is_done)).await;
 }

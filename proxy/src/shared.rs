@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Semaphore;
+use types::NodeId;
 use wire::auth::Verifier;
 use wire::problems::Problems;
 use wire::proxy::{NODE_API, Settings};
@@ -18,9 +19,6 @@ use crate::limits::{Logins, Wakes};
 use crate::log::Log;
 use crate::sessions::Sessions;
 use crate::tls::Tls;
-
-/// Cancel requests that are passed on to all other proxies at the same time.
-const BROADCASTS_MAX: usize = 16;
 
 /// The node's settings, as connections use them.
 #[derive(Default)]
@@ -69,8 +67,8 @@ pub struct Proxy {
     pub clients_max: u64,
     /// Wakes without a login.
     pub wakes: Mutex<Wakes>,
-    /// See [`BROADCASTS_MAX`].
-    pub broadcasts: Semaphore,
+    /// Limits the cancel requests that are under way to each other proxy.
+    pub cancel_turns: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
     /// For metrics.
     pub counters: Counters,
     /// The log of logins.
@@ -95,7 +93,7 @@ impl Proxy {
             guests: AtomicU64::new(0),
             clients_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 5 * 2,
             wakes: Mutex::default(),
-            broadcasts: Semaphore::new(BROADCASTS_MAX),
+            cancel_turns: Mutex::default(),
             counters: Counters::default(),
             log: Log::start()?,
             problems: Problems::default(),

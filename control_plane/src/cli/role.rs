@@ -346,11 +346,13 @@ where
         Role::ControlPlane | Role::Pageserver => cores,
     };
 
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers)
-        .thread_name(role.name())
-        .enable_all()
-        .build()?;
+    // The scheduler for several threads adds to the cost of each query, even with one thread.
+    let mut builder = if role == Role::Proxy && workers == 1 {
+        tokio::runtime::Builder::new_current_thread()
+    } else {
+        tokio::runtime::Builder::new_multi_thread()
+    };
+    let runtime = builder.worker_threads(workers).thread_name(role.name()).enable_all().build()?;
 
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
