@@ -25,7 +25,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 use std::time::{Duration, Instant};
 
 use rustix::process::{
@@ -36,6 +36,8 @@ use tokio::sync::{oneshot, watch};
 
 /// Environment variable that is the second mark. Its value is the path of the compute's pid file.
 const MARK: &str = "VARVE_POSTMASTER";
+/// The lowest number that [`mark_number`] gives.
+const MARK_MIN: u64 = 1 << 62;
 /// How long killed processes may take to be gone. One that waits for a disk cannot die earlier.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,6 +50,8 @@ pub struct Postmaster {
     exited: watch::Receiver<Option<ExitStatus>>,
     /// Since when it has accepted connections.
     ready_since: OnceLock<Instant>,
+    /// Looking for its strays reads all processes of the host, so that is done once.
+    killed: Once,
 }
 
 impl Postmaster {
@@ -83,7 +87,14 @@ impl Postmaster {
         })?;
 
         let (pid, process) = starting.await.map_err(io::Error::other)??;
-        Ok(Postmaster { pid, pid_file, process, exited, ready_since: OnceLock::new() })
+        Ok(Postmaster {
+            pid,
+            pid_file,
+            process,
+            exited,
+            ready_since: OnceLock::new(),
+            killed: Once::new(),
+        })
     }
 
     /// The id of its process.
@@ -128,10 +139,12 @@ impl Postmaster {
 
     /// Kills it and all processes that it started, at once. Returns when they are gone.
     pub fn kill(&self) {
-        if !self.is_over() {
-            kill_tree(self.pid, &self.process);
-        }
-        kill_strays(&self.pid_file);
+        self.killed.call_once(|| {
+            if !self.is_over() {
+                kill_tree(self.pid, &self.process);
+            }
+            kill_strays(&self.pid_file);
+        });
     }
 }
 
@@ -170,7 +183,7 @@ pub fn mark(command: &mut Command, pid_file: &Path) {
 fn mark_number(pid_file: &Path) -> u64 {
     let mut hasher = DefaultHasher::new();
     pid_file.hash(&mut hasher);
-    hasher.finish() >> 2 | 1 << 62
+    hasher.finish() >> 2 | MARK_MIN
 }
 
 /// Kills what an earlier compute left alive, if anything: `pid_file` is the one given to
@@ -269,6 +282,9 @@ fn kill_strays(pid_file: &Path) {
         may_have_missed = false;
 
         for pid in pids().filter(|pid| seen.insert(*pid)) {
+            if has_mark(pid, pid_file) == Some(false) {
+                continue;
+            }
             // Open the process before checking its mark, so that the signal cannot go to another
             // process that reuses the pid.
             let process = open_process(pid);
@@ -298,8 +314,9 @@ fn has_mark(pid: i32, pid_file: &Path) -> Option<bool> {
     let hard_limit = limits
         .lines()
         .find_map(|line| line.strip_prefix("Max file locks")?.split_whitespace().nth(1))?;
-    if hard_limit.parse() == Ok(mark_number(pid_file)) {
-        return Some(true);
+    // Most processes of a busy host have the mark of another compute.
+    if let Ok(number @ MARK_MIN..) = hard_limit.parse() {
+        return Some(number == mark_number(pid_file));
     }
 
     let variable = [MARK.as_bytes(), b"=", pid_file.as_os_str().as_bytes()].concat();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use harness::{Cluster, Way, tool_with_tls};
+use harness::{Cluster, Way, eventually, tool_with_tls};
 use tokio_postgres::{Client, NoTls};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -121,7 +121,17 @@ pub fn wakes(bench: &Bench) {
         client.batch_execute("SELECT 1").await.expect("an answer");
     };
     let wake = |groups: &[&[Way]]| {
-        branches.iter().for_each(|branch| cluster.await_sleep(branch));
+        let sleep_after = |time| cluster.varve(&["project", "set", "shop", "--sleep-after", time]);
+        sleep_after("2s");
+        eventually("all sleep", || {
+            std::thread::sleep(Duration::from_millis(200));
+            !cluster
+                .json(&["endpoint", "list", "--project", "shop"])
+                .to_string()
+                .contains("running")
+        });
+        // Otherwise the first ones would stop again while the last ones start.
+        sleep_after("1h");
         bench.measure(|| {
             let start = Instant::now();
             for group in groups {
