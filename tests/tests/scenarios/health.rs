@@ -106,10 +106,14 @@ fn work_leaves_a_host_whose_disk_hangs_and_comes_back_on_request() {
                 .count()
         };
 
-        let sick = hosts.host_of("endpoint-main");
+        let nodes = hosts.status(1)["nodes"].clone();
+        let sick = (1..=3).find(|host| nodes[host - 1]["in_control"] == true).expect("control");
         let other = sick % 3 + 1;
+        assert!(on(other, sick) > 0);
         let frozen = hosts.freeze_disk(sick);
         let since = Instant::now();
+        // This still goes to the sick node.
+        assert!(hosts.refused(other, &["endpoint", "start", "a"]).contains("hangs on its disk"));
         eventually("it is named", || has_problem(&hosts.status(other), "disk-hangs"));
         hosts.commit_through(other).await;
         assert!(since.elapsed() < Duration::from_secs(40), "{:?}", since.elapsed());

@@ -135,6 +135,7 @@ async fn handle(app: AppState, request: Request, next: Next) -> Result<Response,
     let mut entry = describe(&parts, actor, target, &body);
 
     // A change goes on if its client leaves, so its entry must too.
+    let node = app.shared.node.clone();
     let carrying_out = tokio::spawn(async move {
         let response = match permission {
             Ok(()) => next.run(Request::from_parts(parts, Body::from(body))).await,
@@ -144,7 +145,18 @@ async fn handle(app: AppState, request: Request, next: Next) -> Result<Response,
         audit::record(&app.shared, &entry).await;
         response
     });
-    carrying_out.await.map_err(|error| ApiError::internal(error.to_string()))
+
+    // The entry and many changes need this node's disk. The client had better ask its successor.
+    let hangs =
+        node.until(|view| (view.own().health.hangs() && !node.is_standalone()).then_some(()));
+    tokio::select! {
+        response = carrying_out => response.map_err(|error| ApiError::internal(error.to_string())),
+        () = hangs => Err(ApiError::unavailable(
+            ErrorCode::ControlUnreachable,
+            "the node that was in control hangs on its disk, and may still carry the request out: \
+             look, and try again",
+        )),
+    }
 }
 
 fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry {
