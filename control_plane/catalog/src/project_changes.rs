@@ -339,4 +339,17 @@ mod tests {
         }
         assert!(catalog.check_room(DEFAULT_PROJECT).is_err() && catalog.check_room("shop").is_ok());
     }
+
+    #[test]
+    fn ephemeral_branches_have_the_limit_once_more() {
+        let mut catalog = three_projects();
+        catalog.change_system("shop", |system| system.limits.branches = Some(1)).unwrap();
+        assert!(catalog.check_room_for("shop", true).is_ok());
+
+        let main = catalog.main_of("shop").unwrap().clone();
+        let (id, now) = (TimelineId([99; 16]), main.created_at);
+        let view = catalog.next_branch("shop:past", id, main.timeline_id, main.start(), now);
+        catalog.branches.put(Branch { ephemeral: true, ..view });
+        assert!(catalog.check_room_for("shop", true).is_err());
+    }
 }

@@ -167,6 +167,10 @@ fn the_recipe_for_a_branch_per_pull_request_works() {
         ci.is_refused_with(command, "made with it");
     }
 
+    let log = cluster.varve(&["audit", "--project", "shop"]);
+    let is_refused_read = |line: &str| line.contains("403") && line.contains("GET");
+    assert!(log.lines().any(is_refused_read), "{log}");
+
     assert_eq!(ci.varve(&["psql", "pr-17", "--at", "now", "-XAtc", "TABLE made"]), "1");
     run(closing);
     assert!(!ci.varve(&["branch", "list"]).contains("pr-17"));

@@ -117,6 +117,18 @@ async fn a_sleeper_is_woken_by_each_way_in_and_by_nothing_else() {
     cluster.way("shop:dev").is_refused_with("the endpoint cannot start");
 }
 
+#[test]
+fn an_endpoint_that_was_stopped_stays_so_when_varve_needs_it_for_a_moment() {
+    let cluster = start();
+    cluster.varve(&["branch", "create", "shop:dev"]);
+    cluster.varve(&["endpoint", "stop", "shop:dev"]);
+
+    // The replica needs a checkpoint that only the primary can write.
+    cluster.varve(&["endpoint", "start", "shop:dev", "--replica"]);
+    cluster.varve(&["safekeeper", "replace", "1"]);
+    cluster.way("shop:dev").is_refused_with("the endpoint is stopped");
+}
+
 /// Hazard H-V5. `VARVE_SIBLINGS=100` is the test in full.
 #[tokio::test(flavor = "multi_thread")]
 async fn siblings_sleep_wake_and_are_renamed_and_each_client_finds_its_own() {
