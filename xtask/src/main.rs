@@ -10,6 +10,7 @@ mod tidy;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::time::Instant;
 
 use anyhow::{Context as _, bail};
 use clap::{Parser, Subcommand};
@@ -18,6 +19,8 @@ use clap::{Parser, Subcommand};
 /// none.
 const POSTGRES_VARIABLES: [&str; 3] =
     ["VARVE_TEST_POSTGRES", "VARVE_TEST_OTHER_POSTGRES", "VARVE_TEST_DISTRIBUTION_POSTGRES"];
+/// Its profiles are in `.config/nextest.toml`.
+const NEXTEST: [&str; 5] = ["cargo", "nextest", "run", "--workspace", "--locked"];
 
 #[derive(Parser)]
 struct Arguments {
@@ -78,12 +81,26 @@ fn root() -> PathBuf {
     package.parent().unwrap_or(Path::new(".")).to_owned()
 }
 
-/// Runs a program in the workspace's root, and fails with its name if it does.
+/// A program to run in the workspace's root.
+fn command(program: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments).current_dir(root()).env("VARVE_BIN", root().join("target/debug/varve"));
+    // These describe xtask itself. Some build scripts watch them, so a later `cargo build` would
+    // compile their crates again.
+    let is_own =
+        |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST");
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_own) {
+        command.env_remove(name);
+    }
+    command
+}
+
+/// Runs a program, and fails with its name if it does.
 fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     println!("\n== {program} {}", arguments.join(" "));
-    let varve = root().join("target/debug/varve");
-    let status =
-        Command::new(program).args(arguments).current_dir(root()).env("VARVE_BIN", varve).status();
+    let started = Instant::now();
+    let status = command(program, arguments).status();
+    println!("== {:.0?}", started.elapsed());
     if !status.with_context(|| format!("cannot run {program}"))?.success() {
         bail!("'{program} {}' failed", arguments.join(" "));
     }
@@ -115,22 +132,36 @@ fn ci() -> anyhow::Result<()> {
 }
 
 /// Runs all tests, with their temporary files in `scratch`.
+///
+/// Tests with servers mostly wait. The model checks only compute, and get the time that is left.
 fn run_tests(scratch: &Path) -> anyhow::Result<()> {
+    let arguments = [&["-n", "19"], &NEXTEST[..], &["--profile", "models"]].concat();
+    let mut models = command("nice", &arguments);
+    models.env("TMPDIR", scratch);
+    let checking = std::thread::spawn(move || models.output());
+    let outcome = run_tests_with_servers(scratch);
+
+    println!("\n== nice {}", arguments.join(" "));
+    let output = checking.join().ok().context("the model checks were not started")??;
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
+    anyhow::ensure!(output.status.success(), "the model checks failed");
+    outcome
+}
+
+fn run_tests_with_servers(scratch: &Path) -> anyhow::Result<()> {
     let tmpdir = format!("TMPDIR={}", scratch.display());
     let run_there = |command: &[&str]| run("env", &[&[tmpdir.as_str()], command].concat());
-    let nextest = ["cargo", "nextest", "run", "--workspace", "--locked"];
 
     let [own, other, distribution] = POSTGRES_VARIABLES
         .map(|name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test")));
     let (own, other, distribution) = (own?, other?, distribution?);
-    run_there(&nextest)?;
+    run_there(&[&NEXTEST[..], &["--profile", "without-models"]].concat())?;
 
-    // The profiles are in `.config/nextest.toml`.
     for (profile, postgres) in [("other-major", &other), ("distribution", &distribution)] {
         let first = format!("VARVE_TEST_POSTGRES={postgres}");
         let second = format!("VARVE_TEST_OTHER_POSTGRES={own}");
         if !postgres.is_empty() {
-            run_there(&[&[&*first, &*second], &nextest[..], &["--profile", profile]].concat())?;
+            run_there(&[&[&*first, &*second], &NEXTEST[..], &["--profile", profile]].concat())?;
         }
     }
 
