@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 use types::TimelineId;
 
 /// Folders of small objects that are not counted for any branch.
-const OTHER_FOLDERS: [&str; 10] = [
+const OTHER_FOLDERS: [&str; 11] = [
     "age",
     "agenda",
+    "audit",
     "format",
     "nodes",
     "pageservers",
