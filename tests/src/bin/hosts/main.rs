@@ -52,9 +52,10 @@ enum Run {
     /// Connect with common drivers and tools through each node's proxy, also after a sleep and a
     /// failover. They are installed first.
     Clients,
-    /// Upgrade a cluster under load, and check that a node which knows no projects gets none.
+    /// Upgrade a cluster under load. If the earlier version knows no projects, check that its nodes
+    /// get none.
     Upgrade {
-        /// The `varve` program of such a version.
+        /// The `varve` program of the earlier version.
         earlier: PathBuf,
     },
 }
