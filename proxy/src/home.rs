@@ -50,6 +50,9 @@ pub enum Found {
 pub struct Login {
     /// The endpoint's id.
     pub endpoint: String,
+    /// Its project.
+    #[serde(default)]
+    pub project: String,
     /// Whether the client has asked for the pooler.
     pub is_pooled: bool,
     /// What it wants of its session.

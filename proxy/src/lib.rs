@@ -30,6 +30,7 @@ mod sessions;
 mod shared;
 
 mod home;
+mod places;
 
 mod peers;
 

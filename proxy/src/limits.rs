@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-/// Unfinished logins in all. One takes some 30 KiB.
-const LOGINS_MAX: usize = 8192;
+/// Unfinished logins in all, if there are file descriptors for them. One takes some 30 KiB.
+const LOGINS_MAX: usize = 6500;
 /// Unfinished logins of one address, and of one project: all clients of a large application may
 /// wait for one wake.
 const LOGINS_OF_GROUP_MAX: usize = 1024;
@@ -18,7 +18,7 @@ const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
 /// How often one address may wake an endpoint without logging in.
 const FREE_WAKES: u32 = 3;
 /// After those it may do so once in this time.
-const WAKE_INTERVAL: Duration = Duration::from_secs(60);
+pub const WAKE_INTERVAL: Duration = Duration::from_secs(60);
 /// Pairs of an address and an endpoint that are remembered.
 const WAKERS_MAX: usize = 10_000;
 
@@ -49,10 +49,17 @@ impl Group {
 }
 
 /// The unfinished logins of each group, oldest first.
-#[derive(Default)]
-pub struct Logins(HashMap<Group, BTreeMap<u64, (Instant, CancellationToken)>>);
+pub struct Logins {
+    groups: HashMap<Group, BTreeMap<u64, (Instant, CancellationToken)>>,
+    count_max: usize,
+}
 
 impl Logins {
+    /// For a proxy that may have `files` open. Logins get a fifth of those, and each takes two.
+    pub fn new(files: u64) -> Logins {
+        Logins { groups: HashMap::new(), count_max: (files / 10).min(LOGINS_MAX as u64) as usize }
+    }
+
     /// Adds the login `number` to a group, and returns whether there was room. A full group evicts
     /// its oldest login, so clients that stay silent keep nobody out.
     pub fn join(
@@ -62,8 +69,9 @@ impl Logins {
         evict: &CancellationToken,
         now: Instant,
     ) -> bool {
-        let limit = if group == Group::All { LOGINS_MAX } else { LOGINS_OF_GROUP_MAX };
-        let logins = self.0.entry(group).or_default();
+        let of_group = LOGINS_OF_GROUP_MAX.min(self.count_max / 2);
+        let limit = if group == Group::All { self.count_max } else { of_group };
+        let logins = self.groups.entry(group).or_default();
         if logins.len() >= limit {
             let oldest = logins.first_entry();
             let Some(oldest) = oldest.filter(|one| now >= one.get().0 + EVICTION_AGE_MIN) else {
@@ -77,16 +85,16 @@ impl Logins {
 
     /// Takes a login out of a group, if it is there.
     pub fn leave(&mut self, group: &Group, number: u64) {
-        let Some(logins) = self.0.get_mut(group) else { return };
+        let Some(logins) = self.groups.get_mut(group) else { return };
         logins.remove(&number);
         if logins.is_empty() {
-            self.0.remove(group);
+            self.groups.remove(group);
         }
     }
 
     /// How many logins are unfinished.
     pub fn count(&self) -> usize {
-        self.0.get(&Group::All).map_or(0, BTreeMap::len)
+        self.groups.get(&Group::All).map_or(0, BTreeMap::len)
     }
 }
 
@@ -130,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_flood_on_one_project_evicts_only_its_own_oldest_logins() {
-        let (mut logins, now) = (Logins::default(), Instant::now());
+        let (mut logins, now) = (Logins::new(u64::MAX), Instant::now());
         let project = |name: &str| Group::Project(name.into());
         let tokens = Vec::from_iter((0..LOGINS_OF_GROUP_MAX).map(|_| CancellationToken::new()));
         for (number, token) in (0..).zip(&tokens) {
@@ -144,7 +152,7 @@ mod tests {
         assert!(tokens[0].is_cancelled() && !tokens[1].is_cancelled() && !new.is_cancelled());
 
         logins.leave(&project("other"), 5001);
-        assert_eq!(logins.0.len(), 1);
+        assert_eq!(logins.groups.len(), 1);
     }
 
     #[test]
@@ -163,5 +171,13 @@ mod tests {
         assert!(wakes.delay(host, "ep-1", now + WAKE_INTERVAL).is_zero());
         wakes.forgive(host, "ep-1");
         assert!(wakes.delay(host, "ep-1", now).is_zero());
+    }
+
+    #[test]
+    fn logins_leave_the_descriptors_of_sessions_alone() {
+        let (mut logins, evict, now) =
+            (Logins::new(1024), CancellationToken::new(), Instant::now());
+        let taken = (0..1024).filter(|number| logins.join(Group::All, *number, &evict, now));
+        assert_eq!(taken.count(), 102);
     }
 }

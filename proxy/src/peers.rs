@@ -22,6 +22,7 @@ use wire::proxy::{Refusal, route_to};
 
 use crate::home::{self, Found, Login, Lookup};
 use crate::parsers::startup::CancelKey;
+use crate::places::Place;
 use crate::shared::Proxy;
 use crate::{copy, messages, sessions};
 
@@ -113,7 +114,13 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
         }
         Request::Login(login) => login,
     };
-    let (mut backend, session) = match Box::pin(home::log_in(&proxy, &login)).await {
+    let beginning = async {
+        Ok::<_, Refusal>((
+            Place::take(&proxy, &login.project)?,
+            home::log_in(&proxy, &login).await?,
+        ))
+    };
+    let (_place, (mut backend, session)) = match Box::pin(beginning).await {
         Ok(begun) => begun,
         Err(refusal) => return send(&mut caller, &Err::<(), _>(refusal)).await,
     };

@@ -144,10 +144,11 @@ impl App {
 
     fn status(&self) -> Status {
         let current = self.proxy.current();
+        let all: u64 = self.proxy.clients.lock().values().sum();
         Status {
             listen: self.ports.lock().keys().cloned().collect(),
             has_certificate: current.tls.is_some(),
-            clients: self.proxy.clients.lock().values().sum(),
+            clients: all.saturating_sub(self.proxy.guests.load(Ordering::Relaxed)),
             problems: self.proxy.problems.list(),
         }
     }

@@ -58,7 +58,7 @@ pub struct Proxy {
     pub sessions: Sessions,
     /// Its own clients that have not logged in yet.
     pub logins: Mutex<Logins>,
-    /// Those that have, by project.
+    /// Those that have, and the guests, by project.
     pub clients: Mutex<HashMap<String, u64>>,
     /// Sessions that other proxies have brought.
     pub guests: AtomicU64,
@@ -81,6 +81,7 @@ impl Proxy {
     /// A proxy that has not asked its node yet.
     pub fn new(config: Config) -> anyhow::Result<Proxy> {
         let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id)?;
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Ok(Proxy {
             verifier: verifier.with_keys_file(config.auth_keys_file.clone()),
             sockets: Sockets::new(Some(config.socket_dir.clone())),
@@ -88,10 +89,10 @@ impl Proxy {
             config,
             current: Mutex::default(),
             sessions: Sessions::default(),
-            logins: Mutex::default(),
+            logins: Mutex::new(Logins::new(files)),
             clients: Mutex::default(),
             guests: AtomicU64::new(0),
-            clients_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 5 * 2,
+            clients_max: files / 5 * 2,
             wakes: Mutex::default(),
             cancel_turns: Mutex::default(),
             counters: Counters::default(),

@@ -87,6 +87,7 @@ impl Compute {
             owner,
             config,
             is_mounted: self.mount.is_some(),
+            connecting: Arc::default(),
         });
     }
 

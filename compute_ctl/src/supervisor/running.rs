@@ -31,6 +31,8 @@ pub struct Postgres {
     pub config: Config,
     /// Whether its data directory is a mount of ours.
     pub is_mounted: bool,
+    /// Held during an attempt to connect to the usual database.
+    pub connecting: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The compute's Postgres. Clones share it.
@@ -57,8 +59,19 @@ impl Postgres {
             tokio::time::sleep(LOCK_TIME).await;
             access::connect_to_database(socket, role, "template1", QUIET).await
         };
+        // A backend that waits for that lock does not notice that its client has left. So an
+        // attempt is never given up, and there is only one at a time.
+        let usual = async {
+            let turn = self.connecting.clone().lock_owned().await;
+            let (socket, role) = (socket.clone(), role.clone());
+            let attempt = tokio::spawn(async move {
+                let _turn = turn;
+                access::connect_for_sql(&socket, &role, QUIET).await
+            });
+            attempt.await
+        };
         tokio::select! {
-            usual = access::connect_for_sql(socket, role, QUIET) => Ok(usual?),
+            usual = usual => Ok(usual??),
             Ok(client) = other => Ok(client),
         }
     }

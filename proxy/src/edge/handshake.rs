@@ -10,12 +10,12 @@ use wire::frame::STARTUP_LEN_MAX;
 use wire::proxy::Refusal;
 
 use super::Stop;
-use super::places::Waiting;
 use crate::limits::Group;
 use crate::messages;
 use crate::parsers::proxy_header;
 use crate::parsers::scram::Binding;
 use crate::parsers::startup::{CancelKey, Packet, Startup, violation};
+use crate::places::Waiting;
 use crate::shared::Current;
 use crate::tls::{POSTGRES_PROTOCOL, Tls};
 

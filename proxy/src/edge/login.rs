@@ -15,15 +15,15 @@ use wire::client::Stream;
 use wire::proxy::{Home, Location, Refusal};
 
 use super::handshake::Client;
-use super::places::{Place, Waiting};
 use super::{Stop, in_time};
 use crate::home::{self, Found, Login, Lookup};
-use crate::limits::Group;
+use crate::limits::{Group, WAKE_INTERVAL};
 use crate::messages::{self, step};
 use crate::parsers::endpoint_name;
 use crate::parsers::scram::{self, Exchange, Failure, Keys, Verifier};
 use crate::parsers::startup::{Startup, violation};
 use crate::peers;
+use crate::places::{Place, Waiting};
 use crate::sessions::{self, Session};
 use crate::shared::Proxy;
 
@@ -32,6 +32,8 @@ use crate::shared::Proxy;
 const HOLD_TIMEOUT: Duration = Duration::from_secs(40);
 /// The delay before the second attempt. It doubles up to the second value.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(200)];
+/// How often a client that may not wake its endpoint looks whether that is awake.
+const AWAKE_INTERVAL: Duration = Duration::from_secs(1);
 /// As in Postgres.
 const SASL_LEN_MAX: usize = 1024;
 
@@ -70,7 +72,8 @@ pub async fn log_in(
 
     let place = Place::take(proxy, &location.project)?;
     let (endpoint, is_pooled, address) = (name.id, name.is_pooled, client.address);
-    let login = Login { endpoint, is_pooled, startup, keys, address };
+    let login =
+        Login { endpoint, project: location.project.clone(), is_pooled, startup, keys, address };
     let (pid, greeting, server, session) = hold(|| open(proxy, &login)).await?;
     messages::send(client.stream()?, &greeting).await?;
 
@@ -167,9 +170,12 @@ async fn find_verifier(
         Ok((found, has_started))
     };
 
-    let mut delay = proxy.wakes.lock().delay(address, id, Instant::now());
+    let began = Instant::now();
+    let mut is_logged = false;
     loop {
-        let may_wake = delay.is_zero();
+        // A login from the same address ends the delay. Further failures do not lengthen it.
+        let delay = proxy.wakes.lock().delay(address, id, Instant::now());
+        let may_wake = delay.is_zero() || began.elapsed() > WAKE_INTERVAL;
         if let (Found::Role { verifier, has_woken }, has_started) =
             hold(|| attempt(may_wake)).await?
         {
@@ -180,10 +186,11 @@ async fn find_verifier(
             let verifier = verifier.as_deref().and_then(Verifier::parse);
             return Ok(verifier.unwrap_or_else(|| Verifier::of_nobody(&location.salt_secret, role)));
         }
-        proxy
-            .log
-            .write(&format!("delayed address={address} endpoint={id}: too many failed logins"));
-        sleep(std::mem::take(&mut delay)).await;
+        if !std::mem::replace(&mut is_logged, true) {
+            let line = format!("delayed address={address} endpoint={id}: too many failed logins");
+            proxy.log.write(&line);
+        }
+        sleep(delay.min(AWAKE_INTERVAL)).await;
     }
 }
 

@@ -2,7 +2,6 @@
 
 mod handshake;
 mod login;
-mod places;
 
 use std::future::pending;
 use std::net::IpAddr;
@@ -18,7 +17,7 @@ use wire::proxy::Refusal;
 
 use self::handshake::{Client, Wish};
 use self::login::Begun;
-use self::places::Waiting;
+use crate::places::Waiting;
 use crate::shared::Proxy;
 use crate::{copy, home, messages, peers};
 

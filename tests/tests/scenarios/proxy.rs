@@ -125,7 +125,11 @@ async fn the_proxy_and_the_pooler_admit_only_whom_postgres_would() {
     let others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'";
     locker.batch_execute(others).await.expect("the pooler's session ends");
     locker.batch_execute("BEGIN; ALTER DATABASE postgres RENAME TO x").await.expect("a lock");
-    latin.with("connect_timeout=20").sql("SELECT");
+    let waiters = "SELECT count(*) FROM pg_locks WHERE NOT granted";
+    for _ in 0..3 {
+        assert!(["0", "1"].contains(&&*latin.with("connect_timeout=20").sql(waiters)));
+        std::thread::sleep(Duration::from_secs(1));
+    }
     locker.batch_execute("ROLLBACK").await.expect("an end");
 
     let mut clients = Vec::new();
@@ -202,7 +206,8 @@ fn a_flood_on_one_project_leaves_the_others_alone() {
     }
 
     let unfinished = || cluster.proxy_figure("unfinished_logins");
-    assert!((1000..=1024).contains(&unfinished()));
+    // How many one address may have depends on the limit on open files.
+    assert!((100..=1024).contains(&unfinished()));
     drop(flood);
     eventually("they are gone", || unfinished() == 0);
 

@@ -53,8 +53,9 @@ async fn watch(state: Arc<SharedState>) {
             if hangs { silent_for + PROBE_INTERVAL + CALL_TIMEOUT } else { Duration::ZERO };
         if silent_for >= HUNG {
             tracing::error!("the proxy hangs, and is killed");
+            silent_for = Duration::ZERO;
             let state = state.clone();
-            // If it cannot be killed, the next probe tries again.
+            // If it cannot be killed, later probes try again.
             let _ = blocking::run(move || state.processes.stop(PROXY, Duration::ZERO)).await;
         }
     }

@@ -69,13 +69,12 @@ impl Place {
     /// A project may take three times as many places as are free, so some stay for the others.
     pub fn take(proxy: &Arc<Proxy>, project: &str) -> Result<Place, Refusal> {
         let mut clients = proxy.clients.lock();
-        let taken = clients.values().sum::<u64>() + proxy.guests.load(Ordering::Relaxed);
-        let free = proxy.clients_max.saturating_sub(taken);
+        let free = proxy.clients_max.saturating_sub(clients.values().sum());
         let own = clients.get(project).copied().unwrap_or_default();
         if own / 3 >= free {
             let message =
                 format!("this proxy takes no more than {own} clients of this project now");
-            return Err(Refusal::new(TOO_MANY, message).with_hint("Connect through another node"));
+            return Err(Refusal::new(TOO_MANY, message));
         }
 
         clients.insert(project.to_owned(), own + 1);
