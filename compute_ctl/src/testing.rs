@@ -57,6 +57,7 @@ pub fn config(dir: &Path) -> Config {
         auth_keys_file: None,
         standby: None,
         new_password: None,
+        schema_only: None,
         pgbouncer: None,
         project: None,
         limits: Limits::default(),

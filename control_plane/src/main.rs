@@ -64,6 +64,14 @@ enum Command {
     /// Start, stop and list the computes that serve branches, and let them sleep.
     #[command(subcommand)]
     Endpoint(cli::endpoint::Endpoint),
+    /// Make, list and delete the roles of a branch, and show or reset their passwords.
+    #[command(subcommand)]
+    Role(RoleCommand),
+    /// Make, list, change and delete the databases of a branch.
+    #[command(subcommand)]
+    Database(cli::database::Database),
+    /// Open the console in a browser, logged in.
+    Console(cli::console::Console),
     /// Print how to connect to a branch, starting its endpoint if needed.
     ///
     /// The string leads through the proxy, except in the first project. The password is the
@@ -124,9 +132,6 @@ enum Command {
         /// The shell.
         shell: clap_complete::Shell,
     },
-    /// Run one role of a cluster, until SIGTERM.
-    #[command(subcommand, hide = true)]
-    Role(cli::role::RunRole),
     /// Print the description of a role's API.
     #[command(hide = true)]
     Openapi {
@@ -139,6 +144,15 @@ enum Command {
         /// The page.
         page: cli::reference::Page,
     },
+}
+
+/// The word means both Postgres's roles and the kinds of Varve's processes.
+#[derive(Subcommand)]
+enum RoleCommand {
+    #[command(flatten)]
+    OfPostgres(cli::database_role::DatabaseRole),
+    #[command(flatten)]
+    Run(cli::role::RunRole),
 }
 
 impl Command {
@@ -191,7 +205,10 @@ fn main() -> ExitCode {
     let outcome = match command {
         Command::Safekeeper(safekeeper) => safekeeper.run(&options),
         Command::Archive(archive) => return archive.run(&options),
-        Command::Role(role) => return role.run(&options),
+        Command::Role(RoleCommand::Run(role)) => return role.run(&options),
+        Command::Role(RoleCommand::OfPostgres(role)) => role.run(&options),
+        Command::Database(database) => database.run(&options),
+        Command::Console(console) => console.run(&options),
         Command::Openapi { role } => cli::role::openapi(role).and_then(cli::print),
         Command::Reference { page } => cli::print(page.render(&Arguments::command())),
         Command::Completion { shell } => completion(shell),

@@ -12,7 +12,9 @@ use proxy::parsers::exercise;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-const SAMPLES: [&[u8]; 8] = [
+const SAMPLES: [&[u8]; 10] = [
+    b"postgresql://owner:p%40ss@ep-1.db.example:5432/shop?sslmode=require&options=-c%20a%3Db",
+    b"\x82\xfe\x01\0mask",
     b"\0\x03\0\0user\0owner\0database\0shop@ep-1-pooler\0options\0-c a=b\\ c endpoint=ep-1\0\0",
     b"\0\x03\0\x02user\0u\0_pq_.x\0y\0\0",
     b"\x04\xd2\x16\x2e\0\0\0\x01\0\0\0\x02",

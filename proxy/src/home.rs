@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
-use wire::compute::{LoginAnswer, LoginRequest};
+use wire::auth::read_token;
+use wire::client::Stream;
+use wire::compute::{LoginAnswer, LoginRequest, login_checks_address};
 use wire::proxy::{Awake, PostgresAddress, Refusal, Wake};
 
 use crate::backend::{self, Backend};
@@ -61,6 +63,20 @@ pub struct Login {
     pub keys: Keys,
     /// Its address.
     pub address: IpAddr,
+    /// Whether later requests from other addresses may get this session.
+    #[serde(default)]
+    pub is_shared: bool,
+}
+
+/// Asks for a connection that tells again and again whether a role could log in.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Watch {
+    /// The endpoint's id.
+    pub endpoint: String,
+    /// The role.
+    pub role: Vec<u8>,
+    /// The database.
+    pub database: Vec<u8>,
 }
 
 async fn wake(
@@ -106,7 +122,7 @@ pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), 
     if login.is_pooled && !startup.is_replication() {
         pooler = ask_compute(&endpoint, startup.user(), Some(startup.database())).await?.pooler;
     }
-    if pooler.is_none() {
+    if pooler.is_none() && !login.is_shared {
         startup.set(b"varve.client_address", login.address.to_string().into());
     }
 
@@ -120,6 +136,21 @@ pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), 
     let session =
         proxy.sessions.add(endpoint, backend.cancel_key, address, startup.is_replication())?;
     Ok((backend, session))
+}
+
+/// Connects to the compute: see [`login_checks_address`].
+pub async fn watch(proxy: &Proxy, watch: &Watch) -> Result<Box<dyn Stream>, Refusal> {
+    let woken = wake(proxy, &watch.endpoint, Wake::No).await?;
+    let (awake, _) = woken.ok_or_else(|| Refusal::temporary("the endpoint sleeps"))?;
+    let file = proxy.sockets.file(&login_checks_address(&awake.listen_http)).unwrap_or_default();
+    let mut stream = backend::connect(&PostgresAddress::Unix(file)).await?;
+
+    let (role, database) = (hex::encode(&watch.role), hex::encode(&watch.database));
+    let token = read_token(&proxy.config.token_file).unwrap_or_default();
+    let request = (token, LoginRequest { role, pooled_database: Some(database) });
+    let request = messages::encode(b'j', &serde_json::to_vec(&request).unwrap_or_default());
+    let sent = messages::send(&mut stream, &request).await;
+    sent.map(|()| stream).map_err(|error| Refusal::temporary(error.to_string()))
 }
 
 /// Cancels the statement of a session of this node, and returns whether there is such a session.

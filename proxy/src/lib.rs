@@ -8,17 +8,22 @@
 //! 3. The edge checks the client's password by SCRAM. The proof reveals a key.
 //! 4. The home logs in to Postgres with that key. From then on both only copy bytes.
 //!
+//! The same port takes SQL over HTTP, and sessions over WebSocket (`edge/web.rs`).
+//!
 //! A proxy keeps nothing. After a crash its clients connect again.
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
 mod config;
 pub mod parsers;
 
+mod budget;
 mod limits;
 mod log;
 mod messages;
+mod passwords;
 mod server_socket;
 pub mod tls;
+mod websocket;
 
 mod api_client;
 mod copy;
@@ -33,6 +38,10 @@ mod home;
 mod places;
 
 mod peers;
+
+mod reach;
+
+mod sql;
 
 mod edge;
 

@@ -45,6 +45,8 @@ pub fn encode(tag: u8, body: &[u8]) -> Vec<u8> {
 pub mod step {
     /// `AuthenticationOk`
     pub const DONE: u32 = 0;
+    /// `AuthenticationCleartextPassword`
+    pub const PASSWORD: u32 = 3;
     /// `AuthenticationSASL`
     pub const OFFER: u32 = 10;
     /// `AuthenticationSASLContinue`

@@ -20,7 +20,7 @@ use wire::client::Stream;
 use wire::listener::Accepted;
 use wire::proxy::{Refusal, route_to};
 
-use crate::home::{self, Found, Login, Lookup};
+use crate::home::{self, Found, Login, Lookup, Watch};
 use crate::parsers::startup::CancelKey;
 use crate::places::Place;
 use crate::shared::Proxy;
@@ -38,6 +38,7 @@ enum Request {
     Lookup(Lookup),
     Login(Login),
     Cancel(CancelKey),
+    Watch(Watch),
 }
 
 async fn send(stream: &mut impl Stream, value: &impl Serialize) -> io::Result<()> {
@@ -80,6 +81,15 @@ pub async fn log_in(
     ask(proxy, node_id, Request::Login(login.clone())).await
 }
 
+/// [`home::watch`] on another node.
+pub async fn watch(
+    proxy: &Proxy,
+    node_id: NodeId,
+    watch: &Watch,
+) -> Result<Box<dyn Stream>, Refusal> {
+    Ok(ask::<()>(proxy, node_id, Request::Watch(watch.clone())).await?.1)
+}
+
 /// A cancel request names no endpoint, so all other proxies are asked (hazard H-N24).
 pub async fn cancel(proxy: &Proxy, key: CancelKey) {
     let ask_one = async |node_id: NodeId| {
@@ -111,6 +121,14 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
         Request::Cancel(key) => {
             let is_done = Box::pin(home::cancel(&proxy, key)).await;
             return send(&mut caller, &Ok::<_, Refusal>(is_done)).await;
+        }
+        Request::Watch(watch) => {
+            let compute = Box::pin(home::watch(&proxy, &watch)).await;
+            send(&mut caller, &compute.as_ref().map(drop)).await?;
+            if let Ok(mut compute) = compute {
+                copy::carry(&mut caller, &mut *compute, &(), std::future::pending()).await;
+            }
+            return Ok(());
         }
         Request::Login(login) => login,
     };

@@ -12,7 +12,7 @@ use crate::limits::Group;
 use crate::shared::Proxy;
 
 /// `too_many_connections`
-const TOO_MANY: &str = "53300";
+pub const TOO_MANY: &str = "53300";
 
 /// An unfinished login, until this is dropped.
 pub struct Waiting<'a> {
@@ -45,6 +45,12 @@ impl<'a> Waiting<'a> {
         Err(Refusal::new(TOO_MANY, format!("too many logins are under way {whose}")))
     }
 
+    /// Leaves all groups.
+    pub fn leave(&self) {
+        let mut logins = self.proxy.logins.lock();
+        self.groups.lock().drain(..).for_each(|group| logins.leave(&group, self.number));
+    }
+
     /// Returns when the login has to make room for a newer one.
     pub async fn evicted(&self) -> Refusal {
         self.evicted.cancelled().await;
@@ -54,8 +60,7 @@ impl<'a> Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut logins = self.proxy.logins.lock();
-        self.groups.get_mut().iter().for_each(|group| logins.leave(group, self.number));
+        self.leave();
     }
 }
 

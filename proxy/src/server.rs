@@ -20,10 +20,11 @@ use wire::direct::Side;
 use wire::http::{Admin, Json, Monitor, Path, with_errors};
 use wire::listener::Listener;
 use wire::problems::ProblemCode;
-use wire::proxy::{Close, PROXY_API, PROXY_INNER, Settings, Status, Usage};
+use wire::proxy::{Close, PROXY_API, PROXY_INNER, Script, ScriptOutcome, Settings, Status, Usage};
 use wire::tcp::make_relayed;
 
 use crate::shared::{Current, Proxy};
+use crate::sql::{Pools, script};
 use crate::tls::{POSTGRES_PROTOCOL, Tls};
 use crate::{Config, edge, peers};
 
@@ -37,6 +38,7 @@ const BACKLOG: u32 = 4096;
 #[derive(Clone)]
 struct App {
     proxy: Arc<Proxy>,
+    pools: Pools,
     /// The tasks that accept clients, by address.
     ports: Arc<Mutex<BTreeMap<String, AbortOnDropHandle<()>>>>,
     /// Held while the settings are applied.
@@ -60,12 +62,14 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let proxy = Arc::new(Proxy::new(config)?);
     let mut inner = Listener::bind_with(PROXY_INNER, &proxy.sockets, Some(Side::Handover)).await?;
     let api = Listener::bind(PROXY_API, &proxy.sockets).await?;
-    let app = App { proxy: proxy.clone(), ports: Arc::default(), refreshing: Arc::default() };
+    let (pools, ports, refreshing) = Default::default();
+    let app = App { proxy: proxy.clone(), pools, ports, refreshing };
 
     let routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/v1/status", get(status))
         .route("/v1/refresh", post(refresh))
+        .route("/v1/script", post(run_script))
         .route("/v1/endpoints/{id}", get(usage))
         .route("/v1/endpoints/{id}/close", post(close));
     let router = with_errors(routes).with_state(app.clone());
@@ -79,6 +83,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         loop {
             app.follow_node().await;
             app.end_stale_sessions().await;
+            app.pools.sweep();
         }
     };
     let api = wire::http_server::serve(api, router, CancellationToken::new());
@@ -110,7 +115,8 @@ impl App {
             }
             match listen(&address).await {
                 Ok(listener) => {
-                    let task = tokio::spawn(keep_accepting(proxy.clone(), listener));
+                    let task =
+                        tokio::spawn(keep_accepting(proxy.clone(), self.pools.clone(), listener));
                     self.ports.lock().insert(address, AbortOnDropHandle::new(task));
                 }
                 Err(error) => failures.push((address, error)),
@@ -162,12 +168,14 @@ async fn listen(address: &str) -> std::io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-async fn keep_accepting(proxy: Arc<Proxy>, listener: TcpListener) {
+async fn keep_accepting(proxy: Arc<Proxy>, pools: Pools, listener: TcpListener) {
     loop {
         match listener.accept().await {
             // This fails for a client that has left already.
             Ok((socket, _)) if make_relayed(&socket).is_err() => {}
-            Ok((socket, peer)) => drop(tokio::spawn(edge::serve(proxy.clone(), socket, peer.ip()))),
+            Ok((socket, peer)) => {
+                drop(tokio::spawn(edge::serve(proxy.clone(), pools.clone(), socket, peer.ip())))
+            }
             Err(error) => {
                 proxy.log.write(&format!("cannot accept a connection: {error}"));
                 sleep(ACCEPT_DELAY).await;
@@ -184,6 +192,14 @@ async fn status(_: Admin, State(app): State<App>) -> Json<Status> {
 async fn refresh(_: Admin, State(app): State<App>) -> Json<Status> {
     app.follow_node().await;
     Json(app.status())
+}
+
+async fn run_script(
+    _: Admin,
+    State(app): State<App>,
+    Json(script): Json<Script>,
+) -> Json<ScriptOutcome> {
+    Json(Box::pin(script::run(&app.proxy, script)).await)
 }
 
 async fn usage(_: Admin, State(app): State<App>, Path(id): Path<String>) -> Json<Usage> {
@@ -211,6 +227,7 @@ async fn metrics(_: Monitor, State(app): State<App>) -> String {
         ("logins_total", "Sessions that have begun", read(&proxy.counters.logins)),
         ("refusals_total", "Clients that got an error instead", read(&proxy.counters.refusals)),
         ("wakes_total", "Endpoints that clients have woken", read(&proxy.counters.wakes)),
+        ("http_requests_total", "Requests for SQL over HTTP", read(&proxy.counters.requests)),
         ("dropped_log_lines_total", "Lines that the disk did not take", read(&proxy.log.dropped)),
     ] {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };

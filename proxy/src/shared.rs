@@ -15,8 +15,10 @@ use wire::sockets::Sockets;
 
 use crate::Config;
 use crate::api_client::ApiClient;
+use crate::budget::Budget;
 use crate::limits::{Logins, Wakes};
 use crate::log::Log;
+use crate::passwords::Passwords;
 use crate::sessions::Sessions;
 use crate::tls::Tls;
 
@@ -40,6 +42,8 @@ pub struct Counters {
     pub refusals: AtomicU64,
     /// Endpoints that clients of this proxy have woken.
     pub wakes: AtomicU64,
+    /// Requests for SQL over HTTP.
+    pub requests: AtomicU64,
 }
 
 /// One proxy.
@@ -69,6 +73,10 @@ pub struct Proxy {
     pub wakes: Mutex<Wakes>,
     /// Limits the cancel requests that are under way to each other proxy.
     pub cancel_turns: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
+    /// Checks passwords that come as they are.
+    pub passwords: Passwords,
+    /// The memory of requests over HTTP.
+    pub budget: Budget,
     /// For metrics.
     pub counters: Counters,
     /// The log of logins.
@@ -95,6 +103,8 @@ impl Proxy {
             clients_max: files / 5 * 2,
             wakes: Mutex::default(),
             cancel_turns: Mutex::default(),
+            passwords: Passwords::default(),
+            budget: Budget::default(),
             counters: Counters::default(),
             log: Log::start()?,
             problems: Problems::default(),

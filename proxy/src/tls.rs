@@ -13,6 +13,9 @@ use wire::tls::PROVIDER;
 /// What a client of Postgres offers by ALPN.
 pub const POSTGRES_PROTOCOL: &[u8] = b"postgresql";
 
+/// What a client of HTTP does.
+pub const HTTP_PROTOCOL: &[u8] = b"http/1.1";
+
 /// The beginnings of the object identifiers of signatures by RSA and by ECDSA.
 const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01";
 const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x04";
@@ -30,7 +33,8 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// For clients that speak `protocol`. Fails if the key does not belong to the certificate.
+    /// For clients that speak `protocol` or HTTP. Fails if the key does not belong to the
+    /// certificate.
     pub fn new(Certificate { chain, key }: &Certificate, protocol: &[u8]) -> anyhow::Result<Tls> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
         let chain = chain.context("the certificate is not in PEM")?;
@@ -43,7 +47,8 @@ impl Tls {
             .with_no_client_auth()
             .with_single_cert(chain, key)
             .context("the key does not fit the certificate")?;
-        config.alpn_protocols = vec![protocol.to_vec()];
+        config.alpn_protocols = vec![protocol.to_vec(), HTTP_PROTOCOL.to_vec()];
+        config.alpn_protocols.dedup();
         // libpq resumes no session, so tickets would only cost time.
         config.send_tls13_tickets = 0;
 

@@ -56,7 +56,7 @@ const AGAINST_OWNERS: &str = "-c search_path=pg_catalog,pg_temp -c role=none \
     -c idle_in_transaction_session_timeout=0";
 
 /// SQLSTATE of a database that does not exist.
-const NO_SUCH_DATABASE: &str = "3D000";
+pub const NO_SUCH_DATABASE: &str = "3D000";
 /// The class of SQLSTATEs with which a Postgres that is going down answers.
 const GOING_DOWN: &str = "57";
 
@@ -116,6 +116,12 @@ pub async fn connect_to_database(
     options: &str,
 ) -> Result<Client, WireError> {
     open_session_in(socket, role, database, &format!("{options} {WITHOUT_LIBRARIES}")).await
+}
+
+/// The options of such a session, for a program that only reads.
+pub fn options_for_tools(socket: &Socket) -> String {
+    let own = socket.options();
+    format!("{own} {AGAINST_OWNERS} {WITHOUT_LIBRARIES} -c default_transaction_read_only=on")
 }
 
 /// The error with which the libraries that every session loads keep sessions from starting. `None`

@@ -2,10 +2,11 @@
 //! own.
 //!
 //! A cluster's owner may set, rename, lock and drop whatever stock Postgres allows, and the cluster
-//! still starts. This file runs Postgres once, with given settings. Four modules build on that:
+//! still starts. This file runs Postgres once, with given settings. Five modules build on that:
 //! - `own_sql`: work that must be done in single-user mode, before any client connects
 //! - `subscriptions`: the part of that work which makes subscriptions safe
 //! - `passwords`: the part that gives a new branch a password of its own
+//! - `schema_only`: the part that empties the tables of a branch which is to have no rows
 //! - `start`: retries until a start works, leaves out the settings that were shown to prevent it,
 //!   and finds a role for compute_ctl
 //!
@@ -17,6 +18,7 @@ pub mod culprits;
 mod own_sql;
 mod passwords;
 pub mod repair;
+mod schema_only;
 mod start;
 mod subscriptions;
 pub mod trial;

@@ -15,6 +15,7 @@ use wire::auth::Verifier;
 use wire::cache::{CacheShare, CacheStatus};
 use wire::compute::{
     self, Activity, Handover, HandoverRequest, LeaseRequest, LoginAnswer, LoginRequest, Status,
+    Task,
 };
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Query, common_routes,
@@ -24,10 +25,10 @@ use wire::listener::Listener;
 
 use crate::endpoint::status::Board;
 use crate::files::handover::Asked;
-use crate::supervisor::activity;
 use crate::supervisor::leadership::Leadership;
 use crate::supervisor::logins::Logins;
 use crate::supervisor::running::{Postgres, Running};
+use crate::supervisor::{activity, tasks};
 
 /// See [`StatusQuery::wait`].
 const START_WAIT: Duration = Duration::from_secs(1);
@@ -76,7 +77,7 @@ struct StatusQuery {
     info(title = "Varve compute", description = "One Postgres on Varve's storage."),
     paths(
         get_status, list_extensions, get_activity, look_up_login, renew_lease, put_cache, stop,
-        hand_over
+        hand_over, run_task
     ),
     modifiers(&Conventions)
 )]
@@ -87,9 +88,9 @@ pub fn openapi() -> String {
     wire::http::description::<ApiDoc>()
 }
 
-/// Serves the API until dropped.
+/// Serves the API, and the proxy's checks of logins, until dropped.
 pub async fn serve(
-    listener: Listener,
+    (listener, checks): (Listener, Option<Listener>),
     board: Arc<Board>,
     verifier: Verifier,
     stop: CancellationToken,
@@ -102,24 +103,29 @@ pub async fn serve(
         .route("/v1/activity", get(get_activity))
         .route("/v1/login", post(look_up_login))
         .route("/v1/lease", post(renew_lease))
+        .route("/v1/tasks", post(run_task))
         .route("/v1/cache", put(put_cache))
         .route("/v1/stop", post(self::stop));
     let routes = routes.route("/v1/handover", post(hand_over));
 
-    wire::http_server::serve(
-        listener,
-        with_errors(routes).with_state(AppState {
-            board,
-            verifier,
-            stop,
-            handovers,
-            running,
-            logins: Arc::default(),
-            leadership: Arc::default(),
-        }),
-        CancellationToken::new(),
-    )
-    .await;
+    let (logins, leadership) = Default::default();
+    let state = AppState { board, verifier, stop, handovers, running, logins, leadership };
+    let router = with_errors(routes).with_state(state.clone());
+    tokio::select! {
+        () = wire::http_server::serve(listener, router, CancellationToken::new()) => {}
+        () = serve_checks(checks, state) => {}
+    }
+}
+
+async fn serve_checks(listener: Option<Listener>, state: AppState) {
+    let Some(mut listener) = listener else { return std::future::pending().await };
+    loop {
+        let (accepted, state) = (listener.accept().await, state.clone());
+        // After a failure the proxy logs in anew, and Postgres tells the client what is wrong.
+        tokio::spawn(async move {
+            state.logins.check_repeatedly(accepted, &state.verifier, &state.running).await
+        });
+    }
 }
 
 async fn metrics(state: AppState) -> Result<String, ApiError> {
@@ -195,6 +201,19 @@ async fn renew_lease(
         confirming.await.map_err(no_quorum)?;
     }
     Ok(Json(true))
+}
+
+/// For the control plane: does a superuser's work. It goes on if the caller leaves.
+#[utoipa::path(post, path = "/v1/tasks", request_body = Task,
+    responses((status = 200, body = Vec<Vec<Option<String>>>), (status = 409, body = ErrorBody)))]
+async fn run_task(
+    _: Admin,
+    State(state): State<AppState>,
+    Json(task): Json<Task>,
+) -> Result<Json<Vec<Vec<Option<String>>>>, ApiError> {
+    let postgres = state.postgres()?;
+    let running = tokio::spawn(async move { tasks::run(&postgres, &task).await });
+    running.await.map_err(|error| ApiError::internal(error.to_string()))?.map(Json)
 }
 
 /// Sets the share of the local disk that this compute's pages may take. Its node does so each

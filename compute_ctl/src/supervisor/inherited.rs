@@ -1,6 +1,6 @@
 //! What a branch inherits may act on its parent (hazard H-P48). Before Postgres starts, jobs of
 //! `pg_cron` are pointed at this Postgres, and foreign servers on this machine are reported.
-//! The passwords that open the parent are replaced, if the configuration asks for that.
+//! The parent's passwords and rows are removed, if the configuration asks for that.
 
 use std::sync::Arc;
 
@@ -31,6 +31,21 @@ pub async fn replace_passwords(
         .context("the branch does not start, because it cannot get a password of its own")?;
 
     board.step("passwords");
+    Ok(Some(launch.last_checkpoint_lsn().await?))
+}
+
+/// Empties all tables if the configuration asks for that, and returns where the WAL of that work
+/// ends. After a failure the branch must not start: its clients would see its parent's rows.
+pub async fn empty_tables(
+    config: &Config,
+    board: &Board,
+    launch: &mut Launch<'_>,
+) -> anyhow::Result<Option<Lsn>> {
+    let Some(number) = config.schema_only else { return Ok(None) };
+    let emptied = launch.empty_tables(number).await;
+    emptied.context("the branch does not start, because its tables cannot be emptied")?;
+
+    board.step("tables");
     Ok(Some(launch.last_checkpoint_lsn().await?))
 }
 

@@ -6,20 +6,37 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::http::StatusCode;
+use bytes::BytesMut;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Mutex;
+use wire::auth::Verifier;
 use wire::client::{Client, Row};
 use wire::compute::{LoginAnswer, LoginRequest};
+use wire::frame::put_message;
 use wire::http::{ApiError, ErrorCode};
+use wire::listener::Accepted;
 use wire::problems::{ProblemCode, Problems};
 
 use crate::supervisor::pooler::Pooler;
-use crate::supervisor::running::Postgres;
+use crate::supervisor::running::{Postgres, Running};
 
 /// Logins that follow each other closely share a session. It ends after this time, since `DROP
 /// DATABASE` and `CREATE DATABASE` may wait for it.
 const SESSION_TIME: Duration = Duration::from_secs(1);
 /// Postgres cuts names to this length.
 const NAME_LEN_MAX: usize = 63;
+/// A token and two names.
+const FIRST_MESSAGE_LEN_MAX: u32 = 64 << 10;
+/// Asks for the valid password of a role, and whether it could connect to a database.
+const PREPARE: &str = "\
+SET plan_cache_mode = force_generic_plan;
+PREPARE lookup (bytea, bytea) AS
+SELECT rolpassword, oid,
+       (SELECT rolcanlogin AND datallowconn AND has_database_privilege(r.oid, d.oid, 'CONNECT')
+        FROM pg_database d
+        WHERE namesend(datname) = $2)
+FROM pg_authid r
+WHERE namesend(rolname) = $1 AND (rolvaliduntil < now()) IS NOT TRUE";
 
 /// Answers the proxies of one compute.
 #[derive(Default)]
@@ -37,10 +54,8 @@ impl Logins {
         request: &LoginRequest,
         problems: &Problems,
     ) -> Result<LoginAnswer, ApiError> {
-        let role = decode_name(&request.role)?;
-        let database = request.pooled_database.as_deref().map(decode_name).transpose()?;
-        let sql = lookup(&role, database.as_deref().unwrap_or_default());
-        let rows = self.query(postgres, &sql).await.map_err(|error| {
+        let (role, database) = (decode_name(&request.role)?, &request.pooled_database);
+        let rows = self.query(postgres, &lookup(request)?).await.map_err(|error| {
             ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}"))
         })?;
 
@@ -75,13 +90,46 @@ impl Logins {
         Ok(answer)
     }
 
+    /// Serves one connection to [`wire::compute::login_checks_address`].
+    pub async fn check_repeatedly(
+        &self,
+        accepted: Accepted,
+        verifier: &Verifier,
+        running: &Running,
+    ) -> anyhow::Result<()> {
+        let (mut proxy, login) = accepted.open().await?;
+        let (_, len) = (proxy.read_u8().await?, proxy.read_u32().await?);
+        let mut first = vec![0; len.saturating_sub(4).min(FIRST_MESSAGE_LEN_MAX) as usize];
+        proxy.read_exact(&mut first).await?;
+        let (token, request): (String, LoginRequest) = serde_json::from_slice(&first)?;
+        verifier.verify(&token)?.require_proxy()?;
+        drop(login);
+
+        let (postgres, sql) = (running.get()?, lookup(&request)?);
+        while proxy.read_u8().await.is_ok() {
+            let rows = self.query(&postgres, &sql).await?;
+            let mut message = BytesMut::new();
+            put_message(&mut message, b'v', |body| {
+                if let Some([Some(verifier), Some(oid), Some(may)]) =
+                    rows.first().map(Vec::as_slice)
+                    && may == "t"
+                {
+                    body.extend_from_slice(format!("{oid} {verifier}").as_bytes());
+                }
+            });
+            proxy.write_all(&message).await?;
+        }
+        Ok(())
+    }
+
     async fn query(&self, postgres: &Postgres, sql: &str) -> anyhow::Result<Vec<Row>> {
         let mut slot = self.session.lock().await;
         // It is taken out, so that a request which is given up leaves no answer for the next one.
         let mut client = match slot.take() {
             Some(client) => client,
             None => {
-                let (client, session) = (postgres.connect().await?, self.session.clone());
+                let (mut client, session) = (postgres.connect().await?, self.session.clone());
+                client.query(PREPARE).await.context("cannot look up roles")?;
                 tokio::spawn(async move {
                     tokio::time::sleep(SESSION_TIME).await;
                     session.lock().await.take();
@@ -102,17 +150,9 @@ fn decode_name(digits: &str) -> Result<Vec<u8>, ApiError> {
     Ok(name)
 }
 
-/// Asks for the valid password of `role`, and whether it could connect to `database`.
-fn lookup(role: &[u8], database: &[u8]) -> String {
-    let (role, database) = (hex::encode(role), hex::encode(database));
-    format!(
-        "SELECT rolpassword, oid,
-                (SELECT rolcanlogin AND datallowconn
-                        AND has_database_privilege(r.oid, d.oid, 'CONNECT')
-                 FROM pg_database d
-                 WHERE namesend(datname) = decode('{database}', 'hex'))
-         FROM pg_authid r
-         WHERE namesend(rolname) = decode('{role}', 'hex')
-               AND (rolvaliduntil < now()) IS NOT TRUE"
-    )
+fn lookup(request: &LoginRequest) -> Result<String, ApiError> {
+    let role = hex::encode(decode_name(&request.role)?);
+    let database =
+        hex::encode(decode_name(request.pooled_database.as_deref().unwrap_or_default())?);
+    Ok(format!(r"EXECUTE lookup ('\x{role}', '\x{database}')"))
 }

@@ -27,6 +27,7 @@ mod replica;
 mod report;
 mod running;
 mod start;
+mod tasks;
 mod unlogged;
 mod working_set;
 
@@ -37,7 +38,7 @@ use futures::future::LocalBoxFuture;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wire::auth::Verifier;
-use wire::compute::State;
+use wire::compute::{State, login_checks_address};
 use wire::listener::Listener;
 
 use self::compute::Compute;
@@ -67,6 +68,11 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
     let listener = Listener::bind(&config.listen_http, &config.sockets()).await?;
+    let mut checks = None;
+    if config.socket_dir.is_some() {
+        let address = login_checks_address(listener.address());
+        checks = Some(Listener::bind(&address, &config.sockets()).await?);
+    }
 
     let board = Arc::new(Board::new(&config));
     let stop = shutdown.child_token();
@@ -77,7 +83,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let running = compute.running.clone();
     let outcome = tokio::select! {
         outcome = live(&mut compute, requests) => outcome,
-        () = http::serve(listener, board.clone(), verifier, stop, handovers, running) => {
+        () = http::serve((listener, checks), board.clone(), verifier, stop, handovers, running) => {
             Err(anyhow!("the management API ended"))
         }
     };

@@ -261,9 +261,10 @@ async fn accompany(
 /// report. A client's commit lies later in the WAL, so a subscription of the branch's own is
 /// mistaken for an inherited one only if this process dies in the same instant.
 ///
-/// New passwords must be committed too: after the report, the control plane stops asking for them.
+/// New passwords and emptied tables must be committed too: after the report, the control plane
+/// stops asking for them.
 async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
-    if let Some(end_lsn) = started.detached_at.max(started.passwords_replaced_at)
+    if let Some(end_lsn) = started.detached_at.max(started.cleared_at)
         && leader.commit_lsn().wait_for(|lsn| *lsn >= end_lsn).await.is_err()
     {
         // The proposer has ended, and that ends the compute.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use wire::client::Client;
+use wire::frame::WireError;
 
 use crate::Config;
 use crate::configuration::access::{self, Socket};
@@ -57,7 +58,7 @@ impl Postgres {
         let Postgres { socket, role, .. } = self;
         let other = async {
             tokio::time::sleep(LOCK_TIME).await;
-            access::connect_to_database(socket, role, "template1", QUIET).await
+            self.connect_to("template1").await
         };
         // A backend that waits for that lock does not notice that its client has left. So an
         // attempt is never given up, and there is only one at a time.
@@ -76,6 +77,11 @@ impl Postgres {
         }
     }
 
+    /// The same in one database.
+    pub async fn connect_to(&self, database: &str) -> Result<Client, WireError> {
+        access::connect_to_database(&self.socket, &self.role, database, QUIET).await
+    }
+
     /// The names of the extensions in all databases, so that the endpoint stays on hosts which have
     /// them. Templates are left out, because a session there would delay `CREATE DATABASE`.
     pub async fn extensions(&self) -> anyhow::Result<BTreeSet<String>> {
@@ -85,11 +91,7 @@ impl Postgres {
         let mut names = BTreeSet::new();
         for database in databases.into_iter().flatten().flatten() {
             // The database may have been dropped since.
-            let Ok(mut client) =
-                access::connect_to_database(&self.socket, &self.role, &database, QUIET).await
-            else {
-                continue;
-            };
+            let Ok(mut client) = self.connect_to(&database).await else { continue };
             let rows = client.query("SELECT extname FROM pg_catalog.pg_extension").await?;
             names.extend(rows.into_iter().flatten().flatten());
         }

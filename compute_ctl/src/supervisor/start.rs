@@ -75,8 +75,8 @@ pub struct Started {
     pub has_kept_slots: bool,
     /// This start has detached inherited subscriptions, with WAL that ends here.
     pub detached_at: Option<Lsn>,
-    /// This start has replaced the passwords, with WAL that ends here.
-    pub passwords_replaced_at: Option<Lsn>,
+    /// This start has replaced the passwords or emptied the tables, with WAL that ends here.
+    pub cleared_at: Option<Lsn>,
     /// The size of a WAL segment.
     pub segment_size: u32,
 }
@@ -161,6 +161,7 @@ pub async fn start(
         board.step("mending");
     }
     let passwords_replaced_at = inherited::replace_passwords(config, board, &mut launch).await?;
+    let emptied_at = inherited::empty_tables(config, board, &mut launch).await?;
     inherited::secure_jobs(config, board, &mut launch).await;
     if boot.is_first {
         inherited::report_foreign_servers(board, &mut launch, &snapshot, &pages).await;
@@ -189,7 +190,7 @@ pub async fn start(
         since,
         has_kept_slots: !snapshot.slots.is_empty(),
         detached_at,
-        passwords_replaced_at,
+        cleared_at: passwords_replaced_at.max(emptied_at),
         segment_size: boot.segment_size(),
     })
 }

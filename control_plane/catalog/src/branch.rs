@@ -90,6 +90,10 @@ pub struct Placement {
     /// It was stopped on purpose, so no client starts it. Earlier versions drop this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
+    /// It is stopped, and `/api/v2` says that the branch has no such endpoint. Earlier versions
+    /// drop this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_removed: bool,
 }
 
 impl Placement {
@@ -229,6 +233,22 @@ pub struct Branch {
     /// The name of the API key for own branches with which it was made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_by: Option<String>,
+    /// The time of its branch point, if that was given as a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub branched_at: Option<Timestamp>,
+    /// When it was last restored or reset. Earlier versions did not note that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub restored_at: Option<Timestamp>,
+    /// The number of the branch, this one or an ancestor, that was made without the rows of its
+    /// parent. The first start of each timeline makes sure that they are gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>)]
+    pub schema_only: Option<BranchId>,
+    /// What the client that made it through `/api/v2` has noted about it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten)]
     #[schema(ignore, value_type = Object)]
@@ -280,6 +300,10 @@ impl Branch {
             settings: BTreeMap::new(),
             sleep_after_seconds: None,
             created_by: None,
+            branched_at: None,
+            restored_at: None,
+            schema_only: None,
+            annotations: BTreeMap::new(),
             unknown: serde_json::Map::new(),
         }
     }

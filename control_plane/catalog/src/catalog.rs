@@ -316,19 +316,22 @@ impl Catalog {
             stage: Stage::Complete,
             former_ids: vec![],
             resets_passwords: draft.resets_passwords,
+            restored_at: Some(draft.created_at),
             ..old.clone()
         };
         new.note_retention(draft.known_retention());
 
         for kind in EndpointKind::ALL {
             // A compute that was placed meanwhile belongs to the old timeline.
-            let Placement { should_run, last_node_id, is_stopped, .. } = old.placement(kind);
+            let Placement { should_run, last_node_id, is_stopped, is_removed, .. } =
+                old.placement(kind);
             let placed_at = self.version + 1;
             let stopped = Placement {
                 should_run,
                 placed_at,
                 last_node_id,
                 is_stopped,
+                is_removed,
                 ..Placement::default()
             };
             new.set_placement(kind, stopped);

@@ -42,6 +42,15 @@ pub struct Clients {
     /// Its API keys.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<ApiKey>,
+    /// The project's name in `/api/v2`, where its own name is its id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub display_name: Option<String>,
+    /// The number of the branch that `/api/v2` takes when none is named, if that is not `main`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_branch: Option<u32>,
+    /// The owner's password was reset on some branch, so only Postgres can tell which one counts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_reset_owner: bool,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten)]
     pub unknown: serde_json::Map<String, serde_json::Value>,

@@ -134,6 +134,16 @@ impl Catalog {
         Ok(())
     }
 
+    /// As [`Catalog::stop_on_purpose`], and the endpoint [is removed](Placement::is_removed).
+    pub fn remove_endpoint(&mut self, seen: &SeenEndpoint) -> Result<(), CatalogError> {
+        self.stop_on_purpose(seen)?;
+        self.branches.change(seen.timeline_id, |branch| {
+            let placement = Placement { is_removed: true, ..branch.placement(seen.kind) };
+            branch.set_placement(seen.kind, placement);
+        });
+        Ok(())
+    }
+
     /// Begins a recovery of the quorum, and returns the generation for its new quorum. All
     /// endpoints are taken from their nodes: they may have WAL that is lost now.
     pub fn begin_recovery(&mut self) -> Result<Generation, CatalogError> {

@@ -146,6 +146,9 @@ pub struct Project {
     pub system: DatabaseSystem,
     /// How its first data is made.
     pub origin: Origin,
+    /// A database that its first data has beside `postgres`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
     /// The retention period of those of its branches that have none of their own.
     pub history_seconds: u64,
     /// The extensions that its owner may create, beside those that Postgres trusts.

@@ -39,6 +39,11 @@ impl Catalog {
         self.projects.get(project).map_or("postgres", |project| &project.origin.owner)
     }
 
+    /// The database that is meant in a project where none is named.
+    pub fn database_of(&self, project: &str) -> &str {
+        self.projects.get(project).and_then(|own| own.database.as_deref()).unwrap_or("postgres")
+    }
+
     /// Fails unless `name` is the first project, or another one that is not deleted.
     pub fn check_project(&self, name: &str) -> Result<(), CatalogError> {
         if name == DEFAULT_PROJECT { Ok(()) } else { self.live_project(name).map(drop) }

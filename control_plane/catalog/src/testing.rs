@@ -87,6 +87,7 @@ pub fn add_project_on(
         created_at: Timestamp::UNIX_EPOCH,
         system: system(),
         origin,
+        database: None,
         history_seconds: 3600,
         extensions: Default::default(),
         clients: Default::default(),

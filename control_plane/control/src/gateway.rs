@@ -1,7 +1,7 @@
 //! The management API for other machines: over TLS, and for holders of API keys only.
 //!
-//! It has a router of its own with no handlers (hazard H-V12). A request with a key goes on to the
-//! node in control, which decides what that key may do.
+//! It has a router of its own, which serves only the console's files itself (hazard H-V12). A
+//! request with a key goes on to the node in control, which decides what that key may do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +25,8 @@ use wire::problems::ProblemCode;
 use wire::sockets::{self, Sockets};
 
 use crate::api::access::{ADDRESS_HEADER, BODY_BYTES_MAX, HOST_HEADER, secret_in, unknown_key};
+use crate::api::v2;
+use crate::console;
 
 /// The delay before a port that is taken is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -33,7 +35,8 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps the API's public ports open, with the node's present certificate.
 pub async fn run(state: Arc<SharedState>) {
-    let router = Router::new().route("/healthz", get(async || "ok")).fallback(forward);
+    let router = Router::new().route("/healthz", get(async || "ok")).merge(console::routes());
+    let router = router.fallback(forward).layer(axum::middleware::from_fn(v2::errors::shape));
     let router = router.with_state(state.clone());
     let mut sides = state.node.public_side.subscribe();
     let (tls, mut certificate) = (watch::Sender::new(None), None);
@@ -109,8 +112,8 @@ async fn forward(
 
     // An earlier version would answer other paths without looking at the key.
     let built = request.try_clone().and_then(|copy| copy.build().ok());
-    if !path.starts_with('/') || !built.is_some_and(|built| built.url().path().starts_with("/v1/"))
-    {
+    let is_guarded = |path: &str| path.starts_with("/v1/") || path.starts_with(v2::PREFIX);
+    if !path.starts_with('/') || !built.is_some_and(|built| is_guarded(built.url().path())) {
         let message = format!("there is no {}: see /v1/openapi.json", parts.uri.path());
         return Err(ApiError::not_found(ErrorCode::PathNotFound, message));
     }

@@ -18,14 +18,17 @@ pub mod api_keys;
 pub mod audit;
 pub mod endpoints;
 pub mod usage;
+mod usage_history;
 
 pub mod safekeepers;
 
 pub mod branches;
 
+pub mod postgres;
 pub mod projects;
 pub mod startup;
 
+mod console;
 pub mod status;
 
 pub mod api;

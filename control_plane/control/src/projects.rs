@@ -62,6 +62,12 @@ pub struct NewProject {
     /// The role that owns the database `postgres`; `owner` if absent.
     #[serde(default)]
     pub owner: Option<String>,
+    /// A further database of that role's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
+    /// See [`Clients::display_name`]. No request below `/v1` can give it.
+    #[serde(skip)]
+    pub display_name: Option<String>,
     /// Whether that role is a superuser, who can run programs on the host.
     #[serde(default)]
     pub superuser: bool,
@@ -344,8 +350,18 @@ fn plan_project(
     let extensions = new.extensions.unwrap_or_else(|| EXTENSIONS.map(String::from).into());
     check_extensions(&extensions)?;
 
-    let mut clients =
-        Clients { sleep_after_seconds: Some(PERIOD_DEFAULT.as_secs()), ..Clients::default() };
+    let database = new.database.filter(|name| name != "postgres");
+    let is_bad = |name: &&String| {
+        !is_plain(name, "_-") || ["template0", "template1"].contains(&name.as_str())
+    };
+    if let Some(name) = database.as_ref().filter(is_bad) {
+        return Err(invalid(format!(
+            "'{name}' cannot be the first database's name: use letters, digits, '_' and '-'"
+        )));
+    }
+
+    let (sleep_after_seconds, display_name) = (Some(PERIOD_DEFAULT.as_secs()), new.display_name);
+    let mut clients = Clients { sleep_after_seconds, display_name, ..Clients::default() };
     new.clients.apply(&mut clients)?;
 
     let created_at = Timestamp::now();
@@ -364,6 +380,7 @@ fn plan_project(
         created_at,
         system,
         origin,
+        database,
         history_seconds: new
             .history_seconds
             .unwrap_or(retention_settings::of_cluster(state).seconds),

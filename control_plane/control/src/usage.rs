@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use types::{Lsn, TimelineId};
 
 use crate::endpoints::sleep as sleeping;
+use crate::usage_history;
 
 /// The interval between two counts.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -100,7 +101,7 @@ async fn count_compute(state: &SharedState, sleepers: &watch::Sender<BTreeSet<St
 async fn count_storage(state: &SharedState) {
     let (mut saved, mut saved_at) =
         (state.meter.lock().clone().unwrap_or_default(), Instant::now());
-    let mut asks_all = true;
+    let (mut asks_all, mut history) = (true, usage_history::Recorder::default());
     for round in 0.. {
         sleep(INTERVAL).await;
         if round < HANDOVER_ROUNDS
@@ -117,6 +118,9 @@ async fn count_storage(state: &SharedState) {
         with_meter(state, |meter| meter.forget_deleted(&catalog));
         let mut outcome = measure(state).await;
         with_meter(state, |meter| meter.is_current = true);
+
+        let totals = || with_meter(state, |meter| meter.totals().clone()).unwrap_or_default();
+        outcome = outcome.and(history.record(state, totals).await);
 
         if saved_at.elapsed() >= SAVE_INTERVAL {
             (asks_all, saved_at) = (true, Instant::now());

@@ -19,6 +19,7 @@ use serde::Serialize;
 use serde_json::json;
 use wire::pageserver::{History, SetHistory};
 
+use crate::cli::diff::Diff;
 use crate::cli::duration::{self, Choice};
 use crate::cli::moment::{self, At, Expires};
 use crate::cli::{
@@ -49,6 +50,9 @@ pub enum Branch {
         /// never hold the parent's.
         #[arg(long)]
         new_passwords: bool,
+        /// Empty its tables before its first client gets in. Its past still has the rows.
+        #[arg(long)]
+        schema_only: bool,
         #[command(flatten)]
         settings: Settings,
     },
@@ -77,6 +81,8 @@ pub enum Branch {
         #[arg(value_name = "BRANCH")]
         name: Option<String>,
     },
+    /// Show how the schemas of two branches differ, or those of one branch at two moments.
+    Diff(Diff),
     /// Put a branch back to a moment; its name and connection string stay.
     Restore {
         /// The branch.
@@ -143,18 +149,12 @@ impl Branch {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         match self {
-            Branch::Create { name, from, at, new_passwords, settings } => {
-                let at = At::read(at.as_deref())?;
-                create(
-                    &session,
-                    &options.branch(&name),
-                    &from,
-                    at,
-                    new_passwords,
-                    &settings,
-                    options,
-                )
+            Branch::Create { name, from, at, new_passwords, schema_only, settings } => {
+                let (name, at) = (options.branch(&name), At::read(at.as_deref())?);
+                let new = NewBranch { new_passwords, schema_only, ..NewBranch::default() };
+                create(&session, &name, &from, at, new, &settings, options)
             }
+            Branch::Diff(diff) => diff.run(&session, options),
             Branch::List { prefix } => list(&session, prefix, options),
             Branch::Set { name, protected, settings } => {
                 set(&session, &options.branch(&name), protected, &settings, options)
@@ -221,7 +221,7 @@ fn create(
     name: &str,
     from: &str,
     at: At,
-    new_passwords: bool,
+    new: NewBranch,
     settings: &Settings,
     options: &Options,
 ) -> anyhow::Result<()> {
@@ -236,13 +236,11 @@ fn create(
     settings.explain();
     let new = NewBranch {
         name: branch_name::short(name).into(),
-        new_passwords,
         from: Some(from.to_owned()),
         at: at.for_api(),
-        ephemeral: false,
-        created_by: None,
         history_seconds: settings.history.and_then(|choice| choice.0),
         expires_seconds: settings.expires.as_ref().and_then(|expires| expires.seconds),
+        ..new
     };
     let created: Created =
         session.wait(session.api.post(&path_in(project, "branches?wait=true")?, &new))?;

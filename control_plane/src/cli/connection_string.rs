@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use catalog::roles::EndpointKind;
 use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
+use control::endpoints::Login;
 use control::endpoints::connection::Connection;
 use serde_json::json;
 
@@ -81,6 +82,13 @@ fn of_own_port(session: &Session, branch: &str, kind: EndpointKind) -> anyhow::R
     let url = endpoint::start(session, branch, kind)?.connection_string;
     let url = url.context("the endpoint has no address")?;
     if without_password(&url) != url && session.block_on(is_password_wrong(&url)) {
+        // `varve role reset-password` may have changed it.
+        let path = format!("{}/login", path_among("branches", branch)?);
+        let login = session.wait(session.api.get::<Login>(&path, &[])).ok();
+        let password = login.and_then(|login| login.password).unwrap_or_default();
+        if !url.contains(&password) {
+            return Ok(without_password(&url).replacen(":@", &format!(":{password}@"), 1));
+        }
         warn(
             "the password that Varve generated has been changed: put the new one after 'postgres:'",
         );

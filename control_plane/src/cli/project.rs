@@ -185,6 +185,7 @@ impl Project {
                     limits: settings.limits(),
                     clients: settings.clients(),
                     extensions: settings.extensions,
+                    ..NewProject::default()
                 };
                 create(&session, &new)?
             }

@@ -31,14 +31,19 @@ const OPEN_FILES: u64 = 65_536;
 #[derive(Subcommand)]
 pub enum RunRole {
     /// Run the management API of the cluster in --dir, and supervise its other processes.
+    #[command(hide = true)]
     ControlPlane,
     /// Run a safekeeper.
+    #[command(hide = true)]
     Safekeeper(RoleArguments),
     /// Run a pageserver.
+    #[command(hide = true)]
     Pageserver(RoleArguments),
     /// Run one Postgres on Varve's storage.
+    #[command(hide = true)]
     Compute(RoleArguments),
     /// Run a proxy.
+    #[command(hide = true)]
     Proxy(RoleArguments),
 }
 

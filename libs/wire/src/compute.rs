@@ -154,3 +154,31 @@ pub struct Activity {
     /// Each kind of work that goes on, in words.
     pub work: Vec<String>,
 }
+
+/// The socket at which the compute with the API `listen_http` answers a proxy that keeps a session
+/// for further requests (hazard H-V6).
+///
+/// The proxy sends one message of Postgres's protocol, with a token and a [`LoginRequest`] in JSON.
+/// Each further byte gets a message with the role's oid, a space and its verifier. That message is
+/// empty if the role could not log in to the database now.
+pub fn login_checks_address(listen_http: &str) -> String {
+    format!("logins-{}", listen_http.replace(':', "-"))
+}
+
+/// Body of `POST /v1/tasks`: work for a superuser. The answer is a list of rows.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Task {
+    /// Runs statements one by one, and answers with the rows of the last.
+    Sql {
+        /// Where; in any database if absent.
+        database: Option<String>,
+        /// The statements.
+        statements: Vec<String>,
+    },
+    /// Answers with one value: what `pg_dump --schema-only` prints.
+    DumpSchema {
+        /// Of this database.
+        database: String,
+    },
+}

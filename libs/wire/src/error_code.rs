@@ -39,6 +39,24 @@ error_codes! {
     EndpointStopped = "endpoint_stopped",
     /// Postgres would not let this role into this database.
     LoginRefused = "login_refused",
+    /// Postgres has refused a change of a role or a database.
+    PostgresRefused = "postgres_refused",
+    /// A role or a database cannot have this name.
+    NameInvalid = "name_invalid",
+    /// There is no such role.
+    RoleNotFound = "role_not_found",
+    /// The role has rights that only an administrator gives, or is the project's owner.
+    RoleProtected = "role_protected",
+    /// Varve has not generated the role's present password, or no node has the key to it.
+    PasswordUnknown = "password_unknown",
+    /// There is no such database.
+    DatabaseNotFound = "database_not_found",
+    /// There is no such endpoint.
+    EndpointNotFound = "endpoint_not_found",
+    /// The branch has an endpoint of this kind already.
+    EndpointExists = "endpoint_exists",
+    /// The request asks for something that Neon has and Varve has not.
+    Unsupported = "unsupported",
     /// The branch was restored, replaced or started during the request.
     BranchChanged = "branch_changed",
     /// A branch has this name already.

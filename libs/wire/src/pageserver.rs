@@ -232,3 +232,36 @@ pub struct Space {
     /// an upload.
     pub held_by: Vec<String>,
 }
+
+/// `GET /v1/timelines/{id}/layers`: where a timeline's own layers lie, by key and LSN.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LayerMap {
+    /// The layers, or the largest 10,000.
+    pub layers: Vec<LayerExtent>,
+    /// How many there are.
+    pub count: u64,
+    /// End of the WAL that is applied. What follows the newest layer is still in memory.
+    #[schema(value_type = String)]
+    pub ingest_lsn: Lsn,
+}
+
+/// The keys and LSNs between which all entries of one layer lie.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LayerExtent {
+    /// Its name in the object store.
+    pub name: String,
+    /// Its size.
+    pub bytes: u64,
+    /// Its first key, in hexadecimal digits that sort as keys do.
+    pub first_key: String,
+    /// Its last key.
+    pub last_key: String,
+    /// Its lowest LSN.
+    #[schema(value_type = String)]
+    pub min_lsn: Lsn,
+    /// Its highest LSN.
+    #[schema(value_type = String)]
+    pub max_lsn: Lsn,
+    /// Whether it is the result of a merge within a range of keys.
+    pub is_merged: bool,
+}

@@ -3,12 +3,14 @@
 //! The proxy asks for its [`Settings`], for the [`Location`] of an endpoint, and for the start of
 //! one that sleeps. The node asks the proxy whether an endpoint is [in use](Usage).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 pub use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
+use utoipa::ToSchema;
 
 use crate::problems::Problem;
 
@@ -25,6 +27,9 @@ pub const ID_PREFIX: &str = "ep-";
 pub const REPLICA_SUFFIX: &str = "-ro";
 /// What follows an id to ask for the pooler.
 pub const POOLER_SUFFIX: &str = "-pooler";
+
+/// A domain that every cluster has. Most systems lead all names below `localhost` to loopback.
+pub const LOCAL_DOMAIN: &str = "varve.localhost";
 
 /// The node's socket that leads to the proxy of another node.
 pub fn route_to(node_id: NodeId) -> String {
@@ -206,6 +211,46 @@ pub struct Usage {
 pub struct Close {
     /// They stay if any of them has carried a byte within this time.
     pub idle_millis: u64,
+}
+
+/// Body of `POST /v1/script` of the proxy: statements that a user has typed into the console.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Script {
+    /// The endpoint's id.
+    pub endpoint: String,
+    /// The role that logs in.
+    pub role: String,
+    /// Its password.
+    pub password: String,
+    /// The database.
+    pub database: String,
+    /// The user's address, unless that is one of the cluster's hosts.
+    pub address: Option<IpAddr>,
+    /// Any number of statements.
+    pub sql: String,
+}
+
+/// What has become of some statements.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct ScriptOutcome {
+    /// One for each statement that has ended.
+    pub results: Vec<StatementResult>,
+    /// Postgres's error, if there was one: `message`, `code`, and perhaps `detail`, `hint`,
+    /// `position` and others.
+    pub error: Option<BTreeMap<String, String>>,
+}
+
+/// What one statement has returned.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct StatementResult {
+    /// The names of the columns.
+    pub columns: Vec<String>,
+    /// The first rows, as text.
+    pub rows: Vec<Vec<Option<String>>>,
+    /// How many rows there were.
+    pub row_count: u64,
+    /// Postgres's summary, such as `INSERT 0 3`.
+    pub tag: String,
 }
 
 /// `GET /v1/status` of the proxy.

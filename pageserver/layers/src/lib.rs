@@ -58,7 +58,7 @@ pub use materialize::{Materialize, Meaning};
 pub use scrub::{Inventory, Scrubber, StoredLayer};
 pub use share::Share;
 pub use storage::Storage;
-pub use timeline::space::Space;
+pub use timeline::space::{Extent, Space};
 pub use timeline::state::TimelineLsns;
 pub use timeline::{Timeline, TimelineStats};
 pub use types::{Value, Version};

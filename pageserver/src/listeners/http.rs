@@ -21,8 +21,8 @@ use wire::http::{
     common_routes, with_errors,
 };
 use wire::pageserver::{
-    Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineIds,
-    TimelineStatus,
+    Applied, AtLsn, History, Imported, LayerExtent, LayerMap, NewTimeline, SetHistory, Space,
+    Status, TimelineIds, TimelineStatus,
 };
 use wire::scrub::Scrub;
 
@@ -116,7 +116,8 @@ pub struct FileEntry {
         get_history,
         put_history,
         hide,
-        space
+        space,
+        layer_map
     ),
     components(schemas(ErrorBody)),
     modifiers(&Conventions)
@@ -141,6 +142,7 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
         .route("/v1/timelines/{id}/history", get(get_history).put(put_history))
         .route("/v1/timelines/{id}/hidden", put(hide))
         .route("/v1/timelines/{id}/space", get(space))
+        .route("/v1/timelines/{id}/layers", get(layer_map))
         .route("/v1/timelines/{id}/lsn", get(lsn_at))
         .route("/v1/timelines/{id}/page", get(page))
         .route("/v1/timelines/{id}/files", get(files))
@@ -382,6 +384,33 @@ async fn space(
     Path(id): Path<TimelineId>,
 ) -> Answer<Space> {
     Ok(Json(timelines.get(id).await?.space(&timelines.context).await?))
+}
+
+/// Where a timeline's own layers lie, by key and LSN.
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/layers",
+    params(("id" = String, Path)),
+    responses((status = 200, body = LayerMap), (status = 404, body = ErrorBody))
+)]
+async fn layer_map(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<LayerMap> {
+    const LAYERS_MAX: usize = 10_000;
+    let timeline = timelines.get(id).await?;
+    let mut extents = timeline.store.extents();
+    extents.sort_by_key(|extent| std::cmp::Reverse(extent.bytes));
+
+    let count = extents.len() as u64;
+    let layers = extents.into_iter().take(LAYERS_MAX).map(|extent| {
+        let ([first_key, last_key], [min_lsn, max_lsn]) =
+            (extent.keys.map(hex::encode), extent.lsns);
+        let (name, bytes, is_merged) = (extent.name, extent.bytes, extent.is_partitioned);
+        LayerExtent { name, bytes, first_key, last_key, min_lsn, max_lsn, is_merged }
+    });
+    Ok(Json(LayerMap { layers: layers.collect(), count, ingest_lsn: timeline.ingest_lsn() }))
 }
 
 /// Makes a timeline from a cleanly stopped data directory, given as a tar archive. Answers once

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use wire::client::Stream;
@@ -12,12 +12,13 @@ use wire::proxy::Refusal;
 use super::Stop;
 use crate::limits::Group;
 use crate::messages;
-use crate::parsers::proxy_header;
 use crate::parsers::scram::Binding;
 use crate::parsers::startup::{CancelKey, Packet, Startup, violation};
+use crate::parsers::{endpoint_name, proxy_header};
 use crate::places::Waiting;
+use crate::reach::Origin;
 use crate::shared::Current;
-use crate::tls::{POSTGRES_PROTOCOL, Tls};
+use crate::tls::POSTGRES_PROTOCOL;
 
 /// The first byte of a handshake of TLS. No start-up packet is long enough to begin with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -30,12 +31,12 @@ pub struct Client {
     socket: Option<TcpStream>,
     /// The connection from then on; absent during a handshake of TLS.
     pub stream: Option<Box<dyn Stream>>,
-    /// Its own address, and not that of a load balancer.
-    pub address: IpAddr,
-    /// Whether it uses TLS.
-    pub has_tls: bool,
-    /// The host name that it has sent for TLS.
-    pub host: Option<String>,
+    /// Where it comes from.
+    pub origin: Origin,
+    /// The id with which its host name begins.
+    pub endpoint_in_host: Option<String>,
+    /// Whether the connection is a WebSocket.
+    pub is_websocket: bool,
     /// What it may tie its proof to.
     pub binding: Binding,
     /// Its role, its database and its endpoint, for the log.
@@ -52,7 +53,7 @@ pub enum Wish {
 
 impl std::fmt::Display for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "address={} tls={}{}", self.address, self.has_tls, self.identity)
+        write!(f, "{}{}", self.origin, self.identity)
     }
 }
 
@@ -62,9 +63,9 @@ impl Client {
         Client {
             socket: Some(socket),
             stream: None,
-            address: address.to_canonical(),
-            has_tls: false,
-            host: None,
+            origin: Origin { address: address.to_canonical(), has_tls: false },
+            endpoint_in_host: None,
+            is_websocket: false,
             binding: Binding::None,
             identity: String::new(),
         }
@@ -75,31 +76,41 @@ impl Client {
         self.stream.as_mut().ok_or(Stop::Gone)
     }
 
-    /// Reads up to the packet that says what the client wants.
-    pub async fn greet(&mut self, current: &Current, waiting: &Waiting<'_>) -> Result<Wish, Stop> {
+    /// Reads up to the first message of the client's protocol, and returns whether that is HTTP.
+    pub async fn greet(&mut self, current: &Current, waiting: &Waiting<'_>) -> Result<bool, Stop> {
         let mut socket = self.socket.take().ok_or(Stop::Gone)?;
         let arrival = self.arrive(&mut socket, current, waiting).await;
         self.stream = Some(Box::new(socket));
-        if arrival? == TLS_HANDSHAKE {
-            let protocol = self.begin_tls(current.tls.as_ref().ok_or(Stop::Gone)?).await?;
-            // Otherwise this may be a client of another protocol, which was led here (hazard
-            // H-N24).
-            if protocol.as_deref() != Some(POSTGRES_PROTOCOL) {
-                return Err(violation("direct TLS needs the ALPN protocol \"postgresql\"").into());
-            }
+        // A method of HTTP begins with a capital letter, and a start-up packet with zero.
+        let first = arrival?;
+        if first != TLS_HANDSHAKE {
+            return Ok(first.is_ascii_uppercase());
+        }
+        if self.begin_tls(current).await?.as_deref() == Some(POSTGRES_PROTOCOL) {
+            return Ok(false);
         }
 
+        let mut stream = BufReader::with_capacity(1, self.stream.take().ok_or(Stop::Gone)?);
+        let is_http = stream.fill_buf().await?.first().is_some_and(u8::is_ascii_uppercase);
+        self.stream = Some(Box::new(stream));
+        // This may be a client of another protocol, which was led here (hazard H-N24).
+        let refusal = || violation("direct TLS needs the ALPN protocol \"postgresql\"").into();
+        if is_http { Ok(true) } else { Err(refusal()) }
+    }
+
+    /// Reads up to the packet that says what the client wants.
+    pub async fn read_wish(&mut self, current: &Current) -> Result<Wish, Stop> {
         // One request for each kind of encryption may come first.
         for _ in 0..3 {
             match Packet::parse(&messages::read_body(self.stream()?, STARTUP_LEN_MAX).await?)? {
                 Packet::Startup(startup) => return Ok(Wish::Session(startup)),
                 Packet::Cancel(key) => return Ok(Wish::Cancel(key)),
-                Packet::Tls | Packet::GssEncryption if self.has_tls => break,
+                Packet::Tls | Packet::GssEncryption if self.origin.has_tls => break,
                 // Nothing was read ahead, so bytes that were sent early can only spoil the
                 // handshake.
-                Packet::Tls if let Some(tls) = &current.tls => {
+                Packet::Tls if current.tls.is_some() && !self.is_websocket => {
                     messages::send(self.stream()?, b"S").await?;
-                    self.begin_tls(tls).await?;
+                    self.begin_tls(current).await?;
                 }
                 Packet::Tls | Packet::GssEncryption => messages::send(self.stream()?, b"N").await?,
             }
@@ -114,13 +125,14 @@ impl Client {
         current: &Current,
         waiting: &Waiting<'_>,
     ) -> Result<u8, Stop> {
-        if current.settings.load_balancers.iter().any(|network| network.contains(&self.address)) {
+        let address = &mut self.origin.address;
+        if current.settings.load_balancers.iter().any(|network| network.contains(&*address)) {
             waiting.join(Group::All)?;
-            self.address = read_header(socket).await?.unwrap_or(self.address).to_canonical();
-            waiting.join(Group::of(self.address))?;
+            *address = read_header(socket).await?.unwrap_or(*address).to_canonical();
+            waiting.join(Group::of(*address))?;
         } else {
             // In this order, so that one address evicts only its own logins.
-            waiting.join(Group::of(self.address))?;
+            waiting.join(Group::of(*address))?;
             waiting.join(Group::All)?;
         }
 
@@ -129,7 +141,8 @@ impl Client {
     }
 
     /// Returns the protocol that was agreed on by ALPN.
-    async fn begin_tls(&mut self, tls: &Tls) -> Result<Option<Vec<u8>>, Stop> {
+    async fn begin_tls(&mut self, current: &Current) -> Result<Option<Vec<u8>>, Stop> {
+        let tls = current.tls.as_ref().ok_or(Stop::Gone)?;
         let plain = self.stream.take().ok_or(Stop::Gone)?;
         let accepted = TlsAcceptor::from(tls.config.clone()).accept(plain).await;
         let mut stream =
@@ -138,9 +151,10 @@ impl Client {
         let (_, connection) = stream.get_mut();
         connection.set_buffer_limit(Some(TLS_BUFFER_BYTES));
         let protocol = connection.alpn_protocol().map(Vec::from);
-        self.host = connection.server_name().map(String::from);
+        let (host, domain) = (connection.server_name(), current.settings.domain.as_deref());
+        self.endpoint_in_host = host.and_then(|host| endpoint_name::in_server_name(host, domain));
         self.binding = tls.binding.clone().map_or(Binding::None, Binding::Offered);
-        self.has_tls = true;
+        self.origin.has_tls = true;
         self.stream = Some(Box::new(stream));
         Ok(protocol)
     }

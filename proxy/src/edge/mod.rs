@@ -2,6 +2,7 @@
 
 mod handshake;
 mod login;
+mod web;
 
 use std::future::pending;
 use std::net::IpAddr;
@@ -16,12 +17,13 @@ use wire::client::Stream;
 use wire::proxy::Refusal;
 
 use self::handshake::{Client, Wish};
-use self::login::Begun;
 use crate::places::Waiting;
+use crate::reach::{self, Begun};
 use crate::shared::Proxy;
-use crate::{copy, home, messages, peers};
+use crate::sql::Pools;
+use crate::{copy, messages};
 
-/// Longest that a client may take for TLS and its start-up packet, and again for its password.
+/// Longest that a client may take for TLS, for its start-up packet, and for its password.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest that an error may take to reach a client.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,10 +51,12 @@ impl From<std::io::Error> for Stop {
 }
 
 /// Serves a connection from `address`.
-pub async fn serve(proxy: Arc<Proxy>, socket: TcpStream, address: IpAddr) {
+pub async fn serve(proxy: Arc<Proxy>, pools: Pools, socket: TcpStream, address: IpAddr) {
     // Boxed, so that a session does not keep the memory of its login.
-    let Some((mut client, begun)) = Box::pin(admit(&proxy, socket, address)).await else { return };
-    let Begun { mut server, session, place: _place } = begun;
+    let Some((mut client, begun)) = Box::pin(admit(&proxy, &pools, socket, address)).await else {
+        return;
+    };
+    let Begun { mut server, session, place: _place, .. } = begun;
     match &session {
         Some(session) => copy::carry(&mut *client, &mut *server, session, session.closed()).await,
         None => copy::carry(&mut *client, &mut *server, &(), pending()).await,
@@ -61,12 +65,13 @@ pub async fn serve(proxy: Arc<Proxy>, socket: TcpStream, address: IpAddr) {
 
 async fn admit(
     proxy: &Arc<Proxy>,
+    pools: &Pools,
     socket: TcpStream,
     address: IpAddr,
 ) -> Option<(Box<dyn Stream>, Begun)> {
     let (mut client, waiting) = (Client::new(socket, address), Waiting::new(proxy));
     let outcome = tokio::select! {
-        outcome = begin(proxy, &mut client, &waiting) => outcome,
+        outcome = begin(proxy, pools, &mut client, &waiting) => outcome,
         refusal = waiting.evicted() => Err(refusal.into()),
     };
 
@@ -89,16 +94,18 @@ async fn admit(
 
 async fn begin(
     proxy: &Arc<Proxy>,
+    pools: &Pools,
     client: &mut Client,
     waiting: &Waiting<'_>,
 ) -> Result<Begun, Stop> {
     let current = proxy.current();
-    match in_time(client.greet(&current, waiting)).await? {
+    if in_time(client.greet(&current, waiting)).await? {
+        web::serve_until_websocket(proxy, pools, client, waiting).await?;
+    }
+    match in_time(client.read_wish(&current)).await? {
         Wish::Session(startup) => login::log_in(proxy, client, startup, waiting).await,
         Wish::Cancel(key) => {
-            if !home::cancel(proxy, key).await {
-                peers::cancel(proxy, key).await;
-            }
+            reach::cancel(proxy, key).await;
             // libpq takes the end of a connection without TLS's goodbye for a failure.
             timeout(REFUSAL_TIMEOUT, client.stream()?.shutdown())
                 .await

@@ -3,7 +3,7 @@
 //! Branches share passwords, so a client that reached the wrong one would not notice. Therefore
 //! there is no default, and all ways to name an endpoint must agree (hazards H-V5 and H-N7).
 
-use wire::proxy::{ID_PREFIX, POOLER_SUFFIX, Refusal};
+use wire::proxy::{ID_PREFIX, LOCAL_DOMAIN, POOLER_SUFFIX, Refusal};
 
 use super::startup::Startup;
 
@@ -21,20 +21,26 @@ pub struct EndpointName {
     pub is_pooled: bool,
 }
 
-/// Takes the endpoint's name out of `startup`, since Postgres would not understand it. `host` is
-/// the name that the client has sent for TLS, and counts only below `domain`.
-pub fn take(
-    startup: &mut Startup,
-    host: Option<&str>,
-    domain: Option<&str>,
-) -> Result<EndpointName, Refusal> {
+/// The first label of `host`, if that looks like the id of an endpoint.
+pub fn in_host(host: &str) -> Option<String> {
+    let label = host.split(['.', ':']).next()?.to_ascii_lowercase();
+    label.starts_with(ID_PREFIX).then_some(label)
+}
+
+/// The same for the name that a client has sent for TLS. A node may have such a name too, so it
+/// counts only below the cluster's `domain` and below [`LOCAL_DOMAIN`].
+pub fn in_server_name(host: &str, domain: Option<&str>) -> Option<String> {
+    let (_, rest) = host.trim_end_matches('.').split_once('.')?;
+    let mut domains = domain.into_iter().chain([LOCAL_DOMAIN]);
+    if domains.any(|domain| domain.eq_ignore_ascii_case(rest)) { in_host(host) } else { None }
+}
+
+/// Takes the endpoint's name out of `startup`, since Postgres would not understand it. The client's
+/// host name may have had one too.
+pub fn take(startup: &mut Startup, in_host: Option<&str>) -> Result<EndpointName, Refusal> {
     let mut names = take_from_options(startup);
     names.extend(take_from_database(startup));
-    names.extend(host.zip(domain).and_then(|(host, domain)| {
-        let host = host.trim_end_matches('.').to_ascii_lowercase();
-        let label = host.strip_suffix(domain)?.strip_suffix('.')?;
-        label.starts_with(ID_PREFIX).then(|| label.as_bytes().to_vec())
-    }));
+    names.extend(in_host.map(Vec::from));
 
     let mut names = names.iter().map(|name| parse(name));
     let first = names.next().ok_or_else(|| {
@@ -109,7 +115,7 @@ mod tests {
         let mut startup = Startup::default();
         startup.set(b"database", database.into());
         startup.set(b"options", options.into());
-        let name = take(&mut startup, Some(host), Some("db.example"));
+        let name = take(&mut startup, in_server_name(host, Some("db.example")).as_deref());
         let text = |name| String::from_utf8_lossy(startup.get(name)).into_owned();
         name.map_or_else(
             |refusal| refusal.message,
@@ -120,6 +126,7 @@ mod tests {
     #[test]
     fn each_way_names_the_endpoint_and_leaves_the_rest_to_postgres() {
         assert_eq!(read("a@b", "", "EP-1-pooler.DB.example."), "ep-1-pooler|a@b|");
+        assert_eq!(read("a", "", "ep-1.varve.localhost"), "ep-1|a|");
         assert_eq!(read("a@b@ep-1-ro", "", "other"), "ep-1-ro|a@b|");
         assert_eq!(
             read("a", r"-c x=y\ endpoint=z  endpoint=ep-1 -c v=\\", "db.example"),

@@ -1,9 +1,11 @@
 //! Everything that reads the bytes of a client who has not logged in. No IO.
 
+pub mod connection_string;
 pub mod endpoint_name;
 pub mod proxy_header;
 pub mod scram;
 pub mod startup;
+pub mod websocket;
 
 use self::scram::{Binding, Exchange, Verifier};
 use self::startup::Packet;
@@ -12,7 +14,7 @@ use self::startup::Packet;
 /// of them breaks a promise.
 pub fn exercise(bytes: &[u8]) {
     if let Ok(Packet::Startup(mut startup)) = Packet::parse(bytes) {
-        let _ = endpoint_name::take(&mut startup, Some("ep-1.db.example"), Some("db.example"));
+        let _ = endpoint_name::take(&mut startup, Some("ep-1"));
         let packet = startup.encode();
         let Ok(Packet::Startup(again)) = Packet::parse(&packet[4..]) else {
             panic!("what Postgres would get is no start-up packet");
@@ -22,6 +24,12 @@ pub fn exercise(bytes: &[u8]) {
 
     if let Ok(0) = proxy_header::missing_bytes(bytes) {
         let _ = proxy_header::parse(bytes);
+    }
+
+    let _ = websocket::Header::parse(bytes);
+    if let Ok(Ok(target)) = std::str::from_utf8(bytes).map(connection_string::parse) {
+        let again = Packet::parse(&target.startup.encode()[4..]);
+        assert_eq!(again, Ok(Packet::Startup(target.startup)));
     }
 
     let _ = std::str::from_utf8(bytes).map(Verifier::parse);

@@ -1,12 +1,14 @@
 //! SCRAM-SHA-256 (RFC 5802 and 7677), as a server to the client and as a client to Postgres.
 //!
-//! The proxy never has a password. A client's proof reveals its *client key* to a server that has
-//! the verifier, and that key is all that a login at Postgres takes. So nothing here repeats a hash
-//! as often as a verifier says.
+//! A client's proof reveals its *client key* to a server that has the verifier, and that key is all
+//! that a login at Postgres takes. Only clients of HTTP and WebSocket send the password itself,
+//! which has to be hashed as often as the verifier says.
+
+use std::num::NonZeroU32;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use ring::{digest, hmac};
+use ring::{digest, hmac, pbkdf2};
 use serde::{Deserialize, Serialize};
 use wire::proxy::Refusal;
 
@@ -15,6 +17,9 @@ use super::startup::violation;
 /// The name of the mechanism.
 pub const MECHANISM: &str = "SCRAM-SHA-256";
 const WITH_BINDING: &str = "SCRAM-SHA-256-PLUS";
+
+/// Postgres's default.
+const ITERATIONS: u32 = 4096;
 
 type Key = [u8; 32];
 
@@ -43,9 +48,10 @@ pub fn nonce() -> String {
 }
 
 /// What Postgres keeps of a password.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Verifier {
-    iterations: u32,
+    /// How often the password was hashed.
+    pub iterations: u32,
     salt: String,
     stored_key: Key,
     server_key: Key,
@@ -65,10 +71,37 @@ impl Verifier {
         })
     }
 
+    /// As Postgres would make it with this `salt`.
+    pub fn new(password: &[u8], salt: &[u8]) -> Verifier {
+        let Keys { client_key, server_key } = Keys::of(password, salt, ITERATIONS);
+        let mut stored_key = Key::default();
+        stored_key.copy_from_slice(hash(&client_key).as_ref());
+        Verifier { iterations: ITERATIONS, salt: BASE64.encode(salt), stored_key, server_key }
+    }
+
+    /// Its salt.
+    pub fn salt(&self) -> Vec<u8> {
+        BASE64.decode(&self.salt).unwrap_or_default()
+    }
+
+    /// The keys that follow from `password`, if that is the right one. This takes time in
+    /// proportion to [`Verifier::iterations`].
+    pub fn keys_for(&self, password: &[u8]) -> Option<Keys> {
+        let keys = Keys::of(password, &self.salt(), self.iterations);
+        (hash(&keys.client_key).as_ref() == self.stored_key).then_some(keys)
+    }
+
     /// For a role without a password. To a client it looks like any other, and no proof fits it.
     pub fn of_nobody(secret: &str, role: &[u8]) -> Verifier {
         let salt = BASE64.encode(&sign(secret.as_bytes(), role)[..16]);
-        Verifier { iterations: 4096, salt, stored_key: [0; 32], server_key: [0; 32] }
+        Verifier { iterations: ITERATIONS, salt, stored_key: [0; 32], server_key: [0; 32] }
+    }
+}
+
+impl std::fmt::Display for Verifier {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [stored, server] = [self.stored_key, self.server_key].map(|key| BASE64.encode(key));
+        write!(f, "{MECHANISM}${}:{}${stored}:{server}", self.iterations, self.salt)
     }
 }
 
@@ -197,6 +230,18 @@ impl Exchange {
 }
 
 impl Keys {
+    fn of(password: &[u8], salt: &[u8], iterations: u32) -> Keys {
+        // As in Postgres, a password that cannot be normalized counts as it is.
+        let text = std::str::from_utf8(password).ok();
+        let normalized = text.and_then(|text| stringprep::saslprep(text).ok());
+        let password = normalized.as_ref().map_or(password, |text| text.as_bytes());
+
+        let (mut salted, iterations) = (Key::default(), NonZeroU32::new(iterations));
+        let iterations = iterations.unwrap_or(NonZeroU32::MIN);
+        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, salt, password, &mut salted);
+        Keys { client_key: sign(&salted, b"Client Key"), server_key: sign(&salted, b"Server Key") }
+    }
+
     /// The body of the `SASLInitialResponse` to Postgres.
     pub fn first_message(nonce: &str) -> Vec<u8> {
         let first = format!("n,,n=,r={nonce}");

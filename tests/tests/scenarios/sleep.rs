@@ -125,7 +125,7 @@ fn an_endpoint_that_was_stopped_stays_so_when_varve_needs_it_for_a_moment() {
 
     // The replica needs a checkpoint that only the primary can write.
     cluster.varve(&["endpoint", "start", "shop:dev", "--replica"]);
-    cluster.varve(&["safekeeper", "replace", "1"]);
+    cluster.varve(&["safekeeper", "add"]);
     cluster.way("shop:dev").is_refused_with("the endpoint is stopped");
 }
 

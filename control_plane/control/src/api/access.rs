@@ -13,12 +13,12 @@ use catalog::clients::{ApiKey, KEY_PREFIX};
 use catalog::{DEFAULT_PROJECT, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
-use wire::http::{ApiError, ErrorCode, Path};
-use wire::http_server::REQUEST_TIMEOUT;
+use wire::http::{Admin, ApiError, ErrorCode, Path};
+use wire::http_server::{Caller, REQUEST_TIMEOUT};
 
 use super::permissions::{self, Holder, Wish};
 use super::scope::PROJECT_PREFIX;
-use super::{AppState, PROJECT_PATHS};
+use super::{AppState, PROJECT_PATHS, v2};
 use crate::audit::{self, Entry};
 
 /// The header in which a node passes on the address of a request from another machine.
@@ -33,6 +33,23 @@ const LOGGED_CHARS_MAX: usize = 1000;
 /// Among a request's extensions: the name of its key, if that is one for its own branches.
 #[derive(Clone)]
 pub struct OwnBranches(pub String);
+
+/// Among the extensions of a request below `/api/v2`: who has made it. Those routes take ids from
+/// bodies and queries too, so they check for themselves what the caller may do.
+#[derive(Clone)]
+pub struct Rights {
+    /// The project of its key; `None` for an administrator.
+    pub project: Option<String>,
+    /// The name of its key, if that is one for its own branches.
+    pub own_branches: Option<String>,
+}
+
+/// The name by which a caller on another machine knows this node.
+pub fn called_host(headers: &HeaderMap) -> Option<String> {
+    let value = headers.get(HOST_HEADER)?.to_str().ok()?;
+    let authority: axum::http::uri::Authority = value.parse().ok()?;
+    catalog::addresses::check_host(authority.host()).ok()
+}
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
@@ -83,9 +100,9 @@ impl Target {
         let last = self.route.rsplit('/').next().unwrap_or_default();
         let is_known = self.project.is_some() || !self.route.is_empty();
         if [Method::GET, Method::HEAD].contains(method) {
-            ["login", "connection"].contains(&last)
+            ["login", "connection", "password", "connection_uri", "reveal_password"].contains(&last)
         } else {
-            is_known && !["up", "renew", "place", "storage", "wake"].contains(&last)
+            is_known && !["up", "renew", "place", "storage", "wake", "tasks"].contains(&last)
         }
     }
 }
@@ -102,6 +119,9 @@ pub async fn guard(State(app): State<AppState>, request: Request, next: Next) ->
 }
 
 async fn handle(app: AppState, request: Request, next: Next) -> Result<Response, ApiError> {
+    if request.uri().path().starts_with(v2::PREFIX) {
+        return handle_v2(app, request, next).await;
+    }
     let (mut parts, body) = request.into_parts();
     let target = Target::of(&mut parts).await;
     let mut is_logged = target.is_logged(&parts.method);
@@ -124,7 +144,55 @@ async fn handle(app: AppState, request: Request, next: Next) -> Result<Response,
         permission?;
         return Ok(next.run(Request::from_parts(parts, body)).await);
     };
+    run_and_log(app, Request::from_parts(parts, body), permission.map(|()| next), actor, target)
+        .await
+}
 
+async fn handle_v2(app: AppState, request: Request, next: Next) -> Result<Response, ApiError> {
+    let (mut parts, body) = request.into_parts();
+    let catalog = app.shared.catalog.get().await?;
+    let (actor, rights) = match secret_in(&parts.headers) {
+        Some(secret) => {
+            let key = catalog.key_with(secret).ok_or_else(unknown_key)?;
+            let project = ApiKey::project_in(secret).map(String::from);
+            let own_branches = key.own_branches.then(|| key.name.clone());
+            (format!("key {}", key.name), Rights { project, own_branches })
+        }
+        None => {
+            let Admin(claims) = Admin::from_request_parts(&mut parts, &app).await?;
+            (format!("token {}", claims.sub), Rights { project: None, own_branches: None })
+        }
+    };
+    parts.extensions.get::<Caller>().inspect(|caller| caller.login.succeed());
+    parts.extensions.insert(rights);
+
+    let mut target = Target::of(&mut parts).await;
+    let id =
+        parts.uri.path().strip_prefix("/api/v2/projects/").and_then(|rest| rest.split('/').next());
+    target.project =
+        id.filter(|_| !target.route.is_empty()).and_then(|id| v2::ids::project_with(&catalog, id));
+    if target.is_logged(&parts.method) {
+        return run_and_log(app, Request::from_parts(parts, body), Ok(next), actor, target).await;
+    }
+
+    let mut entry = describe(&parts, actor, target, b"");
+    let response = next.run(Request::from_parts(parts, body)).await;
+    if response.status() == StatusCode::FORBIDDEN {
+        entry.status = response.status().as_u16();
+        tokio::spawn(async move { audit::record(&app.shared, &entry).await });
+    }
+    Ok(response)
+}
+
+/// Passes a request on to `next`, or refuses it, and writes its entry.
+async fn run_and_log(
+    app: AppState,
+    request: Request,
+    next: Result<Next, ApiError>,
+    actor: String,
+    target: Target,
+) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
     let body = tokio::time::timeout(REQUEST_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
     let body = body.map_err(|_| {
         let message = format!("the request's body has not arrived after {REQUEST_TIMEOUT:?}");
@@ -137,8 +205,8 @@ async fn handle(app: AppState, request: Request, next: Next) -> Result<Response,
     // A change goes on if its client leaves, so its entry must too.
     let node = app.shared.node.clone();
     let carrying_out = tokio::spawn(async move {
-        let response = match permission {
-            Ok(()) => next.run(Request::from_parts(parts, Body::from(body))).await,
+        let response = match next {
+            Ok(next) => next.run(Request::from_parts(parts, Body::from(body))).await,
             Err(error) => error.into_response(),
         };
         (entry.time, entry.status) = (Timestamp::now(), response.status().as_u16());
@@ -166,6 +234,8 @@ fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry 
         let fields = serde_json::from_slice::<serde_json::Value>(body).ok()?;
         fields.get(name)?.as_str().map(String::from)
     };
+    // Statements may have passwords and data.
+    let is_kept = body != b"null" && !target.route.ends_with("/sql");
     let project = match target.route.as_str() {
         "/v1/projects" => field("name"),
         "/v1/api-keys" => field("project"),
@@ -180,7 +250,7 @@ fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry 
         address: address.map(cut),
         project: project.as_deref().map(cut),
         request: cut(&format!("{} {}", parts.method, parts.uri)),
-        body: if body == b"null" { String::new() } else { cut(&String::from_utf8_lossy(body)) },
+        body: if is_kept { cut(&String::from_utf8_lossy(body)) } else { String::new() },
         status: 0,
     }
 }

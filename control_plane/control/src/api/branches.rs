@@ -13,7 +13,8 @@ use super::{Answer, Shared, to_the_end};
 use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
 use crate::branches::retention_settings::Period;
 use crate::branches::{self, Created, Deleted, Expiry, NewBranch, Protection};
-use crate::endpoints::{self, Login};
+use crate::endpoints::Login;
+use crate::postgres::roles;
 
 /// How a branch is made. Unknown parameters are ignored, for compatibility.
 #[derive(Deserialize, IntoParams)]
@@ -74,8 +75,8 @@ pub async fn create_branch(
     Json(mut new): Json<NewBranch>,
 ) -> Answer<Created> {
     // The holder of such a key must not get the passwords of the parent.
-    new.created_by = key.map(|Extension(OwnBranches(name))| name);
-    new.new_passwords |= new.created_by.is_some();
+    new.extras.created_by = key.map(|Extension(OwnBranches(name))| name);
+    new.new_passwords |= new.extras.created_by.is_some();
     let created =
         to_the_end(async move { branches::create(&state, &project, &new, wait).await }).await?;
     Ok(Json(Created { branch: shown(created.branch), ..created }))
@@ -232,5 +233,5 @@ pub async fn set_protection(
 )]
 pub async fn branch_login(BranchName(name): BranchName, State(state): Shared) -> Answer<Login> {
     let catalog = state.catalog.get().await?;
-    Ok(Json(endpoints::login(&state, &catalog, catalog.live_branch(&name)?)))
+    Ok(Json(roles::owner(&state, &catalog, catalog.live_branch(&name)?).await))
 }

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use types::NodeId;
 use utoipa::IntoParams;
 use wire::http::{Admin, ApiError, ErrorBody, ErrorCode, Json, Query};
+use wire::pageserver::LayerMap;
 use wire::scrub::Scrub;
 
 use super::scope::{BranchName, InProject};
@@ -17,6 +18,7 @@ use crate::branches::branch_reconciler::await_storage;
 use crate::branches::space::{self, BranchSpace};
 use crate::startup::up;
 use crate::status::machine_status::{self, MachineStatus};
+use crate::status::tree::{self, TreeEntry};
 use crate::status::{self, ClusterStatus, Scope};
 
 /// How the status is collected. Unknown parameters are ignored, for compatibility.
@@ -99,6 +101,23 @@ pub async fn up(
     let scope = if query.only_active { Scope::Active } else { Scope::Project(DEFAULT_PROJECT) };
     let status = status::collect(&state, scope).await?;
     Ok(Json(status.for_project(DEFAULT_PROJECT)))
+}
+
+/// All branches of the project, with their parents, sizes and states. Wakes none of them.
+#[utoipa::path(get, path = "/v1/tree", responses((status = 200, body = Vec<TreeEntry>)))]
+pub async fn branch_tree(
+    InProject(project): InProject,
+    State(state): Shared,
+) -> Answer<Vec<TreeEntry>> {
+    Ok(Json(tree::of_project(&state, &*state.catalog.get().await?, &project).await))
+}
+
+/// Where a branch's own layers lie, by key and LSN.
+#[utoipa::path(get, path = "/v1/branches/{name}/layers", responses((status = 200, body = LayerMap)))]
+pub async fn branch_layers(BranchName(name): BranchName, State(state): Shared) -> Answer<LayerMap> {
+    await_storage(&state, &name).await?;
+    let id = state.catalog.get().await?.live_branch(&name)?.timeline_id;
+    state.pageserver_of(id).await?.layer_map(id).await.map(Json)
 }
 
 /// What a branch holds in the object store, followed by its deleted ancestors.

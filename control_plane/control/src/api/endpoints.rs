@@ -8,7 +8,7 @@ use utoipa::IntoParams;
 use wire::http::{ErrorBody, Json, Query};
 use wire::problems::Problem;
 
-use super::access::HOST_HEADER;
+use super::access::called_host;
 use super::scope::{BranchName, InProject, Page};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::branch_reconciler::await_storage;
@@ -17,6 +17,7 @@ use crate::endpoints::connection::{self, Connection};
 use crate::endpoints::log::{self, Log, LogQuery};
 use crate::endpoints::sleep::{self, SetSleep};
 use crate::endpoints::{self, Endpoint, EndpointState};
+use crate::postgres::roles;
 use crate::status::machine_status;
 
 /// One of a branch's computes.
@@ -146,14 +147,12 @@ pub async fn endpoint_connection(
     Query(query): Query<ConnectionQuery>,
     headers: HeaderMap,
 ) -> Answer<Connection> {
-    let called = headers.get(HOST_HEADER).and_then(|value| {
-        let authority: axum::http::uri::Authority = value.to_str().ok()?.parse().ok()?;
-        catalog::addresses::check_host(authority.host()).ok()
-    });
+    let called = called_host(&headers);
     let kind = if query.replica { EndpointKind::Replica } else { EndpointKind::Primary };
     let catalog = state.catalog.get().await?;
     let endpoint = (catalog.live_branch(&name)?, kind);
-    Ok(Json(connection::describe(&state, &catalog, endpoint, query.pooled, called.as_deref())))
+    let (login, called) = (roles::owner(&state, &catalog, endpoint.0).await, called.as_deref());
+    Ok(Json(connection::describe_for(&state, &catalog, endpoint, query.pooled, called, login)))
 }
 
 /// Sets after how long without work a branch's computes sleep.

@@ -6,16 +6,19 @@ mod cluster;
 mod endpoints;
 mod history;
 mod permissions;
+mod postgres;
 mod projects;
 mod safekeepers;
 mod scope;
 mod service;
+pub(crate) mod v2;
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{FromRef, State};
-use axum::routing::{get, post, put};
+use axum::middleware::{from_fn, from_fn_with_state};
+use axum::routing::{delete, get, post, put};
 use node::shared::state::SharedState;
 use utoipa::OpenApi;
 use wire::auth::Verifier;
@@ -24,7 +27,7 @@ use wire::http::{ApiError, Conventions, ErrorBody, Json, Monitor, common_routes,
 pub use self::history::BranchLsn;
 use self::scope::PROJECT_PREFIX;
 pub use self::service::{Authority, Domain};
-use crate::status;
+use crate::{console, status};
 
 #[derive(Clone)]
 pub(crate) struct AppState {
@@ -85,6 +88,19 @@ async fn to_the_end<T: Send + 'static>(
         branches::renew_branch,
         branches::set_protection,
         branches::branch_login,
+        postgres::list_roles,
+        postgres::create_role,
+        postgres::delete_role,
+        postgres::reveal_password,
+        postgres::reset_password,
+        postgres::list_databases,
+        postgres::create_database,
+        postgres::change_database,
+        postgres::delete_database,
+        postgres::diff,
+        postgres::run_sql,
+        cluster::branch_tree,
+        cluster::branch_layers,
         history::branch_history,
         history::set_branch_history,
         cluster::branch_space,
@@ -125,7 +141,8 @@ async fn to_the_end<T: Send + 'static>(
 struct ApiDoc;
 
 /// What the paths of [`project_routes`] begin with.
-const PROJECT_PATHS: [&str; 6] = ["status", "branches", "space", "history", "endpoints", "config"];
+const PROJECT_PATHS: [&str; 7] =
+    ["status", "tree", "branches", "space", "history", "endpoints", "config"];
 
 /// Describes the routes of the first project once more, for any project.
 struct ForEachProject;
@@ -170,10 +187,13 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/machine/sleep", get(service::sleepers))
         .route("/v1/machine/sleep/{id}/wake", post(service::wake))
         .route(node::public::authority::KEY_PATH, get(service::authority_key))
+        .route(permissions::TASKS_PATH, post(postgres::run_task))
+        .merge(v2::routes())
+        .merge(console::routes())
         .route("/v1/domain", get(service::get_domain).put(service::set_domain))
         .route("/v1/ca", get(service::get_authority).post(service::renew_authority))
         .route("/v1/api-keys", get(service::list_keys).post(service::create_key))
-        .route("/v1/api-keys/{key}", axum::routing::delete(service::revoke_key))
+        .route("/v1/api-keys/{key}", delete(service::revoke_key))
         .route("/v1/audit", get(service::audit_log))
         .route("/v1/up", post(cluster::up))
         .route("/v1/scrub", get(cluster::get_scrub).post(cluster::begin_scrub))
@@ -182,11 +202,11 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
             get(safekeepers::list_safekeepers).post(safekeepers::add_safekeeper),
         )
         .route("/v1/safekeepers/recover", post(safekeepers::recover_safekeepers))
-        .route("/v1/safekeepers/{node_id}", axum::routing::delete(safekeepers::remove_safekeeper))
+        .route("/v1/safekeepers/{node_id}", delete(safekeepers::remove_safekeeper))
         .route("/v1/safekeepers/{node_id}/replace", post(safekeepers::replace_safekeeper));
     let app = AppState { shared, verifier };
-    let guard = axum::middleware::from_fn_with_state(app.clone(), access::guard);
-    Ok(with_errors(routes).layer(guard).with_state(app))
+    let guard = from_fn_with_state(app.clone(), access::guard);
+    Ok(with_errors(routes).layer(guard).layer(from_fn(v2::errors::shape)).with_state(app))
 }
 
 /// The routes that each project has.
@@ -217,6 +237,24 @@ fn project_routes() -> Router<AppState> {
         .route("/config", get(endpoints::list_config).put(endpoints::set_config))
         .route("/branches/{name}/protection", put(branches::set_protection))
         .route("/branches/{name}/login", get(branches::branch_login))
+        .route("/branches/{name}/roles", get(postgres::list_roles).post(postgres::create_role))
+        .route("/branches/{name}/roles/{role}", delete(postgres::delete_role))
+        .route(
+            "/branches/{name}/roles/{role}/password",
+            get(postgres::reveal_password).post(postgres::reset_password),
+        )
+        .route(
+            "/branches/{name}/databases",
+            get(postgres::list_databases).post(postgres::create_database),
+        )
+        .route(
+            "/branches/{name}/databases/{database}",
+            put(postgres::change_database).delete(postgres::delete_database),
+        )
+        .route("/branches/{name}/diff", get(postgres::diff))
+        .route("/branches/{name}/sql", post(postgres::run_sql))
+        .route("/branches/{name}/layers", get(cluster::branch_layers))
+        .route("/tree", get(cluster::branch_tree))
         .route("/endpoints/{branch}/place", post(endpoints::place_endpoint))
         .route("/endpoints/{branch}/connection", get(endpoints::endpoint_connection))
         .route("/endpoints/{branch}/sleep", put(endpoints::set_sleep))

@@ -5,6 +5,9 @@
 
 use axum::http::Method;
 
+/// Where nodes have each other run statements as a superuser.
+pub const TASKS_PATH: &str = "/v1/machine/endpoints/{id}/tasks";
+
 /// The holder of a key.
 #[derive(Clone, Copy)]
 pub struct Holder<'a> {
@@ -41,7 +44,7 @@ enum Need {
 /// settings and raw pages would let an owner get around what the administrator has decided.
 fn need(method: &Method, route: &str) -> Option<Need> {
     Some(match (method.as_str(), route) {
-        ("GET", "" | "/branches" | "/branches/{name}" | "/history")
+        ("GET", "" | "/branches" | "/branches/{name}" | "/history" | "/tree")
         | ("GET", "/branches/{name}/lsn" | "/branches/{name}/history")
         | ("POST", "/branches") => Need::Any,
 
@@ -54,7 +57,13 @@ fn need(method: &Method, route: &str) -> Option<Need> {
         | ("GET", "/endpoints/{branch}/problems")
         | ("POST", "/endpoints/{branch}/start" | "/endpoints/{branch}/stop")
         | ("POST", "/endpoints/{branch}/restart")
-        | ("PUT", "/endpoints/{branch}/sleep") => Need::Branch,
+        | ("PUT", "/endpoints/{branch}/sleep")
+        | ("GET" | "POST", "/branches/{name}/roles" | "/branches/{name}/databases")
+        | ("GET" | "POST", "/branches/{name}/roles/{role}/password")
+        | ("DELETE", "/branches/{name}/roles/{role}")
+        | ("PUT" | "DELETE", "/branches/{name}/databases/{database}")
+        | ("GET", "/branches/{name}/diff" | "/branches/{name}/layers")
+        | ("POST", "/branches/{name}/sql") => Need::Branch,
 
         ("GET", "/endpoints" | "/space" | "/config") | ("PUT", "/branches/{name}/protection") => {
             Need::Project
@@ -67,6 +76,9 @@ fn need(method: &Method, route: &str) -> Option<Need> {
 pub fn check(holder: Holder<'_>, wish: &Wish<'_>) -> Result<(), String> {
     if wish.route == node::public::authority::KEY_PATH {
         return Err("no API key gets the key of the certificate authority".into());
+    }
+    if wish.route == TASKS_PATH {
+        return Err("only nodes use this route".into());
     }
     let Some(own) = holder.project else { return Ok(()) };
     if wish.method == Method::GET && ["/v1/ca", "/v1/openapi.json"].contains(&wish.route) {

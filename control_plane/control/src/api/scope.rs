@@ -59,6 +59,21 @@ impl FromRequestParts<AppState> for BranchName {
     }
 }
 
+/// Extractor: the branch in the request's path, and the role or the database that follows it.
+pub struct InBranch(pub Branch, pub String);
+
+impl FromRequestParts<AppState> for InBranch {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
+        let BranchName(name) = BranchName::from_request_parts(parts, app).await?;
+        let mut variables = variables(parts).await?;
+        let object = variables.remove("role").or_else(|| variables.remove("database"));
+        let branch = app.shared.catalog.get().await?.live_branch(&name)?.clone();
+        Ok(InBranch(branch, object.unwrap_or_default()))
+    }
+}
+
 /// A branch as answers have it: with its short name, and without secrets.
 pub fn shown(branch: Branch) -> Branch {
     Branch { name: branch.short_name().into(), password: None, ..branch }

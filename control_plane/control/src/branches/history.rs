@@ -20,6 +20,13 @@ pub enum Moment {
     Time(Timestamp),
 }
 
+impl Moment {
+    /// The time, if it is one.
+    pub fn time(self) -> Option<Timestamp> {
+        if let Moment::Time(time) = self { Some(time) } else { None }
+    }
+}
+
 impl FromStr for Moment {
     type Err = ApiError;
 

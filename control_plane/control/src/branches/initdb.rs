@@ -78,9 +78,14 @@ pub fn for_project(
         }
     };
 
-    let untouched = scratch.unpack(&tar)?;
+    let untouched = scratch.unpack(&tar, project.database.is_some())?;
     set_identity(&scratch.data(), project.system.system_id)?;
-    scratch.run_sql(&owner_sql(&project.origin, project.system.postgres_version, verifier))?;
+    let mut sql = owner_sql(&project.origin, project.system.postgres_version, verifier);
+    if let Some(name) = &project.database {
+        let owner = &project.origin.owner;
+        sql += &format!("CREATE DATABASE \"{name}\" OWNER \"{owner}\" STRATEGY file_copy;\n");
+    }
+    scratch.run_sql(&sql)?;
     scratch.pack(untouched)
 }
 
@@ -262,7 +267,7 @@ impl<'a> Scratch<'a> {
 
     /// Unpacks all that making the owner needs. Returns the tar entries of the rest, which is most
     /// of the files.
-    fn unpack(&self, tar: &[u8]) -> anyhow::Result<Vec<u8>> {
+    fn unpack(&self, tar: &[u8], needs_templates: bool) -> anyhow::Result<Vec<u8>> {
         make_private_dir(&self.data(), self.ids)?;
         // With room for the rest too, which grows a little.
         let mut untouched = Vec::with_capacity(tar.len() + (1 << 20));
@@ -276,7 +281,8 @@ impl<'a> Scratch<'a> {
             let path = self.data().join(&name);
             if entry.header().entry_type().is_dir() {
                 fs::create_dir_all(&path)?;
-            } else if TEMPLATE_DATABASES.iter().any(|dir| name.starts_with(dir)) {
+            } else if !needs_templates && TEMPLATE_DATABASES.iter().any(|dir| name.starts_with(dir))
+            {
                 untouched.extend_from_slice(whole);
                 continue;
             } else {

@@ -15,10 +15,11 @@ pub(crate) mod retention_reconciler;
 pub mod retention_settings;
 pub mod space;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use catalog::branch::{Branch, Stage};
+use catalog::branch::{Branch, Placement, Stage};
 use catalog::{Catalog, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
@@ -76,9 +77,27 @@ pub struct NewBranch {
     /// Its owner gets a new password, and all other roles lose theirs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub new_passwords: bool,
-    /// See [`Branch::created_by`]. No request can give it.
+    /// Its tables are emptied before its first client gets in. Its past still has the rows.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub schema_only: bool,
+    /// What no request below `/v1` can give.
     #[serde(skip)]
+    pub extras: Extras,
+}
+
+/// Further parts of a new branch, which come with the same put.
+#[derive(Clone, Debug, Default)]
+pub struct Extras {
+    /// See [`Branch::created_by`].
     pub created_by: Option<String>,
+    /// See [`Branch::annotations`].
+    pub annotations: BTreeMap<String, String>,
+    /// See [`Branch::lease_seconds`].
+    pub lease_seconds: Option<u64>,
+    /// Its primary [is removed](Placement::is_removed).
+    pub lacks_endpoint: bool,
+    /// See [`Branch::protected`].
+    pub is_protected: bool,
 }
 
 /// A branch that has just been made.
@@ -135,6 +154,9 @@ pub async fn create(
     let _changing = state.locks.project(project).await;
     check(&*state.catalog.get().await?)?;
     state.check_nodes_take(&name)?;
+    if new.schema_only {
+        check_nodes_empty_tables(state)?;
+    }
 
     let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
     let parent = with_storage(state, &from).await?;
@@ -148,23 +170,35 @@ pub async fn create(
     let _operation = waits.then(|| state.node.begin_operation(timeline_id));
     let add = |catalog: &mut Catalog| {
         check(catalog)?;
-        if new.new_passwords {
+        if new.new_passwords || new.extras.is_protected {
             state.require_projects(catalog)?;
         }
         // Another control plane may have deleted or restored it.
         let present = catalog.same_branch(&parent)?.clone();
         let password = password.clone().or_else(|| parent.password.clone());
+        let Extras { created_by, annotations, lacks_endpoint, .. } = new.extras.clone();
+        let next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
         let branch = Branch {
             parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,
             settings: present.settings,
-            created_by: new.created_by.clone(),
+            created_by,
+            annotations,
+            lease_seconds: new.extras.lease_seconds,
+            protected: new.extras.is_protected,
+            placement: Placement {
+                is_stopped: lacks_endpoint,
+                is_removed: lacks_endpoint,
+                ..next.placement
+            },
+            branched_at: moment.and_then(Moment::time),
+            schema_only: if new.schema_only { Some(next.branch_id) } else { present.schema_only },
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
             resets_passwords: parent.needs_password_reset(password.as_ref(), moment.is_some()),
             has_own_passwords: new.new_passwords || parent.has_own_passwords,
             password,
-            ..catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now())
+            ..next
         };
         catalog.branches.put(branch.clone());
         Ok(branch)
@@ -173,6 +207,23 @@ pub async fn create(
     let branch = if waits { make_storage(state, branch).await? } else { branch };
     expiry::note(state, &branch);
     Ok(Created { branch, new_password })
+}
+
+/// A node of an earlier version would serve a schema-only branch with all its rows.
+fn check_nodes_empty_tables(state: &SharedState) -> Result<(), ApiError> {
+    let view = state.node.view();
+    let knows = |id| view.reports.get(id).is_some_and(|report| report.knows_schema_only);
+    match view.roster.nodes.iter().find(|node| node.key.is_some() && !knows(&node.node_id)) {
+        Some(node) => Err(ApiError::conflict(
+            ErrorCode::NodeOutdated,
+            format!(
+                "a branch without rows needs this version on every node, and '{}' runs an earlier \
+                 one or does not answer",
+                node.name
+            ),
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Whether the storage of a child that leaves `parent` now can be made later. The branch point is

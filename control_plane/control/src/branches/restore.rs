@@ -84,6 +84,18 @@ pub async fn restore(
         .await
 }
 
+/// Makes a branch what a `source` in its project was `at` a moment, or is now.
+pub async fn restore_from(
+    state: &SharedState,
+    name: &str,
+    source: &Branch,
+    at: Option<&str>,
+    keep_as: Option<&str>,
+) -> Result<Switched, ApiError> {
+    let branch = find(state, name).await?;
+    replace_timeline(state, &branch, source, at.map(str::parse).transpose()?, keep_as).await
+}
+
 /// Makes a branch what its parent is now.
 pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;

@@ -11,6 +11,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use wire::proxy::POOLER_SUFFIX;
 
+use super::{Login, login};
+
 /// The way to one endpoint through the proxy.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Connection {
@@ -47,7 +49,7 @@ pub fn proxy_hosts(roster: &Roster) -> impl Iterator<Item = &String> {
 
 /// The hosts and the port of the cluster's proxies. A standalone node that listens on all its
 /// addresses names the one that was `called`.
-fn address(state: &SharedState, has_domain: bool, called: Option<&str>) -> (Vec<String>, u16) {
+pub fn address(state: &SharedState, has_domain: bool, called: Option<&str>) -> (Vec<String>, u16) {
     let own = state.node.public_side.borrow().addresses.last().cloned();
     match own.filter(|_| state.node.is_standalone()) {
         Some(own) if own.is_unspecified() => {
@@ -69,6 +71,19 @@ pub fn describe(
     is_pooled: bool,
     called: Option<&str>,
 ) -> Connection {
+    let login = login(state, catalog, branch);
+    describe_for(state, catalog, (branch, kind), is_pooled, called, login)
+}
+
+/// The same with another role or password.
+pub fn describe_for(
+    state: &SharedState,
+    catalog: &Catalog,
+    (branch, kind): (&Branch, EndpointKind),
+    is_pooled: bool,
+    called: Option<&str>,
+    Login { user, password }: Login,
+) -> Connection {
     let suffix = if is_pooled { POOLER_SUFFIX } else { "" };
     let endpoint = catalog.endpoint_id(branch.branch_id, kind) + suffix;
     let domain = catalog.service.domain.as_ref();
@@ -84,14 +99,14 @@ pub fn describe(
         options += "&connect_timeout=10";
     }
 
-    let (user, password) = (catalog.owner_of(branch.project()), state.node.password_of(branch));
     let secret =
         password.as_deref().map(|text| format!(":{}", urlencode(text))).unwrap_or_default();
     let places = Vec::from_iter(hosts.iter().map(|host| with_port(host, port))).join(",");
+    let [role, database] = [&user, catalog.database_of(branch.project())].map(urlencode);
     Connection {
-        connection_string: format!("postgresql://{user}{secret}@{places}/postgres?{options}"),
+        connection_string: format!("postgresql://{role}{secret}@{places}/{database}?{options}"),
         is_stopped: !branch.placement(kind).should_run && !branch.is_startable_by_clients(kind),
-        user: user.into(),
+        user,
         endpoint,
         hosts,
         port,

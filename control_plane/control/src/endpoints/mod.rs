@@ -10,7 +10,7 @@ pub mod sleep;
 use anyhow::Context as _;
 use catalog::Catalog;
 use catalog::addresses::{POSTGRES_PORT, with_port};
-use catalog::branch::Branch;
+use catalog::branch::{Branch, Placement};
 use catalog::roles::EndpointKind;
 use node::shared::blocking::internal;
 use node::shared::node::Operation;
@@ -254,7 +254,11 @@ pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), Api
 
 /// Stops a primary that Varve has started for itself, in the way in which it was stopped `before`.
 pub async fn stop_again(state: &SharedState, before: &Branch) -> Result<(), ApiError> {
-    let how = if before.placement.is_stopped { Stop::OnPurpose } else { Stop::UntilNeeded };
+    let how = match before.placement {
+        Placement { is_removed: true, .. } => Stop::Removed,
+        Placement { is_stopped: true, .. } => Stop::OnPurpose,
+        _ => Stop::UntilNeeded,
+    };
     stop_as(state, &before.name, EndpointKind::Primary, how).await.map(drop)
 }
 
@@ -277,7 +281,8 @@ pub async fn stop_on_purpose(
     stop_as(state, name, kind, Stop::OnPurpose).await
 }
 
-async fn stop_as(
+/// Stops a branch's compute in one of these ways.
+pub(crate) async fn stop_as(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,

@@ -50,6 +50,8 @@ pub enum Stop {
     UntilNeeded,
     /// Until a command does.
     OnPurpose,
+    /// The same, and the branch counts as having no such endpoint.
+    Removed,
 }
 
 impl Stop {
@@ -301,7 +303,9 @@ pub async fn stop(
     let release = || async {
         let before = state.catalog.get().await?.branch(name)?.clone();
         let (placement, seen) = (before.placement(kind), SeenEndpoint::of(&before, kind));
-        if how == Stop::OnPurpose && !placement.is_stopped {
+        if how == Stop::Removed && !placement.is_removed {
+            state.catalog.update(|catalog| Ok(catalog.remove_endpoint(&seen)?)).await?;
+        } else if how == Stop::OnPurpose && !placement.is_stopped {
             state.catalog.update(|catalog| Ok(catalog.stop_on_purpose(&seen)?)).await?;
         } else if placement.node_id.is_some() || placement.should_run != should_run {
             state.catalog.update(|catalog| Ok(catalog.release(&seen, should_run)?)).await?;

@@ -84,7 +84,8 @@ pub fn of_machine(state: &SharedState) -> Vec<SleepStatus> {
     statuses.collect()
 }
 
-fn api_of(state: &SharedState, node_id: NodeId, timeout: Duration) -> Option<ApiClient> {
+/// The management API of another node.
+pub fn api_of(state: &SharedState, node_id: NodeId, timeout: Duration) -> Option<ApiClient> {
     let address = state.node.routes_to_apis.lock().get(&node_id).cloned()?;
     Some(ApiClient::new(&address, &state.cluster, timeout))
 }

@@ -6,6 +6,7 @@ pub(crate) mod node_metrics;
 pub mod nodes;
 pub mod plan;
 pub mod proxy;
+pub mod tree;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

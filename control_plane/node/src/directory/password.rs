@@ -11,6 +11,7 @@ use anyhow::{Context as _, anyhow};
 use catalog::branch::Password;
 use catalog::roster::Roster;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac;
 use types::TenantId;
 
 use crate::directory::private_files::{sync_dir, write_private};
@@ -79,6 +80,14 @@ impl PasswordKey {
 
     fn cipher(self) -> Option<LessSafeKey> {
         UnboundKey::new(&CHACHA20_POLY1305, &self.0).ok().map(LessSafeKey::new)
+    }
+
+    /// A password that follows from this key and from `source`, and that nobody can guess without
+    /// the key.
+    pub fn derive(self, source: &[u8]) -> String {
+        let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), source);
+        let letter = |byte: &u8| char::from(LETTERS[usize::from(*byte) % LETTERS.len()]);
+        digest.as_ref()[..LEN].iter().map(letter).collect()
     }
 
     /// Puts `password` into a roster: as Postgres's verifier, and encrypted.

@@ -89,6 +89,7 @@ impl Node {
             has_planner: true,
             knows_projects: true,
             knows_pageservers: true,
+            knows_schema_only: true,
             ..Report::default()
         };
         Node {

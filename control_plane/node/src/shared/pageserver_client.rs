@@ -8,7 +8,9 @@ use jiff::Timestamp;
 use serde::de::IgnoredAny;
 use types::{Lsn, PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
-use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space, TimelineIds};
+use wire::pageserver::{
+    self, Applied, AtLsn, History, Imported, LayerMap, SetHistory, Space, TimelineIds,
+};
 use wire::problems::Problem;
 use wire::scrub::Scrub;
 
@@ -128,6 +130,12 @@ impl PageserverClient {
             .get(&format!("/v1/timelines/{id}/space"), &[])
             .await
             .map_err(|error| self.failed(error))
+    }
+
+    /// Where a timeline's own layers lie.
+    pub async fn layer_map(&self, id: TimelineId) -> Result<LayerMap, ApiError> {
+        let path = format!("/v1/timelines/{id}/layers");
+        self.api.get(&path, &[]).await.map_err(|error| self.failed(error))
     }
 
     /// Permanently drops every part of a timeline that its known children do not need. Repeating

@@ -164,6 +164,7 @@ async fn spawn_compute(
             local_dir: replica.record.local_dir,
         }),
         new_password: new_password(catalog, branch),
+        schema_only: branch.schema_only.filter(|_| branch.may_inherit_subscriptions).map(|id| id.0),
         project: catalog.projects.get(branch.project()).map(|project| compute_ctl::Project {
             number: project.number,
             extensions: project.extensions.clone(),

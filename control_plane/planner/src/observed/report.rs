@@ -24,6 +24,8 @@ pub struct Report {
     pub knows_projects: bool,
     /// Whether it can run pageservers other than the first, and understands [`Omissions`].
     pub knows_pageservers: bool,
+    /// Whether its computes empty the tables of a branch that is to have only the schema.
+    pub knows_schema_only: bool,
     /// The version of the roster whose keys it accepts.
     pub roster_version: u64,
     /// The version of the catalog whose endpoints it runs.

@@ -53,7 +53,8 @@ pub struct Meter {
     pub is_current: bool,
 }
 
-fn number(catalog: &Catalog, project: &str) -> u32 {
+/// The number under which a project is counted.
+pub fn number(catalog: &Catalog, project: &str) -> u32 {
     catalog.projects.get(project).map_or(0, |project| project.number)
 }
 
@@ -61,6 +62,17 @@ impl Meter {
     /// What a project has used; `None` if it was never used.
     pub fn of(&self, catalog: &Catalog, project: &str) -> Option<Totals> {
         self.projects.get(&number(catalog, project)).copied()
+    }
+
+    /// What all projects have used, by their [numbers](number).
+    pub fn totals(&self) -> &BTreeMap<u32, Totals> {
+        &self.projects
+    }
+
+    /// The bytes that a branch's present timeline has stored, and the WAL that it has written.
+    pub fn of_branch(&self, branch: &Branch) -> Option<(u64, u64)> {
+        let counted = self.timelines.get(&branch.timeline_id)?;
+        Some((counted.stored_bytes, counted.lsn.0.saturating_sub(branch.start_lsn.0)))
     }
 
     /// Notes that the WAL of a timeline is committed up to `lsn`.

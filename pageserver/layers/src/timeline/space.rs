@@ -1,7 +1,10 @@
-//! Estimates what a timeline's bytes are kept for, by checking who can still see a sample of them.
+//! Says where a timeline's bytes lie, and estimates what they are kept for, by checking who can
+//! still see a sample of them.
+
+use std::collections::BTreeSet;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use types::Lsn;
+use types::{Key, Lsn};
 
 use super::Timeline;
 use super::whole::WholeValues;
@@ -39,7 +42,36 @@ enum Use {
     None,
 }
 
+/// The keys and LSNs between which all entries of one layer lie.
+pub struct Extent {
+    /// Its name.
+    pub name: String,
+    /// Its size.
+    pub bytes: u64,
+    /// The first and the last of its keys, encoded.
+    pub keys: [[u8; Key::LEN]; 2],
+    /// The lowest and the highest of its LSNs.
+    pub lsns: [Lsn; 2],
+    /// Whether it lies in the partitions, and in no shared run.
+    pub is_partitioned: bool,
+}
+
 impl Timeline {
+    /// Its own layers. This reads none of them.
+    pub fn extents(&self) -> Vec<Extent> {
+        let tree = self.files().tree.clone();
+        let slices = tree.shared.iter().flat_map(|shared| &shared.run);
+        let shared = BTreeSet::from_iter(slices.map(|slice| slice.layer));
+        let extents = tree.layers.values().map(|layer| Extent {
+            name: layer.name.to_string(),
+            bytes: layer.size,
+            keys: [layer.first.key_bytes(), layer.last.key_bytes()],
+            lsns: [layer.min_lsn, layer.max_lsn],
+            is_partitioned: !shared.contains(&layer.name),
+        });
+        extents.collect()
+    }
+
     /// What its layers hold. Reads a few hundred entries, however large the timeline is.
     pub async fn space(&self) -> Result<Space, StorageError> {
         let tree = self.files().tree.clone();

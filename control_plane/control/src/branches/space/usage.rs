@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use types::TimelineId;
 
 /// Folders of small objects that are not counted for any branch.
-const OTHER_FOLDERS: [&str; 11] = [
+const OTHER_FOLDERS: [&str; 12] = [
     "age",
     "agenda",
     "audit",
@@ -18,6 +18,7 @@ const OTHER_FOLDERS: [&str; 11] = [
     "roster",
     "scrub",
     "usage",
+    "usage-history",
     "working-sets",
 ];
 

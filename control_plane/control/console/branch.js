@@ -1,0 +1,138 @@
+// The page of one branch and its endpoint.
+
+import { ApiError, call, endpointPath, get, url } from "./api.js";
+import { chooseMoment, createBranch, deleteBranch, pageOf, reset } from "./dialogs.js";
+import { box, button, card, element, facts, fill, hint, live, notify } from "./elements.js";
+import { refresh, stateBadge } from "./elements.js";
+import { layersTab } from "./layers.js";
+import { sqlTab } from "./sql.js";
+import { duration, moment, sentence, size } from "./words.js";
+
+/** @typedef {import("./api.js").Place} Place */
+/** @typedef {import("./api.js").Branch} Branch */
+
+const TABS = [
+  ["", "Overview"],
+  ["sql", "SQL"],
+  ["log", "Log"],
+  ["layers", "Layers"],
+];
+const LOG_LINES = 500;
+const STATES = {
+  running: "It accepts connections.",
+  starting: "It should run, and does not yet. If this lasts, the log says why.",
+  asleep: "It uses no memory and no CPU. The next client wakes it.",
+  stopped: "It takes no clients until it is started.",
+};
+
+/** @param {string} project @param {string} name */
+async function find(project, name) {
+  /** @type {Branch[]} */
+  const all = await get(url`/v1/projects/${project}/tree`);
+  const branch = all.find((branch) => branch.name === name);
+  if (!branch) throw new ApiError(404, `the project ${project} has no branch ${name}`);
+  const children = all.filter(({ parent }) => parent === name).map((child) => child.name);
+  return { project, branch, children };
+}
+
+/** @param {{connection_string: string, password: string | null}} connection */
+function drawConnection({ connection_string: whole, password }) {
+  const text = element("code", {}, whole.replace(/:[^:@/]*@/, ":••••••@"));
+  async function copy() {
+    await navigator.clipboard.writeText(whole);
+    notify("The connection string is copied.");
+  }
+  return [
+    box("secret", text, button("Show", () => fill(text, whole)), button("Copy", copy)),
+    password === null && hint("The password is not one that Varve has generated: add it."),
+  ];
+}
+
+/** @param {Place} place */
+function drawEndpoint(place) {
+  const { state } = place.branch;
+  const order = (/** @type {string} */ verb) => () =>
+    call("POST", `${endpointPath(place)}/${verb}`).finally(refresh);
+  const buttons = box(
+    "buttons",
+    state !== "running" && button("Start", order("start")),
+    state !== "stopped" && button("Stop", order("stop")),
+  );
+  return card("Endpoint", element("p", {}, stateBadge(state), " ", STATES[state]), buttons);
+}
+
+/** @param {Place & {children: string[]}} place */
+function drawBranch(place) {
+  const { project, branch } = place;
+  const parentPage = url`#/projects/${project}/branches/${branch.parent ?? ""}`;
+  const details = facts([
+    ["Parent", branch.parent && element("a", { href: parentPage }, branch.parent)],
+    ["Created", moment(branch.created_at)],
+    ["Restored", branch.restored_at && moment(branch.restored_at)],
+    ["Expires", branch.expires_at && moment(branch.expires_at)],
+    ["Retention", duration(branch.history_seconds)],
+    ["Its own size", branch.stored_bytes !== null && size(branch.stored_bytes)],
+    ["Protected", branch.protected && "against deletion and reset"],
+  ]);
+  const isDisposable = !branch.protected && branch.name !== "main";
+  const buttons = box(
+    "buttons",
+    button("Branch…", () => createBranch(place)),
+    button("Choose a moment…", () => chooseMoment(place, Date.now())),
+    isDisposable && branch.parent && button("Reset…", () => reset(place)),
+    isDisposable && button("Delete…", () => deleteBranch(place, place.children), "caution"),
+  );
+  return card("Branch", details, buttons);
+}
+
+/** @param {Place} place @param {AbortSignal} signal */
+function overviewTab(place, signal) {
+  const path = endpointPath(place);
+  const drawProblems = (/** @type {{message: string}[]} */ problems) =>
+    problems.map(({ message }) => element("p", { class: "failure" }, sentence(message)));
+  return [
+    // A key that may not see them is told so once, in place of the connection string.
+    live(signal, () => get(`${path}/problems`).catch(() => []), drawProblems),
+    live(
+      signal,
+      () => find(place.project, place.branch.name),
+      (current) => [box("columns", drawBranch(current), drawEndpoint(current))],
+    ),
+    card("Connection string", live(signal, () => get(`${path}/connection`), drawConnection)),
+  ];
+}
+
+/** @param {Place} place @param {AbortSignal} signal */
+function logTab(place, signal) {
+  const log = element("pre", { class: "log", tabindex: "0", "aria-label": "Log", hidden: true });
+  function draw(/** @type {{text: string}} */ { text }) {
+    const isAtEnd = log.scrollTop + log.clientHeight >= log.scrollHeight - 4;
+    fill(log, text).hidden = !text;
+    if (isAtEnd) log.scrollTop = log.scrollHeight;
+    return [!text && box("empty", "Postgres has logged nothing on this branch.")];
+  }
+  return [live(signal, () => get(`${endpointPath(place)}/log?lines=${LOG_LINES}`), draw), log];
+}
+
+/**
+ * @param {string} project @param {string} name @param {string} tab
+ * @param {URLSearchParams} query @param {AbortSignal} signal
+ */
+export async function branchPage(project, name, tab, query, signal) {
+  const place = await find(project, name);
+  const back = element("a", { href: url`#/projects/${project}` }, "Branches");
+  const links = TABS.map(([id, title]) =>
+    element("a", { href: pageOf(place, id), "aria-current": id === tab && "page" }, title),
+  );
+  /** @type {Record<string, () => HTMLElement[]>} */
+  const tabs = {
+    sql: () => sqlTab(place, query.get("at"), signal),
+    log: () => logTab(place, signal),
+    layers: () => layersTab(place, signal),
+  };
+  return [
+    box("title", element("h1", {}, back, " / ", name)),
+    element("nav", { class: "tabs", "aria-label": "Branch" }, ...links),
+    ...(Object.keys(tabs).includes(tab) ? tabs[tab]() : overviewTab(place, signal)),
+  ];
+}

@@ -1,0 +1,146 @@
+// The box for SQL, on a branch as it is or as it was.
+
+import { branchPath, call, url } from "./api.js";
+import { box, element, failure, field, fill, hint, table } from "./elements.js";
+import { count, inputTime, moment } from "./words.js";
+
+/** @typedef {import("./api.js").Place} Place */
+/**
+ * @typedef {{columns: string[], rows: (string | null)[][], row_count: number, tag: string}} Result
+ * @typedef {{results: Result[], error: Record<string, string> | null}} Outcome
+ */
+
+/** A view of the past is deleted this long after its last renewal. */
+const LEASE_SECONDS = 180;
+const RENEWAL_MILLIS = 20e3;
+
+/** The ephemeral branch that shows one moment. It lasts until `signal` ends the page. */
+class Past {
+  /** @type {{at: string, path: string} | null} */
+  view = null;
+
+  /** @param {Place} place @param {AbortSignal} signal */
+  constructor(place, signal) {
+    this.place = place;
+    this.signal = signal;
+    const timer = setInterval(() => this.renew(), RENEWAL_MILLIS);
+    addEventListener("pagehide", () => this.leave(), { signal });
+    signal.addEventListener("abort", () => {
+      clearInterval(timer);
+      this.leave();
+    });
+  }
+
+  async renew() {
+    const view = this.view;
+    await (view && call("POST", `${view.path}/renew`, { seconds: LEASE_SECONDS }))?.catch(
+      // It has expired while the computer slept.
+      (error) => error.status === 404 && this.view === view && (this.view = null),
+    );
+  }
+
+  leave() {
+    // If this fails, the lease ends it.
+    if (this.view) call("DELETE", `${this.view.path}?keep_children=true`).catch(() => {});
+    this.view = null;
+  }
+
+  /**
+   * The path of a branch that shows `at`.
+   * @param {string} at
+   */
+  async pathFor(at) {
+    await this.renew();
+    if (this.view && this.view.at === at) return this.view.path;
+
+    this.leave();
+    const { project, branch } = this.place;
+    const name = `past-${crypto.getRandomValues(new Uint32Array(1))[0].toString(16)}`;
+    const request = { name, from: branch.name, at, ephemeral: true };
+    await call("POST", url`/v1/projects/${project}/branches`, request);
+    const path = url`/v1/projects/${project}/branches/${name}`;
+    this.view = { at, path };
+    await this.renew();
+    if (this.signal.aborted) this.leave();
+    return path;
+  }
+}
+
+/** @param {Result} result */
+function drawResult({ columns, rows, row_count, tag }) {
+  if (columns.length === 0) return box("result", element("code", {}, tag));
+  const cell = (/** @type {string | null} */ value) =>
+    value ?? element("span", { class: "null" }, "NULL");
+  const shown = rows.length < row_count ? `, of which ${rows.length} are shown` : "";
+  const cells = rows.map((row) => row.map(cell));
+  return box("result", table(columns, cells), hint(count(row_count, "row") + shown));
+}
+
+/**
+ * As psql prints it.
+ * @param {Record<string, string>} error
+ */
+function drawError({ severity = "ERROR", message, code, detail, hint }) {
+  const lines = [`${severity} ${code}: ${message}`, detail, hint];
+  return element("pre", { class: "failure", role: "alert" }, lines.filter(Boolean).join("\n"));
+}
+
+/** @param {Place} place @param {string | null} start The moment. @param {AbortSignal} signal */
+export function sqlTab(place, start, signal) {
+  const past = new Past(place, signal);
+  const plain = { autocomplete: "off", spellcheck: "false" };
+  const database = element("input", { ...plain, placeholder: "the project's" });
+  const role = element("input", { ...plain, placeholder: "the owner" });
+  const password = element("input", { type: "password", placeholder: "the generated one" });
+  const time = element("input", { type: "datetime-local", step: "1" });
+  const given = start && Date.parse(start) ? inputTime(Date.parse(start)) : "";
+  time.value = given;
+  const chosen = () => time.value && (time.value === given && start ? start : new Date(time.value));
+  const at = () => chosen() && new Date(chosen()).toISOString();
+
+  const note = hint();
+  const explain = () =>
+    fill(
+      note,
+      at()
+        ? `This runs on a temporary copy of ${moment(at())}. Nothing that it writes is kept.`
+        : "This runs on the branch as it is now. Each run is a session of its own.",
+    );
+  time.oninput = explain;
+
+  const text = element("textarea", { ...plain, rows: "5", required: true, "aria-label": "SQL" });
+  const run = element("button", { class: "primary", title: "Ctrl+Enter" }, "Run");
+  const output = element("div", { class: "stack", "aria-live": "polite" });
+  const settings = box(
+    "fields",
+    field("Moment (empty for now)", time),
+    field("Database", database),
+    field("Role", role),
+    field("Password", password),
+  );
+  const form = element("form", { class: "card" }, settings, text, box("run", run, explain()));
+  text.onkeydown = (event) => {
+    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) form.requestSubmit();
+  };
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    if (run.ariaBusy === "true") return;
+    run.ariaBusy = "true";
+    fill(output);
+    try {
+      const path = at() ? await past.pathFor(at()) : branchPath(place);
+      /** @type {Outcome} */
+      const { results, error } = await call("POST", `${path}/sql`, {
+        sql: text.value,
+        database: database.value || undefined,
+        role: role.value || undefined,
+        password: password.value || undefined,
+      });
+      fill(output, ...results.map(drawResult), error && drawError(error));
+    } catch (error) {
+      fill(output, failure(error));
+    }
+    run.ariaBusy = "false";
+  };
+  return [form, output];
+}

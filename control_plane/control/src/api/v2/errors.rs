@@ -1,0 +1,65 @@
+//! Gives the answers below `/api/v2` the form that Neon's clients expect of errors.
+
+use axum::body::to_bytes;
+use axum::extract::Request;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use serde_json::json;
+use wire::http::{ApiError, ErrorBody, ErrorCode, Json};
+
+use super::{PREFIX, ids};
+
+const REQUEST_ID: &str = "x-request-id";
+/// An error may end with lines of a log.
+const ERROR_BYTES_MAX: usize = 4 << 20;
+
+/// A request asks for `what`, which Varve does not have.
+pub fn unsupported(what: &str) -> ApiError {
+    ApiError::bad_request(ErrorCode::Unsupported, format!("Varve has no {what}"))
+}
+
+/// A request is wrong in itself.
+pub fn malformed(message: impl Into<String>) -> ApiError {
+    ApiError::bad_request(ErrorCode::RequestMalformed, message)
+}
+
+/// The middleware.
+pub async fn shape(request: Request, next: Next) -> Response {
+    if !request.uri().path().starts_with(PREFIX) {
+        return next.run(request).await;
+    }
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let (mut parts, mut body) = next.run(request).await.into_parts();
+    // The node in control has been here already.
+    if parts.headers.contains_key(REQUEST_ID) {
+        return Response::from_parts(parts, body);
+    }
+
+    let request_id = ids::uuid(rand::random());
+    parts.headers.extend(
+        HeaderValue::from_str(&request_id)
+            .map(|id| (header::HeaderName::from_static(REQUEST_ID), id)),
+    );
+    if !parts.status.is_success() {
+        let bytes = to_bytes(body, ERROR_BYTES_MAX).await.unwrap_or_default();
+        let ErrorBody { code, mut message } =
+            serde_json::from_slice(&bytes).unwrap_or_else(|_| ErrorBody {
+                code: ErrorCode::RequestMalformed.as_str().into(),
+                message: String::from_utf8_lossy(&bytes).into(),
+            });
+        if [ErrorCode::PathNotFound, ErrorCode::MethodNotAllowed]
+            .iter()
+            .any(|own| own.as_str() == code)
+        {
+            parts.status = StatusCode::NOT_FOUND;
+            message = format!("{method} {} is not available in Varve", uri.path());
+        }
+
+        let error = json!({ "code": code, "message": message, "request_id": request_id });
+        body = Json(error).into_response().into_body();
+        parts.headers.remove(header::CONTENT_LENGTH);
+        parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    }
+    Response::from_parts(parts, body)
+}

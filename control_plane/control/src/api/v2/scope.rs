@@ -1,0 +1,214 @@
+//! Finds what a request's ids mean, and checks that its caller may use that (hazard H-V12).
+//!
+//! Handlers get to the cluster only through these extractors, and ids are found only within the
+//! project of the request's path.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use catalog::branch::{Branch, BranchId};
+use catalog::roles::EndpointKind;
+use catalog::{Catalog, CatalogError};
+use node::shared::state::SharedState;
+use wire::http::{ApiError, ErrorCode, Path};
+
+use super::ids;
+use crate::api::AppState;
+use crate::api::access::{Rights, called_host, unknown_key};
+
+/// Extractor: any caller.
+pub struct Account {
+    /// The cluster.
+    pub state: Arc<SharedState>,
+    /// Its catalog as the request has found it.
+    pub catalog: Arc<Catalog>,
+    /// What the caller may do.
+    pub rights: Rights,
+    /// The name by which it knows this node.
+    pub called: Option<String>,
+    variables: BTreeMap<String, String>,
+}
+
+/// Extractor: a caller with a key for the project in the path, which is not deleted.
+pub struct InProject {
+    account: Account,
+    /// The name of that project.
+    pub project: String,
+}
+
+impl std::ops::Deref for InProject {
+    type Target = Account;
+
+    fn deref(&self) -> &Account {
+        &self.account
+    }
+}
+
+fn forbidden(message: impl Into<String>) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, ErrorCode::Authentication, message)
+}
+
+impl FromRequestParts<AppState> for Account {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Account, ApiError> {
+        Ok(Account {
+            rights: parts.extensions.get::<Rights>().cloned().ok_or_else(unknown_key)?,
+            variables: Path::from_request_parts(parts, &()).await?.0,
+            called: called_host(&parts.headers),
+            catalog: app.shared.catalog.get().await?,
+            state: app.shared.clone(),
+        })
+    }
+}
+
+impl FromRequestParts<AppState> for InProject {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<InProject, ApiError> {
+        let account = Account::from_request_parts(parts, app).await?;
+        let project = account.project_in_path()?;
+        account.catalog.check_project(&project)?;
+        Ok(InProject { account, project })
+    }
+}
+
+impl Account {
+    /// The value of the path's variable `{name}`.
+    pub fn name(&self) -> &str {
+        self.variable("name")
+    }
+
+    fn variable(&self, name: &str) -> &str {
+        self.variables.get(name).map_or("", String::as_str)
+    }
+
+    /// Whether the caller may know of a project.
+    pub fn sees(&self, project: &str) -> bool {
+        self.rights.project.as_deref().is_none_or(|own| own == project)
+    }
+
+    /// The project in the path, also if it is deleted.
+    pub fn project_in_path(&self) -> Result<String, ApiError> {
+        let id = self.variable("project_id");
+        match (ids::project_with(&self.catalog, id), &self.rights.project) {
+            (Some(name), _) if self.sees(&name) => Ok(name),
+            (_, Some(own)) => Err(forbidden(format!("this key is for the project '{own}'"))),
+            (_, None) => Err(CatalogError::NoProject(id.into()).into()),
+        }
+    }
+
+    /// Fails unless the caller is an administrator.
+    pub fn require_cluster(&self) -> Result<(), ApiError> {
+        let Some(own) = &self.rights.project else { return Ok(()) };
+        Err(forbidden(format!("this needs a key for the cluster, and this one is for '{own}'")))
+    }
+
+    /// The view of an administrator from within a project, with the newest catalog.
+    pub async fn enter(self, project: String) -> Result<InProject, ApiError> {
+        self.require_cluster()?;
+        InProject { account: self, project }.refreshed().await
+    }
+}
+
+impl InProject {
+    /// The same with the newest catalog.
+    pub async fn refreshed(mut self) -> Result<InProject, ApiError> {
+        self.account.catalog = self.state.catalog.get().await?;
+        Ok(self)
+    }
+
+    /// Fails for a key that has only its own branches.
+    pub fn require_project(&self) -> Result<(), ApiError> {
+        match self.rights.own_branches {
+            Some(_) => Err(forbidden("this needs a key for the whole project")),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails unless the caller may change `branch`, and read its passwords.
+    pub fn require_own(&self, branch: &Branch) -> Result<(), ApiError> {
+        if self.rights.own_branches.is_none() || self.rights.own_branches == branch.created_by {
+            return Ok(());
+        }
+        Err(forbidden("this key may do that only with the branches that were made with it"))
+    }
+
+    /// The project's branches, without views of the past.
+    pub fn branches(&self) -> impl Iterator<Item = &Branch> {
+        self.catalog.live_branches_of(&self.project).filter(|branch| !branch.ephemeral)
+    }
+
+    /// The branch with this id, for what any key of the project may do.
+    pub fn branch_with(&self, id: &str) -> Result<Branch, ApiError> {
+        ids::branch_with(&self.catalog, &self.project, id).cloned().ok_or_else(|| {
+            ApiError::not_found(
+                ErrorCode::BranchNotFound,
+                format!("this project has no branch '{id}'"),
+            )
+        })
+    }
+
+    /// The branch in the path, for the same.
+    pub fn branch(&self) -> Result<Branch, ApiError> {
+        self.branch_with(self.variable("branch_id"))
+    }
+
+    /// The branch in the path, if it is [the caller's own](InProject::require_own).
+    pub fn own_branch(&self) -> Result<Branch, ApiError> {
+        let branch = self.branch()?;
+        self.require_own(&branch).map(|()| branch)
+    }
+
+    /// The branch that is meant when none is named.
+    pub fn default_branch(&self) -> Result<&Branch, ApiError> {
+        let chosen = self.catalog.clients_of(&self.project).default_branch;
+        let chosen = chosen.and_then(|number| self.catalog.branches.live(BranchId(number)));
+        let branch = chosen.or_else(|| self.catalog.main_of(&self.project));
+        branch.ok_or_else(|| CatalogError::ProjectPurged(self.project.clone()).into())
+    }
+
+    /// The nearest branch whose data `branch` shares. After a restore that has kept the earlier
+    /// state, that is the branch with this state.
+    pub fn parent<'a>(&'a self, branch: &'a Branch) -> Option<&'a Branch> {
+        let tree = &self.catalog.branches;
+        let others = tree.lineage(branch).filter(|other| other.branch_id != branch.branch_id);
+        others.filter_map(|other| tree.live(other.branch_id)).find(|other| !other.ephemeral)
+    }
+
+    /// The endpoint with this id, for what any key of the project may do.
+    pub fn endpoint_with(&self, id: &str) -> Result<(Branch, EndpointKind), ApiError> {
+        let found = self.catalog.endpoint_with(id).and_then(|(number, kind)| {
+            let branch = self.branch_with(&ids::of_branch(&self.catalog, number)).ok()?;
+            has_endpoint(&branch, kind).then_some((branch, kind))
+        });
+        let message = || format!("this project has no endpoint '{id}'");
+        found.ok_or_else(|| ApiError::not_found(ErrorCode::EndpointNotFound, message()))
+    }
+
+    /// The endpoint in the path, for the same.
+    pub fn endpoint(&self) -> Result<(Branch, EndpointKind), ApiError> {
+        self.endpoint_with(self.variable("endpoint_id"))
+    }
+
+    /// The endpoint in the path, if its branch is the caller's own.
+    pub fn own_endpoint(&self) -> Result<(Branch, EndpointKind), ApiError> {
+        let (branch, kind) = self.endpoint()?;
+        self.require_own(&branch).map(|()| (branch, kind))
+    }
+
+    /// A branch as it is in this catalog, after a change of it.
+    pub fn current(&self, seen: &Branch) -> Result<Branch, ApiError> {
+        self.branch_with(&ids::of_branch(&self.catalog, seen.branch_id))
+    }
+}
+
+/// A branch has its primary until that is removed, and its replica from the first start on.
+pub fn has_endpoint(branch: &Branch, kind: EndpointKind) -> bool {
+    let placement = branch.placement(kind);
+    let has_run = placement.node_id.or(placement.last_node_id).is_some();
+    !placement.is_removed && (kind == EndpointKind::Primary || has_run)
+}

@@ -1,0 +1,137 @@
+//! The databases of a branch.
+
+use catalog::branch::Branch;
+use node::shared::state::SharedState;
+use serde::{Deserialize, Serialize};
+use wire::compute::Task;
+use wire::http::{ApiError, ErrorCode};
+
+use super::roles;
+use super::tasks::{self, name_in, quoted, sql};
+
+const LIST: &str = "\
+SELECT oid, encode(namesend(datname), 'hex'), encode(namesend(pg_get_userbyid(datdba)), 'hex')
+FROM pg_database WHERE NOT datistemplate ORDER BY oid";
+
+/// One database.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Database {
+    /// Its oid.
+    pub id: u32,
+    /// Its name.
+    pub name: String,
+    /// The role that owns it.
+    pub owner: String,
+}
+
+/// What a new database should be.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDatabase {
+    /// Its name.
+    pub name: String,
+    /// The role that owns it; the project's owner if absent.
+    #[serde(default)]
+    pub owner: Option<String>,
+}
+
+/// A change of a database. What is absent stays.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ChangeDatabase {
+    /// Its new name. This ends its sessions.
+    #[serde(default)]
+    pub name: Option<String>,
+    /// Its new owner.
+    #[serde(default)]
+    pub owner: Option<String>,
+}
+
+/// All databases of a branch but the templates, oldest first.
+pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Database>, ApiError> {
+    let rows = tasks::read(state, branch, None, &sql([LIST.into()])).await?;
+    let databases = rows.iter().filter_map(|row| {
+        let [Some(id), Some(name), Some(owner)] = &row[..] else { return None };
+        Some(Database { id: id.parse().ok()?, name: name_in(name), owner: name_in(owner) })
+    });
+    Ok(databases.collect())
+}
+
+/// One database.
+pub async fn get(state: &SharedState, branch: &Branch, name: &str) -> Result<Database, ApiError> {
+    list(state, branch).await?.into_iter().find(|one| one.name == name).ok_or_else(|| {
+        let message = format!("there is no database '{name}': 'varve database list' shows all");
+        ApiError::not_found(ErrorCode::DatabaseNotFound, message)
+    })
+}
+
+/// One whose owner is no more than the project's.
+async fn unprotected(
+    state: &SharedState,
+    branch: &Branch,
+    name: &str,
+) -> Result<Database, ApiError> {
+    let database = get(state, branch, name).await?;
+    roles::unprotected(state, branch, &database.owner).await.map_err(|error| match error.code {
+        ErrorCode::RoleNotFound | ErrorCode::RoleProtected => {
+            let message = format!("the database '{name}' belongs to an administrator: use SQL");
+            ApiError::conflict(ErrorCode::RoleProtected, message)
+        }
+        _ => error,
+    })?;
+    Ok(database)
+}
+
+/// Statements about the database `name`, which cannot run in that database.
+fn outside(name: &str, statements: Vec<String>) -> Task {
+    Task::Sql { database: (name == "postgres").then(|| "template1".into()), statements }
+}
+
+/// Makes an empty database.
+pub async fn create(
+    state: &SharedState,
+    branch: &Branch,
+    new: &NewDatabase,
+) -> Result<Database, ApiError> {
+    let (name, catalog) = (quoted(&new.name)?, state.catalog.get().await?);
+    let owner = new.owner.as_deref().unwrap_or(catalog.owner_of(branch.project()));
+    let owner = quoted(&roles::unprotected(state, branch, owner).await?.name)?;
+    tasks::run(state, branch, &sql([format!("CREATE DATABASE {name} OWNER {owner}")])).await?;
+    get(state, branch, &new.name).await
+}
+
+/// Gives a database another name or owner, or both in one transaction.
+pub async fn change(
+    state: &SharedState,
+    branch: &Branch,
+    name: &str,
+    change: &ChangeDatabase,
+) -> Result<Database, ApiError> {
+    let (database, old) = (unprotected(state, branch, name).await?, quoted(name)?);
+    let mut changes = String::new();
+    if let Some(owner) = &change.owner {
+        let owner = quoted(&roles::unprotected(state, branch, owner).await?.name)?;
+        changes += &format!("ALTER DATABASE {old} OWNER TO {owner};");
+    }
+    if let Some(new) = change.name.as_deref().filter(|new| *new != name) {
+        changes += &format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datid = {};
+             ALTER DATABASE {old} RENAME TO {}",
+            database.id,
+            quoted(new)?
+        );
+    }
+    tasks::run(state, branch, &outside(name, vec![changes])).await?;
+    get(state, branch, change.name.as_deref().unwrap_or(name)).await
+}
+
+/// Drops a database, and ends its sessions.
+pub async fn delete(
+    state: &SharedState,
+    branch: &Branch,
+    name: &str,
+) -> Result<Database, ApiError> {
+    let database = unprotected(state, branch, name).await?;
+    let statement = format!("DROP DATABASE {} WITH (FORCE)", quoted(name)?);
+    tasks::run(state, branch, &outside(name, vec![statement])).await.map(|_| database)
+}

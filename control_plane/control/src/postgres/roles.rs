@@ -1,0 +1,238 @@
+//! The roles of a branch, and the passwords that Varve gives them.
+//!
+//! No such password is stored. It follows from the nodes' key and from the salt in the role's
+//! verifier. So it can be told again on every branch and after every restore that has this
+//! verifier, and only as long as it fits (hazard H-V15).
+
+use axum::http::StatusCode;
+use catalog::Catalog;
+use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use node::directory::password;
+use node::shared::state::SharedState;
+use proxy::parsers::scram::Verifier;
+use serde::{Deserialize, Serialize};
+use wire::http::{ApiError, ErrorCode};
+
+use super::tasks::{self, name_in, quoted, sql};
+use crate::endpoints::{self, Login, placement};
+
+/// All roles but Postgres's and Varve's own. The last column says whether one can reach beyond its
+/// databases, by itself or as another role.
+const LIST: &str = "\
+SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpassword), 'hex'),
+       EXISTS (SELECT FROM pg_roles p
+               WHERE (p.rolsuper OR p.rolreplication OR p.rolbypassrls
+                      OR p.rolcreaterole AND current_setting('server_version_num')::int < 160000
+                      OR p.rolname ~ '^pg_(execute|read|write)_server_')
+                     AND pg_has_role(r.oid, p.oid, 'MEMBER'))
+FROM pg_authid r
+WHERE rolname !~ '^pg_' AND rolname <> 'varve_compute'
+ORDER BY oid";
+
+/// One role.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Role {
+    /// Its name.
+    pub name: String,
+    /// Whether it may log in.
+    pub can_login: bool,
+    /// Whether it is the project's owner.
+    pub is_owner: bool,
+    /// It has rights that the owner lacks, so only SQL can change it.
+    pub protected: bool,
+    /// Its password, if that has just been made or asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+    #[serde(skip)]
+    verifier: Option<String>,
+}
+
+/// What a new role should be.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewRole {
+    /// Its name.
+    pub name: String,
+    /// It cannot log in, and has no password.
+    #[serde(default)]
+    pub no_login: bool,
+}
+
+/// All roles of a branch, oldest first.
+pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, ApiError> {
+    let rows = tasks::read(state, branch, None, &sql([LIST.into()])).await?;
+    let catalog = state.catalog.get().await?;
+    let (owner, project) =
+        (catalog.owner_of(branch.project()), catalog.projects.get(branch.project()));
+    let has_superuser = project.is_none_or(|project| project.origin.owner_is_superuser);
+
+    let roles = rows.iter().filter_map(|row| {
+        let [Some(name), Some(can_login), verifier, Some(reaches_beyond)] = &row[..] else {
+            return None;
+        };
+        let name = name_in(name);
+        Some(Role {
+            can_login: can_login == "t",
+            is_owner: name == owner,
+            protected: reaches_beyond == "t" && !has_superuser && name != owner,
+            password: None,
+            verifier: verifier.as_deref().map(name_in),
+            name,
+        })
+    });
+    Ok(roles.collect())
+}
+
+/// One role.
+pub async fn get(state: &SharedState, branch: &Branch, name: &str) -> Result<Role, ApiError> {
+    list(state, branch).await?.into_iter().find(|role| role.name == name).ok_or_else(|| {
+        let message = format!("there is no role '{name}': 'varve role list' shows all");
+        ApiError::not_found(ErrorCode::RoleNotFound, message)
+    })
+}
+
+/// One role that is not protected. A key for the project must not become more than its owner.
+pub async fn unprotected(
+    state: &SharedState,
+    branch: &Branch,
+    name: &str,
+) -> Result<Role, ApiError> {
+    let role = get(state, branch, name).await?;
+    if role.protected {
+        let message =
+            format!("the role '{name}' has rights that the project's owner lacks: use SQL");
+        return Err(ApiError::conflict(ErrorCode::RoleProtected, message));
+    }
+    Ok(role)
+}
+
+/// The password that belongs to a `salt`. A branch with passwords of its own gets other ones than
+/// its parent, even if a superuser finds the parent's verifiers in old pages.
+fn derive(state: &SharedState, catalog: &Catalog, branch: &Branch, salt: &[u8]) -> Option<String> {
+    let of_owner = branch.password.as_ref().map_or("", |password| &password.verifier);
+    let source =
+        format!("{} {of_owner} {}", catalog.system_of(branch).system_id, hex::encode(salt));
+    state.node.password_key.lock().map(|key| key.derive(source.as_bytes()))
+}
+
+async fn new_password(
+    state: &SharedState,
+    branch: &Branch,
+) -> Result<(String, Verifier), ApiError> {
+    let salt: [u8; 16] = rand::random();
+    let derived = derive(state, &*state.catalog.get().await?, branch, &salt);
+    let password = derived.unwrap_or_else(password::generate);
+    let verifier = Verifier::new(password.as_bytes(), &salt);
+    Ok((password, verifier))
+}
+
+/// Makes a role, of which the project's owner is a member.
+pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Result<Role, ApiError> {
+    let mut statement = format!("CREATE ROLE {}", quoted(&new.name)?);
+    if new.name == compute_ctl::OWN_ROLE {
+        let message = format!("the role '{}' is reserved for Varve", new.name);
+        return Err(ApiError::bad_request(ErrorCode::NameInvalid, message));
+    }
+
+    let mut password = None;
+    if !new.no_login {
+        let (plain, verifier) = new_password(state, branch).await?;
+        statement += &format!(" LOGIN PASSWORD '{verifier}'");
+        password = Some(plain);
+    }
+    if let Some(owner) = list(state, branch).await?.iter().find(|role| role.is_owner) {
+        statement += &format!(" ADMIN {}", quoted(&owner.name)?);
+    }
+    tasks::run(state, branch, &sql([statement])).await?;
+
+    let (name, can_login) = (new.name.clone(), !new.no_login);
+    Ok(Role { name, can_login, is_owner: false, protected: false, password, verifier: None })
+}
+
+/// Drops a role that owns nothing and has no privileges.
+pub async fn delete(state: &SharedState, branch: &Branch, name: &str) -> Result<Role, ApiError> {
+    let role = unprotected(state, branch, name).await?;
+    if role.is_owner {
+        let message = format!("the role '{name}' owns the project, and stays");
+        return Err(ApiError::conflict(ErrorCode::RoleProtected, message));
+    }
+    let dropped = tasks::run(state, branch, &sql([format!("DROP ROLE {}", quoted(name)?)])).await;
+    dropped.map(|_| role).map_err(|mut error| {
+        if error.code == ErrorCode::PostgresRefused {
+            error.message += ". Delete its databases, or use REASSIGN OWNED and DROP OWNED";
+        }
+        error
+    })
+}
+
+/// Gives a role a new password.
+pub async fn reset_password(
+    state: &SharedState,
+    branch: &Branch,
+    name: &str,
+) -> Result<Role, ApiError> {
+    let role = unprotected(state, branch, name).await?;
+    // This comes first. If the rest does not follow, it costs only time.
+    if role.is_owner && !state.catalog.get().await?.clients_of(branch.project()).has_reset_owner {
+        let note = |catalog: &mut Catalog| {
+            Ok(catalog
+                .change_clients(branch.project(), |clients| clients.has_reset_owner = true)?)
+        };
+        state.catalog.update(note).await?;
+    }
+
+    let (password, verifier) = new_password(state, branch).await?;
+    let statement = format!("ALTER ROLE {} PASSWORD '{verifier}'", quoted(name)?);
+    tasks::run(state, branch, &sql([statement])).await?;
+    Ok(Role { password: Some(password), ..role })
+}
+
+/// The password of a `role`, if Varve has generated its present one.
+pub fn password_of(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+    role: &Role,
+) -> Option<String> {
+    let present = role.verifier.as_ref().filter(|_| !role.protected)?;
+    let first = match &branch.password {
+        Some(own) => own.verifier.clone(),
+        None => state.node.roster.get().password_verifier.clone(),
+    };
+    if *present == first {
+        return state.node.password_of(branch);
+    }
+
+    let present = Verifier::parse(present)?;
+    let fits = |password: &String| Verifier::new(password.as_bytes(), &present.salt()) == present;
+    derive(state, catalog, branch, &present.salt()).filter(fits)
+}
+
+/// A role with its password.
+pub async fn reveal(state: &SharedState, branch: &Branch, name: &str) -> Result<Role, ApiError> {
+    let role = unprotected(state, branch, name).await?;
+    let password = password_of(state, &*state.catalog.get().await?, branch, &role);
+    if password.is_some() {
+        return Ok(Role { password, ..role });
+    }
+    let reason = match *state.node.password_key.lock() {
+        Some(_) => "it has none, or SQL has set it. 'varve role reset-password' makes a new one",
+        None => "no node has the key. Put the password_key of 'varve init' into one node's file",
+    };
+    let message = format!("the password of '{name}' is not known: {reason}");
+    Err(ApiError::new(StatusCode::PRECONDITION_FAILED, ErrorCode::PasswordUnknown, message))
+}
+
+/// The owner of a branch, with its generated password. Postgres is asked only if that may have been
+/// reset.
+pub async fn owner(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Login {
+    let mut login = endpoints::login(state, catalog, branch);
+    if catalog.clients_of(branch.project()).has_reset_owner
+        && placement::check_startable(branch, EndpointKind::Primary).is_ok()
+        && let Ok(role) = reveal(state, branch, &login.user).await
+    {
+        login.password = role.password;
+    }
+    login
+}

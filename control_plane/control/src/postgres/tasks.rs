@@ -1,0 +1,133 @@
+//! Brings a superuser's work to the Postgres of a branch, wherever that runs.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use node::processes::api_client::{ApiClient, CallError};
+use node::public::endpoints::wake;
+use node::shared::state::SharedState;
+use wire::client::Row;
+use wire::compute::Task;
+use wire::http::{ApiError, ErrorCode};
+use wire::proxy::Wake;
+
+use crate::branches::branch_reconciler::await_storage;
+use crate::branches::{self, Extras, NewBranch};
+use crate::endpoints::{self, placement, sleep};
+
+/// Longest that a task may take.
+const TIMEOUT: Duration = Duration::from_secs(240);
+/// The lease of a view, which is renewed three times as often.
+const LEASE_SECONDS: u64 = 15;
+/// As in Postgres.
+const NAME_LEN_MAX: usize = 63;
+
+/// The name of a role or a database as SQL has it. Postgres would cut a longer one without an
+/// error.
+pub fn quoted(name: &str) -> Result<String, ApiError> {
+    if name.is_empty() || name.len() > NAME_LEN_MAX || name.contains('\0') {
+        let message = format!("the name of a role or a database has 1 to {NAME_LEN_MAX} bytes");
+        return Err(ApiError::bad_request(ErrorCode::NameInvalid, message));
+    }
+    Ok(format!("\"{}\"", name.replace('"', "\"\"")))
+}
+
+/// A name that a query has given in hexadecimal digits, since it may be in any encoding.
+pub fn name_in(digits: &str) -> String {
+    String::from_utf8_lossy(&hex::decode(digits).unwrap_or_default()).into_owned()
+}
+
+/// Statements for any database.
+pub fn sql(statements: impl IntoIterator<Item = String>) -> Task {
+    Task::Sql { database: None, statements: statements.into_iter().collect() }
+}
+
+/// Runs a task that only reads, on a branch as it was `at` a moment or as it is now. An endpoint
+/// that was stopped stays so.
+pub async fn read(
+    state: &SharedState,
+    branch: &Branch,
+    at: Option<&str>,
+    task: &Task,
+) -> Result<Vec<Row>, ApiError> {
+    if at.is_none() && placement::check_startable(branch, EndpointKind::Primary).is_ok() {
+        return run(state, branch, task).await;
+    }
+
+    let new = NewBranch {
+        name: format!("past-{:08x}", rand::random::<u32>()),
+        from: Some(branch.name.clone()),
+        at: at.map(String::from),
+        ephemeral: true,
+        extras: Extras { lease_seconds: Some(LEASE_SECONDS), ..Extras::default() },
+        ..NewBranch::default()
+    };
+    let view = branches::create(state, branch.project(), &new, true).await?.branch;
+    let renewing = async {
+        loop {
+            state.renew(&view);
+            tokio::time::sleep(Duration::from_secs(LEASE_SECONDS / 3)).await;
+        }
+    };
+    let outcome = tokio::select! {
+        outcome = run(state, &view, task) => outcome,
+        never = renewing => never,
+    };
+    // After a failure its lease ends.
+    let _ = branches::delete(state, &view.name, true).await;
+    outcome
+}
+
+/// Runs a task on a branch's primary, which is started or woken unless it was stopped on purpose.
+pub async fn run(state: &SharedState, branch: &Branch, task: &Task) -> Result<Vec<Row>, ApiError> {
+    let kind = EndpointKind::Primary;
+    placement::check_startable(branch, kind).map_err(|error| ApiError {
+        message: format!("{error}: 'varve endpoint start' starts it"),
+        ..error
+    })?;
+    await_storage(state, &branch.name).await?;
+    let id = endpoints::start(state, &branch.name, kind).await?.id;
+
+    // The name must not have passed to another branch meanwhile.
+    let node_id = state.catalog.get().await?.same_branch(branch)?.placement.node_id;
+    match node_id
+        .filter(|id| *id != state.node.id())
+        .and_then(|id| sleep::api_of(state, id, TIMEOUT))
+    {
+        Some(api) => {
+            api.post(&format!("/v1/machine/endpoints/{id}/tasks"), task).await.map_err(failed)
+        }
+        None => run_here(state, &id, task).await,
+    }
+}
+
+/// Runs a task on the endpoint `id` of this node.
+pub async fn run_here(state: &SharedState, id: &str, task: &Task) -> Result<Vec<Row>, ApiError> {
+    let unavailable = |message| ApiError::unavailable(ErrorCode::EndpointStartFailed, message);
+    let awake =
+        wake(state, id, Wake::ForLogin).await.map_err(|refusal| unavailable(refusal.message))?;
+    let awake = awake.ok_or_else(|| unavailable("the endpoint sleeps".into()))?;
+    let api = ApiClient::new(&awake.listen_http, &state.cluster, TIMEOUT);
+    api.post("/v1/tasks", task).await.map_err(failed)
+}
+
+fn failed(error: CallError) -> ApiError {
+    let CallError::Refused { status, body } = error else {
+        let message =
+            "the endpoint does not answer, and may have made the change: look, and try again";
+        return ApiError::unavailable(ErrorCode::EndpointStartFailed, message);
+    };
+    let mut known =
+        [ErrorCode::DatabaseNotFound, ErrorCode::PostgresRefused, ErrorCode::NodeOutdated]
+            .into_iter();
+    match known.find(|code| code.as_str() == body.code) {
+        Some(code) => ApiError::new(status, code, body.message),
+        None if status == StatusCode::NOT_FOUND => {
+            let message = "an earlier version runs this endpoint: upgrade its node, and restart it";
+            ApiError::conflict(ErrorCode::NodeOutdated, message)
+        }
+        None => ApiError::unavailable(ErrorCode::EndpointStartFailed, body.message),
+    }
+}

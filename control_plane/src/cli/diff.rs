@@ -1,0 +1,55 @@
+//! `varve branch diff`
+
+use anyhow::ensure;
+use catalog::branch_name;
+use clap::Args;
+use control::postgres::schemas;
+
+use crate::cli::moment::At;
+use crate::cli::{Options, Session, path_among, print, print_json, warn};
+
+/// Options of `varve branch diff`.
+#[derive(Args)]
+pub struct Diff {
+    /// The branch whose schema is taken as the old one.
+    #[arg(value_name = "BRANCH")]
+    old: String,
+    /// The one with the new schema, in the same project. It may be the same branch.
+    new: String,
+    /// A moment of the first branch [default: now]
+    #[arg(long, value_name = "LSN|TIME")]
+    old_at: Option<String>,
+    /// A moment of the second [default: now]
+    #[arg(long, value_name = "LSN|TIME")]
+    new_at: Option<String>,
+    /// The database [default: the one that the project was made with, or postgres]
+    #[arg(long)]
+    database: Option<String>,
+}
+
+impl Diff {
+    /// Prints the difference.
+    pub fn run(self, session: &Session, options: &Options) -> anyhow::Result<()> {
+        let old = options.branch(&self.old);
+        let project = branch_name::project(&old);
+        let is_beside = branch_name::prefix(&self.new).is_none_or(|(other, _)| other == project);
+        ensure!(is_beside, "both branches must be in one project: compare others with pg_dump");
+
+        let path =
+            format!("{}/diff", path_among("branches", &branch_name::full(project, &self.new))?);
+        let mut query = vec![("base", old.clone())];
+        query.extend(self.database.map(|name| ("database", name)));
+        for (name, at) in [("base_at", self.old_at), ("at", self.new_at)] {
+            query.extend(At::read_and_tell(at.as_deref())?.for_api().map(|at| (name, at)));
+        }
+        let diff: schemas::Diff = session.wait(session.api.get(&path, &query))?;
+        match diff.diff.strip_suffix('\n') {
+            _ if options.json => print_json(&diff),
+            Some(text) => print(text),
+            None => {
+                warn("the schemas are the same");
+                Ok(())
+            }
+        }
+    }
+}

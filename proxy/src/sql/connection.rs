@@ -1,0 +1,170 @@
+//! A session in which the proxy itself sends the statements and reads the answers.
+
+use std::future::pending;
+use std::io::{self, Cursor};
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, Chain, ReadHalf, WriteHalf};
+use wire::client::Stream;
+use wire::proxy::{Location, Refusal};
+
+use super::failure::Failure;
+use crate::budget::Grant;
+use crate::copy::Observer as _;
+use crate::home::Login;
+use crate::limits::Group;
+use crate::parsers::connection_string::Target;
+use crate::parsers::scram::Verifier;
+use crate::parsers::startup::CancelKey;
+use crate::places::{Place, Waiting};
+use crate::reach::{self, Begun, Origin};
+use crate::sessions::Session;
+use crate::shared::Proxy;
+use crate::{messages, passwords};
+
+/// The longest row or error.
+const MESSAGE_BYTES_MAX: usize = 32 << 20;
+/// A row is held once as it came, and once more as JSON, which is longer.
+const COPIES: usize = 4;
+
+/// One session.
+pub struct Connection {
+    /// What goes to Postgres.
+    pub requests: Requests,
+    /// What comes from it.
+    pub answers: Answers,
+    /// What cancels its statement.
+    pub cancel_key: CancelKey,
+    /// The verifier with which it has logged in.
+    pub verifier: Verifier,
+}
+
+/// The sending half of a [`Connection`].
+pub struct Requests {
+    stream: WriteHalf<Box<dyn Stream>>,
+    /// Present if the endpoint is on this node.
+    session: Option<Session>,
+    /// Whether the last exchange has sent all its messages.
+    pub has_sent_all: bool,
+    _place: Place,
+}
+
+/// What has come with the end of the login, and then the socket.
+type Incoming = Chain<Cursor<Vec<u8>>, ReadHalf<Box<dyn Stream>>>;
+
+/// Its receiving half.
+pub struct Answers {
+    stream: BufReader<Incoming>,
+    /// The body of the last message.
+    pub body: Vec<u8>,
+}
+
+impl Connection {
+    /// Checks the client's password, and logs in.
+    pub async fn open(
+        proxy: &Arc<Proxy>,
+        origin: Origin,
+        Target { name, startup, password }: &Target,
+        location: &Location,
+    ) -> Result<Connection, Refusal> {
+        let (waiting, project, address) = (Waiting::new(proxy), &location.project, origin.address);
+        waiting.join(Group::Project(project.clone()))?;
+        let checking = async {
+            let verifier =
+                reach::find_verifier(proxy, address, &name.id, startup.user(), location).await?;
+            let keys = proxy.passwords.check(project, &verifier, password).await?;
+            Ok((keys.ok_or_else(|| passwords::wrong(startup.user()))?, verifier))
+        };
+        let (keys, verifier) = tokio::select! {
+            checked = checking => checked,
+            refusal = waiting.evicted() => Err(refusal),
+        }?;
+
+        let client = format!("{origin}{} over=http", reach::identity(name, startup));
+        let (endpoint, project, startup) = (name.id.clone(), project.clone(), startup.clone());
+        let login =
+            Login { endpoint, project, is_pooled: false, startup, keys, address, is_shared: true };
+        let Begun { server, greeting, session, place } =
+            reach::begin(proxy, &login, &client).await?;
+
+        let (reader, stream) = tokio::io::split(server);
+        let reader = BufReader::new(Cursor::new(greeting).chain(reader));
+        let mut answers = Answers { stream: reader, body: Vec::new() };
+        let (mut cancel_key, mut grant) =
+            (CancelKey::default(), proxy.budget.grant(&login.project));
+        loop {
+            match answers.next(&mut grant).await {
+                Ok(b'K') => cancel_key = answers.body[..].try_into().unwrap_or_default(),
+                Ok(b'Z') => break,
+                Ok(_) => {}
+                Err(_) => return Err(Refusal::new("08006", "the session has ended at its start")),
+            }
+        }
+        let requests = Requests { stream, session, has_sent_all: false, _place: place };
+        Ok(Connection { requests, answers, cancel_key, verifier })
+    }
+}
+
+impl Requests {
+    /// Whether the session was ended, because its endpoint sleeps or has moved.
+    pub fn is_closed(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| session.closed().now_or_never().is_some())
+    }
+
+    /// Sends `messages` while `reading` takes the answers. Postgres reads no further while its
+    /// answers are not taken.
+    pub async fn exchange<T>(
+        &mut self,
+        messages: &[u8],
+        reading: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let Requests { stream, session, has_sent_all, .. } = self;
+        *has_sent_all = false;
+        if let Some(wait) = session.as_ref().and_then(|session| session.on_request(messages)) {
+            wait.await?;
+        }
+        let sending = async {
+            // After a failure, the answers say more.
+            *has_sent_all = messages::send(stream, messages).await.is_ok();
+            match &session {
+                Some(session) => session.closed().await,
+                None => pending().await,
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            refusal = sending => Err(refusal.into()),
+            outcome = reading => outcome,
+        };
+        session.iter().for_each(|session| session.on_answer());
+        outcome
+    }
+}
+
+impl Answers {
+    /// Reads a message into [`Answers::body`], and returns its type.
+    pub async fn next(&mut self, grant: &mut Grant) -> Result<u8, Failure> {
+        let (tag, len) = (self.stream.read_u8().await?, self.stream.read_u32().await? as usize);
+        let len = len.checked_sub(4).ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
+        if len > MESSAGE_BYTES_MAX {
+            let refusal = Refusal::new("54000", "a row may have 32 MiB over HTTP");
+            return Err(refusal.with_hint("Use WebSocket or plain Postgres").into());
+        }
+        grant.cover(COPIES * len)?;
+
+        self.body.resize(len, 0);
+        self.body.shrink_to(len.max(1024));
+        self.stream.read_exact(&mut self.body).await?;
+        if matches!(tag, b'G' | b'H' | b'W') {
+            let refusal = Refusal::new("0A000", "COPY from or to the client needs a session");
+            return Err(refusal.with_hint("Use WebSocket or plain Postgres").into());
+        }
+        Ok(tag)
+    }
+
+    /// Whether nothing has come that was not asked for, such as the end of the session.
+    pub fn is_silent(&mut self) -> bool {
+        self.stream.fill_buf().now_or_never().is_none()
+    }
+}
