@@ -5,6 +5,7 @@
 //! prints the end of every log. [`Cluster::start`] waits for a lock, so a machine has one cluster
 //! at a time, or as many as nextest allows.
 
+mod browser;
 mod delay;
 mod disk;
 pub mod histories;
@@ -15,6 +16,7 @@ mod namespaces;
 mod pgbouncer;
 mod slow_store;
 mod way;
+mod web;
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -28,6 +30,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio_postgres::{Client, NoTls};
 
+pub use browser::{Browser, keys};
 pub use delay::{Delay, can_delay};
 pub use disk::{Disk, disk_bytes};
 pub use hosts::{FrozenDisk, Hosts};
@@ -37,6 +40,7 @@ pub use namespaces::{Namespace, in_own_network, isolate, run_network_tool};
 pub use pgbouncer::PgBouncer;
 pub use slow_store::SlowStore;
 pub use way::{Way, allow_many_files, make_certificate, tool_with_tls};
+pub use web::Web;
 
 /// How long a test waits for something that should happen soon.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

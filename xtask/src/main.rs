@@ -9,7 +9,7 @@ mod scratch;
 mod tidy;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context as _, bail};
@@ -72,6 +72,11 @@ enum Task {
         #[arg(allow_hyphen_values = true)]
         options: Vec<String>,
     },
+    /// Run Neon's own clients against a new cluster; needs Node.js and a psql with TLS.
+    Neon {
+        /// Only these: `python`, `node`, `neonctl5`, `neonctl2`.
+        clients: Vec<String>,
+    },
 }
 
 /// The checkout that cargo runs this in; the one that it was built in if it is started by hand.
@@ -108,11 +113,23 @@ fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs a script of `vendor`, and returns the path that it prints.
+fn install(script: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    let done =
+        Command::new(root().join(script)).args(arguments).stderr(Stdio::inherit()).output()?;
+    anyhow::ensure!(done.status.success(), "{script} failed");
+    Ok(String::from_utf8(done.stdout)?.trim_end().to_owned())
+}
+
 fn ci() -> anyhow::Result<()> {
     tidy::check(&root())?;
     tidy::check_scripts(&root())?;
     deps::check(&root())?;
 
+    run("tsc", &["--project", "control_plane/control/console/jsconfig.json"])?;
+    run("node", &["--check", "tests/neon/node_clients.mjs"])?;
+    run("ruff", &["check", "--no-cache", "tests/neon"])?;
+    run("ruff", &["format", "--no-cache", "--check", "tests/neon"])?;
     run("cargo", &["fmt", "--all", "--check"])?;
     run("cargo", &["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])?;
     let documentation = ["doc", "--workspace", "--no-deps", "--document-private-items", "--locked"];
@@ -183,14 +200,9 @@ fn run_tests_with_servers(scratch: &Path) -> anyhow::Result<()> {
 fn verify_major(postgres: &str) -> anyhow::Result<()> {
     let mut dir = postgres.to_owned();
     if postgres.parse::<u32>().is_ok() {
-        let mut build = Command::new(root().join("vendor/postgres/build"));
-        let built =
-            build.args(["--tests", postgres]).stderr(std::process::Stdio::inherit()).output()?;
-        anyhow::ensure!(
-            built.status.success(),
-            "PostgreSQL {postgres} cannot be built: name the directory of an installed one instead"
-        );
-        dir = String::from_utf8(built.stdout)?.trim_end().to_owned();
+        dir = install("vendor/postgres/build", &["--tests", postgres]).with_context(|| {
+            format!("PostgreSQL {postgres} cannot be built: name the directory of an installed one")
+        })?;
     }
 
     let test = [
@@ -236,6 +248,14 @@ fn run_release(program: &str, arguments: &[String]) -> anyhow::Result<()> {
     run("env", &[&*varve, &*program].into_iter().chain(arguments).collect::<Vec<_>>())
 }
 
+fn try_neon_clients(clients: &[String]) -> anyhow::Result<()> {
+    let folder = install("vendor/neon-clients/install", &[])?;
+    run("cargo", &["build", "--locked", "--bin", "varve"])?;
+    let arguments = ["-B", "tests/neon/main.py", &folder];
+    let arguments = Vec::from_iter(arguments.into_iter().chain(clients.iter().map(String::as_str)));
+    run(&format!("{folder}/python/bin/python"), &arguments)
+}
+
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().task {
         Task::Ci => ci(),
@@ -252,6 +272,7 @@ fn main() -> ExitCode {
         }
         Task::Soak { options } => run_release("soak", &options),
         Task::Hosts { options } => run_release("hosts", &options),
+        Task::Neon { clients } => try_neon_clients(&clients),
     };
     outcome.map_or_else(
         |error| {

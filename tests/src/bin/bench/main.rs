@@ -6,6 +6,7 @@
 //! more detail, and run only if they are named.
 
 mod api;
+mod console;
 mod cpu;
 mod floor;
 mod growth;
@@ -87,6 +88,10 @@ enum Part {
     Branching,
     /// The proxy beside PgBouncer, and its idle clients.
     Proxy,
+    /// SQL over HTTP.
+    Http,
+    /// The console's tree of many branches; needs Chromium.
+    Console,
     /// From a sleeping endpoint to its first answer.
     Wake,
     /// The same as `machine` on three nodes; needs root.
@@ -174,6 +179,8 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Requests => starts::requests(bench),
         Part::Branching => starts::branches(bench),
         Part::Proxy => proxy::clients(bench),
+        Part::Http => proxy::queries_over_http(bench),
+        Part::Console => console::tree(bench),
         Part::Wake => proxy::wakes(bench),
         Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),
         Part::Distant if !harness::can_delay() => {

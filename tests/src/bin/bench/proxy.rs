@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt as _;
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
+use futures::{FutureExt as _, StreamExt as _};
 use harness::{Cluster, Way, eventually, tool_with_tls};
 use tokio_postgres::{Client, NoTls};
 use tokio_rustls::TlsConnector;
@@ -103,6 +103,46 @@ async fn connect_with_tls(way: &Way, connector: &TlsConnector) -> Client {
         config.connect_raw(stream.expect("TLS"), NoTls).await.expect("a session");
     tokio::spawn(connection);
     client
+}
+
+/// A query over HTTP beside one on an open connection, both through the proxy and without TLS.
+pub fn queries_over_http(bench: &Bench) {
+    let cluster = Cluster::start(&[]);
+    let (way, count) = (cluster.way("main"), 5 * bench.size.samples as u32);
+    let time = |ask: &dyn Fn() -> LocalBoxFuture<'static, ()>| {
+        bench.measure(|| {
+            // The proxy has closed its session during the wait for a quiet machine.
+            bench.block_on(ask());
+            let start = Instant::now();
+            bench.block_on(futures::stream::iter(0..count).for_each(|_| ask()));
+            microseconds(start.elapsed() / count)
+        })
+    };
+
+    let session = Arc::new(bench.block_on(way.connect()).expect("a connection"));
+    let on_the_connection = || {
+        let session = session.clone();
+        async move { drop(session.query_typed("SELECT 1", &[]).await.expect("a row")) }
+            .boxed_local()
+    };
+    let request = reqwest::Client::new()
+        .post(format!("http://{}/sql", way.address()))
+        .header("Neon-Connection-String", &way.0)
+        .body(r#"{"query": "SELECT 1"}"#);
+    let over_http = || {
+        let sending = request.try_clone().expect("a plain body").send();
+        async move {
+            let answer = sending.await.and_then(reqwest::Response::error_for_status);
+            answer.expect("an answer").bytes().await.expect("a row");
+        }
+        .boxed_local()
+    };
+    let (name, peer) = ("a query over HTTP".into(), "on an open connection");
+    bench.compare(
+        Work { name, unit: "µs", peer, goal: Goal::RatioAtMost(4.0) },
+        |_| time(&over_http),
+        |_| time(&on_the_connection),
+    );
 }
 
 /// From connecting until the first row, for one sleeper and for many.

@@ -1,0 +1,35 @@
+//! How long the console takes to draw many branches.
+
+use harness::{Browser, Cluster};
+use serde_json::json;
+
+use crate::table::{Bench, Goal};
+
+/// Promises the milliseconds from the start of the page's load until a frame with rows is painted.
+const PAINTED: &str = "return new Promise((done) => {
+    const frame = () => document.querySelector('.lane')
+        ? setTimeout(() => done(performance.now()))
+        : requestAnimationFrame(frame);
+    requestAnimationFrame(frame);
+})";
+
+/// From entering the address until the tree is on the screen.
+pub fn tree(bench: &Bench) {
+    let (cluster, count) = (Cluster::start(&[]), bench.size.samples / 2);
+    let api = cluster.api("/v1", &["bench", "--cluster"]);
+    for number in 1..count {
+        let from = if number < 10 { "main".into() } else { format!("b{}", number / 10) };
+        api.call("POST /branches?wait=true", json!({ "name": format!("b{number}"), "from": from }));
+    }
+
+    let (browser, url) = (Browser::start(), cluster.varve(&["console", "--print"]));
+    bench.state(format!("the console draws {count} branches"), "ms", Goal::AtMost(1000.0), |_| {
+        browser.open("about:blank");
+        let millis = bench.measure(|| {
+            browser.open(&url);
+            browser.run(PAINTED)
+        });
+        assert_eq!(browser.run("return document.querySelectorAll('.lane').length"), count);
+        millis.as_f64().expect("a time")
+    });
+}

@@ -1,0 +1,184 @@
+//! The console in Chromium.
+
+use std::time::Duration;
+
+use harness::{Browser, Cluster, eventually, keys};
+use serde_json::json;
+
+/// It would change the page if it ever became markup.
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+fn run_sql(browser: &Browser, sql: &str) {
+    browser.enter("SQL", sql);
+    browser.press("SQL", &format!("{}{}", keys::CONTROL, keys::ENTER));
+}
+
+/// Opens the dialog of a moment by keyboard, and puts `time` into it.
+fn choose_moment(browser: &Browser, branch: &str, time: jiff::Timestamp) {
+    browser.click("Branches");
+    browser.press(&format!("History of {branch}"), &format!("{}{}", keys::HOME, keys::ENTER));
+    browser.sees("That begins on");
+    // What has to be typed there depends on the language.
+    let local = time.to_zoned(jiff::tz::TimeZone::system()).strftime("%FT%T");
+    browser.run(&format!("document.querySelector('dialog input').value = '{local}'"));
+}
+
+fn branch_names(cluster: &Cluster) -> String {
+    cluster.json(&["branch", "list"]).to_string()
+}
+
+fn travel_in_time(cluster: &Cluster, browser: &Browser) {
+    let count = "SELECT count(*) FROM orders";
+    cluster.sql("main", "CREATE TABLE orders AS SELECT generate_series(1, 4711) AS id");
+    std::thread::sleep(Duration::from_millis(1100));
+    let before = jiff::Timestamp::now();
+    cluster.sql("main", "DELETE FROM orders");
+
+    choose_moment(browser, "main", before);
+    browser.screenshot("moment");
+    browser.click("Look at it");
+    browser.sees("temporary copy");
+    run_sql(browser, count);
+    browser.sees("4711");
+
+    choose_moment(browser, "main", before);
+    eventually("the view of the past is deleted", || {
+        !cluster.json(&["status"])["processes"].to_string().contains("past-")
+    });
+    browser.click("Branch…");
+    browser.enter("Name", "not a name");
+    browser.click("Create branch");
+    browser.sees("'not a name'");
+    browser.enter("Name", &format!("rescue{}", keys::ENTER));
+    browser.sees("The branch rescue is ready");
+    assert_eq!(cluster.sql("rescue", count), "4711");
+
+    choose_moment(browser, "main", before);
+    browser.click("Restore…");
+    browser.enter("Keep its present state as", "");
+    browser.sees("since then will be deleted for good");
+    browser.screenshot("restore");
+    browser.enter("Keep its present state as", "mistake");
+    browser.click("Restore");
+    browser.sees("main has been restored");
+    assert_eq!([cluster.sql("main", count), cluster.sql("mistake", count)], ["4711", "0"]);
+}
+
+fn use_a_branch(cluster: &Cluster, browser: &Browser) {
+    browser.click("New branch");
+    browser.enter("Name", "feature/cart");
+    browser.click("After 1 day");
+    browser.click("Create branch");
+    browser.click("feature/cart");
+    browser.click("Layers");
+    browser.sees("reads its parent");
+    browser.click("Overview");
+    browser.sees("Expires");
+    browser.click("Start");
+    browser.sees("It accepts connections");
+    browser.click("Copy");
+    browser.sees("is copied");
+    let way = cluster.way("feature/cart");
+    assert_eq!(browser.clipboard(), way.0);
+    assert!(!browser.text().contains(way.login().1));
+    browser.screenshot("branch");
+    browser.click("Show");
+    browser.sees(way.login().1);
+
+    browser.click("SQL");
+    run_sql(browser, &format!("DELETE FROM orders; SELECT '{MARKUP}' AS \"{MARKUP}\", NULL"));
+    browser.sees("DELETE 4711");
+    assert_eq!(browser.text().matches(MARKUP).count(), 2);
+    browser.screenshot("sql");
+    run_sql(browser, &format!("SELECT \"{MARKUP}\""));
+    browser.sees(&format!("ERROR 42703: column \"{MARKUP}\" does not exist"));
+    browser.click("Log");
+    browser.sees(&format!("STATEMENT:  SELECT \"{MARKUP}\""));
+
+    browser.click("Overview");
+    browser.click("Stop");
+    browser.sees("It takes no clients");
+    browser.click("Reset…");
+    browser.enter("Keep its present state as", "");
+    browser.click("Reset");
+    browser.sees("has been reset");
+    assert_eq!(cluster.sql("feature/cart", "SELECT count(*) FROM orders"), "4711");
+    browser.click("Delete…");
+    browser.sees("will be deleted for good");
+    browser.click("Delete branch");
+    browser.sees("is deleted");
+    assert!(!branch_names(cluster).contains("cart"));
+}
+
+fn look_at_the_cluster(cluster: &Cluster, browser: &Browser) {
+    browser.click("Cluster");
+    browser.sees("A commit needs 2 of 3 members");
+    cluster.kill("safekeeper-2");
+    browser.sees("varve up");
+    browser.screenshot("cluster");
+
+    browser.click("Theme");
+    browser.resize(375, 700);
+    for (page, words) in [("Cluster", "Planner"), ("Branches", "Retention"), ("main", "Created")] {
+        browser.click(page);
+        browser.sees(words);
+        assert_eq!(browser.run("return document.documentElement.scrollWidth <= 375"), true);
+        browser.screenshot(&format!("phone-{page}"));
+    }
+    browser.resize(1280, 720);
+
+    cluster.kill("control-plane");
+    browser.sees("does not answer");
+    cluster.varve(&["up"]);
+    eventually("the page recovers", || !browser.text().contains("does not answer"));
+}
+
+fn use_a_project_key(cluster: &Cluster, browser: &Browser) {
+    browser.click("New project…");
+    browser.enter("Name", &format!("shop{}", keys::ENTER));
+    browser.sees("The project shop is ready");
+    browser.click("Log out");
+    browser.enter("API key", &format!("wrong{}", keys::ENTER));
+    browser.sees("The key is wrong");
+
+    let key = cluster.varve(&["api-key", "create", "team", "--project", "shop"]);
+    browser.enter("API key", &format!("{key}{}", keys::ENTER));
+    browser.click("main");
+    assert!(!browser.text().contains("Cluster"));
+    browser.click("SQL");
+    run_sql(browser, "SELECT 'I am ' || user");
+    browser.sees("I am shop");
+    browser.click("Layers");
+    browser.sees("The newest layers");
+    browser.screenshot("layers");
+
+    browser.run("location.hash = '#/projects/default'");
+    browser.sees("This key is for the project 'shop'");
+    cluster.varve(&["api-key", "revoke", "team", "--project", "shop"]);
+    browser.sees("revoked");
+}
+
+#[test]
+fn each_page_and_action_works() {
+    let cluster = Cluster::start(&[]);
+    let browser = Browser::start();
+    browser.open(&cluster.varve(&["console", "--print"]));
+    browser.sees("1 branch.");
+    assert_eq!(browser.run("return location.href.includes('key') || document.cookie"), "");
+
+    travel_in_time(&cluster, &browser);
+    browser.click("History of rescue");
+    browser.sees("A moment of rescue");
+    browser.press("Local time", keys::ESCAPE);
+    browser.screenshot("tree");
+    browser.enter("Find", "nothing");
+    browser.sees("No branch has");
+    browser.enter("Find", "");
+
+    use_a_branch(&cluster, &browser);
+    look_at_the_cluster(&cluster, &browser);
+    use_a_project_key(&cluster, &browser);
+    assert_eq!(json!(browser.complaints()), json!([]));
+    // Its policy lets no script make markup of text.
+    assert_eq!(browser.run("try { document.body.innerHTML = '' } catch { return 'no' }"), "no");
+}

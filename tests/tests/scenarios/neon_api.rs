@@ -1,0 +1,272 @@
+//! `/api/v2`, and the commands that do the same. `cargo xtask neon` tries the real clients.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::time::Duration;
+
+use harness::{Cluster, Web, eventually};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use serde_json::{Value, json};
+
+/// The methods of each route below a project.
+const ROUTES: [(&str, &str); 27] = [
+    ("GET PATCH DELETE", ""),
+    ("POST", "/recover"),
+    ("GET", "/available_preload_libraries"),
+    ("GET", "/connection_uri?branch_id=BRANCH"),
+    ("GET", "/connection_uri?endpoint_id=ENDPOINT"),
+    ("GET", "/operations"),
+    ("GET", "/operations/OPERATION"),
+    ("GET POST", "/branches"),
+    ("GET", "/branches/count"),
+    ("GET PATCH DELETE", "/branches/BRANCH"),
+    ("POST", "/branches/BRANCH/restore"),
+    ("POST", "/branches/BRANCH/finalize_restore"),
+    ("POST", "/branches/BRANCH/set_as_default"),
+    ("GET", "/branches/BRANCH/schema?db_name=neondb"),
+    ("GET", "/branches/BRANCH/compare_schema?db_name=neondb"),
+    ("GET", "/branches/BRANCH/endpoints"),
+    ("GET POST", "/branches/BRANCH/databases"),
+    ("GET PATCH DELETE", "/branches/BRANCH/databases/neondb"),
+    ("GET POST", "/branches/BRANCH/roles"),
+    ("GET DELETE", "/branches/BRANCH/roles/neondb_owner"),
+    ("GET POST", "/branches/BRANCH/roles/neondb_owner/reveal_password"),
+    ("POST", "/branches/BRANCH/roles/neondb_owner/reset_password"),
+    ("GET POST", "/endpoints"),
+    ("GET PATCH DELETE", "/endpoints/ENDPOINT"),
+    ("POST", "/endpoints/ENDPOINT/start"),
+    ("POST", "/endpoints/ENDPOINT/suspend"),
+    ("POST", "/endpoints/ENDPOINT/restart"),
+];
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_else(|| panic!("{value} is no text"))
+}
+
+fn ids(list: &Value) -> Vec<String> {
+    list.as_array().expect("a list").iter().map(|one| text(&one["id"]).into()).collect()
+}
+
+fn create_project(api: &Web, name: &str) -> Value {
+    api.call("POST /projects", json!({ "project": { "name": name } }))
+}
+
+/// Hazard H-V12.
+#[test]
+fn each_route_refuses_the_key_and_the_ids_of_another_project() {
+    let cluster = Cluster::start(&[]);
+    let admin = cluster.api("/api/v2", &["admin", "--cluster"]);
+    let (shop, blog) = (create_project(&admin, "shop"), create_project(&admin, "blog"));
+    let key = cluster.api("/api/v2", &["team", "--project", "shop"]);
+    let status = |api: &Web, request: &str, body: &Value| {
+        api.send(request, body.clone()).expect("an answer").0
+    };
+
+    let [own, foreign] = [&shop, &blog].map(|made| text(&made["branch"]["id"]));
+    // One that each route can read.
+    let body = json!({
+        "project": {}, "branch": {}, "role": { "name": "x" }, "source_branch_id": own,
+        "database": { "name": "x", "owner_name": "neondb_owner" },
+        "endpoint": { "branch_id": own, "type": "read_only" },
+    });
+    for (methods, route) in ROUTES {
+        let path = route
+            .replace("BRANCH", foreign)
+            .replace("ENDPOINT", text(&blog["endpoints"][0]["id"]))
+            .replace("OPERATION", text(&blog["operations"][0]["id"]));
+        for method in methods.split(' ') {
+            let request = format!("{method} /projects/blog{path}");
+            assert_eq!(status(&key, &request, &body), 403, "{request}");
+            assert_eq!(status(&Web::at(key.url.clone()), &request, &body), 401, "{request}");
+            let request = format!("{method} /projects/shop{path}");
+            assert!(path == route || status(&admin, &request, &body) == 404, "{request}");
+        }
+    }
+
+    let replica = json!({ "branch_id": foreign, "type": "read_only" });
+    for (method, path, body) in [
+        ("POST", "branches".into(), json!({ "branch": { "parent_id": foreign } })),
+        ("POST", format!("branches/{own}/restore"), json!({ "source_branch_id": foreign })),
+        ("GET", format!("branches/{own}/compare_schema?db_name=x&base_branch_id={foreign}"), body),
+        ("POST", "endpoints".into(), json!({ "endpoint": replica })),
+    ] {
+        assert_eq!(status(&key, &format!("{method} /projects/shop/{path}"), &body), 404, "{path}");
+    }
+    for request in ["POST /projects", "GET /api_keys", "POST /api_keys", "DELETE /api_keys/1"] {
+        assert_eq!(status(&key, request, &json!({ "project": {}, "key_name": "x" })), 403);
+    }
+    assert_eq!(ids(&key.get("/projects")["projects"]), ["shop"]);
+    assert_eq!(status(&key, "GET /projects/shop/snapshots", &Value::Null), 404);
+}
+
+#[test]
+fn roles_databases_and_schemas_are_managed_by_command() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    let varve = |arguments: &[&str]| cluster.varve(&[arguments, &["--project", "shop"]].concat());
+    let (role, database) = ("a\"; DROP ROLE shop; --", "it's = ü");
+
+    varve(&["role", "create", role]);
+    varve(&["database", "create", database, "--owner", role]);
+    assert!(varve(&["database", "list"]).contains(role));
+    let first = varve(&["role", "password", role]);
+    varve(&["role", "reset-password", role]);
+    assert_ne!(varve(&["role", "password", role]), first);
+    assert_eq!(varve(&["branch", "diff", "main", "main", "--database", database]), "");
+    varve(&["database", "delete", database]);
+    varve(&["role", "delete", role]);
+    assert!(!varve(&["role", "list"]).contains("DROP"));
+
+    let main = cluster.way("shop:main");
+    main.sql(
+        "CREATE TABLE users (id serial PRIMARY KEY, name text); \
+         CREATE TABLE orders (buyer int REFERENCES users); \
+         INSERT INTO users (name) VALUES ('a'); INSERT INTO orders VALUES (1); \
+         CREATE MATERIALIZED VIEW names AS SELECT name FROM users",
+    );
+    varve(&["branch", "create", "empty", "--schema-only"]);
+    let empty = cluster.way("shop:empty");
+    assert_eq!(empty.sql("SELECT count(*) FROM users"), "0");
+    assert!(empty.psql("TABLE names").is_err_and(|error| error.contains("not been populated")));
+    empty.sql("INSERT INTO users (name) VALUES ('b'); ALTER TABLE users ADD age int");
+    varve(&["endpoint", "restart", "empty"]);
+    assert_eq!([&main, &empty].map(|way| way.sql("SELECT name FROM users")), ["a", "b"]);
+    assert!(varve(&["branch", "diff", "main", "empty"]).contains("\n+    age integer\n"));
+}
+
+/// Makes one call at random, and returns its operations if it has succeeded.
+fn call_at_random(api: &Web, random: &mut StdRng) -> Option<Vec<Value>> {
+    let mut pick = |path: &str, field: &str| {
+        let (_, answer) = api.send(&format!("GET {path}"), Value::Null).ok()?;
+        let all = ids(answer.get(field)?);
+        all.get(random.random_range(0..all.len().max(1))).cloned().map(|id| (id, all.len()))
+    };
+    let (project, projects) = pick("/projects", "projects")?;
+    let base = format!("/projects/{project}");
+    let (id, branches) = pick(&format!("{base}/branches"), "branches")?;
+    let (other, _) = pick(&format!("{base}/branches"), "branches")?;
+    let endpoint = pick(&format!("{base}/endpoints"), "endpoints").unwrap_or_default().0;
+    let (branch, name) = (format!("{base}/branches/{id}"), format!("n{}", random.random::<u32>()));
+
+    let (request, body) = match random.random_range(0..14) {
+        0 if projects < 3 => ("POST /projects".into(), json!({ "project": {} })),
+        0 => (format!("DELETE {base}"), Value::Null),
+        1..=3 if branches < 4 => {
+            let source = if random.random() { "schema-only" } else { "parent-data" };
+            let new = json!({ "parent_id": id, "init_source": source });
+            let body = json!({ "branch": new, "endpoints": [{ "type": "read_write" }] });
+            (format!("POST {base}/branches"), body)
+        }
+        1..=4 => (format!("DELETE {branch}"), Value::Null),
+        5 => (format!("POST {branch}/restore"), json!({ "source_branch_id": other })),
+        6 => {
+            let body = json!({ "source_branch_id": other, "preserve_under_name": name });
+            (format!("POST {branch}/restore"), body)
+        }
+        7 => (format!("PATCH {branch}"), json!({ "branch": { "name": name } })),
+        8 => (format!("POST {branch}/roles"), json!({ "role": { "name": name } })),
+        9 => {
+            let database = json!({ "name": name, "owner_name": "neondb_owner" });
+            (format!("POST {branch}/databases"), json!({ "database": database }))
+        }
+        10 => (format!("GET {branch}/compare_schema?db_name=neondb"), Value::Null),
+        number => {
+            let verb = ["start", "suspend", "restart"][number - 11];
+            (format!("POST {base}/endpoints/{endpoint}/{verb}"), Value::Null)
+        }
+    };
+    let (status, answer) = api.send(&request, body).ok()?;
+    assert_ne!(status, 500, "{request}: {answer}");
+    answer["operations"].as_array().cloned()
+}
+
+/// `VARVE_KILLS` and `VARVE_SEED` make other runs.
+#[test]
+fn calls_end_and_leave_nothing_while_the_control_plane_is_killed() {
+    let setting = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().expect(name));
+    let (kills, seed) = (setting("VARVE_KILLS", 12), setting("VARVE_SEED", 1));
+    let cluster = Cluster::start(&[]);
+    let api = cluster.api("/api/v2", &["admin", "--cluster"]);
+    create_project(&api, "shop");
+
+    let mut operations = Vec::new();
+    std::thread::scope(|scope| {
+        let killer = scope.spawn(|| {
+            let mut random = StdRng::seed_from_u64(!seed);
+            for _ in 0..kills {
+                std::thread::sleep(Duration::from_millis(random.random_range(0..2500)));
+                cluster.crash("control-plane");
+                cluster.varve(&["up"]);
+            }
+        });
+        let mut random = StdRng::seed_from_u64(seed);
+        while !killer.is_finished() {
+            match call_at_random(&api, &mut random) {
+                Some(begun) => operations.extend(begun),
+                None => std::thread::sleep(Duration::from_millis(20)),
+            }
+        }
+    });
+
+    let projects = ids(&api.get("/projects")["projects"]);
+    println!("{} operations, {} projects", operations.len(), projects.len());
+    assert!(!operations.is_empty());
+    for operation in &operations {
+        let (project, id) = (text(&operation["project_id"]), text(&operation["id"]));
+        eventually(&format!("the end of {operation}"), || {
+            !projects.iter().any(|live| live == project) || {
+                let answer = api.get(&format!("/projects/{project}/operations/{id}"));
+                !["running", "scheduling"].contains(&text(&answer["operation"]["status"]))
+            }
+        });
+    }
+    for project in &projects {
+        for branch in
+            api.get(&format!("/projects/{project}/branches"))["branches"].as_array().unwrap()
+        {
+            let name = format!("{project}:{}", text(&branch["name"]));
+            assert_eq!(cluster.sql(&name, "SELECT 1"), "1", "{name}");
+        }
+    }
+    nothing_is_left_after_deleting_all(&cluster);
+}
+
+fn timelines_with_layers(cluster: &Cluster) -> BTreeSet<String> {
+    let mut find = Command::new("find");
+    find.arg(cluster.dir.join("objects")).args(["-type", "f", "-path", "*/timelines/*/layers/*"]);
+    let paths = String::from_utf8(find.output().expect("find runs").stdout).expect("paths");
+    assert!(!paths.is_empty());
+    paths.lines().filter_map(|path| Some(path.rsplit('/').nth(2)?.into())).collect()
+}
+
+fn nothing_is_left_after_deleting_all(cluster: &Cluster) {
+    let names = |command| {
+        let all = cluster.json(&[command, "list"]);
+        let names = all.as_array().expect("a list").iter().map(|one| text(&one["name"]).to_owned());
+        Vec::from_iter(names.filter(|name| name != "default" && name != "main"))
+    };
+    for project in names("project") {
+        cluster.varve(&["project", "delete", &project, "--now"]);
+    }
+    for branch in names("branch") {
+        cluster.varve(&["branch", "delete", &branch, "--keep-children"]);
+    }
+
+    let api = cluster.api("/v1", &["audit", "--cluster"]);
+    let seen = |list: &Value| {
+        let entries = list.as_array().expect("a list").iter();
+        BTreeSet::from_iter(entries.filter_map(|one| Some(one["timeline_id"].as_str()?.to_owned())))
+    };
+    eventually("only main is left", || {
+        std::thread::sleep(Duration::from_millis(300));
+        let (status, space) = (api.get("/status"), api.get("/space"));
+        let is_compute = |one: &&Value| one["role"] == "compute" && one["id"] != "endpoint-main";
+        names("project").is_empty()
+            && status["problems"] == json!([])
+            && !status["processes"].as_array().expect("a list").iter().any(|one| is_compute(&one))
+            && seen(&status["timelines"]).is_subset(&seen(&space))
+            && timelines_with_layers(cluster).is_subset(&seen(&space))
+            && space[0]["cluster"]["deleting_bytes"] == 0
+    });
+}

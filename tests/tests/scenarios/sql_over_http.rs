@@ -1,0 +1,84 @@
+//! SQL over HTTP. `cargo xtask neon` tries the real driver, also over WebSocket.
+
+use harness::{Cluster, Way, Web, eventually};
+use serde_json::{Value, json};
+
+fn client(way: &Way) -> Web {
+    Web::at(format!("http://{}", way.address())).with("Neon-Connection-String", &way.0)
+}
+
+#[track_caller]
+fn rows(web: &Web, sql: &str) -> Value {
+    web.with("Neon-Array-Mode", "true").call("POST /sql", json!({ "query": sql }))["rows"].take()
+}
+
+/// The code of the error that a request must end with.
+#[track_caller]
+fn error(web: &Web, body: Value) -> Value {
+    let (status, mut answer) = web.send("POST /sql", body).expect("an answer");
+    assert_eq!(status, 400, "{answer}");
+    answer["code"].take()
+}
+
+fn answers_have_the_forms_of_neon(web: &Web) {
+    let query = "SELECT $1::int AS a, $2::text[] AS b, $3::jsonb AS c, 1::int8 AS d, NULL AS e";
+    let request = json!({ "query": query, "params": [7, ["x\"", null], { "k": true }] });
+    let typed = json!([{ "a": 7, "b": ["x\"", null], "c": { "k": true }, "d": "1", "e": null }]);
+    assert_eq!(web.call("POST /sql", request.clone())["rows"], typed);
+    let raw = web.with("Neon-Raw-Text-Output", "true").call("POST /sql", request);
+    assert_eq!([&raw["rows"][0]["a"], &raw["command"]], ["7", "SELECT"]);
+
+    rows(web, "CREATE TABLE t (id int PRIMARY KEY)");
+    let insert = json!({ "query": "INSERT INTO t VALUES (1)" });
+    assert_eq!(error(web, json!({ "queries": [insert, insert] })), "23505");
+    let read_only = web.with("Neon-Batch-Read-Only", "true");
+    assert_eq!(error(&read_only, json!({ "queries": [insert] })), "25006");
+    assert_eq!(web.call("POST /sql", json!({ "queries": [insert] }))["results"][0]["rowCount"], 1);
+    assert_eq!(error(web, json!({ "query": "SELECT 1; SELECT 2" })), "42601");
+    assert_eq!(error(web, json!({ "qeury": "SELECT" })), "08P01");
+
+    let long = "SELECT repeat('x', 1000) FROM generate_series(1, 20000) n";
+    assert_eq!(rows(web, long).as_array().map(Vec::len), Some(20000));
+    // An answer that has begun can only break off.
+    let failing = json!({ "query": format!("{long} WHERE 1 / (n - 20000) < 1") });
+    assert!(web.send("POST /sql", failing).is_err());
+}
+
+/// Hazard H-V6.
+#[test]
+fn a_request_gets_its_answer_and_nothing_of_an_earlier_one() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop", "--sleep-after", "2s"]);
+    let owner = cluster.way("shop:main");
+    let web = client(&owner);
+    answers_have_the_forms_of_neon(&web);
+
+    let state = "SELECT current_setting('work_mem'), to_regclass('secret'), \
+                 (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory')";
+    let fresh = rows(&web, state);
+    for sql in ["SET work_mem = 77", "CREATE TEMP TABLE secret ()", "SELECT pg_advisory_lock(1)"] {
+        rows(&web, sql);
+        assert_eq!(rows(&web, state), fresh);
+    }
+    let backend = || rows(&web, "SELECT pg_backend_pid()");
+    eventually("a session is used again", || backend() == backend());
+    rows(&web, "BEGIN");
+    rows(&web, "INSERT INTO t VALUES (2)");
+    assert_eq!(owner.sql("SELECT count(*) FROM t"), "2");
+
+    let select = json!({ "query": "SELECT" });
+    let place = owner.0.split_once('@').expect("a login").1;
+    let app = |login| client(&Way(format!("postgresql://{login}@{place}")));
+    owner.sql("CREATE ROLE app LOGIN PASSWORD 'first'");
+    assert_eq!(rows(&app("app:first"), "SELECT user"), json!([["app"]]));
+    assert_eq!(error(&app("app:wrong"), select.clone()), "28P01");
+    owner.sql("ALTER ROLE app PASSWORD 'second'");
+    assert_eq!(error(&app("app:first"), select.clone()), "28P01");
+    rows(&app("app:second"), "SELECT");
+    owner.sql("ALTER ROLE app NOLOGIN");
+    error(&app("app:second"), select);
+
+    // Sessions that are kept for later keep no endpoint awake.
+    cluster.await_sleep("shop:main");
+    assert_eq!(rows(&web, "SELECT max(id) FROM t"), json!([[2]]));
+}
