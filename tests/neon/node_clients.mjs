@@ -54,9 +54,9 @@ async function manage(projectId, main) {
 
   const restarted = await api.restartProjectEndpoint(projectId, made.endpoints[0].id);
   await finish(projectId, restarted.data.operations);
-  await assert.rejects(api.deleteProjectBranch(projectId, branchId), /status code 4/);
+  await assert.rejects(api.deleteProjectBranch({ projectId, branchId }), /protected/);
   await api.updateProjectBranch(projectId, branchId, { branch: { protected: false } });
-  await finish(projectId, (await api.deleteProjectBranch(projectId, branchId)).data.operations);
+  await finish(projectId, (await api.deleteProjectBranch({ projectId, branchId })).data.operations);
 
   await assert.rejects(api.listSnapshots(projectId), /status code 404/);
   await api.getAvailablePreloadLibraries(projectId);

@@ -13,9 +13,9 @@ use anyhow::Context as _;
 use super::Launch;
 use crate::postgres::single_user;
 
-/// Prints the mark, and all databases but `template0` and those whose drop was interrupted.
+/// Prints the marks, and all databases but `template0` and those whose drop was interrupted.
 const LOOK: &str = "\
-SELECT shobj_description(1664, 'pg_tablespace');
+SELECT description FROM pg_shdescription WHERE classoid = 0;
 SELECT encode(namesend(datname), 'hex') AS database FROM pg_database \
     WHERE oid <> 4 AND datconnlimit <> -2;
 ";
@@ -64,8 +64,9 @@ impl Launch<'_> {
             let emptying = self.single_user_in(std::slice::from_ref(&database), EMPTY).await;
             emptying.with_context(|| format!("in database '{}'", database.display()))?;
         }
-        let sql =
-            format!("SET exit_on_error = on;\nCOMMENT ON TABLESPACE pg_global IS '{mark}';\n");
+        // A comment on nothing, so that no statement replaces it.
+        let row = format!("INSERT INTO pg_shdescription VALUES ({number}, 0, '{mark}')");
+        let sql = format!("SET exit_on_error = on;\n{row};\n");
         self.single_user(&[], &sql).await.map(drop)
     }
 }

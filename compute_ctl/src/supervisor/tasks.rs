@@ -87,8 +87,10 @@ async fn dump_schema(postgres: &Postgres, database: &str) -> anyhow::Result<Stri
 
     // The shell changes the directory once the process has its view of the machine.
     let mut command = program::beside_postgres(Path::new("/bin/sh"), config, *owner)?;
-    let script = r#"cd "$1" && exec "$2" --schema-only --encoding=UTF8 --lock-wait-timeout=20s"#;
-    command.args(["-c", script, "sh"]).arg(config.local_dir.canonicalize()?.join("run"));
+    let options = "--schema-only --no-subscriptions --encoding=UTF8 --lock-wait-timeout=20s";
+    command
+        .args(["-c", &format!(r#"cd "$1" && exec "$2" {options}"#), "sh"])
+        .arg(config.local_dir.canonicalize()?.join("run"));
     command.arg(config.postgres_dir.join("bin/pg_dump"));
     command.env("PGHOST", "/proc/self/cwd").env("PGPORT", PORT.to_string()).env("PGUSER", role);
     command.env("PGDATABASE", database).env("PGAPPNAME", &secret);
@@ -103,11 +105,20 @@ async fn dump_schema(postgres: &Postgres, database: &str) -> anyhow::Result<Stri
         Err(error) = lead_to_postgres(listener, &secret, &socket.address) => return Err(error),
     };
     ensure!(child.wait().await?.success(), "pg_dump has failed: {}", errors.trim());
+    Ok(for_readers(&dump))
+}
 
-    // These lines are for psql, and differ in each dump.
-    let is_guard =
-        |line: &&str| line.starts_with("\\restrict ") || line.starts_with("\\unrestrict ");
-    Ok(dump.split_inclusive('\n').filter(|line| !is_guard(line)).collect())
+/// Leaves out the options of user mappings, which may be an administrator's passwords, and the
+/// lines for psql that differ in each dump.
+fn for_readers(dump: &str) -> String {
+    let mut is_in_options = false;
+    let is_shown = |line: &&str| {
+        let is_secret = is_in_options && *line != ");\n";
+        let begins = line.starts_with("CREATE USER MAPPING FOR ") && !line.ends_with(";\n");
+        is_in_options = is_secret || begins;
+        !is_secret && !line.starts_with("\\restrict ") && !line.starts_with("\\unrestrict ")
+    };
+    dump.split_inclusive('\n').filter(is_shown).collect()
 }
 
 async fn read_all(pipe: impl AsyncRead + Unpin) -> anyhow::Result<String> {

@@ -241,8 +241,8 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub restored_at: Option<Timestamp>,
-    /// The number of the branch, this one or an ancestor, that was made without the rows of its
-    /// parent. The first start of each timeline makes sure that they are gone.
+    /// The number of the branch, this one or one that its data comes from, that was made without
+    /// the rows of its parent. The first start of each timeline makes sure that they are gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub schema_only: Option<BranchId>,
@@ -335,6 +335,11 @@ impl Branch {
             (project, MAIN) => Err(CatalogError::ProjectMainStays(project.into())),
             _ => Ok(()),
         }
+    }
+
+    /// Whether this very branch was made without the rows of its parent.
+    pub fn is_schema_only(&self) -> bool {
+        self.schema_only == Some(self.branch_id)
     }
 
     /// Fails if it is protected.

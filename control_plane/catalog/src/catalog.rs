@@ -195,6 +195,15 @@ impl Catalog {
         Ok(branch)
     }
 
+    /// Fails for a branch that its project cannot be without: `main`, and the default branch.
+    pub fn check_dispensable(&self, branch: &Branch) -> Result<(), CatalogError> {
+        branch.check_not_main()?;
+        if self.clients_of(branch.project()).default_branch == Some(branch.branch_id.0) {
+            return Err(CatalogError::DefaultStays(branch.name.clone()));
+        }
+        Ok(())
+    }
+
     /// Deletes [that branch](Catalog::same_branch) for its users. The planner deletes its data.
     pub fn delete_branch(&mut self, seen: &Branch) -> Result<(), CatalogError> {
         self.same_branch(seen)?.check_unprotected()?;
@@ -279,7 +288,7 @@ impl Catalog {
         let mut draft = self.next_branch(&seen.name, id, ancestor, start, now);
         draft.hide();
         (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
-        draft.resets_passwords = seen.has_own_passwords;
+        (draft.resets_passwords, draft.schema_only) = (seen.has_own_passwords, seen.schema_only);
         self.branches.put(draft);
 
         let unprotected = self.change_branch(seen, |branch| branch.protected = false)?;
@@ -317,6 +326,7 @@ impl Catalog {
             former_ids: vec![],
             resets_passwords: draft.resets_passwords,
             restored_at: Some(draft.created_at),
+            schema_only: draft.schema_only,
             ..old.clone()
         };
         new.note_retention(draft.known_retention());

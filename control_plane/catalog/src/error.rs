@@ -30,6 +30,9 @@ pub enum CatalogError {
          the whole cluster"
     )]
     MainStays,
+    /// Clients of Neon's API would get `main` in its place.
+    #[error("'{0}' is the default branch in Neon's API, and stays until another one is that")]
+    DefaultStays(String),
     /// A concurrent request changed the branch first.
     #[error(
         "another client has restored, replaced or started the branch '{0}' meanwhile: check the \
@@ -147,7 +150,9 @@ impl CatalogError {
                 (StatusCode::BAD_REQUEST, Code::BranchNameInvalid)
             }
             Error::Changed(_) => conflict(Code::BranchChanged),
-            Error::MainStays | Error::ProjectMainStays(_) => conflict(Code::BranchIsMain),
+            Error::MainStays | Error::ProjectMainStays(_) | Error::DefaultStays(_) => {
+                conflict(Code::BranchIsMain)
+            }
             Error::Recovering => conflict(Code::QuorumLost),
             Error::NoPort => conflict(Code::NoPort),
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),

@@ -72,6 +72,7 @@ function drawBranch(place) {
     ["Expires", branch.expires_at && moment(branch.expires_at)],
     ["Retention", duration(branch.history_seconds)],
     ["Its own size", branch.stored_bytes !== null && size(branch.stored_bytes)],
+    ["Made with", branch.schema_only && "only the schema"],
     ["Protected", branch.protected && "against deletion and reset"],
   ]);
   const isDisposable = !branch.protected && branch.name !== "main";

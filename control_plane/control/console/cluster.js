@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { badge, box, card, element, hint, live, table } from "./elements.js";
-import { count, lsnNumber, sentence, size } from "./words.js";
+import { lsnNumber, sentence, size } from "./words.js";
 
 /**
  * @typedef {{subject: string, what: string, reason: string}} Step
@@ -26,7 +26,7 @@ import { count, lsnNumber, sentence, size } from "./words.js";
  *
  * @typedef {object} Status
  * @property {string[]} problems
- * @property {{message: string}[]} [notices]
+ * @property {{message: string, process: string}[]} [notices]
  * @property {{actions?: Step[], waiting?: Step[]}} [plan]
  * @property {Host[]} [nodes]
  * @property {{id: string, role: string, running: boolean, node?: string}[]} processes
@@ -49,7 +49,7 @@ function drawProblems({ problems, notices = [] }) {
     "Problems",
     problems.length === 0 && element("p", {}, badge("healthy", "good"), " There is nothing to do."),
     ...problems.map((message) => element("p", { class: "failure" }, sentence(message))),
-    ...notices.map(({ message }) => hint(sentence(message))),
+    ...notices.map(({ message, process }) => hint(`Note on ${process}: ${message}.`)),
   );
 }
 
@@ -87,8 +87,7 @@ function drawQuorum({ processes }, members) {
     const where = process?.node ? ` on ${process.node}` : "";
     return [`safekeeper-${node_id}${where}`, upBadge(process?.running ?? false), state];
   });
-  const voters = members.filter(({ state }) => state === "member").length;
-  const need = hint(`A commit needs ${Math.floor(voters / 2) + 1} of ${count(voters, "member")}.`);
+  const need = hint("A commit waits until a majority of them has it on disk.");
   return card("Quorum", need, table(["Safekeeper", "State", "Standing"], rows));
 }
 

@@ -16,16 +16,18 @@ let page = new AbortController();
 /** The project that was shown last. */
 let project = "default";
 
-/** @param {string | null} theme `null` follows the system. */
-function applyTheme(theme) {
-  const system = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
-  document.documentElement.dataset.theme = theme ?? system;
+const prefersDark = matchMedia("(prefers-color-scheme: dark)");
+
+/** That of the system, unless the user has chosen one. */
+function applyTheme() {
+  const system = prefersDark.matches ? "dark" : "light";
+  document.documentElement.dataset.theme = localStorage.getItem("theme") ?? system;
 }
 
 function switchTheme() {
   const theme = document.documentElement.dataset.theme === "dark" ? "light" : "dark";
   localStorage.setItem("theme", theme);
-  applyTheme(theme);
+  applyTheme();
 }
 
 function brand() {
@@ -51,6 +53,8 @@ function showLogin(trouble) {
   form.onsubmit = (event) => {
     event.preventDefault();
     setKey(key.value.trim());
+    // The page that was shown last may be closed to this key.
+    if (projectOfKey()) history.replaceState(null, "", "#/");
     show();
   };
   fill(header, brand());
@@ -122,7 +126,8 @@ async function show() {
   }
 }
 
-applyTheme(localStorage.getItem("theme"));
+applyTheme();
+prefersDark.onchange = applyTheme;
 addEventListener("hashchange", show);
 addEventListener("keyrefused", () => {
   if (isLoggedIn()) showLogin("the key is wrong, revoked or has expired");

@@ -6,8 +6,9 @@ import { count, inputTime, moment } from "./words.js";
 
 /** @typedef {import("./api.js").Place} Place */
 /**
+ * @typedef {Record<string, string>} Report An error or a notice of Postgres.
  * @typedef {{columns: string[], rows: (string | null)[][], row_count: number, tag: string}} Result
- * @typedef {{results: Result[], error: Record<string, string> | null}} Outcome
+ * @typedef {{results: (Result & {notices: Report[]})[], error: Report | null}} Outcome
  */
 
 /** A view of the past is deleted this long after its last renewal. */
@@ -76,14 +77,21 @@ function drawResult({ columns, rows, row_count, tag }) {
   return box("result", table(columns, cells), hint(count(row_count, "row") + shown));
 }
 
-/**
- * As psql prints it.
- * @param {Record<string, string>} error
- */
-function drawError({ severity = "ERROR", message, code, detail, hint }) {
-  const lines = [`${severity} ${code}: ${message}`, detail, hint];
-  return element("pre", { class: "failure", role: "alert" }, lines.filter(Boolean).join("\n"));
+/** @param {Report} report @param {string} [sql] What its position counts in. */
+function describe({ severity = "ERROR", message, code, detail, hint, position }, sql = "") {
+  const line = [...sql].slice(0, Number(position) - 1).join("").split("\n").length;
+  const where = position && sql && `In line ${line}: ${sql.split("\n")[line - 1].trim()}`;
+  return [`${severity} ${code}: ${message}`, where, detail, hint].filter(Boolean).join("\n");
 }
+
+/** @param {Outcome} outcome @param {string} sql */
+const drawOutcome = ({ results, error }, sql) => [
+  ...results.flatMap((result) => [
+    ...result.notices.map((notice) => element("pre", { class: "hint" }, describe(notice))),
+    drawResult(result),
+  ]),
+  error && element("pre", { class: "failure", role: "alert" }, describe(error, sql)),
+];
 
 /** @param {Place} place @param {string | null} start The moment. @param {AbortSignal} signal */
 export function sqlTab(place, start, signal) {
@@ -126,17 +134,17 @@ export function sqlTab(place, start, signal) {
     event.preventDefault();
     if (run.ariaBusy === "true") return;
     run.ariaBusy = "true";
+    const sql = text.value;
     fill(output);
     try {
       const path = at() ? await past.pathFor(at()) : branchPath(place);
-      /** @type {Outcome} */
-      const { results, error } = await call("POST", `${path}/sql`, {
-        sql: text.value,
+      const outcome = await call("POST", `${path}/sql`, {
+        sql,
         database: database.value || undefined,
         role: role.value || undefined,
         password: password.value || undefined,
       });
-      fill(output, ...results.map(drawResult), error && drawError(error));
+      fill(output, ...drawOutcome(outcome, sql));
     } catch (error) {
       fill(output, failure(error));
     }

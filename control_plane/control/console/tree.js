@@ -191,8 +191,8 @@ function drawTree(project, branches, filter, seconds) {
   return [
     box("tree", box("row head", box("name", "Branch"), axis(span), ...titles), ...drawn),
     hint(
-      `${count(rows.length, "branch", "branches")}. A line is thick where history is kept, and ◇ ` +
-        "marks a restore. Choose a moment on it to branch from it, look at it or restore it.",
+      `${count(rows.length, "branch", "branches")}. A line is thick where history is kept, and ` +
+        "◇ marks a restore or reset. Choose a moment to branch from, look at or restore.",
     ),
   ];
 }

@@ -57,9 +57,7 @@ impl Console {
             return print(url);
         }
         if open(&url).is_err() {
-            warn(
-                "no browser can be started here. This address logs you in, also through an SSH tunnel:",
-            );
+            warn("no browser can be started here. This address logs you in:");
             return print(url);
         }
         Ok(())

@@ -22,7 +22,9 @@ pub enum Database {
     /// List the databases of a branch.
     List(OnBranch),
     /// Give a database another name or owner.
-    #[command(group = ArgGroup::new("change").args(["rename", "owner"]).required(true).multiple(true))]
+    #[command(
+        group = ArgGroup::new("change").args(["rename", "owner"]).required(true).multiple(true)
+    )]
     Set {
         /// Its name.
         name: String,

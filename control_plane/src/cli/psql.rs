@@ -240,7 +240,7 @@ fn prepare(
         .env("PGHOST", way.hosts.join(","))
         .env("PGPORT", way.port.to_string())
         .env("PGUSER", way.user)
-        .env("PGDATABASE", "postgres")
+        .env("PGDATABASE", way.database)
         .env("PGOPTIONS", format!("endpoint={} {own_options}", way.endpoint))
         .env("PGCONNECT_TIMEOUT", if way.hosts.len() > 1 { "10" } else { "60" })
         .envs(password.map(|password| ("PGPASSWORD", password)));
@@ -298,7 +298,7 @@ fn prepare_connection(
 
 /// Makes psql log in to a further project as its owner, unless its arguments name another user.
 /// Without the owner's password it logs in as Varve's own superuser, and takes the owner's role.
-fn log_in_as_owner(command: &mut Command, Login { user, password }: Login) {
+fn log_in_as_owner(command: &mut Command, Login { user, password, database }: Login) {
     let password = given_password().or(password.map(Into::into));
     let names_user = command.get_args().any(|argument| {
         ["-U", "--user"]
@@ -311,6 +311,7 @@ fn log_in_as_owner(command: &mut Command, Login { user, password }: Login) {
         // The owner could have set another role for all sessions of its database.
         command.env("PGOPTIONS", format!("-c role=none {options}"));
     }
+    command.env("PGDATABASE", database);
 
     if let Some(password) = password {
         command.env("PGUSER", user).env("PGPASSWORD", password);

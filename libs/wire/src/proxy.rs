@@ -243,6 +243,8 @@ pub struct ScriptOutcome {
 /// What one statement has returned.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct StatementResult {
+    /// Postgres's notices and warnings, in the form of its errors.
+    pub notices: Vec<BTreeMap<String, String>>,
     /// The names of the columns.
     pub columns: Vec<String>,
     /// The first rows, as text.

@@ -63,7 +63,7 @@ pub async fn read(
         }
 
         // One part is being sent, and one waits, while the next is written.
-        grant.cover(3 * writer.out.len())?;
+        grant.cover(3 * writer.out.len()).map_err(Failure::after_sending)?;
         if writer.out.len() >= PART_BYTES {
             let sending = parts.send_timeout(Ok(std::mem::take(&mut writer.out)), PART_TIMEOUT);
             sending.await.map_err(|_| Refusal::new("08006", "the client takes no more"))?;

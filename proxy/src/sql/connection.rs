@@ -134,7 +134,7 @@ impl Requests {
         };
         let outcome = tokio::select! {
             biased;
-            refusal = sending => Err(refusal.into()),
+            refusal = sending => Err(Failure::after_sending(refusal)),
             outcome = reading => outcome,
         };
         session.iter().for_each(|session| session.on_answer());
@@ -148,17 +148,17 @@ impl Answers {
         let (tag, len) = (self.stream.read_u8().await?, self.stream.read_u32().await? as usize);
         let len = len.checked_sub(4).ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
         if len > MESSAGE_BYTES_MAX {
-            let refusal = Refusal::new("54000", "a row may have 32 MiB over HTTP");
-            return Err(refusal.with_hint("Use WebSocket or plain Postgres").into());
+            let message = "a row of more than 32 MiB needs WebSocket or plain Postgres";
+            return Err(Failure::after_sending(Refusal::new("54000", message)));
         }
-        grant.cover(COPIES * len)?;
+        grant.cover(COPIES * len).map_err(Failure::after_sending)?;
 
         self.body.resize(len, 0);
         self.body.shrink_to(len.max(1024));
         self.stream.read_exact(&mut self.body).await?;
         if matches!(tag, b'G' | b'H' | b'W') {
-            let refusal = Refusal::new("0A000", "COPY from or to the client needs a session");
-            return Err(refusal.with_hint("Use WebSocket or plain Postgres").into());
+            let message = "COPY from or to the client needs WebSocket or plain Postgres";
+            return Err(Failure::after_sending(Refusal::new("0A000", message)));
         }
         Ok(tag)
     }

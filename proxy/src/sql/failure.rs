@@ -42,6 +42,11 @@ impl Failure {
         });
         Failure(fields.collect())
     }
+
+    /// The proxy gives up on a statement that Postgres already has.
+    pub fn after_sending(refusal: Refusal) -> Failure {
+        refusal.with_hint("The statement may have been committed").into()
+    }
 }
 
 impl From<Refusal> for Failure {
@@ -54,9 +59,8 @@ impl From<Refusal> for Failure {
 
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Failure {
-        let refusal =
-            Refusal::new("08006", format!("the connection to Postgres has ended: {error}"));
-        refusal.with_hint("The statement may have been committed").into()
+        let message = format!("the connection to Postgres has ended: {error}");
+        Failure::after_sending(Refusal::new("08006", message))
     }
 }
 

@@ -81,7 +81,7 @@ async fn read(
                 let is_whole = result.rows.len() as u64 + 1 == result.row_count;
                 if is_whole && result.rows.len() < ROWS_MAX && bytes + size <= BYTES_MAX {
                     bytes += size;
-                    grant.cover(2 * bytes)?;
+                    grant.cover(2 * bytes).map_err(Failure::after_sending)?;
                     let values = rows::values(body)?.into_iter();
                     result.rows.push(values.map(|value| value.map(String::from)).collect());
                 }
@@ -89,8 +89,12 @@ async fn read(
             b'C' => {
                 result.tag = rows::tag(body).into();
                 bytes += VALUE_BYTES * result.columns.len();
-                grant.cover(2 * bytes)?;
+                grant.cover(2 * bytes).map_err(Failure::after_sending)?;
                 results.push(std::mem::take(&mut result));
+            }
+            b'N' if result.notices.len() < ROWS_MAX && bytes + body.len() <= BYTES_MAX => {
+                bytes += body.len();
+                result.notices.push(Failure::parse(body).0);
             }
             b'E' => return Err(Failure::parse(body)),
             b'Z' if body == b"I" => return Ok(()),

@@ -92,6 +92,9 @@ fn use_a_branch(cluster: &Cluster, browser: &Browser) {
     browser.screenshot("sql");
     run_sql(browser, &format!("SELECT \"{MARKUP}\""));
     browser.sees(&format!("ERROR 42703: column \"{MARKUP}\" does not exist"));
+    browser.sees("In line 1: SELECT");
+    run_sql(browser, "DROP TABLE IF EXISTS absent");
+    browser.sees("does not exist, skipping");
     browser.click("Log");
     browser.sees(&format!("STATEMENT:  SELECT \"{MARKUP}\""));
 
@@ -112,7 +115,7 @@ fn use_a_branch(cluster: &Cluster, browser: &Browser) {
 
 fn look_at_the_cluster(cluster: &Cluster, browser: &Browser) {
     browser.click("Cluster");
-    browser.sees("A commit needs 2 of 3 members");
+    browser.sees("safekeeper-3");
     cluster.kill("safekeeper-2");
     browser.sees("varve up");
     browser.screenshot("cluster");
@@ -147,7 +150,7 @@ fn use_a_project_key(cluster: &Cluster, browser: &Browser) {
     assert!(!browser.text().contains("Cluster"));
     browser.click("SQL");
     run_sql(browser, "SELECT 'I am ' || user");
-    browser.sees("I am shop");
+    browser.sees("I am owner");
     browser.click("Layers");
     browser.sees("The newest layers");
     browser.screenshot("layers");

@@ -121,12 +121,13 @@ async fn a_sleeper_is_woken_by_each_way_in_and_by_nothing_else() {
 fn an_endpoint_that_was_stopped_stays_so_when_varve_needs_it_for_a_moment() {
     let cluster = start();
     cluster.varve(&["branch", "create", "shop:dev"]);
+    let way = cluster.way("shop:dev");
     cluster.varve(&["endpoint", "stop", "shop:dev"]);
 
     // The replica needs a checkpoint that only the primary can write.
     cluster.varve(&["endpoint", "start", "shop:dev", "--replica"]);
     cluster.varve(&["safekeeper", "add"]);
-    cluster.way("shop:dev").is_refused_with("the endpoint is stopped");
+    way.is_refused_with("the endpoint is stopped");
 }
 
 /// Hazard H-V5. `VARVE_SIBLINGS=100` is the test in full.

@@ -113,7 +113,9 @@ pub async fn branch_tree(
 }
 
 /// Where a branch's own layers lie, by key and LSN.
-#[utoipa::path(get, path = "/v1/branches/{name}/layers", responses((status = 200, body = LayerMap)))]
+#[utoipa::path(
+    get, path = "/v1/branches/{name}/layers", responses((status = 200, body = LayerMap))
+)]
 pub async fn branch_layers(BranchName(name): BranchName, State(state): Shared) -> Answer<LayerMap> {
     await_storage(&state, &name).await?;
     let id = state.catalog.get().await?.live_branch(&name)?.timeline_id;

@@ -55,7 +55,9 @@ pub struct Statements {
 }
 
 /// The roles of a branch.
-#[utoipa::path(get, path = "/v1/branches/{name}/roles", responses((status = 200, body = Vec<Role>)))]
+#[utoipa::path(
+    get, path = "/v1/branches/{name}/roles", responses((status = 200, body = Vec<Role>))
+)]
 pub async fn list_roles(InBranch(branch, _): InBranch, State(state): Shared) -> Answer<Vec<Role>> {
     roles::list(&state, &branch).await.map(Json)
 }
@@ -141,6 +143,9 @@ pub async fn change_database(
     State(state): Shared,
     Json(change): Json<ChangeDatabase>,
 ) -> Answer<Database> {
+    if change.name.is_some() {
+        databases::check_not(state.catalog.get().await?.database_of(branch.project()), &name)?;
+    }
     databases::change(&state, &branch, &name, &change).await.map(Json)
 }
 
@@ -153,6 +158,7 @@ pub async fn delete_database(
     InBranch(branch, name): InBranch,
     State(state): Shared,
 ) -> Answer<Database> {
+    databases::check_not(state.catalog.get().await?.database_of(branch.project()), &name)?;
     databases::delete(&state, &branch, &name).await.map(Json)
 }
 

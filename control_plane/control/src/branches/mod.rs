@@ -300,7 +300,7 @@ pub async fn delete(
     let branch = catalog.branch(name).and_then(|branch| {
         if branch.is_hidden() { catalog.live_branch(name) } else { Ok(branch) }
     })?;
-    branch.check_not_main()?;
+    catalog.check_dispensable(branch)?;
     if !keep_children {
         catalog.check_childless(branch)?;
     }
@@ -373,7 +373,7 @@ pub async fn set_expiry(
         // The expiry of a deleted project's `main` is that of the project.
         catalog.check_project(seen.project())?;
         if expiry.seconds.is_some() {
-            seen.check_not_main()?;
+            catalog.check_dispensable(&seen)?;
             catalog.same_branch(&seen)?.check_unprotected()?;
         }
         Ok(catalog

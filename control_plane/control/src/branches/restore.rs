@@ -215,6 +215,7 @@ async fn make_draft_on(
             catalog.next_branch(&branch.name, timeline_id, ancestor, start, Timestamp::now());
         draft.hide();
         (draft.stage, draft.resets_passwords) = (Stage::Draft, resets_passwords);
+        draft.schema_only = source.schema_only;
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
         catalog.branches.put(draft.clone());
         Ok(draft)

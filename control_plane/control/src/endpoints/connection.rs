@@ -26,6 +26,9 @@ pub struct Connection {
     pub user: String,
     /// The password that Varve has generated, if a node can decrypt it. SQL may have changed it.
     pub password: Option<String>,
+    /// The database that the project was made with, or `postgres`.
+    #[serde(default = "super::usual_database")]
+    pub database: String,
     /// All of this as a URL.
     pub connection_string: String,
     /// No client starts the endpoint: a command has to.
@@ -82,7 +85,7 @@ pub fn describe_for(
     (branch, kind): (&Branch, EndpointKind),
     is_pooled: bool,
     called: Option<&str>,
-    Login { user, password }: Login,
+    Login { user, password, database }: Login,
 ) -> Connection {
     let suffix = if is_pooled { POOLER_SUFFIX } else { "" };
     let endpoint = catalog.endpoint_id(branch.branch_id, kind) + suffix;
@@ -102,14 +105,15 @@ pub fn describe_for(
     let secret =
         password.as_deref().map(|text| format!(":{}", urlencode(text))).unwrap_or_default();
     let places = Vec::from_iter(hosts.iter().map(|host| with_port(host, port))).join(",");
-    let [role, database] = [&user, catalog.database_of(branch.project())].map(urlencode);
+    let (role, path) = (urlencode(&user), urlencode(&database));
     Connection {
-        connection_string: format!("postgresql://{role}{secret}@{places}/{database}?{options}"),
+        connection_string: format!("postgresql://{role}{secret}@{places}/{path}?{options}"),
         is_stopped: !branch.placement(kind).should_run && !branch.is_startable_by_clients(kind),
         user,
         endpoint,
         hosts,
         port,
         password,
+        database,
     }
 }

@@ -84,6 +84,14 @@ pub struct Login {
     /// The password that Varve has generated, if a node can decrypt it. SQL may have changed it
     /// since.
     pub password: Option<String>,
+    /// The database that the project was made with, or `postgres`.
+    #[serde(default = "usual_database")]
+    pub database: String,
+}
+
+/// For the answers of earlier versions.
+fn usual_database() -> String {
+    "postgres".into()
 }
 
 /// The owner of a branch, with the generated password.
@@ -91,6 +99,7 @@ pub fn login(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Login {
     Login {
         user: catalog.owner_of(branch.project()).into(),
         password: state.node.password_of(branch),
+        database: catalog.database_of(branch.project()).into(),
     }
 }
 

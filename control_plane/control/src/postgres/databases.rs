@@ -3,11 +3,10 @@
 use catalog::branch::Branch;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
-use wire::compute::Task;
 use wire::http::{ApiError, ErrorCode};
 
 use super::roles;
-use super::tasks::{self, name_in, quoted, sql};
+use super::tasks::{self, name_in, quoted, quoted_new, sql};
 
 const LIST: &str = "\
 SELECT oid, encode(namesend(datname), 'hex'), encode(namesend(pg_get_userbyid(datdba)), 'hex')
@@ -82,9 +81,13 @@ async fn unprotected(
     Ok(database)
 }
 
-/// Statements about the database `name`, which cannot run in that database.
-fn outside(name: &str, statements: Vec<String>) -> Task {
-    Task::Sql { database: (name == "postgres").then(|| "template1".into()), statements }
+/// Fails if `name` is `needed`, because connection strings lead to it.
+pub fn check_not(needed: &str, name: &str) -> Result<(), ApiError> {
+    if name == needed {
+        let message = format!("connection strings lead to the database '{name}', so it stays");
+        return Err(ApiError::conflict(ErrorCode::Unsupported, message));
+    }
+    Ok(())
 }
 
 /// Makes an empty database.
@@ -93,7 +96,7 @@ pub async fn create(
     branch: &Branch,
     new: &NewDatabase,
 ) -> Result<Database, ApiError> {
-    let (name, catalog) = (quoted(&new.name)?, state.catalog.get().await?);
+    let (name, catalog) = (quoted_new(&new.name)?, state.catalog.get().await?);
     let owner = new.owner.as_deref().unwrap_or(catalog.owner_of(branch.project()));
     let owner = quoted(&roles::unprotected(state, branch, owner).await?.name)?;
     tasks::run(state, branch, &sql([format!("CREATE DATABASE {name} OWNER {owner}")])).await?;
@@ -114,14 +117,15 @@ pub async fn change(
         changes += &format!("ALTER DATABASE {old} OWNER TO {owner};");
     }
     if let Some(new) = change.name.as_deref().filter(|new| *new != name) {
+        check_not("postgres", name)?;
         changes += &format!(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datid = {};
              ALTER DATABASE {old} RENAME TO {}",
             database.id,
-            quoted(new)?
+            quoted_new(new)?
         );
     }
-    tasks::run(state, branch, &outside(name, vec![changes])).await?;
+    tasks::run(state, branch, &sql([changes])).await?;
     get(state, branch, change.name.as_deref().unwrap_or(name)).await
 }
 
@@ -131,7 +135,9 @@ pub async fn delete(
     branch: &Branch,
     name: &str,
 ) -> Result<Database, ApiError> {
+    check_not("postgres", name)?;
+    branch.check_unprotected()?;
     let database = unprotected(state, branch, name).await?;
     let statement = format!("DROP DATABASE {} WITH (FORCE)", quoted(name)?);
-    tasks::run(state, branch, &outside(name, vec![statement])).await.map(|_| database)
+    tasks::run(state, branch, &sql([statement])).await.map(|_| database)
 }

@@ -17,8 +17,8 @@ use wire::http::{ApiError, ErrorCode};
 use super::tasks::{self, name_in, quoted, sql};
 use crate::endpoints::{self, Login, placement};
 
-/// All roles but Postgres's and Varve's own. The last column says whether one can reach beyond its
-/// databases, by itself or as another role.
+/// All roles but Postgres's and Varve's own. The last column says whether one may have rights
+/// that the owner lacks: the owner does not administer it, or it reaches beyond its databases.
 const LIST: &str = "\
 SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpassword), 'hex'),
        EXISTS (SELECT FROM pg_roles p
@@ -26,6 +26,8 @@ SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpasswor
                       OR p.rolcreaterole AND current_setting('server_version_num')::int < 160000
                       OR p.rolname ~ '^pg_(execute|read|write)_server_')
                      AND pg_has_role(r.oid, p.oid, 'MEMBER'))
+       OR NOT EXISTS (SELECT FROM pg_roles o WHERE encode(namesend(o.rolname), 'hex') = '{owner}'
+                      AND pg_has_role(o.oid, r.oid, 'MEMBER WITH ADMIN OPTION'))
 FROM pg_authid r
 WHERE rolname !~ '^pg_' AND rolname <> 'varve_compute'
 ORDER BY oid";
@@ -39,7 +41,7 @@ pub struct Role {
     pub can_login: bool,
     /// Whether it is the project's owner.
     pub is_owner: bool,
-    /// It has rights that the owner lacks, so only SQL can change it.
+    /// It may have rights that the owner lacks, so only SQL can change it.
     pub protected: bool,
     /// Its password, if that has just been made or asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -61,12 +63,13 @@ pub struct NewRole {
 
 /// All roles of a branch, oldest first.
 pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, ApiError> {
-    let rows = tasks::read(state, branch, None, &sql([LIST.into()])).await?;
     let catalog = state.catalog.get().await?;
     let (owner, project) =
         (catalog.owner_of(branch.project()), catalog.projects.get(branch.project()));
     let has_superuser = project.is_none_or(|project| project.origin.owner_is_superuser);
 
+    let query = sql([LIST.replace("{owner}", &hex::encode(owner))]);
+    let rows = tasks::read(state, branch, None, &query).await?;
     let roles = rows.iter().filter_map(|row| {
         let [Some(name), Some(can_login), verifier, Some(reaches_beyond)] = &row[..] else {
             return None;
@@ -100,8 +103,7 @@ pub async fn unprotected(
 ) -> Result<Role, ApiError> {
     let role = get(state, branch, name).await?;
     if role.protected {
-        let message =
-            format!("the role '{name}' has rights that the project's owner lacks: use SQL");
+        let message = format!("the role '{name}' belongs to an administrator: use SQL");
         return Err(ApiError::conflict(ErrorCode::RoleProtected, message));
     }
     Ok(role)
@@ -129,7 +131,7 @@ async fn new_password(
 
 /// Makes a role, of which the project's owner is a member.
 pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Result<Role, ApiError> {
-    let mut statement = format!("CREATE ROLE {}", quoted(&new.name)?);
+    let mut statement = format!("CREATE ROLE {}", tasks::quoted_new(&new.name)?);
     if new.name == compute_ctl::OWN_ROLE {
         let message = format!("the role '{}' is reserved for Varve", new.name);
         return Err(ApiError::bad_request(ErrorCode::NameInvalid, message));
@@ -160,7 +162,7 @@ pub async fn delete(state: &SharedState, branch: &Branch, name: &str) -> Result<
     let dropped = tasks::run(state, branch, &sql([format!("DROP ROLE {}", quoted(name)?)])).await;
     dropped.map(|_| role).map_err(|mut error| {
         if error.code == ErrorCode::PostgresRefused {
-            error.message += ". Delete its databases, or use REASSIGN OWNED and DROP OWNED";
+            error.message += ". Run REASSIGN OWNED and DROP OWNED for it in each database";
         }
         error
     })

@@ -1,5 +1,7 @@
 //! The schema of a database at any moment, and how two differ.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::branch::Branch;
@@ -7,6 +9,7 @@ use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
 use similar::TextDiff;
+use tokio::sync::{Mutex, Semaphore};
 use wire::compute::Task;
 use wire::http::{ApiError, ErrorCode};
 
@@ -14,6 +17,13 @@ use super::tasks::{self, quoted};
 
 /// After this time the comparison no longer looks for the shortest difference.
 const DIFF_TIME: Duration = Duration::from_secs(5);
+/// The most lines of two schemas together that are compared. Ten thousand tables have a tenth.
+const LINES_MAX: usize = 2_000_000;
+
+/// A schema may take hundreds of MiB while it is worked on. So each project works on one at a time,
+/// and all together on a few.
+static PROJECTS: Mutex<BTreeMap<String, Arc<Mutex<()>>>> = Mutex::const_new(BTreeMap::new());
+static TURNS: Semaphore = Semaphore::const_new(4);
 
 /// The users' tables, with their columns and keys, as one value in JSON.
 const TABLES: &str = "\
@@ -54,6 +64,16 @@ pub struct Diff {
     pub diff: String,
 }
 
+/// The turn lasts until this is dropped.
+async fn await_turn((branch, _): Version<'_>) -> impl Send + use<> {
+    let own = {
+        let mut projects = PROJECTS.lock().await;
+        projects.retain(|_, lock| Arc::strong_count(lock) > 1);
+        projects.entry(branch.project().into()).or_default().clone()
+    };
+    (own.lock_owned().await, TURNS.acquire().await)
+}
+
 async fn one_value(
     state: &SharedState,
     (branch, at): Version<'_>,
@@ -69,8 +89,12 @@ pub async fn dump(
     version: Version<'_>,
     database: &str,
 ) -> Result<String, ApiError> {
-    quoted(database)?;
-    one_value(state, version, Task::DumpSchema { database: database.into() }).await
+    let _turn = await_turn(version).await;
+    one_value(state, version, dumping(database)?).await
+}
+
+fn dumping(database: &str) -> Result<Task, ApiError> {
+    quoted(database).map(|_| Task::DumpSchema { database: database.into() })
 }
 
 /// The tables of a database, as Neon's API describes them.
@@ -80,6 +104,7 @@ pub async fn tables(
     database: &str,
 ) -> Result<serde_json::Value, ApiError> {
     quoted(database)?;
+    let _turn = await_turn(version).await;
     let statements = vec!["SET client_encoding = UTF8; SET jit = off".into(), TABLES.into()];
     let text = one_value(state, version, Task::Sql { database: Some(database.into()), statements });
     serde_json::from_str(&text.await?).map_err(|error| ApiError::internal(error.to_string()))
@@ -94,7 +119,8 @@ pub async fn compare(
     database: &str,
 ) -> Result<Diff, ApiError> {
     let is_missing = |error: &ApiError| error.code == ErrorCode::DatabaseNotFound;
-    let dump = |version| Box::pin(dump(state, version, database));
+    let (task, turn) = (dumping(database)?, await_turn(other).await);
+    let dump = |version| Box::pin(one_value(state, version, task.clone()));
     let (old, new) = match tokio::join!(dump(base), dump(other)) {
         (Err(error), Ok(new)) if is_missing(&error) => (String::new(), new),
         (Ok(old), Err(error)) if is_missing(&error) => (old, String::new()),
@@ -105,9 +131,15 @@ pub async fn compare(
         Some(at) => format!("{} at {at}", branch.short_name()),
         None => branch.short_name().into(),
     });
-    blocking::run(move || {
-        let lines = TextDiff::configure().timeout(DIFF_TIME).diff_lines(&old, &new);
-        Ok(Diff { diff: lines.unified_diff().header(&from, &to).to_string() })
+    let comparing = blocking::run(move || {
+        let _turn = turn;
+        Ok(old.lines().chain(new.lines()).nth(LINES_MAX).is_none().then(|| {
+            let lines = TextDiff::configure().timeout(DIFF_TIME).diff_lines(&old, &new);
+            Diff { diff: lines.unified_diff().header(&from, &to).to_string() }
+        }))
+    });
+    comparing.await?.ok_or_else(|| {
+        let message = "these schemas have too many lines: compare them with pg_dump and diff";
+        ApiError::conflict(ErrorCode::Unsupported, message)
     })
-    .await
 }

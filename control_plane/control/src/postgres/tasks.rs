@@ -34,6 +34,15 @@ pub fn quoted(name: &str) -> Result<String, ApiError> {
     Ok(format!("\"{}\"", name.replace('"', "\"\"")))
 }
 
+/// As [`quoted`], for a name that is given anew. It must be possible in the path of a URL.
+pub fn quoted_new(name: &str) -> Result<String, ApiError> {
+    if matches!(name, "." | "..") {
+        let message = format!("only SQL can name '{name}'");
+        return Err(ApiError::bad_request(ErrorCode::NameInvalid, message));
+    }
+    quoted(name)
+}
+
 /// A name that a query has given in hexadecimal digits, since it may be in any encoding.
 pub fn name_in(digits: &str) -> String {
     String::from_utf8_lossy(&hex::decode(digits).unwrap_or_default()).into_owned()

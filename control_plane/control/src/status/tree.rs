@@ -95,7 +95,7 @@ pub async fn of_project(state: &SharedState, catalog: &Catalog, project: &str) -
         history_seconds: branch.history_seconds.unwrap_or(period),
         stored_bytes: stored(branch),
         protected: branch.protected,
-        schema_only: branch.schema_only.is_some(),
+        schema_only: branch.is_schema_only(),
         state: activity(state, &sleepers, branch, EndpointKind::Primary),
     });
     entries.collect()

@@ -117,13 +117,6 @@ fn has_children(scope: &InProject, branch: &Branch) -> bool {
         .any(|other| scope.parent(other).is_some_and(|own| own.branch_id == branch.branch_id))
 }
 
-fn check_not_default(scope: &InProject, branch: &Branch) -> Result<(), ApiError> {
-    if scope.default_branch()?.branch_id == branch.branch_id {
-        return Err(ApiError::conflict(ErrorCode::BranchIsMain, "the default branch stays"));
-    }
-    Ok(())
-}
-
 pub async fn list(scope: InProject, Query(query): Query<ListQuery>) -> Answer {
     let sort_by = query.sort_by.as_deref().unwrap_or("updated_at");
     let order = query.sort_order.as_deref().unwrap_or("desc");
@@ -258,7 +251,7 @@ pub async fn change(
         scope.require_project()?;
     }
     if expiry.flatten().is_some() {
-        check_not_default(&scope, &branch)?;
+        scope.catalog.check_dispensable(&branch)?;
     }
 
     if let Some(name) = fields.name.filter(|name| name != branch.short_name()) {
@@ -275,7 +268,7 @@ pub async fn change(
 
 pub async fn delete(scope: InProject) -> Answer {
     let branch = scope.own_branch()?;
-    check_not_default(&scope, &branch)?;
+    scope.catalog.check_dispensable(&branch)?;
     if has_children(&scope, &branch) {
         let message = "this branch has children: delete them first";
         return Err(ApiError::conflict(ErrorCode::BranchHasChildren, message));

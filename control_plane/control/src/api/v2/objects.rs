@@ -146,7 +146,7 @@ pub fn branch(scope: &InProject, branch: &Branch) -> Value {
         "primary": is_default,
         "protected": branch.protected,
         "creation_source": "varve",
-        "init_source": if branch.schema_only.is_some() { "schema-only" } else { "parent-data" },
+        "init_source": if branch.is_schema_only() { "schema-only" } else { "parent-data" },
         "created_at": time(branch.created_at),
         "updated_at": time(updated_at(branch)),
         "state_changed_at": time(updated_at(branch)),

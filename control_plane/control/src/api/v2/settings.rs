@@ -34,7 +34,7 @@ pub struct ProjectSettings {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct AllowedIps {
-    ips: Vec<String>,
+    ips: Option<Vec<String>>,
     protected_branches_only: bool,
 }
 
@@ -107,7 +107,7 @@ impl ProjectSettings {
         let usual = planner::host::sleep::PERIOD_DEFAULT.as_secs();
         let sleep = defaults.suspend_timeout_seconds.map(sleep_seconds).transpose()?;
         let clients = ClientRules {
-            allowed_addresses: self.allowed_ips.as_ref().map(|allowed| allowed.ips.clone()),
+            allowed_addresses: self.allowed_ips.as_ref().and_then(|allowed| allowed.ips.clone()),
             require_tls: None,
             sleep_after_seconds: sleep.map(|seconds| seconds.unwrap_or(usual)),
         };
