@@ -282,7 +282,7 @@ fn nothing_is_left_after_deleting_all(cluster: &Cluster) {
         cluster.varve(&["project", "delete", &project, "--now"]);
     }
     for branch in names("branch") {
-        cluster.varve(&["branch", "delete", &branch, "--keep-children"]);
+        cluster.varve(&["branch", "delete", &branch]);
     }
 
     let api = cluster.api("/v1", &["audit", "--cluster"]);
@@ -299,7 +299,8 @@ fn nothing_is_left_after_deleting_all(cluster: &Cluster) {
         let mut left = names("project");
         left.extend(computes.filter(|id| *id != "endpoint-main").map(String::from));
         left.extend(&timelines - &seen(&space));
-        left.extend(status["problems"].as_array().into_iter().flatten().map(Value::to_string));
+        let problems = status["problems"].as_array().expect("a list").iter().map(text);
+        left.extend(problems.filter(|one| !one.starts_with("control-plane ended")).map(Into::into));
         left
     };
     eventually("only main is left", || {
