@@ -34,6 +34,8 @@ ORDER BY oid";
 
 /// One role.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+// The description has a `Role` of processes too.
+#[schema(as = DatabaseRole)]
 pub struct Role {
     /// Its name.
     pub name: String,
