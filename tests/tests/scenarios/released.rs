@@ -130,6 +130,26 @@ fn stored_keys_rules_and_ids_still_count() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("made with it"), "{output:?}");
 }
 
+/// `tests/released/make-neon` has made this project.
+#[test]
+fn what_neons_api_has_stored_still_counts() {
+    let (cluster, facts) = open_with_facts("neon-1");
+    let api = cluster.api("/api/v2/projects/shop", &["test", "--cluster"]);
+    assert_eq!(api.get("")["project"]["name"], "Shop!");
+    let dev = api.get(&format!("/branches/{}", facts["dev"]));
+    assert!(dev["branch"]["default"] == true && dev["annotation"]["value"]["commit"] == "1a2b");
+    assert_eq!(
+        api.get(&format!("/branches/{}/endpoints", facts["dev"]))["endpoints"][0],
+        Value::Null
+    );
+    assert_eq!(cluster.way("shop:main").login(), ("neondb_owner", &*facts["password"]));
+
+    cluster.varve(&["branch", "create", "shop:child", "--from", "emptied"]);
+    let rows =
+        ["main", "child", "unstarted"].map(|name| cluster.sql(&format!("shop:{name}"), "TABLE t"));
+    assert_eq!(rows, ["1", "2", ""]);
+}
+
 /// `tests/released/make-pageservers` has made these projects on three hosts.
 #[test]
 fn projects_on_several_pageservers_are_restored_on_one_machine() {
