@@ -81,10 +81,11 @@ impl Client {
         let mut socket = self.socket.take().ok_or(Stop::Gone)?;
         let arrival = self.arrive(&mut socket, current, waiting).await;
         self.stream = Some(Box::new(socket));
-        // A method of HTTP begins with a capital letter, and a start-up packet with zero.
+        // A method of HTTP begins with a capital letter, and a start-up packet with zero. Behind a
+        // load balancer that is not listed, a client of Postgres begins with "PROXY".
         let first = arrival?;
-        if first != TLS_HANDSHAKE {
-            return Ok(first.is_ascii_uppercase());
+        if first[0] != TLS_HANDSHAKE {
+            return Ok(first[0].is_ascii_uppercase() && first != *b"PR");
         }
         if self.begin_tls(current).await?.as_deref() == Some(POSTGRES_PROTOCOL) {
             return Ok(false);
@@ -118,13 +119,14 @@ impl Client {
         Err(violation("encryption was asked for twice").into())
     }
 
-    /// Finds the client's address, takes its places, and returns its first byte without reading it.
+    /// Finds the client's address, takes its places, and returns its first bytes, which stay
+    /// unread.
     async fn arrive(
         &mut self,
         socket: &mut TcpStream,
         current: &Current,
         waiting: &Waiting<'_>,
-    ) -> Result<u8, Stop> {
+    ) -> Result<[u8; 2], Stop> {
         let address = &mut self.origin.address;
         if current.settings.load_balancers.iter().any(|network| network.contains(&*address)) {
             waiting.join(Group::All)?;
@@ -136,8 +138,8 @@ impl Client {
             waiting.join(Group::All)?;
         }
 
-        let mut first = [0];
-        if socket.peek(&mut first).await? == 0 { Err(Stop::Gone) } else { Ok(first[0]) }
+        let mut first = [0; 2];
+        if socket.peek(&mut first).await? == 0 { Err(Stop::Gone) } else { Ok(first) }
     }
 
     /// Returns the protocol that was agreed on by ALPN.
