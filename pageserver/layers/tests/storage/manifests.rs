@@ -166,6 +166,8 @@ async fn starts_leave_no_manifests_behind() {
     // the digits of their nonces, so every start is checked.
     for _ in 0..300 {
         start(&bucket, 1).await;
+        // A start deletes them in the background. The paused clock moves when that is done.
+        tokio::time::sleep(Duration::from_millis(1)).await;
         assert!(manifests(&bucket).len() <= 45, "{} manifests", manifests(&bucket).len());
     }
 }
