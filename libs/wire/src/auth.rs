@@ -5,17 +5,22 @@
 //! compute's token opens one timeline and nothing else, since any superuser of its Postgres can
 //! read the token (hazard H-D14).
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use types::{TenantId, TimelineId};
 
 /// Longest token that is accepted.
 const TOKEN_LEN_MAX: usize = 4096;
+/// Tokens whose signatures a process remembers as good.
+const REMEMBERED_MAX: usize = 100;
 
 /// What a token's holder may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -216,6 +221,28 @@ impl Signed<'_> {
         (header.alg == "EdDSA").then_some(Signed { text, body, signature })
     }
 
+    /// Checking a signature takes as long as the rest of a call, and most tokens come many times.
+    /// So the good ones are remembered, each with its key.
+    fn is_signed_with(&self, key: [u8; 32]) -> bool {
+        type Checked = ([u8; 32], String, [u8; 64]);
+        static GOOD: LazyLock<Mutex<HashSet<Checked>>> = LazyLock::new(Mutex::default);
+        let checked = (key, self.text.to_owned(), self.signature.to_bytes());
+        if GOOD.lock().contains(&checked) {
+            return true;
+        }
+
+        let is_good = VerifyingKey::from_bytes(&key)
+            .is_ok_and(|key| key.verify_strict(self.text.as_bytes(), &self.signature).is_ok());
+        if is_good {
+            let mut good = GOOD.lock();
+            if good.len() >= REMEMBERED_MAX {
+                good.clear();
+            }
+            good.insert(checked);
+        }
+        is_good
+    }
+
     fn claims(&self) -> Option<Claims> {
         serde_json::from_slice(&BASE64.decode(self.body).ok()?).ok()
     }
@@ -262,14 +289,13 @@ impl Verifier {
 
     fn signed_claims(&self, token: &str) -> Option<Claims> {
         let token = Signed::parse(token)?;
-        let has_signed =
-            |key: VerifyingKey| key.verify_strict(token.text.as_bytes(), &token.signature).is_ok();
+        let has_signed = |key| token.is_signed_with(key);
         let is_genuine = match &self.keys_file {
-            None => has_signed(self.key),
+            None => has_signed(self.key.to_bytes()),
             Some(file) => {
                 let keys = crate::text_file::read(file)
                     .inspect_err(|error| tracing::error!(%error, "cannot read {}", file.display()));
-                keys.ok()?.lines().flat_map(parse_public_key).any(has_signed)
+                keys.ok()?.lines().flat_map(parse_hex32).any(has_signed)
             }
         };
 
@@ -335,15 +361,14 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let verifier = old.verifier(TENANT).with_keys_file(Some(file.path().into()));
 
+        let tokens = [&old, &new].map(|issuer| issuer.issue("x", Scope::Admin, TENANT, None, 60));
         let accepted = |keys: &[&Issuer]| {
             std::fs::write(
                 &file,
                 keys.iter().map(|key| key.public_key() + "\n").collect::<String>(),
             )
             .unwrap();
-            [&old, &new].map(|issuer| {
-                verifier.verify(&issuer.issue("x", Scope::Admin, TENANT, None, 60)).is_ok()
-            })
+            tokens.each_ref().map(|token| verifier.verify(token).is_ok())
         };
 
         assert_eq!(

@@ -49,6 +49,8 @@
 mod difference;
 
 use std::collections::BTreeSet;
+use std::fs::OpenOptions;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -341,7 +343,14 @@ impl CatalogStore {
 
     fn remember_version(&self, version: u64) {
         let Some(file) = &self.version_file else { return };
-        if let Err(error) = std::fs::write(file, version.to_string()) {
+        // In place: ext4 starts to write a file out as soon as it was truncated and filled again.
+        let opened = OpenOptions::new().write(true).create(true).truncate(false).open(file);
+        let written = opened.and_then(|mut file| {
+            let text = version.to_string();
+            file.write_all(text.as_bytes())?;
+            file.set_len(text.len() as u64)
+        });
+        if let Err(error) = written {
             tracing::warn!(%error, "cannot remember the catalog's version");
         }
     }

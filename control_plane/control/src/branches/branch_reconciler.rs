@@ -28,6 +28,10 @@ use crate::{endpoints, usage};
 
 /// How long a request to delete a branch waits for the branch's data to be gone.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// While this many branches lack their storage, requests for further ones wait for theirs.
+pub(super) const INCOMPLETE_MAX: usize = 64;
+/// See [`await_pause`].
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// Runs a step for the planner.
 pub async fn attempt_in_background(
@@ -41,10 +45,32 @@ pub async fn attempt_in_background(
         // These two may take long, and concern nothing that users can still change.
         Step::Delete | Step::Reduce => (None, None),
         // The next branch need not wait for the storage of this one.
-        Step::Complete => (Some(state.locks.shared().await), None),
+        Step::Complete => {
+            await_pause(state).await?;
+            (Some(state.locks.shared().await), None)
+        }
         _ => (None, Some(state.locks.project(branch.project()).await)),
     };
     attempt(state, id, step).await
+}
+
+/// How many branches lack their storage.
+pub(super) fn count_incomplete(catalog: &Catalog) -> usize {
+    catalog.branches.watched().filter(|branch| branch.stage == Stage::Incomplete).count()
+}
+
+/// Waits until no further branch comes, or many wait. A branch's storage takes ten syncs, which
+/// would delay the one put of the next branch. A request that needs the storage makes it at once.
+async fn await_pause(state: &SharedState) -> Result<(), ApiError> {
+    let mut before = 0;
+    loop {
+        let count = count_incomplete(&*state.catalog.get().await?);
+        if count <= before || count >= INCOMPLETE_MAX / 2 {
+            return Ok(());
+        }
+        before = count;
+        sleep(PAUSE).await;
+    }
 }
 
 /// Creates what storage lacks of a branch. Needs the lock of its project.

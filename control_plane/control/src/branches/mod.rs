@@ -35,8 +35,6 @@ use crate::branches::retention_settings::check_seconds;
 /// The shortest retention period of a parent whose child may get its storage later, in seconds.
 /// Retention advances only while the pageserver runs, and then the storage is made within seconds.
 const UNPINNED_RETENTION_MIN: u64 = 6 * 3600;
-/// While this many branches lack their storage, requests for further ones wait for theirs.
-const INCOMPLETE_MAX: usize = 64;
 
 /// What became of a deletion.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -231,11 +229,10 @@ fn check_nodes_empty_tables(state: &SharedState) -> Result<(), ApiError> {
 fn can_follow(state: &SharedState, parent: &Branch) -> bool {
     let view = state.node.view();
     let period = parent.known_retention().map(|known| known.length(view.roster.history_seconds));
-    let watched = view.catalog.iter().flat_map(|catalog| catalog.branches.watched());
-    let incomplete = watched.filter(|branch| branch.stage == Stage::Incomplete).count();
+    let incomplete = view.catalog.as_deref().map_or(0, branch_reconciler::count_incomplete);
     view.has_pageserver(view.pageserver_of(parent))
         && period >= Some(UNPINNED_RETENTION_MIN)
-        && incomplete < INCOMPLETE_MAX
+        && incomplete < branch_reconciler::INCOMPLETE_MAX
 }
 
 /// The branch `name`, once it has its storage. Needs the lock of its project.

@@ -10,6 +10,7 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow};
 use catalog::branch::Password;
 use catalog::roster::Roster;
+use proxy::parsers::scram::Verifier;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use types::TenantId;
@@ -36,7 +37,7 @@ pub fn protect(
     tenant_id: TenantId,
 ) -> anyhow::Result<Password> {
     Ok(Password {
-        verifier: postgres_protocol::password::scram_sha_256(password.as_bytes()),
+        verifier: Verifier::new(password.as_bytes(), &rand::random::<[u8; 16]>()).to_string(),
         encrypted: key.map(|key| key.encrypt(password, tenant_id)).transpose()?,
     })
 }
