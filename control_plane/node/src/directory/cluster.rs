@@ -313,6 +313,29 @@ impl Cluster {
         self.dir.join(SAFEKEEPERS_FILE)
     }
 
+    /// Whether the cluster's files give `port` to a role. Another process has chosen it then, and
+    /// it seems free until that role has started.
+    pub fn has_port(&self, port: u16) -> bool {
+        let safekeepers = Nodes::open(&self.safekeepers_file()).map(|nodes| nodes.last_read());
+        let mut nodes = safekeepers.unwrap_or_default();
+        nodes.push(self.settings.pageserver.clone());
+        let mut addresses = nodes.iter().flat_map(|node| [&node.listen_pg, &node.listen_http]);
+        let is_it = |address: &String| address.ends_with(&format!(":{port}"));
+        is_it(&self.settings.api) || addresses.any(is_it)
+    }
+
+    /// A free port on loopback that the cluster does not [have](Cluster::has_port), and that
+    /// `is_good`.
+    pub fn free_port(&self, is_good: impl Fn(u16) -> bool) -> anyhow::Result<u16> {
+        for _ in 0..10 {
+            let port = free_ports(1)?[0];
+            if !self.has_port(port) && is_good(port) {
+                return Ok(port);
+            }
+        }
+        anyhow::bail!("there are no free ports on loopback")
+    }
+
     /// The path of `catalog.version`.
     pub fn catalog_version_file(&self) -> PathBuf {
         self.dir.join(bucket::guard::VERSION_FILE)
@@ -600,5 +623,15 @@ pub(crate) mod tests {
         );
         assert_eq!(with_setting(text, "postgres", "x"), None);
         assert_eq!(with_setting("[t]\nhydrate = 1", "hydrate", "x"), None);
+    }
+
+    #[test]
+    fn a_port_that_another_process_has_chosen_for_a_role_is_not_free() {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = cluster_with(dir.path(), &[]);
+        let (listen_pg, listen_http) = ("127.0.0.1:20001".into(), "127.0.0.1:20002".into());
+        cluster.set_safekeepers(&[Node { node_id: NodeId(1), listen_pg, listen_http }]).unwrap();
+        let taken = [1, 20001, 20002, 20003].map(|port| cluster.has_port(port));
+        assert_eq!(taken, [false, true, true, false]);
     }
 }

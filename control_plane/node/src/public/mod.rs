@@ -13,7 +13,6 @@ use std::time::Duration;
 use catalog::addresses::PROXY_PORT;
 use catalog::roster::NodeRole;
 use tokio::time::timeout;
-use wire::port::free_ports;
 
 use crate::directory::cluster::PROXY_PORTS_FILE;
 use crate::directory::networks::ListenAddress;
@@ -96,9 +95,10 @@ fn loopback_port(state: &SharedState) -> anyhow::Result<u16> {
         return Ok(port);
     }
 
-    let has_next = |port: &u16| std::net::TcpListener::bind((DIRECT_HOST, port + 1)).is_ok();
-    let port = free_ports(10)?.into_iter().find(has_next);
-    let port = port.ok_or_else(|| anyhow::anyhow!("there are no free ports on loopback"))?;
+    let is_free = |port| {
+        !state.cluster.has_port(port) && std::net::TcpListener::bind((DIRECT_HOST, port)).is_ok()
+    };
+    let port = state.cluster.free_port(|port| is_free(port + 1))?;
     write_private(&file, &format!("{port} {}\n", port + 1))?;
     Ok(port)
 }

@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep};
 use wire::auth::Scope;
 use wire::compute;
 use wire::http::{ApiError, ErrorCode};
-use wire::port::free_ports;
 
 use crate::directory::cluster::Cluster;
 use crate::directory::private_files::make_private_dir;
@@ -90,7 +89,7 @@ pub async fn launch(
     let address = |port| {
         if is_relayed { state.node.loopback.at(port) } else { format!("{DIRECT_HOST}:{port}") }
     };
-    let listen_pg = address(usable_port(port, address).await?);
+    let listen_pg = address(usable_port(&state.cluster, port, address).await?);
     spawn_compute(state, &catalog, branch, kind, listen_pg).await
 }
 
@@ -137,7 +136,7 @@ async fn spawn_compute(
         auth_keys_file: Some(cluster.public_keys_file()),
         token_file,
         listen_pg,
-        listen_http: format!("127.0.0.1:{}", free_ports(1)?[0]),
+        listen_http: format!("127.0.0.1:{}", cluster.free_port(|_| true)?),
         socket_dir: Some(cluster.socket_dir()),
         local_dir: local_dirs::of_compute(cluster, &id)?,
         endpoint_dir: Some(dir),
@@ -307,7 +306,11 @@ pub fn clean_up_after(cluster: &Cluster, Process { record, running, .. }: &Proce
 /// The port that an endpoint had before, so that connection strings stay right, or a temporary one
 /// if another program has taken it. This waits a little first: the Postgres of a killed compute
 /// needs a moment to release its port.
-async fn usable_port(assigned: u16, address: impl Fn(u16) -> String) -> Result<u16, ApiError> {
+async fn usable_port(
+    cluster: &Cluster,
+    assigned: u16,
+    address: impl Fn(u16) -> String,
+) -> Result<u16, ApiError> {
     let deadline = Instant::now() + PORT_TIMEOUT;
     while assigned != 0 && Instant::now() < deadline {
         if TcpListener::bind(address(assigned)).is_ok() {
@@ -316,7 +319,5 @@ async fn usable_port(assigned: u16, address: impl Fn(u16) -> String) -> Result<u
         sleep(POLL_INTERVAL).await;
     }
 
-    free_ports(1)
-        .map(|ports| ports[0])
-        .map_err(|error| ApiError::internal(format!("no free port: {error}")))
+    cluster.free_port(|_| true).map_err(|error| ApiError::internal(format!("{error:#}")))
 }
