@@ -175,7 +175,13 @@ async fn ask_computes(
             ApiClient::new(&process.record.listen_http, &state.cluster, Duration::from_secs(5));
         (process.record.id.clone(), api.get_quickly("/v1/status").await)
     });
-    join_all(reports).await
+    let mut reports = join_all(reports).await;
+
+    // So may one that is being stopped, which has no gate any more.
+    let gates = state.node.gates.lock();
+    let should_answer = |id: &String| gates.get(id).is_some_and(|gate| !gate.is_closed());
+    reports.retain(|(id, report)| report.is_ok() || should_answer(id));
+    reports
 }
 
 fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Findings) {
