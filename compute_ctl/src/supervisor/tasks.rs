@@ -16,6 +16,7 @@ use wire::http::{ApiError, ErrorCode};
 
 use crate::configuration::access;
 use crate::postgres::program;
+use crate::supervisor::dump_filter::for_readers;
 use crate::supervisor::running::Postgres;
 
 /// With another name than compute_ctl's own, the session keeps the endpoint awake. A statement that
@@ -106,19 +107,6 @@ async fn dump_schema(postgres: &Postgres, database: &str) -> anyhow::Result<Stri
     };
     ensure!(child.wait().await?.success(), "pg_dump has failed: {}", errors.trim());
     Ok(for_readers(&dump))
-}
-
-/// Leaves out the options of user mappings, which may be an administrator's passwords, and the
-/// lines for psql that differ in each dump.
-fn for_readers(dump: &str) -> String {
-    let mut is_in_options = false;
-    let is_shown = |line: &&str| {
-        let is_secret = is_in_options && *line != ");\n";
-        let begins = line.starts_with("CREATE USER MAPPING FOR ") && !line.ends_with(";\n");
-        is_in_options = is_secret || begins;
-        !is_secret && !line.starts_with("\\restrict ") && !line.starts_with("\\unrestrict ")
-    };
-    dump.split_inclusive('\n').filter(is_shown).collect()
 }
 
 async fn read_all(pipe: impl AsyncRead + Unpin) -> anyhow::Result<String> {
