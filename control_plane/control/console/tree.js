@@ -11,6 +11,10 @@ import { count, duration, moment, size } from "./words.js";
 
 /** The axis moves on at this interval. */
 const REDRAW_MILLIS = 20e3;
+/** Only the rows on the screen are drawn, and at least this many before and after them. */
+const SPARE_ROWS = 20;
+/** No row is lower. */
+const ROW_PIXELS_MIN = 32;
 /** The distances that marks on the axis may have, in seconds. */
 const MARK_STEPS = [5, 15, 60, 300, 900, 3600, 3 * 3600, 6 * 3600, 86400, 7 * 86400, 30 * 86400];
 
@@ -126,13 +130,25 @@ function makeSlider(lane, span, oldest, choose) {
 }
 
 /**
- * @param {string} project @param {Row} row @param {Span} span
- * @param {number} rise How many rows further up its parent is; 0 if that is not shown.
+ * The line from a branch up to its parent.
+ * @param {Branch} branch @param {Span} span @param {number} rise Its length in rows.
  */
-function drawRow(project, { branch, depth }, span, rise) {
-  const oldest = Math.max(begin(branch), span.end - 1000 * branch.history_seconds);
+function drawFork(branch, span, rise) {
   const fork = mark("fork", span, begin(branch));
   fork.style.setProperty("--rise", `${rise}`);
+  return fork;
+}
+
+/** The room of rows that are not drawn. @param {number} rows */
+function gap(rows) {
+  const made = box("gap");
+  made.style.height = `calc(${rows} * var(--row))`;
+  return made;
+}
+
+/** @param {string} project @param {Row} row @param {Span} span @param {HTMLElement[]} forks */
+function drawRow(project, { branch, depth }, span, forks) {
+  const oldest = Math.max(begin(branch), span.end - 1000 * branch.history_seconds);
   const lane = element(
     "div",
     {
@@ -143,7 +159,7 @@ function drawRow(project, { branch, depth }, span, rise) {
       "aria-valuenow": "100",
       "data-focus": `lane ${branch.name}`,
     },
-    rise > 0 && fork,
+    ...forks,
     mark("life", span, begin(branch)),
     mark("kept", span, oldest),
     mark("begin", span, begin(branch)),
@@ -173,8 +189,9 @@ function drawRow(project, { branch, depth }, span, rise) {
 /**
  * @param {string} project @param {Branch[]} branches @param {string} filter
  * @param {number} seconds How far back the axis goes; 0 for all.
+ * @param {number} top The first row to draw.
  */
-function drawTree(project, branches, filter, seconds) {
+function drawTree(project, branches, filter, seconds, top) {
   const rows = inTreeOrder(branches).filter(({ branch }) =>
     branch.name.toLowerCase().includes(filter.trim().toLowerCase()),
   );
@@ -184,12 +201,22 @@ function drawTree(project, branches, filter, seconds) {
   const first = rows.reduce((first, { branch }) => Math.min(first, begin(branch)), end - 10e3);
   const span = { start: seconds ? end - 1000 * seconds : first - (end - first) / 40, end };
   const places = new Map(rows.map(({ branch }, index) => [branch.name, index]));
-  const drawn = rows.map((row, index) =>
-    drawRow(project, row, span, index - (places.get(row.branch.parent ?? "") ?? index)),
-  );
+  const length = Math.ceil(innerHeight / ROW_PIXELS_MIN) + 3 * SPARE_ROWS;
+  const to = Math.min(top + length, rows.length);
+  const from = Math.max(to - length, 0);
+  // The last row that is drawn also has the lines that lead on to those below it.
+  const forksOf = (/** @type {number} */ index) =>
+    rows.slice(index, index + 1 < to ? index + 1 : undefined).flatMap(({ branch }) => {
+      const rise = index - (places.get(branch.parent ?? "") ?? index);
+      return rise > 0 ? [drawFork(branch, span, rise)] : [];
+    });
+  const drawn = rows
+    .slice(from, to)
+    .map((row, at) => drawRow(project, row, span, forksOf(from + at)));
   const titles = [box("state", "State"), box("figure", "Retention"), box("figure", "Own size")];
+  const head = box("row head", box("name", "Branch"), axis(span), ...titles);
   return [
-    box("tree", box("row head", box("name", "Branch"), axis(span), ...titles), ...drawn),
+    box("tree", head, gap(from), ...drawn, gap(rows.length - to)),
     hint(
       `${count(rows.length, "branch", "branches")}. A line is thick where history is kept, and ` +
         "◇ marks a restore or reset. Choose a moment to branch from, look at or restore.",
@@ -209,9 +236,19 @@ export function treePage(project, signal) {
     ["3600", "Last hour"],
   ]);
   const picture = box("stack");
+  let top = 0;
   const draw = () =>
-    redraw(picture, drawTree(project, branches, filter.value, Number(period.value)));
+    redraw(picture, drawTree(project, branches, filter.value, Number(period.value), top));
   filter.oninput = period.onchange = draw;
+  function follow(/** @type {Event} */ event) {
+    const height = picture.querySelector(".row")?.getBoundingClientRect().height;
+    if (!height) return;
+    const hidden = -picture.getBoundingClientRect().top / height;
+    const before = top;
+    top = Math.max(Math.floor(hidden / SPARE_ROWS) - 1, 0) * SPARE_ROWS;
+    if (top !== before || event.type === "resize") draw();
+  }
+  for (const type of ["scroll", "resize"]) addEventListener(type, follow, { signal });
   const isIdle = () => branches.length > 0 && !document.querySelector("dialog");
   const timer = setInterval(() => isIdle() && draw(), REDRAW_MILLIS);
   signal.addEventListener("abort", () => clearInterval(timer));

@@ -1,6 +1,6 @@
 //! How long the console takes to draw many branches.
 
-use harness::{Browser, Cluster};
+use harness::{Browser, Cluster, eventually};
 use serde_json::json;
 
 use crate::table::{Bench, Goal};
@@ -12,6 +12,8 @@ const PAINTED: &str = "return new Promise((done) => {
         : requestAnimationFrame(frame);
     requestAnimationFrame(frame);
 })";
+
+const HEIGHT_OF_LAST_GAP: &str = "return document.querySelector('.gap:last-child').offsetHeight";
 
 /// From entering the address until the tree is on the screen.
 pub fn tree(bench: &Bench) {
@@ -29,7 +31,10 @@ pub fn tree(bench: &Bench) {
             browser.open(&url);
             browser.run(PAINTED)
         });
-        assert_eq!(browser.run("return document.querySelectorAll('.lane').length"), count);
+        // The last of the rows is drawn when it comes into view.
+        browser.run("scrollTo(0, document.body.scrollHeight)");
+        eventually("all rows are there", || browser.run(HEIGHT_OF_LAST_GAP) == 0);
+        assert!(browser.text().replace(',', "").contains(&format!("{count} branches")));
         millis.as_f64().expect("a time")
     });
 }
