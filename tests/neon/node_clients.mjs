@@ -137,7 +137,7 @@ await finish(made.project.id, made.operations);
 const uri = made.connection_uris[0].connection_uri;
 const { port } = new URL(uri);
 neonConfig.webSocketConstructor = ws;
-neonConfig.wsProxy = () => `localhost:${port}/v2`;
+neonConfig.wsProxy = `localhost:${port}/v2`;
 
 for (const isSecure of [true, false]) {
   neonConfig.fetchEndpoint = `${isSecure ? "https" : "http"}://localhost:${port}/sql`;

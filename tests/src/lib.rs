@@ -39,7 +39,7 @@ pub use line::line;
 pub use namespaces::{Namespace, in_own_network, isolate, run_network_tool};
 pub use pgbouncer::PgBouncer;
 pub use slow_store::SlowStore;
-pub use way::{Way, allow_many_files, make_certificate, tool_with_tls};
+pub use way::{Way, allow_many_files, make_certificate, tls_connector, tool_with_tls};
 pub use web::Web;
 
 /// How long a test waits for something that should happen soon.

@@ -2,9 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 use serde_json::Value;
 use tokio_postgres::Client;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::Cluster;
 
@@ -25,6 +30,18 @@ pub fn make_certificate(dir: &Path, options: &str) {
     let mut openssl = Command::new("openssl");
     openssl.args(request.split(' ').chain(options.split(' '))).current_dir(dir);
     assert!(openssl.output().expect("openssl runs").status.success(), "{options}");
+}
+
+/// For clients of `protocol` that trust the authority in this file.
+pub fn tls_connector(authority: &Path, protocol: &str) -> TlsConnector {
+    let mut roots = RootCertStore::empty();
+    let authority = CertificateDer::from_pem_file(authority).expect("a certificate");
+    roots.add(authority).expect("an authority");
+    let builder = ClientConfig::builder_with_provider(wire::tls::PROVIDER.clone());
+    let builder = builder.with_safe_default_protocol_versions().expect("versions of TLS");
+    let mut config = builder.with_root_certificates(roots).with_no_client_auth();
+    config.alpn_protocols = vec![protocol.into()];
+    Arc::new(config).into()
 }
 
 /// Lets this process have thousands of connections.

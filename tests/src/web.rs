@@ -1,12 +1,15 @@
 //! HTTP requests from tests that have no runtime of their own.
 
+use std::path::Path;
 use std::sync::LazyLock;
 
 use reqwest::Client;
 use serde_json::Value;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 
-use crate::{Cluster, TIMEOUT};
+use crate::{Cluster, TIMEOUT, tls_connector};
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
 
@@ -24,6 +27,24 @@ impl Web {
     pub fn at(url: String) -> Web {
         let client = Client::builder().no_proxy().timeout(2 * TIMEOUT).build();
         Web { url, headers: Vec::new(), client: client.expect("a client") }
+    }
+
+    /// A server with TLS, for which the authority in this file vouches. Our client has no TLS, so
+    /// it goes through a tunnel.
+    pub fn with_tls(host: &str, port: u16, authority: &Path, prefix: &str) -> Web {
+        let listener = RUNTIME.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port");
+        let url = format!("http://{}{prefix}", listener.local_addr().expect("an address"));
+        let web = Web::at(url).with("Host", &format!("{host}:{port}"));
+        let (connector, host) = (tls_connector(authority, "http/1.1"), host.to_owned());
+        RUNTIME.spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let socket = TcpStream::connect((&*host, port)).await.expect("a connection");
+                let name = host.clone().try_into().expect("a name");
+                let mut server = connector.connect(name, socket).await.expect("TLS");
+                tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+            }
+        });
+        web
     }
 
     /// With one more header, or another value for it.
@@ -50,6 +71,14 @@ impl Web {
             let answer = request.send().await?;
             Ok((answer.status().as_u16(), answer.json().await?))
         })
+    }
+
+    /// What is at `path`, as text.
+    pub fn page(&self, path: &str) -> String {
+        let request = self.client.get(format!("{}{path}", self.url));
+        RUNTIME
+            .block_on(async { request.send().await?.error_for_status()?.text().await })
+            .expect(path)
     }
 
     /// As [`Web::send`], for a request that must succeed.

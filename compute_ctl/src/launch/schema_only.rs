@@ -2,8 +2,8 @@
 //!
 //! # After a crash
 //! Each step can be repeated, and the last one leaves a mark in the data. The first start of every
-//! timeline that comes from such a branch looks for that mark. So a restore to the time before the
-//! mark empties the tables again, and nothing empties what was written after it.
+//! timeline that comes from such a branch looks for that mark. So a restore to the middle of this
+//! work completes it, and nothing empties what was written after it.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;

@@ -246,6 +246,10 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub schema_only: Option<BranchId>,
+    /// Where that branch began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub schema_only_lsn: Option<Lsn>,
     /// What the client that made it through `/api/v2` has noted about it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
@@ -303,6 +307,7 @@ impl Branch {
             branched_at: None,
             restored_at: None,
             schema_only: None,
+            schema_only_lsn: None,
             annotations: BTreeMap::new(),
             unknown: serde_json::Map::new(),
         }
@@ -340,6 +345,14 @@ impl Branch {
     /// Whether this very branch was made without the rows of its parent.
     pub fn is_schema_only(&self) -> bool {
         self.schema_only == Some(self.branch_id)
+    }
+
+    /// Takes over [`Branch::schema_only`] from the `source` of its data. A moment in the past keeps
+    /// its rows if it lies before the branch that was to have none.
+    pub fn inherit_schema_only(&mut self, source: &Branch, is_past: bool) {
+        if !is_past || Some(self.start_lsn) > source.schema_only_lsn {
+            (self.schema_only, self.schema_only_lsn) = (source.schema_only, source.schema_only_lsn);
+        }
     }
 
     /// Fails if it is protected.

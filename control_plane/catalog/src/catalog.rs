@@ -288,7 +288,8 @@ impl Catalog {
         let mut draft = self.next_branch(&seen.name, id, ancestor, start, now);
         draft.hide();
         (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
-        (draft.resets_passwords, draft.schema_only) = (seen.has_own_passwords, seen.schema_only);
+        draft.resets_passwords = seen.has_own_passwords;
+        draft.inherit_schema_only(seen, false);
         self.branches.put(draft);
 
         let unprotected = self.change_branch(seen, |branch| branch.protected = false)?;
@@ -327,6 +328,7 @@ impl Catalog {
             resets_passwords: draft.resets_passwords,
             restored_at: Some(draft.created_at),
             schema_only: draft.schema_only,
+            schema_only_lsn: draft.schema_only_lsn,
             ..old.clone()
         };
         new.note_retention(draft.known_retention());

@@ -35,17 +35,24 @@ async function find(project, name) {
   return { project, branch, children };
 }
 
-/** @param {{connection_string: string, password: string | null}} connection */
-function drawConnection({ connection_string: whole, password }) {
-  const text = element("code", {}, whole.replace(/:[^:@/]*@/, ":••••••@"));
+/**
+ * The string is fetched only when it is wanted: that is logged, and may wake the endpoint.
+ * @param {Place} place
+ */
+function drawConnection(place) {
+  const [text, note] = [element("code", {}, "postgresql://••••••••••••"), hint()];
+  async function load() {
+    const { connection_string, password } = await get(`${endpointPath(place)}/connection`);
+    fill(note, password === null && "The password is not one that Varve has generated: add it.");
+    return connection_string;
+  }
   async function copy() {
-    await navigator.clipboard.writeText(whole);
+    await navigator.clipboard.writeText(await load());
     notify("The connection string is copied.");
   }
-  return [
-    box("secret", text, button("Show", () => fill(text, whole)), button("Copy", copy)),
-    password === null && hint("The password is not one that Varve has generated: add it."),
-  ];
+  const show = async () => fill(text, await load());
+  const buttons = [button("Show", show), button("Copy", copy)];
+  return card("Connection string", box("secret", text, ...buttons), note);
 }
 
 /** @param {Place} place */
@@ -92,14 +99,14 @@ function overviewTab(place, signal) {
   const drawProblems = (/** @type {{message: string}[]} */ problems) =>
     problems.map(({ message }) => element("p", { class: "failure" }, sentence(message)));
   return [
-    // A key that may not see them is told so once, in place of the connection string.
+    // Not every key may see them.
     live(signal, () => get(`${path}/problems`).catch(() => []), drawProblems),
     live(
       signal,
       () => find(place.project, place.branch.name),
       (current) => [box("columns", drawBranch(current), drawEndpoint(current))],
     ),
-    card("Connection string", live(signal, () => get(`${path}/connection`), drawConnection)),
+    drawConnection(place),
   ];
 }
 

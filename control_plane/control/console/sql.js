@@ -88,9 +88,12 @@ function describe({ severity = "ERROR", message, code, detail, hint, position },
 const drawOutcome = ({ results, error }, sql) => [
   ...results.flatMap((result) => [
     ...result.notices.map((notice) => element("pre", { class: "hint" }, describe(notice))),
-    drawResult(result),
+    result.tag && drawResult(result),
   ]),
   error && element("pre", { class: "failure", role: "alert" }, describe(error, sql)),
+  error?.severity === "ERROR" &&
+    results.some(({ tag }) => tag) &&
+    hint("What the statements before it have done is rolled back, unless a COMMIT followed them."),
 ];
 
 /** @param {Place} place @param {string | null} start The moment. @param {AbortSignal} signal */

@@ -519,7 +519,8 @@ fn list(session: &Session, prefix: Option<String>, options: &Options) -> anyhow:
         let expires = branch.expires_at.map(|at| format!("{at:.0}"));
         vec![
             branch.name.clone(),
-            parent(branch).unwrap_or_default().into(),
+            parent(branch).unwrap_or_default().to_owned()
+                + if branch.is_schema_only() { " (schema only)" } else { "" },
             branch.start_lsn.to_string(),
             format!("{:.0}", branch.created_at),
             branch.history_seconds.map(duration::in_words).unwrap_or_default(),

@@ -74,7 +74,7 @@ impl Database {
         match (options.json, is_deleted) {
             (true, _) => print_json(&database),
             (_, true) => print(format_args!("The database '{name}' is deleted.")),
-            _ => print(format_args!("The database '{name}' belongs to '{owner}'.")),
+            _ => print(format_args!("The database is called '{name}', and belongs to '{owner}'.")),
         }
     }
 }

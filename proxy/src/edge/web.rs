@@ -66,7 +66,12 @@ pub async fn serve_until_websocket(
     let (upgrade, in_host) = connection.upgrade.into_inner().ok_or(Stop::Gone)?;
     let stream = TokioIo::new(upgrade.await.map_err(|_| Stop::Gone)?);
     client.stream = Some(Box::new(WebSocket::new(stream)));
-    (client.is_websocket, client.endpoint_in_host) = (true, in_host);
+    client.is_websocket = true;
+    if let Some(id) = in_host
+        && *client.endpoint_in_host.get_or_insert_with(|| id.clone()) != id
+    {
+        return Err(violation("the name for TLS and the request name different endpoints").into());
+    }
     Ok(())
 }
 

@@ -80,7 +80,7 @@ pub async fn read(
 }
 
 impl Writer<'_> {
-    fn add(&mut self, tag: u8, body: &[u8]) -> io::Result<()> {
+    fn add(&mut self, tag: u8, body: &[u8]) -> Result<(), Failure> {
         let number = self.ended.checked_sub(self.request.is_batch.into());
         self.ended += usize::from(matches!(tag, b'C' | b'I'));
         let array_mode = number.and_then(|number| self.request.array_modes.get(number));
@@ -114,7 +114,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn add_row(&mut self, body: &[u8], is_array: bool) -> io::Result<()> {
+    fn add_row(&mut self, body: &[u8], is_array: bool) -> Result<(), Failure> {
         let (out, [opening, closing]) = (&mut self.out, if is_array { *b"[]" } else { *b"{}" });
         out.extend(std::mem::replace(&mut self.has_rows, true).then_some(b','));
         out.push(opening);

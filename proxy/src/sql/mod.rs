@@ -3,9 +3,9 @@
 
 mod failure;
 mod request;
-mod rows;
 
 mod connection;
+mod rows;
 
 mod answer;
 mod pools;

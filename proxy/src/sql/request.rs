@@ -114,8 +114,11 @@ fn put_statement(out: &mut Vec<u8>, sql: &str, values: &[&RawValue]) -> Result<(
         .map_err(|_| Refusal::new("54023", "a statement may have 65,535 parameters"))?;
 
     let mut bind = [&[0; 4][..], &count.to_be_bytes()].concat();
-    for value in values {
-        let text = text_of(value, 0)?;
+    for (number, value) in (1..).zip(values) {
+        let text = text_of(value, 0).map_err(|refusal| Refusal {
+            message: format!("parameter ${number}: {}", refusal.message),
+            ..refusal
+        })?;
         bind.extend(text.as_ref().map_or(-1, |text| text.len() as i32).to_be_bytes());
         bind.extend(text.unwrap_or_default().as_bytes());
     }
@@ -130,7 +133,7 @@ fn put_statement(out: &mut Vec<u8>, sql: &str, values: &[&RawValue]) -> Result<(
 
 /// A parameter as Postgres reads it; `None` for NULL. Numbers keep all their digits.
 fn text_of(value: &RawValue, depth: usize) -> Result<Option<String>, Refusal> {
-    let malformed = |error| violation(format!("a parameter is malformed: {error}"));
+    let malformed = |error| violation(format!("its JSON is malformed: {error}"));
     let json = value.get();
     Ok(Some(match json.as_bytes().first() {
         Some(b'n') => return Ok(None),

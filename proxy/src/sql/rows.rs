@@ -6,6 +6,9 @@ use std::io;
 use bytes::Buf as _;
 use postgres_types::{Kind, Type};
 use serde::Serialize;
+use wire::proxy::Refusal;
+
+use super::failure::Failure;
 
 /// One column of a `RowDescription`, as drivers know it.
 #[derive(Serialize)]
@@ -46,15 +49,21 @@ pub fn fields(mut body: &[u8]) -> io::Result<Vec<Field>> {
     Ok(fields)
 }
 
-/// Reads the body of a `DataRow`.
-pub fn values(mut body: &[u8]) -> io::Result<Vec<Option<Cow<'_, str>>>> {
+/// Reads the body of a `DataRow`. Its values must be in UTF-8, as the session has asked at its
+/// start.
+pub fn values(body: &[u8]) -> Result<Vec<Option<&str>>, Failure> {
+    let texts = split_row(body)?.into_iter().map(|value| value.map(str::from_utf8).transpose());
+    texts.collect::<Result<_, _>>().map_err(|_| {
+        let message = "a value is not text in UTF-8: leave client_encoding as it is";
+        Failure::after_sending(Refusal::new("22021", message))
+    })
+}
+
+fn split_row(mut body: &[u8]) -> io::Result<Vec<Option<&[u8]>>> {
     let mut values = Vec::new();
     for _ in 0..body.try_get_u16()? {
         values.push(match usize::try_from(body.try_get_i32()?) {
-            Ok(len) => {
-                let value = body.split_off(..len).ok_or(io::ErrorKind::InvalidData)?;
-                Some(String::from_utf8_lossy(value))
-            }
+            Ok(len) => Some(body.split_off(..len).ok_or(io::ErrorKind::InvalidData)?),
             Err(_) => None,
         });
     }

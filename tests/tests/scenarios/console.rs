@@ -76,6 +76,7 @@ fn use_a_branch(cluster: &Cluster, browser: &Browser) {
     browser.sees("Expires");
     browser.click("Start");
     browser.sees("It accepts connections");
+    assert!(!cluster.varve(&["audit"]).contains("/connection"));
     browser.click("Copy");
     browser.sees("is copied");
     let way = cluster.way("feature/cart");
@@ -95,6 +96,9 @@ fn use_a_branch(cluster: &Cluster, browser: &Browser) {
     browser.sees("In line 1: SELECT");
     run_sql(browser, "DROP TABLE IF EXISTS absent");
     browser.sees("does not exist, skipping");
+    run_sql(browser, "CREATE TABLE t (); DO $$BEGIN RAISE NOTICE '%', 6 * 7; RAISE 'no'; END$$");
+    browser.sees("NOTICE 00000: 42");
+    browser.sees("is rolled back");
     browser.click("Log");
     browser.sees(&format!("STATEMENT:  SELECT \"{MARKUP}\""));
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use harness::{Cluster, Web, eventually};
+use harness::{Cluster, Hosts, Web, eventually, in_own_network};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -97,6 +97,9 @@ fn each_route_refuses_the_key_and_the_ids_of_another_project() {
         assert_eq!(status(&key, request, &json!({ "project": {}, "key_name": "x" })), 403);
     }
     assert_eq!(ids(&key.get("/projects")["projects"]), ["shop"]);
+    // The ids of all endpoints and operations follow from that of the cluster.
+    let settings = std::fs::read_to_string(cluster.dir.join("cluster.toml")).expect("settings");
+    assert!(!settings.contains(&text(&key.get("/users/me")["id"]).replace('-', "")));
     assert_eq!(status(&key, "GET /projects/shop/snapshots", &Value::Null), 404);
 }
 
@@ -116,6 +119,11 @@ fn roles_databases_and_schemas_are_managed_by_command() {
     assert_eq!(varve(&["branch", "diff", "main", "main", "--database", database]), "");
     varve(&["database", "delete", database]);
     varve(&["role", "delete", role]);
+    let password = varve(&["role", "reset-password", "owner"]);
+    varve(&["endpoint", "stop", "main"]);
+    let api = cluster.api("/v1/projects/shop", &["admin", "--cluster"]);
+    assert_eq!(api.get("/endpoints/main/connection")["password"], password);
+    varve(&["endpoint", "start", "main"]);
     assert!(!varve(&["role", "list"]).contains("DROP"));
 
     let main = cluster.way("shop:main");
@@ -133,9 +141,16 @@ fn roles_databases_and_schemas_are_managed_by_command() {
     varve(&["endpoint", "restart", "empty"]);
     assert_eq!([&main, &empty].map(|way| way.sql("SELECT name FROM users")), ["a", "b"]);
     assert!(varve(&["branch", "diff", "main", "empty"]).contains("\n+    age integer\n"));
+    assert!(varve(&["branch", "list"]).contains("main (schema only)"));
 
-    // Only the branch itself is emptied, and only once.
+    // Only the branch itself is emptied, and only once, whatever becomes of the comments.
+    let comment = "COMMENT ON TABLESPACE pg_default IS 'fast'";
+    cluster.varve(&["psql", "shop:empty", "-U", "varve_compute", "-c", comment]);
     varve(&["branch", "create", "child", "--from", "empty"]);
+    assert_eq!(cluster.sql("shop:child", "SELECT name FROM users"), "b");
+    let lsn = varve(&["lsn", "child"]);
+    cluster.sql("shop:child", "DELETE FROM users");
+    varve(&["branch", "restore", "child", "--at", &lsn]);
     assert_eq!(cluster.sql("shop:child", "SELECT name FROM users"), "b");
     varve(&["branch", "delete", "child"]);
     varve(&["branch", "reset", "empty"]);
@@ -146,7 +161,8 @@ fn roles_databases_and_schemas_are_managed_by_command() {
 #[test]
 fn a_key_gets_nothing_of_what_an_administrator_has_made() {
     let cluster = Cluster::start(&[]);
-    let made = create_project(&cluster.api("/api/v2", &["admin", "--cluster"]), "shop");
+    let admin = cluster.api("/api/v2", &["admin", "--cluster"]);
+    let made = create_project(&admin, "shop");
     let sql = "CREATE ROLE backup LOGIN IN ROLE pg_read_all_data; \
                CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w; \
                CREATE USER MAPPING FOR backup SERVER s OPTIONS (password 'secret')";
@@ -165,6 +181,90 @@ fn a_key_gets_nothing_of_what_an_administrator_has_made() {
     assert!(cluster.refused(&["branch", "delete", "shop:dev"]).1.contains("default branch"));
     let refusal = cluster.refused(&["database", "delete", "neondb", "--project", "shop"]).1;
     assert!(refusal.contains("so it stays"), "{refusal}");
+    let rename = json!({ "database": { "name": "other" } });
+    let renaming = key.send(&format!("PATCH /{main}/databases/neondb"), rename);
+    assert_eq!(renaming.expect("an answer").0, 409);
+    assert_eq!(cluster.sql("shop:main", "SELECT current_database()"), "neondb");
+
+    // A change that names no addresses leaves the list as it is.
+    let allow = |rule: Value| {
+        let change = json!({ "project": { "settings": { "allowed_ips": rule } } });
+        admin.call("PATCH /projects/shop", change)["project"]["settings"]["allowed_ips"].take()
+    };
+    let ips = json!(["192.0.2.0/24", "127.0.0.1", "::1"]);
+    assert_eq!(allow(json!({ "ips": ips }))["ips"], ips);
+    assert_eq!(allow(json!({ "protected_branches_only": false }))["ips"], ips);
+
+    cluster.varve(&["config", "set", "work_mem", "7MB", "--project", "shop"]);
+    let ci = cluster.api("/api/v2", &["ci", "--project", "shop", "--own-branches"]);
+    let sees_settings = |api: &Web| api.get("/projects/shop").to_string().contains("7MB");
+    assert!(sees_settings(&admin) && !sees_settings(&ci));
+}
+
+#[test]
+fn a_restore_from_a_branch_without_rows_can_be_undone() {
+    let cluster = Cluster::start(&[]);
+    let api = cluster.api("/api/v2", &["admin", "--cluster"]);
+    let made = create_project(&api, "shop");
+    cluster.sql("shop:main", "CREATE TABLE t AS SELECT 7");
+    let new = json!({ "branch": { "name": "empty", "init_source": "schema-only" } });
+    let empty = &api.call("POST /projects/shop/branches", new)["branch"];
+
+    let restore = format!("POST /projects/shop/branches/{}/restore", text(&made["branch"]["id"]));
+    api.call(&restore, json!({ "source_branch_id": empty["id"], "preserve_under_name": "old" }));
+    assert_eq!(cluster.sql("shop:main", "TABLE t"), "");
+    let before = text(&empty["parent_lsn"]);
+    assert_eq!(cluster.sql_at("shop:main", before, "TABLE t"), "7");
+    cluster.varve(&["branch", "restore", "shop:main", "--at", before]);
+    assert_eq!(cluster.sql("shop:main", "TABLE t"), "7");
+}
+
+/// Makes a branch through one node, and uses it through each.
+fn use_each_node(hosts: &Hosts) {
+    let (authority, key) =
+        (hosts.authority_file(), hosts.varve(1, &["api-key", "create", "admin", "--cluster"]));
+    let api = |host, prefix| {
+        let web = Web::with_tls(&hosts.address(host), 7431, &authority, prefix);
+        web.with("Authorization", &format!("Bearer {key}"))
+    };
+    let made = create_project(&api(2, "/api/v2"), "shop");
+    let (main, owner) = (text(&made["branch"]["id"]), &made["connection_uris"][0]);
+    // The node in control must reach the endpoint on another one.
+    hosts.move_work_off(1);
+
+    for host in hosts.running() {
+        let (branches, name) = (api(host, "/api/v2/projects/shop/branches"), format!("n{host}"));
+        branches.call(&format!("POST /{main}/roles"), json!({ "role": { "name": name } }));
+
+        let proxy = Web::with_tls(&hosts.address(host), 7430, &authority, "");
+        let proxy = proxy.with("Neon-Connection-String", text(&owner["connection_uri"]));
+        let rows = |sql: &str| proxy.call("POST /sql", json!({ "query": sql }))["rows"].take();
+        rows(&format!("CREATE TABLE {name} AS SELECT 1 AS one"));
+        let backend = || rows("SELECT pg_backend_pid()");
+        eventually("a session is used again", || backend() == backend());
+        let schema = branches.get(&format!("/{main}/schema?db_name=neondb"));
+        assert!(text(&schema["sql"]).contains(&format!("CREATE TABLE public.{name}")));
+
+        let password = &owner["connection_parameters"]["password"];
+        let script = json!({ "sql": format!("TABLE {name}"), "password": password });
+        let answer = api(host, "/v1/projects/shop").call("POST /branches/main/sql", script);
+        assert_eq!(answer["results"][0]["rows"], json!([["1"]]), "{answer}");
+        assert!(api(host, "").page("/console/").contains("<title>"));
+    }
+
+    let new = json!({
+        "branch": { "name": "empty", "init_source": "schema-only" },
+        "endpoints": [{ "type": "read_write" }],
+    });
+    api(3, "/api/v2").call("POST /projects/shop/branches", new);
+    assert_eq!(hosts.varve(2, &["psql", "shop:empty", "--", "-XAtc", "TABLE n1"]), "");
+}
+
+#[test]
+fn each_node_serves_the_api_the_console_and_sql_over_https() {
+    in_own_network(async {
+        tokio::task::block_in_place(|| use_each_node(&Hosts::start_with_folder(3)))
+    });
 }
 
 /// Makes one call at random, and returns its operations if it has succeeded.

@@ -1,6 +1,9 @@
-//! SQL over HTTP. `cargo xtask neon` tries the real driver, also over WebSocket.
+//! SQL over HTTP and WebSocket. `cargo xtask neon` tries the real driver.
 
-use harness::{Cluster, Way, Web, eventually};
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use harness::{Cluster, TIMEOUT, Way, Web, eventually};
 use serde_json::{Value, json};
 
 fn client(way: &Way) -> Web {
@@ -36,6 +39,16 @@ fn answers_have_the_forms_of_neon(web: &Web) {
     assert_eq!(web.call("POST /sql", json!({ "queries": [insert] }))["results"][0]["rowCount"], 1);
     assert_eq!(error(web, json!({ "query": "SELECT 1; SELECT 2" })), "42601");
     assert_eq!(error(web, json!({ "qeury": "SELECT" })), "08P01");
+
+    // The proxy gives up on these while Postgres runs them, and says so.
+    for query in [
+        "COPY t TO STDOUT",
+        "SELECT set_config('client_encoding', 'LATIN1', true), 'ü'",
+        "SELECT repeat('x', 40 << 20)",
+    ] {
+        let (_, answer) = web.send("POST /sql", json!({ "query": query })).expect("an answer");
+        assert_eq!(answer["hint"], "The statement may have been committed", "{query}");
+    }
 
     let long = "SELECT repeat('x', 1000) FROM generate_series(1, 20000) n";
     assert_eq!(rows(web, long).as_array().map(Vec::len), Some(20000));
@@ -81,4 +94,52 @@ fn a_request_gets_its_answer_and_nothing_of_an_earlier_one() {
     // Sessions that are kept for later keep no endpoint awake.
     cluster.await_sleep("shop:main");
     assert_eq!(rows(&web, "SELECT max(id) FROM t"), json!([[2]]));
+}
+
+/// What comes back when a client sends its login and a statement at once, as the driver does.
+fn over_websocket(way: &Way, password: &str, sql: &str) -> String {
+    let message = |tag: &str, body: String| {
+        [tag.as_bytes(), &(body.len() as u32 + 4).to_be_bytes(), body.as_bytes()].concat()
+    };
+    let messages = [
+        message("", format!("\0\x03\0\0user\0{}\0database\0postgres\0\0", way.login().0)),
+        message("p", format!("{password}\0")),
+        message("Q", format!("{sql}\0")),
+        message("X", String::new()),
+    ];
+
+    // The key and its answer are the example of RFC 6455.
+    let mut socket = TcpStream::connect(way.address()).expect("a connection");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("a socket");
+    let handshake = format!(
+        "GET /v2 HTTP/1.1\r\nHost: {}.varve.localhost\r\nConnection: Upgrade\r\n\
+         Upgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n",
+        way.endpoint()
+    );
+    let mut sent = handshake.into_bytes();
+    for part in messages.concat().chunks(50) {
+        sent.extend([0x82, 0x80 | part.len() as u8, 7, 7, 7, 7]);
+        sent.extend(part.iter().map(|byte| byte ^ 7));
+    }
+    socket.write_all(&sent).expect("a request");
+
+    let mut answer = Vec::new();
+    socket.read_to_end(&mut answer).expect("an answer");
+    let answer = String::from_utf8_lossy(&answer).into_owned();
+    assert!(answer.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{answer}");
+    answer
+}
+
+#[test]
+fn a_websocket_wakes_the_endpoint_and_carries_a_session() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop", "--sleep-after", "2s"]);
+    let owner = cluster.way("shop:main");
+    let sql = "CREATE TABLE t (); SELECT 'I am ' || user";
+
+    let refusal = over_websocket(&owner, "wrong", sql);
+    assert!(refusal.contains("password authentication failed"), "{refusal}");
+    cluster.await_sleep("shop:main");
+    let answer = over_websocket(&owner, owner.login().1, sql);
+    assert!(answer.contains("I am owner"), "{answer}");
 }

@@ -143,9 +143,6 @@ pub async fn change_database(
     State(state): Shared,
     Json(change): Json<ChangeDatabase>,
 ) -> Answer<Database> {
-    if change.name.is_some() {
-        databases::check_not(state.catalog.get().await?.database_of(branch.project()), &name)?;
-    }
     databases::change(&state, &branch, &name, &change).await.map(Json)
 }
 
@@ -158,7 +155,6 @@ pub async fn delete_database(
     InBranch(branch, name): InBranch,
     State(state): Shared,
 ) -> Answer<Database> {
-    databases::check_not(state.catalog.get().await?.database_of(branch.project()), &name)?;
     databases::delete(&state, &branch, &name).await.map(Json)
 }
 

@@ -175,7 +175,11 @@ pub async fn create(
         let present = catalog.same_branch(&parent)?.clone();
         let password = password.clone().or_else(|| parent.password.clone());
         let Extras { created_by, annotations, lacks_endpoint, .. } = new.extras.clone();
-        let next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
+        let mut next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
+        next.inherit_schema_only(&present, moment.is_some());
+        if new.schema_only {
+            (next.schema_only, next.schema_only_lsn) = (Some(next.branch_id), Some(start.lsn));
+        }
         let branch = Branch {
             parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,
@@ -190,7 +194,6 @@ pub async fn create(
                 ..next.placement
             },
             branched_at: moment.and_then(Moment::time),
-            schema_only: if new.schema_only { Some(next.branch_id) } else { present.schema_only },
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
             resets_passwords: parent.needs_password_reset(password.as_ref(), moment.is_some()),

@@ -81,13 +81,18 @@ async fn unprotected(
     Ok(database)
 }
 
-/// Fails if `name` is `needed`, because connection strings lead to it.
-pub fn check_not(needed: &str, name: &str) -> Result<(), ApiError> {
-    if name == needed {
+/// Fails if clients would miss the database `name`: connection strings lead to it, or its branch is
+/// protected.
+async fn check_dispensable(
+    state: &SharedState,
+    branch: &Branch,
+    name: &str,
+) -> Result<(), ApiError> {
+    if ["postgres", state.catalog.get().await?.database_of(branch.project())].contains(&name) {
         let message = format!("connection strings lead to the database '{name}', so it stays");
         return Err(ApiError::conflict(ErrorCode::Unsupported, message));
     }
-    Ok(())
+    Ok(branch.check_unprotected()?)
 }
 
 /// Makes an empty database.
@@ -117,7 +122,7 @@ pub async fn change(
         changes += &format!("ALTER DATABASE {old} OWNER TO {owner};");
     }
     if let Some(new) = change.name.as_deref().filter(|new| *new != name) {
-        check_not("postgres", name)?;
+        check_dispensable(state, branch, name).await?;
         changes += &format!(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datid = {};
              ALTER DATABASE {old} RENAME TO {}",
@@ -135,8 +140,7 @@ pub async fn delete(
     branch: &Branch,
     name: &str,
 ) -> Result<Database, ApiError> {
-    check_not("postgres", name)?;
-    branch.check_unprotected()?;
+    check_dispensable(state, branch, name).await?;
     let database = unprotected(state, branch, name).await?;
     let statement = format!("DROP DATABASE {} WITH (FORCE)", quoted(name)?);
     tasks::run(state, branch, &sql([statement])).await.map(|_| database)

@@ -7,7 +7,6 @@
 use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::Branch;
-use catalog::roles::EndpointKind;
 use node::directory::password;
 use node::shared::state::SharedState;
 use proxy::parsers::scram::Verifier;
@@ -15,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use wire::http::{ApiError, ErrorCode};
 
 use super::tasks::{self, name_in, quoted, sql};
-use crate::endpoints::{self, Login, placement};
+use crate::endpoints::{self, Login};
 
 /// All roles but Postgres's and Varve's own. The last column says whether one may have rights
 /// that the owner lacks: the owner does not administer it, or it reaches beyond its databases.
@@ -232,11 +231,8 @@ pub async fn reveal(state: &SharedState, branch: &Branch, name: &str) -> Result<
 /// reset.
 pub async fn owner(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Login {
     let mut login = endpoints::login(state, catalog, branch);
-    if catalog.clients_of(branch.project()).has_reset_owner
-        && placement::check_startable(branch, EndpointKind::Primary).is_ok()
-        && let Ok(role) = reveal(state, branch, &login.user).await
-    {
-        login.password = role.password;
+    if catalog.clients_of(branch.project()).has_reset_owner {
+        login.password = reveal(state, branch, &login.user).await.ok().and_then(|own| own.password);
     }
     login
 }

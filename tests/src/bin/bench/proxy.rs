@@ -5,12 +5,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::{LocalBoxFuture, join_all};
 use futures::{FutureExt as _, StreamExt as _};
-use harness::{Cluster, Way, eventually, tool_with_tls};
+use harness::{Cluster, Way, eventually, tls_connector, tool_with_tls};
 use tokio_postgres::{Client, NoTls};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::servers::Servers;
 use crate::starts::restart_stock;
@@ -56,7 +53,7 @@ fn idle_clients(bench: &Bench, cluster: &Cluster, pid: u32) {
     harness::allow_many_files();
     let count = 5 * bench.size.samples / 2;
     let way = Way(cluster.varve(&["connection-string", "--pooled"])).plain();
-    let connector = connector(cluster);
+    let connector = tls_connector(&cluster.authority_file(), "postgresql");
 
     let before = resident_kib(pid);
     let connecting = futures::stream::repeat_with(|| connect_with_tls(&way, &connector));
@@ -80,17 +77,6 @@ fn resident_kib(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).expect("a figure")
-}
-
-fn connector(cluster: &Cluster) -> TlsConnector {
-    let mut roots = RootCertStore::empty();
-    let authority = CertificateDer::from_pem_file(cluster.authority_file()).expect("a certificate");
-    roots.add(authority).expect("an authority");
-    let builder = ClientConfig::builder_with_provider(wire::tls::PROVIDER.clone());
-    let builder = builder.with_safe_default_protocol_versions().expect("versions of TLS");
-    let mut config = builder.with_root_certificates(roots).with_no_client_auth();
-    config.alpn_protocols = vec![b"postgresql".into()];
-    Arc::new(config).into()
 }
 
 /// As libpq does with `sslnegotiation=direct`.

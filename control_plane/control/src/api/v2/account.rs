@@ -3,6 +3,7 @@
 
 use catalog::DEFAULT_PROJECT;
 use catalog::clients::ApiKey;
+use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use wire::http::{ApiError, ErrorCode, Json};
@@ -22,8 +23,10 @@ pub struct KeyRequest {
     key_name: String,
 }
 
+/// Not the cluster's own id, from which the ids of all endpoints follow (hazard H-V12).
 fn user_id(account: &Account) -> String {
-    ids::uuid(account.catalog.tenant_id.0)
+    let hash = digest(&SHA256, &account.catalog.tenant_id.0);
+    ids::uuid(std::array::from_fn(|at| hash.as_ref()[at]))
 }
 
 fn created_at(account: &Account) -> Result<String, ApiError> {

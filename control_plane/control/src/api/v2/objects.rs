@@ -66,6 +66,11 @@ impl Proxy {
     }
 }
 
+/// As below `/v1`, a key for its own branches does not see Postgres's settings.
+fn shown_settings(account: &Account, settings: &impl serde::Serialize) -> Value {
+    if account.rights.own_branches.is_some() { json!({}) } else { json!(settings) }
+}
+
 /// One project, both by itself and in a list.
 pub fn project(account: &Account, info: &ProjectInfo) -> Value {
     let (catalog, usage) = (&account.catalog, info.usage.unwrap_or_default());
@@ -77,16 +82,22 @@ pub fn project(account: &Account, info: &ProjectInfo) -> Value {
         settings.get("shared_preload_libraries").into_iter().flat_map(|list| list.split(','));
     let sleep =
         clients.sleep_after_seconds.map_or(-1, |seconds| seconds.min(SUSPEND_SECONDS_MAX) as i64);
+    let libraries = Vec::from_iter(libraries.map(str::trim).filter(|name| !name.is_empty()));
+    // Clients remove an address by the text with which it was added.
+    let addresses = Vec::from_iter(clients.access.allowed_addresses.iter().map(|network| {
+        let is_single = network.prefix_len() == network.max_prefix_len();
+        if is_single { network.addr().to_string() } else { network.to_string() }
+    }));
 
-    let settings = json!({
-        "allowed_ips": { "ips": info.clients.allowed_addresses, "protected_branches_only": false },
-        "enable_logical_replication": settings.get("wal_level").is_some_and(|own| own == "logical"),
-        "preload_libraries": { "enabled_libraries": Vec::from_iter(libraries.map(str::trim)) },
-        "quota": { "logical_size_bytes": size_limit },
-    });
     let endpoint_settings = json!({
         "suspend_timeout_seconds": sleep,
-        "pg_settings": catalog.system(&info.name).settings,
+        "pg_settings": shown_settings(account, settings),
+    });
+    let settings = json!({
+        "allowed_ips": { "ips": addresses, "protected_branches_only": false },
+        "enable_logical_replication": settings.get("wal_level").is_some_and(|own| own == "logical"),
+        "preload_libraries": { "enabled_libraries": libraries },
+        "quota": { "logical_size_bytes": size_limit },
     });
     without_nulls(json!({
         "id": ids::of_project(catalog, &info.name),
@@ -202,7 +213,7 @@ pub fn endpoint(
         "suspend_timeout_seconds": suspend_seconds,
         "autoscaling_limit_min_cu": cores.max(0.25),
         "autoscaling_limit_max_cu": cores.max(0.25),
-        "settings": { "pg_settings": branch.settings },
+        "settings": { "pg_settings": shown_settings(scope, &branch.settings) },
         "pooler_enabled": false,
         "pooler_mode": "transaction",
         "passwordless_access": false,

@@ -3,8 +3,10 @@
 //!
 //! ```text
 //! byte  0..6           6        7..11              11..16
-//!       milliseconds   action   branch's number    hash of these and the project
+//!       milliseconds   action   branch's number    hash of these, the project and the cluster
 //! ```
+//! No key for a project learns the cluster's id, so none can make up the id of an operation on
+//! another project's branch (hazard H-V12).
 
 use catalog::branch::{Branch, BranchId, Stage};
 use catalog::roles::EndpointKind;
@@ -73,7 +75,7 @@ impl Operation {
         bytes[6] = self.action;
         bytes[7..11].copy_from_slice(&self.branch_id.0.to_be_bytes());
         let system = scope.catalog.system(&scope.project).system_id.to_be_bytes();
-        let hash = digest(&SHA256, &[&bytes[..], &system].concat());
+        let hash = digest(&SHA256, &[&bytes[..], &system, &scope.catalog.tenant_id.0].concat());
         bytes[11..].copy_from_slice(&hash.as_ref()[..5]);
         ids::uuid(bytes)
     }
