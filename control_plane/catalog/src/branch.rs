@@ -111,6 +111,17 @@ pub struct Password {
     pub encrypted: Option<String>,
 }
 
+/// Where and when a branch was made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Beginning {
+    /// Its branch point.
+    #[schema(value_type = String)]
+    pub lsn: Lsn,
+    /// The time of its creation.
+    #[schema(value_type = String)]
+    pub time: Timestamp,
+}
+
 /// One branch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Branch {
@@ -246,10 +257,9 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub schema_only: Option<BranchId>,
-    /// Where that branch began.
+    /// Where and when that branch began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    pub schema_only_lsn: Option<Lsn>,
+    pub schema_only_since: Option<Beginning>,
     /// What the client that made it through `/api/v2` has noted about it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
@@ -307,7 +317,7 @@ impl Branch {
             branched_at: None,
             restored_at: None,
             schema_only: None,
-            schema_only_lsn: None,
+            schema_only_since: None,
             annotations: BTreeMap::new(),
             unknown: serde_json::Map::new(),
         }
@@ -347,11 +357,24 @@ impl Branch {
         self.schema_only == Some(self.branch_id)
     }
 
-    /// Takes over [`Branch::schema_only`] from the `source` of its data. A moment in the past keeps
-    /// its rows if it lies before the branch that was to have none.
-    pub fn inherit_schema_only(&mut self, source: &Branch, is_past: bool) {
-        if !is_past || Some(self.start_lsn) > source.schema_only_lsn {
-            (self.schema_only, self.schema_only_lsn) = (source.schema_only, source.schema_only_lsn);
+    /// Makes it a branch without the rows of its parent.
+    pub fn make_schema_only(&mut self) {
+        self.schema_only = Some(self.branch_id);
+        self.schema_only_since = Some(Beginning { lsn: self.start_lsn, time: self.created_at });
+    }
+
+    /// Takes over [`Branch::schema_only`] from the `source` of its data, unless it begins in the
+    /// past before the branch that was to have no rows. That moment may have been given as a `time`.
+    pub fn inherit_schema_only(&mut self, source: &Branch, is_past: bool, time: Option<Timestamp>) {
+        let is_before = |since: Beginning| match time {
+            Some(time) => time < since.time,
+            // This position is both the parent's end and that branch's beginning.
+            None if self.start_lsn == since.lsn => !source.is_schema_only(),
+            None => self.start_lsn < since.lsn,
+        };
+        if !is_past || !source.schema_only_since.is_some_and(is_before) {
+            self.schema_only = source.schema_only;
+            self.schema_only_since = source.schema_only_since;
         }
     }
 

@@ -289,7 +289,7 @@ impl Catalog {
         draft.hide();
         (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
         draft.resets_passwords = seen.has_own_passwords;
-        draft.inherit_schema_only(seen, false);
+        draft.inherit_schema_only(seen, false, None);
         self.branches.put(draft);
 
         let unprotected = self.change_branch(seen, |branch| branch.protected = false)?;
@@ -328,7 +328,7 @@ impl Catalog {
             resets_passwords: draft.resets_passwords,
             restored_at: Some(draft.created_at),
             schema_only: draft.schema_only,
-            schema_only_lsn: draft.schema_only_lsn,
+            schema_only_since: draft.schema_only_since,
             ..old.clone()
         };
         new.note_retention(draft.known_retention());

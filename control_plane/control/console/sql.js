@@ -69,7 +69,8 @@ class Past {
 
 /** @param {Result} result */
 function drawResult({ columns, rows, row_count, tag }) {
-  if (columns.length === 0) return box("result", element("code", {}, tag));
+  const note = row_count > 0 && hint(`${count(row_count, "row")}, of which none is shown`);
+  if (columns.length === 0) return box("result", element("code", {}, tag), note);
   const cell = (/** @type {string | null} */ value) =>
     value ?? element("span", { class: "null" }, "NULL");
   const shown = rows.length < row_count ? `, of which ${rows.length} are shown` : "";

@@ -83,7 +83,7 @@ struct Kept {
     results: Vec<StatementResult>,
     /// That of the statement that runs.
     current: StatementResult,
-    /// Statements that have ended, and for which there was no room.
+    /// Results and notices for which there was no room.
     omitted: u64,
     bytes: usize,
 }
@@ -114,6 +114,7 @@ impl Kept {
             b'N' if self.current.notices.len() < ROWS_MAX && self.take(4 * body.len()) => {
                 self.current.notices.push(Failure::parse(body).0)
             }
+            b'N' => self.omitted += 1,
             b'C' => {
                 let tag = rows::tag(body).into();
                 let result = StatementResult { tag, ..std::mem::take(&mut self.current) };
@@ -132,8 +133,7 @@ impl Kept {
     fn finish(mut self) -> Vec<StatementResult> {
         let mut notices = self.current.notices;
         if self.omitted > 0 {
-            let message =
-                format!("the results of {} further statements are left out", self.omitted);
+            let message = format!("{} further results and notices are left out", self.omitted);
             let fields = [("severity", "NOTICE"), ("code", "00000"), ("message", &message)];
             notices.insert(0, fields.map(|(name, value)| (name.into(), value.into())).into());
         }
@@ -162,6 +162,6 @@ mod tests {
         let results = kept.finish();
         assert!(serde_json::to_vec(&results).unwrap().len() < BYTES_MAX);
         let [omitted, last] = &results[RESULTS_MAX].notices[..] else { panic!("two notices") };
-        assert!(omitted["message"].contains(" 5 ") && last["message"] == "last");
+        assert!(omitted["message"].starts_with("5 ") && last["message"] == "last");
     }
 }

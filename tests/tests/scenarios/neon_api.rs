@@ -199,6 +199,12 @@ fn a_key_gets_nothing_of_what_an_administrator_has_made() {
     let ci = cluster.api("/api/v2", &["ci", "--project", "shop", "--own-branches"]);
     let sees_settings = |api: &Web| api.get("/projects/shop").to_string().contains("7MB");
     assert!(sees_settings(&admin) && !sees_settings(&ci));
+
+    // The owner cannot make the administrator's psql log in as a superuser.
+    key.call(&format!("POST /{main}/roles/neondb_owner/reset_password"), Value::Null);
+    cluster.sql("shop:main", "ALTER ROLE neondb_owner PASSWORD 'its own'");
+    let refusal = cluster.refused(&["psql", "shop:main", "-c", "SELECT"]).1;
+    assert!(refusal.contains("password authentication failed"), "{refusal}");
 }
 
 #[test]
@@ -207,8 +213,12 @@ fn a_restore_from_a_branch_without_rows_can_be_undone() {
     let api = cluster.api("/api/v2", &["admin", "--cluster"]);
     let made = create_project(&api, "shop");
     cluster.sql("shop:main", "CREATE TABLE t AS SELECT 7");
+    let earlier = jiff::Timestamp::now().to_string();
     let new = json!({ "branch": { "name": "empty", "init_source": "schema-only" } });
     let empty = &api.call("POST /projects/shop/branches", new)["branch"];
+    // No WAL lies between these two moments.
+    let later = jiff::Timestamp::now().to_string();
+    assert_eq!([earlier, later].map(|at| cluster.sql_at("shop:empty", &at, "TABLE t")), ["7", ""]);
 
     let restore = format!("POST /projects/shop/branches/{}/restore", text(&made["branch"]["id"]));
     api.call(&restore, json!({ "source_branch_id": empty["id"], "preserve_under_name": "old" }));

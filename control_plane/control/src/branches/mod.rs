@@ -176,9 +176,9 @@ pub async fn create(
         let password = password.clone().or_else(|| parent.password.clone());
         let Extras { created_by, annotations, lacks_endpoint, .. } = new.extras.clone();
         let mut next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
-        next.inherit_schema_only(&present, moment.is_some());
+        next.inherit_schema_only(&present, moment.is_some(), moment.and_then(Moment::time));
         if new.schema_only {
-            (next.schema_only, next.schema_only_lsn) = (Some(next.branch_id), Some(start.lsn));
+            next.make_schema_only();
         }
         let branch = Branch {
             parent_id: Some(present.branch_id),

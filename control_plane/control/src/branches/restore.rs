@@ -175,7 +175,7 @@ async fn make_draft(
     branch_reconciler::complete(state, source.timeline_id).await?;
     let source = &state.catalog.get().await?.same_branch(source)?.clone();
     let (owner, start) = history::branch_point(state, source, at).await?;
-    let make_on = |ancestor| make_draft_on(state, branch, source, ancestor, start, at.is_some());
+    let make_on = |ancestor| make_draft_on(state, branch, source, ancestor, start, at);
     let ancestors = state
         .catalog
         .get()
@@ -201,7 +201,7 @@ async fn make_draft_on(
     source: &Branch,
     ancestor: TimelineId,
     start: Boundary,
-    is_past: bool,
+    at: Option<Moment>,
 ) -> Result<(TimelineId, Operation), ApiError> {
     // The planner deletes a draft that no command is working on.
     let timeline_id = TimelineId(rand::random());
@@ -213,8 +213,9 @@ async fn make_draft_on(
             catalog.next_branch(&branch.name, timeline_id, ancestor, start, Timestamp::now());
         draft.hide();
         draft.stage = Stage::Draft;
-        draft.resets_passwords = source.needs_password_reset(branch.password.as_ref(), is_past);
-        draft.inherit_schema_only(source, is_past);
+        draft.resets_passwords =
+            source.needs_password_reset(branch.password.as_ref(), at.is_some());
+        draft.inherit_schema_only(source, at.is_some(), at.and_then(Moment::time));
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
         catalog.branches.put(draft.clone());
         Ok(draft)

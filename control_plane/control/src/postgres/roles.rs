@@ -229,10 +229,15 @@ pub async fn reveal(state: &SharedState, branch: &Branch, name: &str) -> Result<
 
 /// The owner of a branch, with its generated password. Postgres is asked only if that may have been
 /// reset.
+///
+/// If SQL has set another, this is still the first one, so that a login fails. With none at all,
+/// `varve psql` would log in as a superuser (hazard H-V12).
 pub async fn owner(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Login {
     let mut login = endpoints::login(state, catalog, branch);
-    if catalog.clients_of(branch.project()).has_reset_owner {
-        login.password = reveal(state, branch, &login.user).await.ok().and_then(|own| own.password);
+    if catalog.clients_of(branch.project()).has_reset_owner
+        && let Ok(role) = reveal(state, branch, &login.user).await
+    {
+        login.password = role.password;
     }
     login
 }
