@@ -364,7 +364,7 @@ impl Branch {
     }
 
     /// Takes over [`Branch::schema_only`] from the `source` of its data, unless it begins in the
-    /// past before the branch that was to have no rows. That moment may have been given as a `time`.
+    /// past before the branch that was to have no rows. `time` is that moment, if it is one.
     pub fn inherit_schema_only(&mut self, source: &Branch, is_past: bool, time: Option<Timestamp>) {
         let is_before = |since: Beginning| match time {
             Some(time) => time < since.time,
