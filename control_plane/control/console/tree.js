@@ -139,7 +139,10 @@ function drawFork(branch, span, rise) {
   return fork;
 }
 
-/** The room of rows that are not drawn. @param {number} rows */
+/**
+ * The room of rows that are not drawn.
+ * @param {number} rows
+ */
 function gap(rows) {
   const made = box("gap");
   made.style.height = `calc(${rows} * var(--row))`;
