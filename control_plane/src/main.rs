@@ -11,7 +11,7 @@ mod cli;
 use std::process::ExitCode;
 
 use catalog::roles;
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 /// Postgres with branches, time travel and storage without end, on your own machines.
 #[derive(Parser)]
@@ -189,13 +189,18 @@ fn share_arenas() {
     }
 }
 
+/// Exits if they are wrong, or ask for help.
+fn parse_arguments() -> Arguments {
+    let definition = Arguments::command();
+    let typed = cli::role::with_current_spelling(std::env::args_os());
+    let arguments = cli::spelling::normalize(&definition, typed);
+    Arguments::from_arg_matches_mut(&mut definition.get_matches_from(arguments))
+        .unwrap_or_else(|error| error.format(&mut Arguments::command()).exit())
+}
+
 fn main() -> ExitCode {
     share_arenas();
-    let arguments = cli::spelling::normalize(
-        Arguments::command(),
-        cli::role::with_current_spelling(std::env::args_os()),
-    );
-    let Arguments { options, command } = Arguments::parse_from(arguments);
+    let Arguments { options, command } = parse_arguments();
     if options.api().is_some() && command.needs_host() {
         let message = "this command needs one of the cluster's hosts: run it there, without --api \
                        and VARVE_API";
@@ -287,7 +292,7 @@ mod tests {
             let words =
                 |line: &str| format!("varve {line}").split(' ').map(Into::into).collect::<Vec<_>>();
             assert_eq!(
-                cli::spelling::normalize(Arguments::command(), words(typed)),
+                cli::spelling::normalize(&Arguments::command(), words(typed)),
                 words(meant),
                 "{typed}"
             );
@@ -307,7 +312,7 @@ mod tests {
         ] {
             let words = format!("varve {typed}").split(' ').map(Into::into).collect();
             assert!(
-                Arguments::try_parse_from(cli::spelling::normalize(Arguments::command(), words))
+                Arguments::try_parse_from(cli::spelling::normalize(&Arguments::command(), words))
                     .is_err(),
                 "{typed}"
             );

@@ -14,7 +14,8 @@ use node::directory::cluster::{Cluster, LOG_FILE, SOCKETS_DIR};
 use node::directory::config::{NodeConfig, keep_good_copy};
 use node::directory::settings;
 use node::processes::{
-    CLUSTER, ProcessRecord, Processes, Registration, control_plane_process, own_files, role_log,
+    CLUSTER, ProcessRecord, Processes, Registration, background, control_plane_process, own_files,
+    role_log,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::de::DeserializeOwned;
@@ -99,6 +100,7 @@ impl RunRole {
 
     /// Runs the role, and returns its exit code.
     pub fn run(&self, options: &Options) -> ExitCode {
+        background::leave_session();
         start_logging();
         let role = self.role();
         // Roles are started as /proc/self/exe, and `top` would call each of them "exe". Linux keeps
@@ -346,8 +348,7 @@ where
         // A page that Postgres waits for passes through several tasks, and each of them would wake
         // a second thread for nothing.
         Role::Compute => 1,
-        // Postgres takes several times as long for a query as the proxy does.
-        Role::Proxy => cores.div_ceil(4),
+        Role::Proxy => proxy::threads(),
         Role::ControlPlane | Role::Pageserver => cores,
     };
 

@@ -31,8 +31,14 @@ const PSQL_LONG_WITH_VALUE: [&str; 14] = [
 
 /// `arguments`, which begin with the program's name, as `root` defines them. What is wrong stays as
 /// it is, for clap to explain.
-pub fn normalize(mut root: Command, arguments: Vec<OsString>) -> Vec<OsString> {
+pub fn normalize(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
+    // Building all commands would take longer than most of them run.
+    let is_named = |command: &&Command| arguments.iter().any(|word| word == command.get_name());
+    let mut root = Command::new("varve")
+        .args(root.get_arguments())
+        .subcommands(root.get_subcommands().filter(is_named));
     root.build();
+
     let mut command = &root;
     let mut arguments = arguments.into_iter();
     let mut own: Vec<OsString> = arguments.next().into_iter().collect();

@@ -15,6 +15,8 @@ use crate::processes::role_log;
 /// How much of a log's end is read for [`log_tail`], and how many lines of that are shown.
 const TAIL_BYTES: u64 = 8 << 10;
 const TAIL_LINES: usize = 8;
+/// The variable that asks a role to [`leave_session`].
+const LEAVES_SESSION: &str = "VARVE_LEAVES_SESSION";
 
 /// `varve role ROLE ARGUMENTS...` in the background: with its own session, without a terminal, its
 /// output appended to `log`. It goes on when this process ends.
@@ -36,13 +38,18 @@ pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Resul
         }
     }
 
-    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
-    unsafe {
-        command.pre_exec(|| {
-            if libc::setsid() == -1 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
-        });
-    }
+    // The role does that itself. To do it here, this process would have to fork, which takes time
+    // in proportion to its memory.
+    command.env(LEAVES_SESSION, "1");
     Ok(command)
+}
+
+/// Gives this process a session of its own, if [`role_command`] has started it.
+pub fn leave_session() {
+    if std::env::var_os(LEAVES_SESSION).is_some() {
+        // This fails only for the leader of a process group, which was started by other means.
+        let _ = rustix::process::setsid();
+    }
 }
 
 /// Starts [`role_command`]. While this process lives, its runtime collects the child's exit status.

@@ -21,7 +21,7 @@
 //! the other, and nothing is left running.
 
 pub mod api_client;
-pub(crate) mod background;
+pub mod background;
 pub mod control_plane_process;
 pub mod own_files;
 pub mod remote_api;
