@@ -4,9 +4,7 @@
 //! It knows no timeline and no storage.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use std::io;
 
 use bytes::Bytes;
 use keyspace::FileSize;
@@ -20,9 +18,12 @@ use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Imported;
 
 use crate::timeline::Attributes;
+use crate::timelines::spool::Spool;
 
 /// Bytes of values in one part of the content.
 const PART_BYTES: usize = 8 << 20;
+/// How much of a file is read at a time.
+const READ_BYTES: u64 = 1 << 20;
 /// No small file that is kept comes near this size. Others (logs) may be of any size and are
 /// skipped.
 const SMALL_FILE_MAX: u64 = 64 << 20;
@@ -60,9 +61,9 @@ impl From<DataDirectoryError> for ApiError {
 pub type Part = Vec<(Key, Value)>;
 
 /// Finds out what the directory is, and refuses what would not come back as it was.
-pub fn inspect(dir: &Path) -> Result<(Imported, Attributes), DataDirectoryError> {
+pub fn inspect(files: &Spool) -> Result<(Imported, Attributes), DataDirectoryError> {
     let refuse = |message: String| Err(DataDirectoryError::Refused(message));
-    let control = std::fs::read(dir.join("global/pg_control")).map_err(|error| {
+    let control = files.read("global/pg_control", 0, READ_BYTES).map_err(|error| {
         DataDirectoryError::Refused(format!(
             "this is not a data directory: global/pg_control: {error}"
         ))
@@ -77,13 +78,13 @@ pub fn inspect(dir: &Path) -> Result<(Imported, Attributes), DataDirectoryError>
             control.state
         ));
     }
-    if std::fs::read_dir(dir.join("pg_tblspc")).is_ok_and(|mut entries| entries.next().is_some()) {
+    if files.has_tablespaces {
         return refuse(
             "tablespaces cannot be imported: move their tables to pg_default first".into(),
         );
     }
 
-    let (prev_record_lsn, lsn) = last_record(dir, &control)?;
+    let (prev_record_lsn, lsn) = last_record(files, &control)?;
     let system_id = control.system_id;
     let wal_segment_size = control.segment_size();
     let postgres_version = control.major;
@@ -105,7 +106,7 @@ pub fn inspect(dir: &Path) -> Result<(Imported, Attributes), DataDirectoryError>
 }
 
 /// Start and end of the shutdown checkpoint, which is the last record.
-fn last_record(dir: &Path, control: &ControlFile) -> Result<(Lsn, Lsn), DataDirectoryError> {
+fn last_record(files: &Spool, control: &ControlFile) -> Result<(Lsn, Lsn), DataDirectoryError> {
     let start = control.check_point_lsn;
     let segment_size = control.segment_size();
     let damaged = |reason: String| {
@@ -113,22 +114,23 @@ fn last_record(dir: &Path, control: &ControlFile) -> Result<(Lsn, Lsn), DataDire
     };
 
     let mut decoder = StreamDecoder::new(start, segment_size).of(control.major);
-    let mut number = start.segment_number(segment_size);
     loop {
-        let name = segment::file_name(control.check_point.timeline, number, segment_size);
-        let bytes = std::fs::read(dir.join("pg_wal").join(&name))
+        let (at, timeline) = (decoder.position(), control.check_point.timeline);
+        let name = segment::file_name(timeline, at.segment_number(segment_size), segment_size);
+        let bytes = files
+            .read(&format!("pg_wal/{name}"), at.segment_offset(segment_size).into(), READ_BYTES)
             .map_err(|error| damaged(format!("pg_wal/{name}: {error}")))?;
-        let skipped = decoder.position().bytes_since(segment::start(number, segment_size)) as usize;
-        let bytes =
-            bytes.get(skipped..).ok_or_else(|| damaged(format!("pg_wal/{name} ends before it")))?;
+        if bytes.is_empty() {
+            return Err(damaged(format!("pg_wal/{name} ends before it")));
+        }
 
-        decoder.feed(decoder.position(), bytes).map_err(|error| damaged(error.to_string()))?;
+        decoder.feed(at, &bytes).map_err(|error| damaged(error.to_string()))?;
         match decoder.next().map_err(|error| damaged(error.to_string()))? {
             Some(record) if record.start == start => return Ok((record.start, record.end)),
             Some(record) => {
                 return Err(damaged(format!("a record starts at {} instead", record.start)));
             }
-            None => number += 1,
+            None => {}
         }
     }
 }
@@ -140,26 +142,27 @@ struct PageSegment {
     /// Its number: Postgres splits relations at 1 GiB.
     number: u32,
     path: String,
+    len: u64,
 }
 
 /// Sends everything in the directory that is kept, in parts of about 8 MiB. Blocks until each is
 /// taken.
 pub fn read_content(
-    dir: &Path,
+    files: &Spool,
     attributes: Attributes,
     parts: &mpsc::Sender<Part>,
 ) -> Result<(), DataDirectoryError> {
-    let (small_files, mut segments) = list_files(dir)?;
-    segments.sort_unstable();
-
     let mut writer = PartWriter { parts, part: Vec::new(), bytes: 0 };
-    for path in small_files {
-        if std::fs::metadata(dir.join(&path))?.len() <= SMALL_FILE_MAX {
-            let kept = keyspace::import(
-                attributes.postgres_version,
-                &path,
-                &std::fs::read(dir.join(&path))?,
-            );
+    let mut segments = Vec::new();
+    for (path, len) in files.list() {
+        if path.split_once('/').is_some_and(|(top, _)| SKIPPED_DIRECTORIES.contains(&top)) {
+            continue;
+        }
+        if let Some((file, number)) = pagefs::parse(path) {
+            segments.push(PageSegment { file, number, path: path.into(), len });
+        } else if len <= SMALL_FILE_MAX {
+            let kept =
+                keyspace::import(attributes.postgres_version, path, &files.read(path, 0, len)?);
             for (key, value) in
                 kept.map_err(|error| DataDirectoryError::Refused(format!("{path}: {error}")))?
             {
@@ -171,39 +174,13 @@ pub fn read_content(
         }
     }
 
-    read_pages(dir, &segments, attributes.data_checksums, &mut writer)?;
+    segments.sort_unstable();
+    read_pages(files, &segments, attributes.data_checksums, &mut writer)?;
     writer.send()
 }
 
-/// All files below `dir`: paths of those without pages, and the segments of those with pages.
-fn list_files(dir: &Path) -> io::Result<(Vec<String>, Vec<PageSegment>)> {
-    let mut small_files = Vec::new();
-    let mut segments = Vec::new();
-    let mut directories = vec![PathBuf::new()];
-    while let Some(directory) = directories.pop() {
-        for entry in std::fs::read_dir(dir.join(&directory))? {
-            let entry = entry?;
-            let path = directory.join(entry.file_name());
-            let file_type = entry.file_type()?;
-            if file_type.is_dir()
-                && !SKIPPED_DIRECTORIES.iter().any(|skipped| path == Path::new(skipped))
-            {
-                directories.push(path);
-            } else if file_type.is_file() {
-                // Postgres gives no file a name that is not UTF-8.
-                let Some(path) = path.to_str().map(str::to_owned) else { continue };
-                match pagefs::parse(&path) {
-                    Some((file, number)) => segments.push(PageSegment { file, number, path }),
-                    None => small_files.push(path),
-                }
-            }
-        }
-    }
-    Ok((small_files, segments))
-}
-
 fn read_pages(
-    dir: &Path,
+    files: &Spool,
     segments: &[PageSegment],
     has_checksums: bool,
     writer: &mut PartWriter<'_>,
@@ -214,17 +191,12 @@ fn read_pages(
     let unlogged: BTreeSet<FileTag> =
         init_forks.map(|segment| segment.file.with_fork(Fork::Main)).collect();
 
-    for (index, PageSegment { file, number, path }) in segments.iter().enumerate() {
+    for (index, segment @ PageSegment { file, number, .. }) in segments.iter().enumerate() {
         let is_emptied = file.fork != Fork::Init && unlogged.contains(&file.with_fork(Fork::Main));
         let mut blocks = number * pagefs::BLOCKS_PER_SEGMENT;
         if !is_emptied {
-            blocks += read_segment(
-                &dir.join(path),
-                *file,
-                blocks,
-                has_checksums && file.as_slru().is_none(),
-                writer,
-            )?;
+            blocks +=
+                read_segment(files, segment, has_checksums && file.as_slru().is_none(), writer)?;
         }
 
         let is_last_of_file = segments.get(index + 1).is_none_or(|next| next.file != *file);
@@ -238,43 +210,40 @@ fn read_pages(
     Ok(())
 }
 
-/// Sends the pages of one segment, whose first one is block `first`, and returns how many it has.
-/// Pages of zeros are left out: storage needs none.
+/// Sends the pages of one segment, and returns how many it has. Pages of zeros are left out:
+/// storage needs none.
 fn read_segment(
-    path: &Path,
-    file: FileTag,
-    first: BlockNumber,
+    files: &Spool,
+    PageSegment { file, number, path, len }: &PageSegment,
     has_checksums: bool,
     writer: &mut PartWriter<'_>,
 ) -> Result<BlockNumber, DataDirectoryError> {
-    let len = std::fs::metadata(path)?.len();
     let blocks = BlockNumber::try_from(len / BLOCK_SIZE as u64).unwrap_or(BlockNumber::MAX);
     if !len.is_multiple_of(BLOCK_SIZE as u64) || blocks > pagefs::BLOCKS_PER_SEGMENT {
         return Err(DataDirectoryError::Refused(format!(
-            "{} has {len} bytes, which no file of whole pages has",
-            path.display()
+            "{path} has {len} bytes, which no file of whole pages has"
         )));
     }
 
-    let mut reader = io::BufReader::with_capacity(1 << 20, File::open(path)?);
-    for block in first..first + blocks {
-        let mut page = [0; BLOCK_SIZE];
-        reader.read_exact(&mut page)?;
-
-        // Readers get each page with a new checksum, so damage that is let in here would never
-        // show. Postgres treats a damaged page of the free space map or visibility map as zeros.
-        if has_checksums && !pgformat::checksum::is_right(&page, block) {
-            if matches!(file.fork, Fork::Fsm | Fork::Vm) {
-                continue;
+    let mut numbers = number * pagefs::BLOCKS_PER_SEGMENT..;
+    for offset in (0..*len).step_by(READ_BYTES as usize) {
+        let pages = Bytes::from(files.read(path, offset, READ_BYTES)?);
+        for (page, block) in pages.as_chunks::<BLOCK_SIZE>().0.iter().zip(&mut numbers) {
+            // Readers get each page with a new checksum, so damage that is let in here would never
+            // show. Postgres treats a damaged page of the free space map or visibility map as
+            // zeros.
+            if has_checksums && !pgformat::checksum::is_right(page, block) {
+                if matches!(file.fork, Fork::Fsm | Fork::Vm) {
+                    continue;
+                }
+                return Err(DataDirectoryError::Refused(format!(
+                    "block {block} in {path} has a wrong checksum: it is damaged"
+                )));
             }
-            return Err(DataDirectoryError::Refused(format!(
-                "block {block} in {} has a wrong checksum: it is damaged",
-                path.display()
-            )));
-        }
 
-        if page.iter().any(|byte| *byte != 0) {
-            writer.push(Key::page(file, block), Bytes::copy_from_slice(&page))?;
+            if *page != [0; BLOCK_SIZE] {
+                writer.push(Key::page(*file, block), pages.slice_ref(page))?;
+            }
         }
     }
     Ok(blocks)

@@ -1,6 +1,6 @@
 //! Makes a timeline from a cleanly stopped data directory, which arrives as a tar archive.
 //!
-//! The archive is unpacked first. The LSN of the import is recorded in `pg_control` and in the last
+//! The archive is spooled first. The LSN of the import is recorded in `pg_control` and in the last
 //! WAL segment, and these files may come anywhere in the archive.
 //!
 //! Crash story: no safekeeper has WAL from before the timeline's beginning, so an import that a
@@ -9,12 +9,11 @@
 //! that word out, and only then the caller hears that the timeline exists. The next start deletes
 //! timelines that are still unfinished.
 
-use std::fs::File;
-use std::io::{self, Read, Write as _};
-use std::path::{Component, Path};
+use std::io::{self, Read};
 
 use bytes::{Buf, Bytes};
 use futures::Stream;
+use futures::executor::block_on_stream;
 use layers::{Origin, Value};
 use tokio::sync::mpsc;
 use types::{Term, TimelineId};
@@ -27,7 +26,8 @@ use crate::rules::retention::Retention;
 use crate::shared::context::Context;
 use crate::timeline::resume_point::{RESUME_POINT, ResumePoint};
 use crate::timeline::{Attributes, Timeline};
-use crate::timelines::data_directory::{self, DataDirectoryError, Part};
+use crate::timelines::data_directory::{self, Part};
+use crate::timelines::spool::Spool;
 
 /// Makes the timeline `id` from the archive `tar`.
 pub async fn import<E>(
@@ -54,13 +54,15 @@ where
         });
     }
 
-    let unpacked = dir.clone();
+    let path = dir.join("files");
     let reading = tokio::task::spawn_blocking(move || {
-        unpack(tar, &unpacked).and_then(|()| data_directory::inspect(&unpacked))
+        let body = BodyReader { pieces: block_on_stream(tar), piece: Bytes::new() };
+        let files = Spool::fill(&path, body)?;
+        data_directory::inspect(&files).map(|found| (files, found))
     });
     let outcome = match reading.await {
-        Ok(Ok((imported, attributes))) => {
-            create(context, id, &dir, imported, attributes).await.map(|()| imported)
+        Ok(Ok((files, (imported, attributes)))) => {
+            create(context, id, files, imported, attributes).await.map(|()| imported)
         }
         Ok(Err(error)) => Err(error.into()),
         Err(error) => Err(ApiError::internal(error.to_string())),
@@ -74,11 +76,11 @@ where
     outcome
 }
 
-/// Creates the timeline from the unpacked files in `dir`.
+/// Creates the timeline from `files`.
 async fn create(
     context: &Context,
     id: TimelineId,
-    dir: &Path,
+    files: Spool,
     imported: Imported,
     attributes: Attributes,
 ) -> Result<(), ApiError> {
@@ -97,7 +99,7 @@ async fn create(
         ));
     }
 
-    let outcome = match fill(&store, dir, imported, attributes).await {
+    let outcome = match fill(&store, files, imported, attributes).await {
         Ok(()) => store
             .set_attributes(attributes.to_json(&Retention::default()))
             .await
@@ -111,19 +113,18 @@ async fn create(
     outcome
 }
 
-/// Stores the content of `dir`, and returns once the object store has it.
+/// Stores the content of `files`, and returns once the object store has it.
 async fn fill(
     store: &layers::Timeline,
-    dir: &Path,
+    files: Spool,
     imported: Imported,
     attributes: Attributes,
 ) -> Result<(), ApiError> {
     let lsn = imported.lsn;
     // Two parts ahead: reading files and storing them overlap.
     let (sender, mut parts) = mpsc::channel::<Part>(2);
-    let dir = dir.to_owned();
     let reading = tokio::task::spawn_blocking(move || {
-        data_directory::read_content(&dir, attributes, &sender)
+        data_directory::read_content(&files, attributes, &sender)
     });
 
     while let Some(part) = parts.recv().await {
@@ -154,45 +155,6 @@ pub async fn is_complete(timeline: &Timeline) -> Result<bool, ReadError> {
         Err(error) if error.reason == Reason::Unreadable => Ok(true),
         found => Ok(found?.is_some()),
     }
-}
-
-fn unpack<E>(
-    tar: impl Stream<Item = Result<Bytes, E>> + Unpin,
-    dir: &Path,
-) -> Result<(), DataDirectoryError>
-where
-    E: std::error::Error + Send + Sync + 'static,
-{
-    let mut archive = tar::Archive::new(BodyReader {
-        pieces: futures::executor::block_on_stream(tar),
-        piece: Bytes::new(),
-    });
-    archive.set_preserve_mtime(false);
-
-    // The library resolves the whole path of each file, in case a link leads out of `dir`. That
-    // takes longer than writing the file, and is needless until the archive has had a link.
-    let mut has_links = false;
-    for entry in archive.entries()? {
-        let mut entry = entry?;
-        let (kind, name) = (entry.header().entry_type(), entry.path()?.into_owned());
-        has_links |= !kind.is_file() && !kind.is_dir();
-        let is_inside =
-            name.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-        let is_plain = kind.is_file() && is_inside && !has_links;
-        match is_plain.then(|| File::create_new(dir.join(name)).ok()).flatten() {
-            Some(file) => {
-                let mut writer = io::BufWriter::with_capacity(256 << 10, file);
-                if io::copy(&mut entry, &mut writer)? < entry.size() {
-                    return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-                }
-                writer.flush()?;
-            }
-            None => {
-                entry.unpack_in(dir)?;
-            }
-        }
-    }
-    Ok(())
 }
 
 /// The body of an HTTP request, which arrives in pieces, as a file to read from.

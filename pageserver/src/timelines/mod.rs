@@ -6,6 +6,7 @@
 
 pub mod data_directory;
 pub mod import;
+pub mod spool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
