@@ -1,35 +1,38 @@
 //! Makes new data directories with the stock programs, as tar files of some 40 MB.
 //!
-//! `initdb` takes most of a second, so a node keeps what it has made for further projects. That
-//! copy has no password, and each project gets its own identity and its owner (hazard H-V15).
+//! `initdb` takes most of a second, so a node keeps what it has made for further projects: as
+//! `initdb` has left it, and with the owners that were last asked for. No copy has a password, and
+//! each project gets its own identity (hazard H-V15).
 //!
 //! # Crash story
 //! A copy ends in its checksum, and one that is unfinished or damaged is made again. The next run
 //! clears the scratch directory.
 
+use std::cmp::Reverse;
 use std::fs::{self, File};
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::io::Write as _;
-use std::os::unix::fs::{FileExt as _, chown};
+use std::io::{Cursor, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::SystemTime;
 
 use anyhow::{Context as _, bail};
-use catalog::project::{Origin, Project};
+use catalog::project::Project;
 use catalog::roster::Roster;
 use compute_ctl::OWN_ROLE;
 use node::directory::cluster::Cluster;
 use node::directory::local_dirs;
 use node::directory::private_files::{make_private_dir, write_private};
 use pgformat::control::ControlFile;
-use pgformat::segment;
+use pgformat::{checksum, segment};
+use ring::digest::{SHA256, digest};
 use types::Major;
 
-/// Where the first page of a WAL segment has the system identifier (`XLogLongPageHeaderData`).
-const SYSTEM_ID_IN_SEGMENT: u64 = 24;
-/// The directories of `template1` and `template0`, in every major.
-const TEMPLATE_DATABASES: [&str; 2] = ["base/1", "base/4"];
+/// The file of `pg_authid` in a new data directory, in every major.
+const ROLES_FILE: &str = "global/1260";
+/// How many copies are kept.
+const COPIES_MAX: usize = 6;
 
 /// A directory in which Postgres's programs make a data directory. A node has one, so its users
 /// take turns.
@@ -52,7 +55,7 @@ pub fn for_cluster(cluster: &Cluster, roster: &Roster) -> anyhow::Result<Vec<u8>
     options.extend(checksum_option(major, roster.data_checksums));
     options.extend(["--username=postgres".into(), format!("--pwfile={}", password_file.display())]);
     scratch.initdb(&options)?;
-    scratch.pack(Vec::new())
+    scratch.pack()
 }
 
 /// The data directory of a further project, whose owner has a password with this `verifier`.
@@ -62,31 +65,27 @@ pub fn for_project(
     project: &Project,
     verifier: &str,
 ) -> anyhow::Result<Vec<u8>> {
-    let scratch = Scratch::new(cluster, postgres_dir)?;
-    let copy = copy_path(cluster, postgres_dir, project)?;
-    let tar = match read_copy(&copy) {
-        Some(tar) => tar,
-        None => {
-            scratch.initdb(&project_options(postgres_dir, project))?;
-            cut_wal(&scratch.data())?;
-            let tar = scratch.pack(Vec::new())?;
-            fs::remove_dir_all(scratch.data())?;
-            if let Err(error) = keep_copy(&copy, &tar) {
-                tracing::warn!("the next project runs initdb again: {error:#}");
-            }
-            tar
-        }
-    };
+    let (options, blank) = (project_options(postgres_dir, project), blank_verifier(verifier));
+    let sql = owner_sql(project, &blank);
+    let copy = |sql: &str| copy_path(cluster, postgres_dir, &options, sql);
 
-    let untouched = scratch.unpack(&tar, project.database.is_some())?;
-    set_identity(&scratch.data(), project.system.system_id)?;
-    let mut sql = owner_sql(&project.origin, project.system.postgres_version, verifier);
-    if let Some(name) = &project.database {
-        let owner = &project.origin.owner;
-        sql += &format!("CREATE DATABASE \"{name}\" OWNER \"{owner}\" STRATEGY file_copy;\n");
-    }
-    scratch.run_sql(&sql)?;
-    scratch.pack(untouched)
+    let mut tar = copy_or_make(&copy(&sql)?, || {
+        let scratch = Scratch::new(cluster, postgres_dir)?;
+        let plain = copy_or_make(&copy("")?, || {
+            scratch.initdb(&options)?;
+            cut_wal(&scratch.data())?;
+            scratch.pack()
+        })?;
+        scratch.unpack(&plain)?;
+        scratch.run_sql(&sql)?;
+        cut_wal(&scratch.data())?;
+        scratch.pack()
+    })?;
+
+    set_identity(file_in(&mut tar, "global/pg_control")?, project.system.system_id)?;
+    let has_checksums = project.origin.data_checksums;
+    set_verifier(file_in(&mut tar, ROLES_FILE)?, &blank, verifier, has_checksums)?;
+    Ok(tar)
 }
 
 fn checksum_option(major: Major, has_checksums: bool) -> Option<String> {
@@ -107,24 +106,49 @@ fn project_options(postgres_dir: &Path, project: &Project) -> Vec<String> {
     options
 }
 
-/// Where the copy is kept that fits `project`. The extension of its name stands for the release of
-/// Postgres that has made it.
-fn copy_path(cluster: &Cluster, postgres_dir: &Path, project: &Project) -> anyhow::Result<PathBuf> {
-    let Origin { data_checksums, locale, .. } = &project.origin;
-    let mut release = DefaultHasher::new();
-    (postgres_dir, fs::metadata(postgres_dir.join("bin/postgres"))?.modified()?).hash(&mut release);
-
-    let (major, locale) = (project.system.postgres_version, locale.as_deref().unwrap_or_default());
-    let name = format!("{major}-{data_checksums}-{locale}.{:x}", release.finish());
+/// Where the result of `initdb` with these `options` is kept, after `sql` has run on it. The
+/// extension of its name stands for the release of Postgres.
+fn copy_path(
+    cluster: &Cluster,
+    postgres_dir: &Path,
+    options: &[String],
+    sql: &str,
+) -> anyhow::Result<PathBuf> {
+    let recipe = digest(&SHA256, format!("{:?}", (postgres_dir, options, sql)).as_bytes());
+    let release = fs::metadata(postgres_dir.join("bin/postgres"))?.mtime();
+    let name = format!("{}.{release:x}", hex::encode(&recipe.as_ref()[..16]));
     Ok(cluster.dir.join(local_dirs::TEMPLATES).join(name))
 }
 
-/// Stores a copy with its checksum, in the place of those that other releases have made.
+/// The copy at `path`, or else what `make` returns, which is then kept there.
+fn copy_or_make(
+    path: &Path,
+    make: impl FnOnce() -> anyhow::Result<Vec<u8>>,
+) -> anyhow::Result<Vec<u8>> {
+    if let Some(tar) = read_copy(path) {
+        // At worst it is made again sooner.
+        let _ = File::open(path).and_then(|file| file.set_modified(SystemTime::now()));
+        return Ok(tar);
+    }
+
+    let tar = make()?;
+    if let Err(error) = keep_copy(path, &tar) {
+        tracing::warn!("the next project's first data is made anew: {error:#}");
+    }
+    Ok(tar)
+}
+
+/// Stores a copy with its checksum. It takes the place of those that other releases have made, and
+/// of the one that was used longest ago.
 fn keep_copy(path: &Path, tar: &[u8]) -> anyhow::Result<()> {
     let dir = path.parent().context("a copy has a folder")?;
     make_private_dir(dir, None)?;
-    for other in fs::read_dir(dir)?.flatten().map(|entry| entry.path()) {
-        if other.file_stem() == path.file_stem() {
+    let mut others = Vec::from_iter(fs::read_dir(dir)?.flatten().map(|entry| entry.path()));
+    others.sort_by_cached_key(|other| {
+        Reverse(other.metadata().and_then(|file| file.modified()).ok())
+    });
+    for (rank, other) in (1..).zip(others) {
+        if rank >= COPIES_MAX || other.file_stem() == path.file_stem() {
             fs::remove_file(other)?;
         }
     }
@@ -157,26 +181,58 @@ fn cut_wal(data: &Path) -> anyhow::Result<()> {
     Ok(segment.set_len(used.min(size.into()))?)
 }
 
-/// Gives a data directory another system identifier, and a new nonce for unknown users.
-fn set_identity(data: &Path, system_id: u64) -> anyhow::Result<()> {
-    let path = data.join("global/pg_control");
-    let mut control = ControlFile::decode(&fs::read(&path)?)?;
+/// The content of the file at `path` in a tar file.
+fn file_in<'a>(tar: &'a mut [u8], path: &str) -> anyhow::Result<&'a mut [u8]> {
+    let mut archive = tar::Archive::new(Cursor::new(&*tar));
+    let mut entries = archive.entries_with_seek()?.map_while(Result::ok);
+    let entry = entries.find(|entry| entry.path().is_ok_and(|own| own.ends_with(path)));
+    let range = entry.map(|entry| (entry.raw_file_position() as usize, entry.size() as usize));
+    range
+        .and_then(|(start, len)| tar.get_mut(start..start + len))
+        .with_context(|| format!("a new data directory lacks {path}"))
+}
+
+/// Gives a control `file` another system identifier, a new nonce for unknown users, and this time.
+fn set_identity(mut file: &mut [u8], system_id: u64) -> anyhow::Result<()> {
+    let mut control = ControlFile::decode(file)?;
     control.system_id = system_id;
     control.set_nonce(rand::random());
-    fs::write(&path, &control.encode()[..])?;
+    control.time = jiff::Timestamp::now().as_second();
+    control.check_point.time = control.time;
+    Ok(file.write_all(&control.encode()[..])?)
+}
 
-    for entry in fs::read_dir(data.join("pg_wal"))? {
-        let entry = entry?;
-        if entry.file_type()?.is_file() {
-            let segment = File::options().write(true).open(entry.path())?;
-            segment.write_all_at(&system_id.to_le_bytes(), SYSTEM_ID_IN_SEGMENT)?;
-        }
+/// A verifier of the same form and length, which no password matches.
+fn blank_verifier(verifier: &str) -> String {
+    let (method, secrets) = verifier.split_at(verifier.find(':').unwrap_or_default());
+    method.to_owned() + &secrets.replace(|sign| !"=:$".contains(sign), "A")
+}
+
+/// Puts `verifier` in the place of the `blank` one in the pages of `pg_authid`.
+fn set_verifier(
+    roles: &mut [u8],
+    blank: &str,
+    verifier: &str,
+    has_checksums: bool,
+) -> anyhow::Result<()> {
+    let windows = roles.windows(blank.len()).enumerate();
+    let places = Vec::from_iter(windows.filter(|(_, bytes)| *bytes == blank.as_bytes()));
+    let [(at, _)] = places[..] else {
+        bail!("pg_authid has the owner's password {} times, and not once", places.len())
+    };
+
+    (&mut roles[at..]).write_all(verifier.as_bytes())?;
+    if has_checksums {
+        let pages = roles.as_chunks_mut().0;
+        (0..).zip(pages).for_each(|(block, page)| checksum::set(page, block));
     }
     Ok(())
 }
 
-/// Makes a project's owner: one statement a line. Neither its name nor a verifier has quotes.
-fn owner_sql(origin: &Origin, major: Major, verifier: &str) -> String {
+/// Makes a project's owner and first database: one statement a line. Neither their names nor a
+/// verifier have quotes.
+fn owner_sql(project: &Project, verifier: &str) -> String {
+    let (origin, major) = (&project.origin, project.system.postgres_version);
     let rights = if origin.owner_is_superuser {
         "SUPERUSER REPLICATION CREATEDB CREATEROLE"
     } else if major >= Major::V16 {
@@ -186,10 +242,14 @@ fn owner_sql(origin: &Origin, major: Major, verifier: &str) -> String {
         "CREATEDB"
     };
     let owner = &origin.owner;
+    let create =
+        |name| format!("CREATE DATABASE \"{name}\" OWNER \"{owner}\" STRATEGY file_copy;\n");
+    let database = project.database.as_ref().map(create).unwrap_or_default();
     format!(
         "CREATE ROLE \"{owner}\" LOGIN {rights} PASSWORD '{verifier}';\n\
          GRANT pg_read_all_stats, pg_signal_backend TO \"{owner}\";\n\
-         ALTER DATABASE postgres OWNER TO \"{owner}\";\n"
+         ALTER DATABASE postgres OWNER TO \"{owner}\";\n\
+         {database}"
     )
 }
 
@@ -224,8 +284,7 @@ impl<'a> Scratch<'a> {
     fn run_sql(&self, sql: &str) -> anyhow::Result<()> {
         let mut command = Command::new(self.postgres_dir.join("bin/postgres"));
         command.args(["--single", "-F", "-B", "128", "-D"]).arg(self.data());
-        // The statements have a verifier.
-        command.args(["-c", "exit_on_error=on", "-c", "log_min_error_statement=panic", "postgres"]);
+        command.args(["-c", "exit_on_error=on", "postgres"]);
         self.run(command, sql).context("the owner cannot be made")
     }
 
@@ -257,40 +316,32 @@ impl<'a> Scratch<'a> {
         bail!("{}{advice}", reason.trim())
     }
 
-    /// Adds the data directory to the tar entries in `begun`.
-    fn pack(&self, begun: Vec<u8>) -> anyhow::Result<Vec<u8>> {
-        let mut tar = tar::Builder::new(begun);
+    /// Moves the data directory into a tar file.
+    fn pack(&self) -> anyhow::Result<Vec<u8>> {
+        let mut tar = tar::Builder::new(Vec::new());
         tar.mode(tar::HeaderMode::Deterministic);
+        tar.sparse(false);
         tar.append_dir_all(".", self.data())?;
+        fs::remove_dir_all(self.data())?;
         Ok(tar.into_inner()?)
     }
 
-    /// Unpacks all that making the owner needs. Returns the tar entries of the rest, which is most
-    /// of the files.
-    fn unpack(&self, tar: &[u8], needs_templates: bool) -> anyhow::Result<Vec<u8>> {
+    /// Makes the data directory from what [`Scratch::pack`] has returned.
+    fn unpack(&self, tar: &[u8]) -> anyhow::Result<()> {
         make_private_dir(&self.data(), self.ids)?;
-        // With room for the rest too, which grows a little.
-        let mut untouched = Vec::with_capacity(tar.len() + (1 << 20));
         for entry in tar::Archive::new(tar).entries()? {
-            let entry = entry?;
-            let (name, start) = (entry.path()?, entry.raw_file_position() as usize);
-            let end = start + entry.size() as usize;
-            let whole = tar.get(entry.raw_header_position() as usize..end.next_multiple_of(512));
-            let whole = whole.context("the copy of initdb's result ends too early")?;
-
-            let path = self.data().join(&name);
+            let mut entry = entry?;
+            let path = self.data().join(entry.path()?);
             if entry.header().entry_type().is_dir() {
                 fs::create_dir_all(&path)?;
-            } else if !needs_templates && TEMPLATE_DATABASES.iter().any(|dir| name.starts_with(dir))
-            {
-                untouched.extend_from_slice(whole);
-                continue;
             } else {
-                fs::write(&path, &tar[start..end])?;
+                let mut content = Vec::new();
+                entry.read_to_end(&mut content)?;
+                fs::write(&path, content)?;
             }
             self.hand_over(&path)?;
         }
-        Ok(untouched)
+        Ok(())
     }
 }
 
@@ -317,5 +368,23 @@ mod tests {
 
         File::options().write(true).open(&new).unwrap().write_all(b"x").unwrap();
         assert_eq!(read_copy(&new), None);
+
+        (0..20).for_each(|name| keep_copy(&dir.path().join(name.to_string()), b"").unwrap());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), COPIES_MAX);
+    }
+
+    #[test]
+    fn a_verifier_replaces_exactly_one_blank_one() {
+        let verifier = "SCRAM-SHA-256$4096:c2FsdA==$a+/9=:Zz0=";
+        let blank = blank_verifier(verifier);
+        assert_eq!(blank, "SCRAM-SHA-256$4096:AAAAAA==$AAAA=:AAA=");
+
+        let mut roles = [0; 2 * types::BLOCK_SIZE];
+        assert!(set_verifier(&mut roles, &blank, verifier, true).is_err());
+        roles[types::BLOCK_SIZE + 14] = 1;
+        roles[9000..][..blank.len()].copy_from_slice(blank.as_bytes());
+        set_verifier(&mut roles, &blank, verifier, true).unwrap();
+        assert!(roles[9000..].starts_with(verifier.as_bytes()));
+        assert!(checksum::is_right(&roles.as_chunks().0[1], 1));
     }
 }
