@@ -14,7 +14,7 @@ use wire::tcp::make_relayed;
 use crate::messages::{self, step};
 use crate::parsers::scram::{self, Keys};
 use crate::parsers::startup::{CancelKey, Startup};
-use crate::server_socket::ServerSocket;
+use crate::socket::Socket;
 
 /// All that a server may say before it is ready. A trigger on logins may send notices.
 const GREETING_BYTES_MAX: usize = 1 << 20;
@@ -43,7 +43,7 @@ fn unproved() -> Refusal {
 /// A new connection.
 pub async fn connect(address: &PostgresAddress) -> Result<Box<dyn Stream>, Refusal> {
     let connecting = async {
-        ServerSocket::new(match address {
+        Socket::new(match address {
             PostgresAddress::Unix(path) => connect_unix(path).await?.into_std()?.into(),
             PostgresAddress::Tcp(address) => {
                 let stream = TcpStream::connect(address).await?;

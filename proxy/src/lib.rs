@@ -17,17 +17,18 @@ mod config;
 pub mod parsers;
 
 mod budget;
+mod carrier;
 mod limits;
 mod log;
 mod messages;
 mod passwords;
-mod server_socket;
 pub mod tls;
 mod websocket;
 
 mod api_client;
 mod copy;
 mod lease;
+mod socket;
 
 mod backend;
 mod sessions;
@@ -49,3 +50,4 @@ mod server;
 
 pub use config::Config;
 pub use server::run;
+pub use shared::threads;

@@ -89,6 +89,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let api = wire::http_server::serve(api, router, CancellationToken::new());
     let running = Box::pin(async { tokio::join!(serving_peers, following, api) });
     shutdown.run_until_cancelled(running).await;
+    proxy.carriers.end();
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use wire::sockets::Sockets;
 use crate::Config;
 use crate::api_client::ApiClient;
 use crate::budget::Budget;
+use crate::carrier::Carriers;
 use crate::limits::{Logins, Wakes};
 use crate::log::Log;
 use crate::passwords::Passwords;
@@ -60,6 +61,8 @@ pub struct Proxy {
     pub current: Mutex<Arc<Current>>,
     /// The sessions of its node's endpoints.
     pub sessions: Sessions,
+    /// Carry those of them whose clients are here too.
+    pub carriers: Carriers,
     /// Its own clients that have not logged in yet.
     pub logins: Mutex<Logins>,
     /// Those that have, and the guests, by project.
@@ -85,6 +88,12 @@ pub struct Proxy {
     pub problems: Problems,
 }
 
+/// How many threads a proxy has for each of its two kinds of work. Postgres takes several times as
+/// long for a query as the proxy does.
+pub fn threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).div_ceil(4)
+}
+
 impl Proxy {
     /// A proxy that has not asked its node yet.
     pub fn new(config: Config) -> anyhow::Result<Proxy> {
@@ -97,6 +106,7 @@ impl Proxy {
             config,
             current: Mutex::default(),
             sessions: Sessions::default(),
+            carriers: Carriers::start(threads())?,
             logins: Mutex::new(Logins::new(files)),
             clients: Mutex::default(),
             guests: AtomicU64::new(0),

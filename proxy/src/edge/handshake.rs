@@ -18,6 +18,7 @@ use crate::parsers::{endpoint_name, proxy_header};
 use crate::places::Waiting;
 use crate::reach::Origin;
 use crate::shared::Current;
+use crate::socket::Socket;
 use crate::tls::POSTGRES_PROTOCOL;
 
 /// The first byte of a handshake of TLS. No start-up packet is long enough to begin with it.
@@ -80,7 +81,7 @@ impl Client {
     pub async fn greet(&mut self, current: &Current, waiting: &Waiting<'_>) -> Result<bool, Stop> {
         let mut socket = self.socket.take().ok_or(Stop::Gone)?;
         let arrival = self.arrive(&mut socket, current, waiting).await;
-        self.stream = Some(Box::new(socket));
+        self.stream = Some(Box::new(Socket::new(socket.into_std()?.into())?));
         // A method of HTTP begins with a capital letter, and a start-up packet with zero. Behind a
         // load balancer that is not listed, a client of Postgres begins with "PROXY".
         let first = arrival?;

@@ -53,9 +53,19 @@ impl From<std::io::Error> for Stop {
 /// Serves a connection from `address`.
 pub async fn serve(proxy: Arc<Proxy>, pools: Pools, socket: TcpStream, address: IpAddr) {
     // Boxed, so that a session does not keep the memory of its login.
-    let Some((mut client, begun)) = Box::pin(admit(&proxy, &pools, socket, address)).await else {
+    let Some((client, begun)) = Box::pin(admit(&proxy, &pools, socket, address)).await else {
         return;
     };
+    let Some(stream) = client.stream else { return };
+    // The connections to other proxies, and WebSockets, cannot leave the runtime.
+    if begun.session.is_some() && !client.is_websocket {
+        proxy.carriers.spawn(carry(stream, begun));
+    } else {
+        carry(stream, begun).await;
+    }
+}
+
+async fn carry(mut client: Box<dyn Stream>, begun: Begun) {
     let Begun { mut server, session, place: _place, .. } = begun;
     match &session {
         Some(session) => copy::carry(&mut *client, &mut *server, session, session.closed()).await,
@@ -68,7 +78,7 @@ async fn admit(
     pools: &Pools,
     socket: TcpStream,
     address: IpAddr,
-) -> Option<(Box<dyn Stream>, Begun)> {
+) -> Option<(Client, Begun)> {
     let (mut client, waiting) = (Client::new(socket, address), Waiting::new(proxy));
     let outcome = tokio::select! {
         outcome = begin(proxy, pools, &mut client, &waiting) => outcome,
@@ -76,7 +86,7 @@ async fn admit(
     };
 
     match outcome {
-        Ok(begun) => return Some((client.stream?, begun)),
+        Ok(begun) => return Some((client, begun)),
         Err(Stop::Gone) => {}
         Err(Stop::Refused(refusal)) => {
             proxy.counters.refusals.fetch_add(1, Ordering::Relaxed);
