@@ -496,6 +496,8 @@ async fn the_last_commits_of_a_killed_compute_become_known() {
         .get(&format!("timelines/{TIMELINE}/boundary?lsn={}", Lsn(end.0 - 1)))
         .await;
     assert_eq!(found, (200, json!({ "lsn": START, "prev_record_lsn": PREV })));
+    let path = format!("timelines/{TIMELINE}?last_record=true");
+    assert_eq!(cluster.nodes[0].get(&path).await.1["last_record_lsn"], json!(START));
     assert_eq!(
         cluster.nodes[2].get(&format!("timelines/{TIMELINE}/boundary?lsn={end}")).await.1["code"],
         "lsn_not_committed"

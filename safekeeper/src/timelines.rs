@@ -274,6 +274,12 @@ impl Timelines {
         state.map_or_else(|| Ok(self.get(id)?.state()), Ok)
     }
 
+    /// A timeline, unless it sleeps.
+    pub fn get_if_awake(&self, id: TimelineId) -> Option<Arc<Timeline>> {
+        let Entry::Open(timeline) = self.entry(id)? else { return None };
+        Some(timeline)
+    }
+
     fn state_of(&self, entry: Entry, disk_free_bytes: u64) -> Option<TimelineState> {
         match entry {
             Entry::Open(timeline) => Some(timeline.state()),

@@ -351,10 +351,10 @@ impl World {
 
     /// Changes the catalog through a node, for its executor or a command. `None` if that has
     /// failed.
-    pub fn change_catalog<T>(
+    pub fn change_catalog<T: Send>(
         &mut self,
         id: NodeId,
-        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError> + Sync,
     ) -> Option<T> {
         let lowest_free_port = self.has(Flaw::LowestFreePort);
         let node = self.node_mut(id)?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::Request;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -43,7 +44,7 @@ pub async fn serve(mut listener: Listener, router: Router, shutdown: Cancellatio
         let Accepted { socket, peer, login, .. } = accepted;
         let caller = Caller { peer, login: Arc::new(login) };
         let (router, shutdown) = (router.clone(), shutdown.clone());
-        connections.spawn(serve_connection(Box::new(socket), caller, router, shutdown));
+        connections.spawn(boxed_connection(Box::new(socket), caller, router, shutdown));
     }
 
     drop(listener);
@@ -69,6 +70,17 @@ pub async fn serve_tls(
             }
         });
     }
+}
+
+/// Boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+#[inline(never)]
+fn boxed_connection(
+    socket: Box<dyn Stream>,
+    caller: Caller,
+    router: Router,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(serve_connection(socket, caller, router, shutdown))
 }
 
 async fn serve_connection(

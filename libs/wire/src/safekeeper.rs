@@ -99,6 +99,10 @@ pub struct TimelineState {
     #[serde(default)]
     #[schema(value_type = String)]
     pub standing: Standing,
+    /// Start of the record that ends at `flush_lsn`, if it was asked for and was at hand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub last_record_lsn: Option<Lsn>,
 }
 
 impl TimelineState {

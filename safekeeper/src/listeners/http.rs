@@ -2,13 +2,14 @@
 //! the jobs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use archive::{Archive, ArchiveError};
 use axum::Router;
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post, put};
-use consensus::Committed;
+use consensus::{Committed, PeerState};
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Term, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
@@ -49,6 +50,18 @@ impl FromRef<AppState> for Verifier {
 }
 
 type Answer<T> = Result<Json<T>, ApiError>;
+
+/// Longest that an answer waits for the start of the last record, which may be far back.
+const LAST_RECORD_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Parameter of `GET /v1/timelines/{id}`.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Details {
+    /// Asks for `last_record_lsn`.
+    #[serde(default)]
+    last_record: bool,
+}
 
 /// Parameter of `GET /v1/timelines/{id}/boundary`.
 #[derive(Deserialize, IntoParams)]
@@ -253,7 +266,7 @@ async fn select_timelines(
 
 /// One timeline.
 #[utoipa::path(
-    get, path = "/v1/timelines/{id}",
+    get, path = "/v1/timelines/{id}", params(Details),
     responses(
         (status = 200, body = TimelineState),
         (status = 404, body = ErrorBody),
@@ -264,9 +277,22 @@ async fn get_timeline(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,
     Path(id): Path<TimelineId>,
+    Query(details): Query<Details>,
 ) -> Answer<TimelineState> {
     claims.require_timeline(id)?;
-    Ok(Json(state.timelines.state(id)?))
+    let mut answer = state.timelines.state(id)?;
+    if let Some(timeline) = state.timelines.get_if_awake(id).filter(|_| details.last_record) {
+        answer.last_record_lsn = find_last_record(timeline, answer.peer_state()).await;
+    }
+    Ok(Json(answer))
+}
+
+async fn find_last_record(timeline: Arc<Timeline>, state: PeerState) -> Option<Lsn> {
+    if let Some(known) = timeline.known_last_record_of(&state) {
+        return Some(known);
+    }
+    let reading = on_disk(move || Ok(timeline.last_record_of(&state)));
+    tokio::time::timeout(LAST_RECORD_TIMEOUT, reading).await.ok()?.ok()?
 }
 
 /// Makes a timeline. Repeating it changes nothing.

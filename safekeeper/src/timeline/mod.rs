@@ -26,10 +26,11 @@ use consensus::{
 };
 use tokio::sync::watch;
 use types::{Generation, Lsn, Term, TimelineId};
-use wire::safekeeper::TimelineState;
+use wire::safekeeper::{Boundary, TimelineState};
 
 use crate::context::Context;
 use crate::storage::control_file::{ControlFile, Identity};
+use crate::storage::record_boundary;
 use crate::storage::wal_reader::WalReader;
 use crate::storage::wal_segments::WalSegments;
 
@@ -108,6 +109,8 @@ pub struct Timeline {
     /// The state in which no member could tell whether the end of the log is committed. Only the
     /// next leader can.
     undecidable: parking_lot::Mutex<Option<PeerState>>,
+    /// The committed end of the log that [`Timeline::last_record_of`] has found last.
+    known_end: parking_lot::Mutex<Option<Boundary>>,
     /// When the timeline was last requested.
     used_at: parking_lot::Mutex<Instant>,
 }
@@ -159,6 +162,7 @@ impl Timeline {
             must_wake_subscribers: AtomicBool::new(false),
             waits_for_leader: AtomicBool::new(false),
             undecidable: parking_lot::Mutex::new(None),
+            known_end: parking_lot::Mutex::new(None),
             used_at: parking_lot::Mutex::new(Instant::now()),
         })
     }
@@ -355,7 +359,29 @@ impl Timeline {
             archive_trouble: archived.trouble,
             refusing: self.refusal().map(|refusal| refusal.to_string()),
             standing: state.standing,
+            last_record_lsn: None,
         }
+    }
+
+    /// Where the last record of the log begins that `state` describes; `None` if that cannot be
+    /// read, or if a leader may have replaced it since. Blocks on the disk.
+    pub fn last_record_of(&self, state: &PeerState) -> Option<Lsn> {
+        let found = record_boundary::find(&self.reader(), &self.identity, state.flush_lsn).ok()?;
+        if state.flush_lsn <= state.commit_lsn {
+            *self.known_end.lock() = Some(found);
+        } else if self.lock().ok()?.acceptor().peer_state().history_term != state.history_term {
+            // As in `read_for_leader`. Only a leader that shows its history cuts a log.
+            return None;
+        }
+        (found.lsn == state.flush_lsn).then_some(found.prev_record_lsn)
+    }
+
+    /// The same without the disk, if it was found before.
+    pub fn known_last_record_of(&self, state: &PeerState) -> Option<Lsn> {
+        self.known_end
+            .lock()
+            .filter(|end| end.lsn == state.flush_lsn)
+            .map(|end| end.prev_record_lsn)
     }
 
     /// The quorum that this member belongs to.

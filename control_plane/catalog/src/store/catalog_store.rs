@@ -59,6 +59,7 @@ use anyhow::Context as _;
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, RwLock, watch};
 use types::{TenantId, TimelineId};
@@ -80,6 +81,8 @@ const SLOW_PUT: Duration = Duration::from_secs(5);
 
 /// Why there is no catalog before the first attempt to read it.
 pub const UNREAD: &str = "the catalog has not been read yet";
+
+type Change<'a> = &'a mut (dyn FnMut(&mut Catalog) -> Result<(), ApiError> + Send);
 
 /// The newest catalog, and the only way to change it.
 pub struct CatalogStore {
@@ -410,10 +413,22 @@ impl CatalogStore {
 
     /// Changes the catalog: `change` works on a copy, which counts once it is stored. `change` is
     /// called again if another control plane was faster.
-    pub async fn update<T>(
+    pub async fn update<T: Send>(
         &self,
-        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError> + Sync,
     ) -> Result<T, ApiError> {
+        let mut last = None;
+        self.store_change(&mut |catalog| change(catalog).map(|value| last = Some(value))).await?;
+        last.ok_or_else(|| ApiError::internal("a change that was stored has no result"))
+    }
+
+    /// Boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+    #[inline(never)]
+    fn store_change<'a>(&'a self, change: Change<'a>) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(self.change_until_stored(change))
+    }
+
+    async fn change_until_stored(&self, change: Change<'_>) -> Result<(), ApiError> {
         for _ in 0..ATTEMPTS {
             let mut writer = self.writer.lock().await;
             let batch = self.next_batch(&mut writer).await.map_err(|error| ApiError {
@@ -424,7 +439,7 @@ impl CatalogStore {
             let mut next = batch.after.lock().clone();
             let result = change(&mut next);
             match result {
-                Ok(_) => *batch.after.lock() = next,
+                Ok(()) => *batch.after.lock() = next,
                 Err(_) if Arc::strong_count(&batch) == 1 => return result,
                 // The refusal may be due to another change of the batch, and holds only if that
                 // does.
@@ -519,7 +534,7 @@ impl CatalogStore {
     pub async fn update_branch(
         &self,
         id: TimelineId,
-        change: impl Fn(&mut Branch),
+        change: impl Fn(&mut Branch) + Sync,
     ) -> Result<(), ApiError> {
         self.update(|catalog| {
             catalog.branches.change(id, &change);

@@ -91,6 +91,13 @@ pub async fn branch_point(
     source: &Branch,
     at: Option<Moment>,
 ) -> Result<(TimelineId, Boundary), ApiError> {
+    if at.is_none() {
+        let (catalog, id) = (state.catalog.get().await?, source.timeline_id);
+        state.renew(source);
+        let end = state.storage.committed_boundary(id, source.start_lsn, &catalog.quorum).await?;
+        return Ok((catalog.branches.owner_of(source, end.lsn), end));
+    }
+
     let Position { timeline_id, lsn } = position_at(state, source, at).await?;
     Ok((timeline_id, state.storage.boundary(timeline_id, lsn).await?))
 }

@@ -39,9 +39,9 @@ pub trait Backend {
     /// Reads what other control planes have written.
     async fn refresh_catalog(&self) -> Result<(), ApiError>;
     /// Changes the catalog durably. `change` may be called again on a newer catalog.
-    async fn update_catalog<T>(
+    async fn update_catalog<T: Send>(
         &self,
-        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError> + Sync,
     ) -> Result<T, ApiError>;
     /// Gives the pageserver a timeline's retention, durably, unless it has one from a newer
     /// catalog.
@@ -63,9 +63,9 @@ impl Backend for SharedState {
         read.map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_string()))?
     }
 
-    async fn update_catalog<T>(
+    async fn update_catalog<T: Send>(
         &self,
-        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError> + Sync,
     ) -> Result<T, ApiError> {
         self.catalog.update(change).await
     }
@@ -140,7 +140,7 @@ pub async fn set_project_period(
 async fn change_periods(
     backend: &impl Backend,
     timelines: &BTreeSet<TimelineId>,
-    set: impl Fn(&mut Catalog) -> Result<(), CatalogError>,
+    set: impl Fn(&mut Catalog) -> Result<(), CatalogError> + Sync,
     cluster_seconds: u64,
 ) -> Result<(), ApiError> {
     let concerned = |mut updates: Updates| {
@@ -262,7 +262,7 @@ pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
 /// plane has promised since.
 async fn begin(
     backend: &impl Backend,
-    plan: impl Fn(&Catalog) -> Updates,
+    plan: impl Fn(&Catalog) -> Updates + Sync,
 ) -> Result<(Updates, u64), ApiError> {
     let marked_updates = |catalog: &Catalog| {
         let updates = plan(catalog);
@@ -295,7 +295,7 @@ async fn begin(
 /// the others.
 async fn apply(
     backend: &impl Backend,
-    plan: impl Fn(&Catalog) -> Updates,
+    plan: impl Fn(&Catalog) -> Updates + Sync,
 ) -> Result<Failures, ApiError> {
     if plan(&*backend.catalog().await?).is_empty() {
         return Ok(Failures::new());

@@ -224,7 +224,7 @@ fn has_node(quorum: &Configuration, node_id: NodeId) -> bool {
 /// brings that change to its end.
 async fn change_members(
     state: &SharedState,
-    change: impl Fn(&mut Vec<Member>) -> Result<(), ApiError>,
+    change: impl Fn(&mut Vec<Member>) -> Result<(), ApiError> + Sync,
 ) -> Result<Vec<Safekeeper>, ApiError> {
     state
         .catalog

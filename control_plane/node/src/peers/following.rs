@@ -19,6 +19,9 @@ use crate::supervisor::{storage_roles, tokens};
 
 /// How often a node decides whether to read. The decision itself costs no request.
 const TICK: Duration = Duration::from_millis(250);
+/// After a new branch or project, the next changes of the catalog reach the view this much later.
+/// They often come in a row, and each new view is planned and routed anew.
+const VIEW_INTERVAL: Duration = Duration::from_millis(25);
 /// A store that takes longer for the roster counts as unreachable.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -165,10 +168,11 @@ pub async fn read_now(state: &SharedState) -> Result<bool, ApiError> {
     Ok(has_stopped_pageserver)
 }
 
-/// Puts each roster and catalog that this node reads or writes into its view.
+/// Puts the newest roster and catalog that this node has read or written into its view.
 pub async fn keep_viewing(state: Arc<SharedState>) {
     let node = &state.node;
     let (mut rosters, mut catalogs) = (node.roster.subscribe(), state.catalog.subscribe());
+    let mut last_number = None;
     loop {
         let roster = rosters.borrow_and_update().clone();
         catalogs.mark_unchanged();
@@ -188,6 +192,14 @@ pub async fn keep_viewing(state: Arc<SharedState>) {
 
         node.problems.clear(ProblemCode::KeysOutdated, "");
         node.report(|report| report.roster_version = roster.version);
-        tokio::select! { _ = rosters.changed() => {}, _ = catalogs.changed() => {} }
+        let number = node.view().catalog.map(|catalog| catalog.pg_timeline_id_last);
+        let has_grown = std::mem::replace(&mut last_number, number) != number;
+        let next_catalog = async {
+            if has_grown {
+                sleep(VIEW_INTERVAL).await;
+            }
+            catalogs.changed().await
+        };
+        tokio::select! { _ = rosters.changed() => {}, _ = next_catalog => {} }
     }
 }

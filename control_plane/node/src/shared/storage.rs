@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use catalog::branch::Branch;
 use catalog::{Catalog, addresses};
 use consensus::{Configuration, Member, PeerState, commit_lsn_without_leader};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
@@ -291,23 +291,57 @@ impl Storage {
         id: TimelineId,
         quorum: &Configuration,
     ) -> Result<Lsn, ApiError> {
+        let states = self.states(&format!("/v1/timelines/{id}"), quorum).await?;
+        Ok(committed_end(&peer_states(&states), quorum))
+    }
+
+    /// The same as a record boundary, and not before `start_lsn`. Mostly that takes no more calls.
+    ///
+    /// Boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+    #[inline(never)]
+    pub fn committed_boundary<'a>(
+        &'a self,
+        id: TimelineId,
+        start_lsn: Lsn,
+        quorum: &'a Configuration,
+    ) -> BoxFuture<'a, Result<Boundary, ApiError>> {
+        Box::pin(async move {
+            let path = format!("/v1/timelines/{id}?last_record=true");
+            let states = self.states(&path, quorum).await?;
+            let peers = peer_states(&states);
+            let lsn = committed_end(&peers, quorum).max(start_lsn);
+
+            let is_at_end = |one: &&TimelineState| ends_at(lsn, &one.peer_state(), &peers, quorum);
+            match states.iter().filter(is_at_end).find_map(|state| state.last_record_lsn) {
+                Some(prev_record_lsn) => Ok(Boundary { lsn, prev_record_lsn }),
+                None => self.boundary(id, lsn).await,
+            }
+        })
+    }
+
+    /// What at least a majority of the `quorum` answers at the `path` of a timeline.
+    async fn states(
+        &self,
+        path: &str,
+        quorum: &Configuration,
+    ) -> Result<Vec<TimelineState>, ApiError> {
         let has_majority = |states: &[PeerState]| {
             quorum.has_majority(|member| states.iter().any(|state| state.member == member))
         };
         // Only if the majority has WAL that may or may not be committed can the others know more.
-        let is_certain = |answers: &[Option<PeerState>]| {
-            let states: Vec<PeerState> = answers.iter().flatten().copied().collect();
+        let is_certain = |answers: &[Option<TimelineState>]| {
+            let states = peer_states(answers.iter().flatten());
             let end = committed_end(&states, quorum);
             has_majority(&states) && states.iter().all(|state| state.flush_lsn <= end)
         };
 
         let ask = |one: SafekeeperClient| {
             let silence = self.silence(one.node.node_id);
-            (async move { Some(one.timeline(id).await.ok()?.peer_state()) }, silence)
+            (async move { one.api.get_quickly(path).await.ok() }, silence)
         };
         let answers = until_enough(self.safekeepers().into_iter().map(ask), is_certain).await;
-        let states: Vec<PeerState> = answers.into_iter().flatten().collect();
-        if !has_majority(&states) {
+        let states = Vec::from_iter(answers.into_iter().flatten());
+        if !has_majority(&peer_states(&states)) {
             let message = format!(
                 "only {} of {} safekeepers answer for this branch: 'varve status' shows which are \
                  down or lack it, and what to do",
@@ -316,8 +350,7 @@ impl Storage {
             );
             return Err(ApiError::unavailable(ErrorCode::NoQuorum, message));
         }
-
-        Ok(committed_end(&states, quorum))
+        Ok(states)
     }
 
     /// The last record boundary at or below `lsn`, read from whichever safekeeper has it.
@@ -531,6 +564,20 @@ impl SafekeeperClient {
     }
 }
 
+fn peer_states<'a>(states: impl IntoIterator<Item = &'a TimelineState>) -> Vec<PeerState> {
+    states.into_iter().map(TimelineState::peer_state).collect()
+}
+
+/// Whether the log of `member` is the committed one, and ends at `end`. A deposed leader may have
+/// left other records of the same length.
+fn ends_at(end: Lsn, member: &PeerState, all: &[PeerState], quorum: &Configuration) -> bool {
+    let has_majority = || {
+        member.history_term == member.last_log_term
+            && commit_lsn_without_leader(quorum, member.last_log_term, all) == Some(end)
+    };
+    member.flush_lsn == end && (member.commit_lsn == end || has_majority())
+}
+
 /// The committed end of WAL, computed from the states of a quorum's members. WAL is committed if
 /// one member knows that it is, or if a majority has it on disk from a leader that died.
 fn committed_end(states: &[PeerState], quorum: &Configuration) -> Lsn {
@@ -568,5 +615,10 @@ mod tests {
             Lsn(50)
         );
         assert_eq!(committed_end(&[state(1, 50, 40)], &quorum), Lsn(40));
+
+        let deposed =
+            PeerState { last_log_term: Term(1), history_term: Term(1), ..state(3, 50, 40) };
+        let all = [state(1, 50, 40), state(2, 50, 40), deposed];
+        assert_eq!(all.map(|one| ends_at(Lsn(50), &one, &all, &quorum)), [true, true, false]);
     }
 }

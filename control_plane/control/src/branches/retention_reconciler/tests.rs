@@ -62,9 +62,9 @@ impl Backend for World {
         self.step()
     }
 
-    async fn update_catalog<T>(
+    async fn update_catalog<T: Send>(
         &self,
-        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError> + Sync,
     ) -> Result<T, ApiError> {
         let stored = |catalog: &mut Catalog| change(catalog).inspect(|_| catalog.version += 1);
         self.request(|| self.edit(stored))?
@@ -509,9 +509,9 @@ impl Backend for Slow<'_> {
     async fn refresh_catalog(&self) -> Result<(), ApiError> {
         self.0.refresh_catalog().await
     }
-    async fn update_catalog<T>(
+    async fn update_catalog<T: Send>(
         &self,
-        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError> + Sync,
     ) -> Result<T, ApiError> {
         self.0.update_catalog(change).await
     }
