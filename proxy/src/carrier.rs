@@ -7,10 +7,10 @@
 use std::cell::RefCell;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Wake, Waker};
 
 use futures::FutureExt as _;
@@ -22,8 +22,8 @@ use tokio::runtime::Handle;
 
 /// Events that are taken from the kernel at a time.
 const EVENTS_MAX: usize = 256;
-/// A future that has read this often without a pause lets the others go first.
-const READS_MAX: u32 = 16;
+/// A future that has read a socket this often without a pause lets the others go first.
+const READS_MAX: usize = 8;
 /// The data of the event that says that the inbox has messages.
 const INBOX: u64 = u64::MAX;
 
@@ -46,8 +46,7 @@ struct Inbox {
 
 enum Message {
     Run(BoxFuture<'static, ()>),
-    /// The future at this index is to be polled.
-    Wake(usize),
+    Wake(Arc<FutureWaker>),
     End,
 }
 
@@ -58,7 +57,10 @@ pub struct Sockets {
     inputs: Vec<Input>,
     /// The index of the future that is being polled.
     polled: usize,
-    reads_left: u32,
+    /// Whether one of its sockets is the reason for that.
+    is_for_socket: bool,
+    /// The socket of each read that it has made meanwhile.
+    reads: Vec<RawFd>,
 }
 
 /// What a read of a socket would find.
@@ -121,11 +123,15 @@ impl Inbox {
 struct FutureWaker {
     inbox: Arc<Inbox>,
     index: usize,
+    /// The inbox has its message. A second one would give the future two turns in each round.
+    is_queued: AtomicBool,
 }
 
 impl Wake for FutureWaker {
     fn wake(self: Arc<Self>) {
-        self.inbox.send(Message::Wake(self.index));
+        if !self.is_queued.swap(true, Ordering::AcqRel) {
+            self.inbox.send(Message::Wake(self.clone()));
+        }
     }
 }
 
@@ -140,8 +146,14 @@ struct Carrier {
 
 impl Carrier {
     fn run(mut self, epoll: Arc<OwnedFd>) {
-        let inputs = Vec::new();
-        SOCKETS.set(Some(Sockets { epoll: epoll.clone(), inputs, polled: 0, reads_left: 0 }));
+        let (inputs, reads) = Default::default();
+        SOCKETS.set(Some(Sockets {
+            epoll: epoll.clone(),
+            inputs,
+            polled: 0,
+            is_for_socket: false,
+            reads,
+        }));
         let mut space = [MaybeUninit::uninit(); EVENTS_MAX];
         loop {
             // Only a signal makes this fail.
@@ -152,7 +164,7 @@ impl Carrier {
                     INBOX => return,
                     data => {
                         with_sockets(|sockets| sockets.note(data as u32 as usize, event.flags));
-                        self.poll((data >> 32) as usize);
+                        self.poll((data >> 32) as usize, true);
                     }
                 }
             }
@@ -168,20 +180,27 @@ impl Carrier {
                         self.futures.push(None);
                         self.futures.len() - 1
                     });
-                    let waker = Arc::new(FutureWaker { inbox: self.inbox.clone(), index });
+                    let (inbox, is_queued) = (self.inbox.clone(), AtomicBool::new(false));
+                    let waker = Arc::new(FutureWaker { inbox, index, is_queued });
                     self.futures[index] = Some((future, waker.into()));
-                    self.poll(index);
+                    self.poll(index, false);
                 }
-                Message::Wake(index) => self.poll(index),
+                Message::Wake(waker) => {
+                    waker.is_queued.swap(false, Ordering::AcqRel);
+                    self.poll(waker.index, false);
+                }
                 Message::End => return false,
             }
         }
         true
     }
 
-    fn poll(&mut self, index: usize) {
+    fn poll(&mut self, index: usize, is_for_socket: bool) {
         let Some((future, waker)) = &mut self.futures[index] else { return };
-        with_sockets(|sockets| (sockets.polled, sockets.reads_left) = (index, READS_MAX));
+        with_sockets(|sockets| {
+            (sockets.polled, sockets.is_for_socket) = (index, is_for_socket);
+            sockets.reads.clear();
+        });
         if future.poll_unpin(&mut Context::from_waker(waker)).is_ready() {
             self.futures[index] = None;
             self.free.push(index);
@@ -192,6 +211,12 @@ impl Carrier {
 /// Calls `act` if this thread is a carrier's.
 pub fn with_sockets<T>(act: impl FnOnce(&mut Sockets) -> T) -> Option<T> {
     SOCKETS.with_borrow_mut(|sockets| sockets.as_mut().map(act))
+}
+
+/// Whether the present future is polled for one of its sockets. If it was woken too, it gets another
+/// turn for that.
+pub fn is_turn_for_socket() -> bool {
+    with_sockets(|sockets| sockets.is_for_socket) == Some(true)
 }
 
 impl Sockets {
@@ -225,14 +250,15 @@ impl Sockets {
 
     /// Whether `socket` is to be read now. If not, the future is polled again when it is.
     pub fn may_read(&mut self, socket: &OwnedFd, context: &Context<'_>) -> bool {
-        if self.inputs[socket.as_raw_fd() as usize] == Input::Nothing {
+        let own = socket.as_raw_fd();
+        if self.inputs[own as usize] == Input::Nothing {
             return false;
         }
-        if self.reads_left == 0 {
+        if self.reads.iter().filter(|other| **other == own).count() >= READS_MAX {
             context.waker().wake_by_ref();
             return false;
         }
-        self.reads_left -= 1;
+        self.reads.push(own);
         true
     }
 
@@ -242,5 +268,41 @@ impl Sockets {
         if *input == Input::PerhapsBytes {
             *input = Input::Nothing;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::task::Poll;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_future_that_is_woken_twice_gets_one_turn() {
+        let (carriers, turns) = (Carriers::start(1).unwrap(), Arc::new(AtomicUsize::new(0)));
+        let (counted, (done, outcome)) = (turns.clone(), tokio::sync::oneshot::channel());
+        carriers.spawn(async move {
+            let mut rounds = 0..10;
+            let mut wake = |context: &mut Context<'_>| {
+                counted.fetch_add(1, Ordering::Relaxed);
+                rounds.next();
+                (0..2).for_each(|_| context.waker().wake_by_ref());
+                if rounds.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            };
+            poll_fn(&mut wake).await;
+            // Wakes that are left over would poll this.
+            let mut sleeping = Box::pin(tokio::time::sleep(std::time::Duration::from_millis(200)));
+            poll_fn(|context| {
+                counted.fetch_add(1, Ordering::Relaxed);
+                sleeping.poll_unpin(context)
+            })
+            .await;
+            done.send(()).unwrap();
+        });
+
+        outcome.await.unwrap();
+        // Ten rounds, the start of the sleep, the last round's wake, and the end of the sleep.
+        assert!(turns.load(Ordering::Relaxed) <= 13, "{turns:?}");
     }
 }

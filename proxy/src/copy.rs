@@ -16,7 +16,7 @@ use tokio::io::{AsyncWriteExt as _, ReadBuf};
 use wire::client::Stream;
 use wire::proxy::Refusal;
 
-use crate::messages;
+use crate::{carrier, messages};
 
 /// Two records of TLS.
 const BUFFER_BYTES: usize = 32 << 10;
@@ -134,7 +134,7 @@ pub async fn carry(
     end: impl Future<Output = Refusal>,
 ) {
     let (mut requests, mut answers) = (Some(Direction::default()), Direction::default());
-    let (mut end, is_ready) = (pin!(end), AtomicBool::new(true));
+    let (mut end, mut has_polled_end, is_ready) = (pin!(end), false, AtomicBool::new(true));
     let mut step = |context: &mut Context<'_>, space: &mut [u8]| {
         let on_answer = |bytes: &[u8]| {
             observer.on_answer();
@@ -157,6 +157,11 @@ pub async fn carry(
                 Poll::Pending => {}
             }
         }
+        // Polling `end` takes two locks.
+        if carrier::is_turn_for_socket() && has_polled_end {
+            return Poll::Pending;
+        }
+        has_polled_end = true;
         end.as_mut().poll(context).map(Some)
     };
     let refusal = poll_fn(|context| BUFFER.with_borrow_mut(|space| step(context, space))).await;

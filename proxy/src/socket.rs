@@ -66,11 +66,11 @@ impl Socket {
 
     /// Takes the socket from tokio, if that has it.
     fn leave_tokio(&mut self) -> Option<OwnedFd> {
+        let Watcher::Tokio(_) = self.watcher else { return None };
         match std::mem::replace(&mut self.watcher, Watcher::Nobody) {
-            Watcher::Tokio(socket) => return Some(socket.into_inner()),
-            other => self.watcher = other,
+            Watcher::Tokio(socket) => Some(socket.into_inner()),
+            _ => None,
         }
-        None
     }
 
     fn move_to(&mut self, carrier: &mut Sockets) -> io::Result<&OwnedFd> {
