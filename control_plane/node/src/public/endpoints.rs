@@ -31,6 +31,12 @@ struct Named {
 }
 
 async fn find(state: &SharedState, id: &str) -> Result<Named, Refusal> {
+    // A command that has just returned may not be in the view yet.
+    let seen = state.node.subscribe().borrow().catalog.as_ref().map(|catalog| catalog.version);
+    if state.catalog.get().await.is_ok_and(|newest| Some(newest.version) > seen) {
+        state.update_view().await;
+    }
+
     let no_catalog = || Refusal::temporary("this node has not read the catalog");
     let catalog = state.node.subscribe().borrow().catalog.clone().ok_or_else(no_catalog)?;
     let unknown = || {
