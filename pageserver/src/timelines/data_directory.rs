@@ -241,7 +241,10 @@ fn read_segment(
                 )));
             }
 
-            if *page != [0; BLOCK_SIZE] {
+            if *page == [0; BLOCK_SIZE] {
+                // Its neighbours keep it in memory.
+                writer.bytes += BLOCK_SIZE;
+            } else {
                 writer.push(Key::page(*file, block), pages.slice_ref(page))?;
             }
         }
