@@ -308,6 +308,7 @@ mod tests {
             "endpoint stop --branch --json",
             "endpoint stop a --branch b",
             "psql a -c x b",
+            "psql --brnch a",
             "down --branch a",
         ] {
             let words = format!("varve {typed}").split(' ').map(Into::into).collect();

@@ -50,6 +50,12 @@ impl ConnectionString {
                     way.user
                 ));
             }
+            if self.pooled
+                && session.is_made_by_up()
+                && let Err(reason) = node::directory::pgbouncer::find()
+            {
+                warn(format_args!("{reason}, so pooled clients get plain connections"));
+            }
             way.connection_string
         };
 

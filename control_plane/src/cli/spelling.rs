@@ -29,6 +29,11 @@ const PSQL_LONG_WITH_VALUE: [&str; 14] = [
     "username",
 ];
 
+/// The long names of its other options.
+const PSQL_LONG_FLAGS: &str = "csv echo-all echo-errors echo-hidden echo-queries expanded \
+    field-separator-zero html list no-align no-password no-psqlrc no-readline password quiet \
+    record-separator-zero single-line single-step single-transaction tuples-only version";
+
 /// `arguments`, which begin with the program's name, as `root` defines them. What is wrong stays as
 /// it is, for clap to explain.
 pub fn normalize(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
@@ -73,7 +78,7 @@ pub fn normalize(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
                 place,
                 name.filter(|name| !name.as_encoded_bytes().starts_with(b"-")).unwrap_or(argument),
             );
-        } else if is_psql {
+        } else if is_psql && may_be_for_psql(&text) {
             for_psql.push(argument);
             for_psql.extend(arguments.by_ref().take(psql_takes_value(&text).into()));
         } else {
@@ -103,6 +108,14 @@ fn begins_with_branch(command: &Command) -> bool {
         .get_positionals()
         .next()
         .is_some_and(|first| first.get_value_names().is_some_and(|names| names[0] == "BRANCH"))
+}
+
+/// Whether psql knows the option `text`, if that is a long one. The value of a misspelt option would
+/// be taken for the branch.
+fn may_be_for_psql(text: &str) -> bool {
+    let mut known = PSQL_LONG_WITH_VALUE.into_iter().chain(PSQL_LONG_FLAGS.split(' '));
+    let name = text.strip_prefix("--").and_then(|rest| rest.split('=').next());
+    name.is_none_or(|name| known.any(|long| long.starts_with(name)))
 }
 
 /// Whether the argument after psql's option `text` is its value: as after `-Atc` and `--command`,
