@@ -36,6 +36,14 @@ impl PgBouncer {
         let program = std::env::var_os("VARVE_PGBOUNCER");
         let mut command = Command::new(program.expect("VARVE_PGBOUNCER is not set: run ./test"));
         postgres_user().map(|user| command.uid(user));
+        // A session of its own, as a service and Varve's roles have. Linux shares the processor
+        // among sessions, so in that of its clients it would be woken less often.
+        // SAFETY: one system call, which touches nothing of the parent's.
+        unsafe {
+            command.pre_exec(|| {
+                if libc::setsid() < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
+            })
+        };
         command.arg("pgbouncer.ini").current_dir(dir.path()).stderr(Stdio::null());
 
         let url = format!("postgresql://postgres@{host}:{port}/postgres?sslmode=disable");
