@@ -213,8 +213,8 @@ pub fn with_sockets<T>(act: impl FnOnce(&mut Sockets) -> T) -> Option<T> {
     SOCKETS.with_borrow_mut(|sockets| sockets.as_mut().map(act))
 }
 
-/// Whether the present future is polled for one of its sockets. If it was woken too, it gets another
-/// turn for that.
+/// Whether the present future is polled for one of its sockets. If it was woken too, it gets
+/// another turn for that.
 pub fn is_turn_for_socket() -> bool {
     with_sockets(|sockets| sockets.is_for_socket) == Some(true)
 }

@@ -110,8 +110,8 @@ fn begins_with_branch(command: &Command) -> bool {
         .is_some_and(|first| first.get_value_names().is_some_and(|names| names[0] == "BRANCH"))
 }
 
-/// Whether psql knows the option `text`, if that is a long one. The value of a misspelt option would
-/// be taken for the branch.
+/// Whether psql knows the option `text`, if that is a long one. The value of a misspelt option
+/// would be taken for the branch.
 fn may_be_for_psql(text: &str) -> bool {
     let mut known = PSQL_LONG_WITH_VALUE.into_iter().chain(PSQL_LONG_FLAGS.split(' '));
     let name = text.strip_prefix("--").and_then(|rest| rest.split('=').next());
