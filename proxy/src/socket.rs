@@ -1,5 +1,5 @@
 //! A connection that wakes the proxy only when there is something to read, and that moves from
-//! tokio to a [carrier](crate::carrier) when it is first used there.
+//! tokio to a [carrier] when it is first used there.
 //!
 //! Tokio's own sockets also ask the kernel to report room for writing. A Unix socket reports that
 //! each time Postgres has read a statement, which would wake the proxy three times for a query and
