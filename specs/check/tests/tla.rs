@@ -40,6 +40,8 @@ fn check(configuration: &str, invariants: Option<&str>, recorded: Option<&str>) 
         &["-XX:+UseParallelGC"]
     });
     command.arg(format!("-DTLA-Library={}", scratch.display()));
+    // TLC unpacks its standard modules there, and deletes them at its end.
+    command.arg(format!("-Djava.io.tmpdir={}", scratch.display()));
     command
         .args(["-cp", &archive, "tlc2.TLC", "-deadlock", "-workers", "2", "-metadir"])
         .arg(scratch.join("states"));
