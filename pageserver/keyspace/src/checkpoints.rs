@@ -4,7 +4,7 @@ use pgformat::Cursor;
 use pgformat::control::{CheckPoint, Settings};
 use pgformat::records::{standby, xlog};
 use pgformat::wal::Record;
-use types::Major;
+use types::{Major, PgTimelineId};
 
 use crate::changes::Changes;
 use crate::error::Fault;
@@ -31,6 +31,11 @@ pub fn xlog_redo(
             changes.start,
             &CheckPoint::decode(&record.main, record.major)?,
         ),
+        xlog::END_OF_RECOVERY => {
+            // After the time of the promotion.
+            fields.take(8)?;
+            state.set_timeline(PgTimelineId(fields.u32()?));
+        }
         xlog::NEXTOID => state.set_next_oid(fields.u32()?),
         xlog::PARAMETER_CHANGE => change_settings(state, Settings::decode(&record.main)?, changes)?,
         xlog::FPW_CHANGE => state.set_full_page_writes(fields.u8()? != 0),
@@ -42,7 +47,6 @@ pub fn xlog_redo(
         | xlog::SWITCH
         | xlog::BACKUP_END
         | xlog::RESTORE_POINT
-        | xlog::END_OF_RECOVERY
         | xlog::FPI_FOR_HINT
         | xlog::FPI
         | xlog::OVERWRITE_CONTRECORD

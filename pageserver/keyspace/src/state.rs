@@ -325,6 +325,12 @@ impl ClusterState {
         self.changed = true;
     }
 
+    /// Takes over the timeline on which a promoted standby goes on (hazard H-I13).
+    pub(crate) const fn set_timeline(&mut self, timeline: PgTimelineId) {
+        self.counters.timeline = timeline;
+        self.changed = true;
+    }
+
     pub(crate) const fn set_next_oid(&mut self, next: u32) {
         self.counters.next_oid = next;
         self.changed = true;
@@ -410,6 +416,7 @@ impl ClusterState {
         self.check_point_lsn = at;
         let counters = &mut self.counters;
         counters.redo = check_point.redo;
+        counters.timeline = check_point.timeline;
         counters.next_xid = counters.next_xid.max(check_point.next_xid);
         if precedes(counters.oldest_multi, check_point.oldest_multi) {
             counters.oldest_multi = check_point.oldest_multi;
