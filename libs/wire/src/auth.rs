@@ -104,6 +104,12 @@ impl Claims {
         }
     }
 
+    /// Whether the holder may write `timeline`.
+    pub fn require_writer(&self, timeline: TimelineId) -> Result<(), AuthError> {
+        self.require_timeline(timeline)?;
+        if self.can_write() { Ok(()) } else { Err(self.not_covered("writing")) }
+    }
+
     fn not_covered(&self, what: &str) -> AuthError {
         AuthError::NotCovered { sub: self.sub.clone(), what: what.into() }
     }

@@ -66,6 +66,18 @@ impl fmt::Display for Address {
 /// One row of a simple query's answer: text values.
 pub type Row = Vec<Option<String>>;
 
+/// One of the answers to a command.
+pub enum Answer {
+    /// A row of some result.
+    Row(Row),
+    /// The server begins to send a copy.
+    CopyOut,
+    /// A message of that copy.
+    CopyData(Bytes),
+    /// The command has ended.
+    Ready,
+}
+
 /// A connection that is ready for a query.
 pub struct Client {
     reader: MessageReader<ReadHalf<Box<dyn Stream>>>,
@@ -97,6 +109,23 @@ impl Client {
         parameters: &[(&str, &str)],
         password: &str,
     ) -> Result<Client, WireError> {
+        let answer = |kind, _| match kind {
+            0 => Ok(None),
+            3 => Ok(Some([password.as_bytes(), &[0]].concat().into())),
+            _ => Err(WireError::Protocol(format!(
+                "the server asks for authentication of kind {kind}"
+            ))),
+        };
+        Client::start_up_with(stream, parameters, answer).await
+    }
+
+    /// The same for any method of authentication. `answer` gets the kind and the data of each of
+    /// the server's requests, also of the one that says that all is well.
+    pub async fn start_up_with(
+        stream: Box<dyn Stream>,
+        parameters: &[(&str, &str)],
+        mut answer: impl FnMut(u32, Bytes) -> Result<Option<Bytes>, WireError>,
+    ) -> Result<Client, WireError> {
         let (reader, writer) = tokio::io::split(stream);
         let mut client =
             Client { reader: MessageReader::new(reader), writer: MessageWriter::new(writer) };
@@ -121,21 +150,12 @@ impl Client {
         loop {
             let mut message = client.expect().await?;
             match message.tag {
-                b'R' if message.body.len() >= 4 => match message.body.get_u32() {
-                    0 => {}
-                    3 => {
-                        client.writer.put(b'p', |out| {
-                            out.put_slice(password.as_bytes());
-                            out.put_u8(0);
-                        });
+                b'R' if message.body.len() >= 4 => {
+                    if let Some(answer) = answer(message.body.get_u32(), message.body)? {
+                        client.writer.put(b'p', |out| out.put_slice(&answer));
                         client.writer.flush().await?;
                     }
-                    kind => {
-                        return Err(WireError::Protocol(format!(
-                            "the server asks for authentication of kind {kind}"
-                        )));
-                    }
-                },
+                }
                 b'Z' => return Ok(client),
                 b'S' | b'K' | b'N' | b'v' => {}
                 tag => {
@@ -178,6 +198,26 @@ impl Client {
                 }
                 Ok(_) => {}
             }
+        }
+    }
+
+    /// Sends a command whose answers the caller reads one by one.
+    pub async fn send(&mut self, command: &str) -> Result<(), WireError> {
+        self.send_query(command);
+        Ok(self.writer.flush().await?)
+    }
+
+    /// The next answer to that command.
+    pub async fn answer(&mut self) -> Result<Answer, WireError> {
+        loop {
+            let Message { tag, body } = self.expect().await?;
+            return Ok(match tag {
+                b'D' => Answer::Row(decode_row(body)?),
+                b'H' => Answer::CopyOut,
+                b'd' => Answer::CopyData(body),
+                b'Z' => Answer::Ready,
+                _ => continue,
+            });
         }
     }
 

@@ -33,6 +33,14 @@ error_codes! {
     AuthorityMissing = "authority_missing",
     /// The node that is in control cannot be reached.
     ControlUnreachable = "control_unreachable",
+    /// The branch holds a source's WAL, so it cannot be changed.
+    BranchFollowed = "branch_followed",
+    /// The source cannot be imported, or the project was not imported.
+    ImportRefused = "import_refused",
+    /// The import has not ended yet.
+    ImportUnfinished = "import_unfinished",
+    /// The source may have commits that Varve lacks.
+    SourceAhead = "source_ahead",
     /// That cannot be a domain.
     DomainInvalid = "domain_invalid",
     /// The endpoint was stopped on purpose, so no client starts it.

@@ -18,6 +18,7 @@ mod error_code;
 pub mod frame;
 pub mod http;
 pub mod http_server;
+pub mod import;
 pub mod listener;
 pub mod nodes;
 pub mod pages;

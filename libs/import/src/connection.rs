@@ -1,0 +1,274 @@
+//! Connections to a source, and what it says of itself on them.
+
+use std::cmp::Reverse;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use postgres_protocol::authentication::md5_hash;
+use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::{Instant, timeout, timeout_at};
+use types::{Lsn, PgTimelineId};
+use wire::client::{Client, Row, Stream};
+use wire::frame::WireError;
+use wire::safekeeper::Ancestor;
+use wire::tcp::make_relayed;
+
+use crate::address::{Address, SslMode};
+use crate::course::{self, Identity};
+use crate::tls;
+
+/// Longest that one host may take to let us in.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest that a source may take to answer a short question.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest that other hosts are waited for once one has answered.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
+const CANNOT_CONNECT_NOW: &str = "57P03";
+const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+
+/// What a connection is for.
+#[derive(Clone, Copy)]
+pub enum Purpose<'a> {
+    /// SQL in this database.
+    Sql(&'a str),
+    /// Physical replication.
+    Replication,
+}
+
+/// No host of a source has let us in.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot connect to the source: {reasons}")]
+pub struct NoConnection {
+    /// What each host has said.
+    reasons: String,
+    /// Some Postgres runs there, and has refused.
+    pub is_alive: bool,
+    /// It did so although it is neither starting nor stopping.
+    pub is_open: bool,
+}
+
+/// One host of a source.
+pub struct Host {
+    /// Leads to it alone.
+    pub address: Address,
+    /// A connection for replication.
+    pub client: Client,
+    /// What it says of itself.
+    pub identity: Identity,
+    is_standby: bool,
+}
+
+/// Connects to the host of the system `system_id` that has the newest timeline, since an old
+/// primary may be running again.
+pub async fn choose(address: &Address, system_id: u64) -> anyhow::Result<Host> {
+    let mut asked = FuturesUnordered::from_iter(
+        address
+            .each_host()
+            .enumerate()
+            .map(async |(place, address)| (place, Box::pin(ask_host(address)).await)),
+    );
+    let (mut hosts, mut failure) = (Vec::new(), None);
+    let mut deadline = Instant::now() + CONNECT_TIMEOUT + QUERY_TIMEOUT;
+    while let Ok(Some((place, answer))) = timeout_at(deadline, asked.next()).await {
+        match answer {
+            Ok(host) => {
+                deadline = deadline.min(Instant::now() + OTHERS_TIMEOUT);
+                hosts.push((place, host));
+            }
+            Err(error) => failure = Some(join_failures(failure, error)),
+        }
+    }
+
+    let best = hosts.into_iter().max_by_key(|(place, Host { identity, is_standby, .. })| {
+        let is_preferred = *is_standby == address.prefers_standby;
+        (identity.system_id == system_id, identity.timeline, is_preferred, Reverse(*place))
+    });
+    best.map(|(_, host)| host)
+        .ok_or_else(|| failure.unwrap_or(anyhow!("the source does not answer")))
+}
+
+async fn ask_host(address: Address) -> anyhow::Result<Host> {
+    let mut client = connect(&address, Purpose::Replication).await?;
+    let [is_standby] = row(&mut client, "SHOW in_hot_standby").await?;
+    let identity = identify(&mut client).await?;
+    Ok(Host { address, client, identity, is_standby: is_standby == "on" })
+}
+
+/// A failure other than a refused connection says more.
+fn join_failures(first: Option<anyhow::Error>, second: anyhow::Error) -> anyhow::Error {
+    let Some(first) = first else { return second };
+    match (first.downcast::<NoConnection>(), second.downcast::<NoConnection>()) {
+        (Ok(first), Ok(second)) => {
+            let mut reasons = [first.reasons, second.reasons];
+            reasons.sort();
+            anyhow!(NoConnection {
+                reasons: reasons.join("; "),
+                is_alive: first.is_alive || second.is_alive,
+                is_open: first.is_open || second.is_open,
+            })
+        }
+        (Err(other), _) | (_, Err(other)) => other,
+    }
+}
+
+/// Connects to the first host that lets us in.
+pub async fn connect(address: &Address, purpose: Purpose<'_>) -> Result<Client, NoConnection> {
+    let (mut reasons, mut is_alive, mut is_open) = (Vec::new(), false, false);
+    for (host, port) in &address.hosts {
+        let connected = timeout(CONNECT_TIMEOUT, log_in(address, (host, *port), purpose)).await;
+        match connected.unwrap_or_else(|_| Err(anyhow!("it does not answer"))) {
+            Ok(client) => return Ok(client),
+            Err(error) => {
+                if let Some(WireError::Server { code, .. }) = error.downcast_ref() {
+                    (is_alive, is_open) = (true, is_open || code != CANNOT_CONNECT_NOW);
+                }
+                reasons.push(format!("{host}:{port}: {error}"));
+            }
+        }
+    }
+    Err(NoConnection { reasons: reasons.join("; "), is_alive, is_open })
+}
+
+async fn log_in(
+    address: &Address,
+    host: (&str, u16),
+    purpose: Purpose<'_>,
+) -> anyhow::Result<Client> {
+    let (stream, is_private) = open(address, host).await?;
+    let own = match purpose {
+        Purpose::Sql(database) => ("database", database),
+        Purpose::Replication => ("replication", "true"),
+    };
+    let mut parameters = vec![
+        ("user", address.user.as_str()),
+        own,
+        ("application_name", "varve"),
+        ("client_encoding", "UTF8"),
+    ];
+    parameters.extend(address.options.as_deref().map(|options| ("options", options)));
+    let mut login = Login { address, is_private, scram: None };
+    let mut client =
+        Client::start_up_with(stream, &parameters, |kind, data| login.answer(kind, &data)).await?;
+    if matches!(purpose, Purpose::Sql(_)) {
+        client.query("SET search_path = pg_catalog").await?;
+    }
+    Ok(client)
+}
+
+/// A stream, and whether others cannot read it.
+async fn open(
+    address: &Address,
+    (host, port): (&str, u16),
+) -> anyhow::Result<(Box<dyn Stream>, bool)> {
+    if host.starts_with('/') {
+        let socket = Path::new(host).join(format!(".s.PGSQL.{port}"));
+        return Ok((Box::new(UnixStream::connect(socket).await?), true));
+    }
+
+    let mut stream = TcpStream::connect((host, port)).await?;
+    make_relayed(&stream)?;
+    if address.ssl_mode != SslMode::Disable {
+        stream.write_all(&TLS_REQUEST).await?;
+        if stream.read_u8().await? == b'S' {
+            let name = host.to_owned().try_into()?;
+            return Ok((Box::new(tls::connector(address)?.connect(name, stream).await?), true));
+        }
+        ensure!(address.ssl_mode == SslMode::Prefer, "it has no TLS, which sslmode demands");
+    }
+    Ok((Box::new(stream), false))
+}
+
+struct Login<'a> {
+    address: &'a Address,
+    is_private: bool,
+    /// Present until the server has proved that it knows the password.
+    scram: Option<ScramSha256>,
+}
+
+impl Login<'_> {
+    /// Answers a request for authentication. The numbers are those of the protocol.
+    fn answer(&mut self, kind: u32, data: &[u8]) -> Result<Option<Bytes>, WireError> {
+        let refuse = |reason: &str| WireError::Io(std::io::Error::other(reason));
+        let Address { user, password, .. } = self.address;
+        let password = || {
+            let missing = "it asks for a password: put one into the URL, or into PGPASSWORD";
+            password.as_deref().map(str::as_bytes).ok_or_else(|| refuse(missing))
+        };
+
+        let answer = match (kind, &mut self.scram) {
+            (0, None) => return Ok(None),
+            (3, None) if self.is_private => [password()?, &[0]].concat(),
+            (3, None) => return Err(refuse("it asks for the password in clear text, without TLS")),
+            (5, None) => {
+                let salt = data.try_into().map_err(|_| refuse("its salt is damaged"))?;
+                (md5_hash(user.as_bytes(), password()?, salt) + "\0").into_bytes()
+            }
+            (10, None) => {
+                let scram = ScramSha256::new(password()?, ChannelBinding::unsupported());
+                let first = self.scram.insert(scram).message();
+                [SCRAM_SHA_256.as_bytes(), &[0], &(first.len() as u32).to_be_bytes(), first]
+                    .concat()
+            }
+            (11, Some(scram)) => scram.update(data).map(|()| scram.message().to_vec())?,
+            (12, Some(scram)) => {
+                scram.finish(data)?;
+                self.scram = None;
+                return Ok(None);
+            }
+            _ => return Err(refuse("it asks for a login that Varve lacks: use scram-sha-256")),
+        };
+        Ok(Some(answer.into()))
+    }
+}
+
+/// The rows of a short query, with empty texts for nulls.
+pub async fn rows<const N: usize>(
+    client: &mut Client,
+    sql: &str,
+) -> anyhow::Result<Vec<[String; N]>> {
+    let rows = timeout(QUERY_TIMEOUT, client.query(sql)).await;
+    rows.context("the source does not answer")??.into_iter().map(columns).collect()
+}
+
+/// The same for a query with one row.
+pub async fn row<const N: usize>(client: &mut Client, sql: &str) -> anyhow::Result<[String; N]> {
+    rows(client, sql).await?.pop().context("the source has answered without a row")
+}
+
+/// The first `N` values of a row.
+pub(crate) fn columns<const N: usize>(row: Row) -> anyhow::Result<[String; N]> {
+    let values = Vec::from_iter(row.into_iter().take(N).map(Option::unwrap_or_default));
+    values.try_into().map_err(|_| anyhow!("the source has answered with too few columns"))
+}
+
+/// Asks a source on a replication connection who it is.
+pub async fn identify(client: &mut Client) -> anyhow::Result<Identity> {
+    let [system_id, timeline, flush_lsn] = row(client, "IDENTIFY_SYSTEM").await?;
+    let timeline = PgTimelineId(timeline.parse()?);
+    let mut history: Vec<Ancestor> = Vec::new();
+    if timeline.0 > 1 {
+        match row(client, &format!("TIMELINE_HISTORY {}", timeline.0)).await {
+            Ok([_, content]) => history = course::parse_history(&content)?,
+            // `pg_resetwal` and some tools for backups leave no such file.
+            Err(error) if is_missing_file(&error) => {}
+            Err(error) => bail!(error),
+        }
+    }
+    Ok(Identity {
+        system_id: system_id.parse()?,
+        timeline,
+        flush_lsn: flush_lsn.parse::<Lsn>()?,
+        history,
+    })
+}
+
+/// Whether a source has answered that it lacks a file of its WAL.
+pub fn is_missing_file(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(WireError::Server { code, .. }) if code == "58P01")
+}

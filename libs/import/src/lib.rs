@@ -1,0 +1,27 @@
+//! Reads a stock Postgres for an import: a running server, which is called the *source*, or the
+//! files of a stopped one. `docs/rfcs/0012-import.md` has the design.
+//!
+//! Nothing here changes the source, except for one replication slot. Where the data goes is the
+//! business of `compute_ctl`.
+
+// From the bottom up: a module uses only those in its own paragraph and above it.
+pub mod address;
+pub mod course;
+pub mod files;
+pub mod records;
+pub mod settings;
+mod tls;
+
+pub mod collation;
+pub mod connection;
+pub mod folder;
+
+pub mod base_backup;
+pub mod needs;
+pub mod slot;
+pub mod survey;
+
+/// A failure that another attempt would only repeat.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Fatal(pub String);

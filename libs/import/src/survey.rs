@@ -1,0 +1,181 @@
+//! Asks a running source for all that decides whether it can be imported, before anything is copied
+//! (hazard H-I17). It only reads.
+
+use anyhow::{Context as _, anyhow, ensure};
+use types::Major;
+use wire::client::Client;
+
+use crate::address::Address;
+use crate::collation::{Collation, SAMPLE};
+use crate::connection::{self, Purpose, row, rows};
+use crate::course::Identity;
+use crate::needs::Needs;
+use crate::settings::{self, Settings};
+
+/// What Postgres must have been built with, in the units of `pg_settings`.
+const BUILD: [(&str, &str); 4] = [
+    ("block_size", "8192"),
+    ("wal_block_size", "8192"),
+    ("segment_size", "131072"),
+    ("max_identifier_length", "63"),
+];
+
+const ROLE: &str = "\
+SELECT rolsuper OR rolreplication, pg_has_role('pg_read_all_settings', 'USAGE'),
+       (SELECT rolname FROM pg_roles WHERE oid = 10), current_setting('server_version_num')
+FROM pg_roles WHERE rolname = current_user";
+
+/// Values that belong to this role or this database are not the server's. This session has set its
+/// own `search_path`.
+const SETTINGS: &str = "\
+SELECT lower(name), CASE source WHEN 'session' THEN reset_val ELSE setting END, category,
+       source IN ('configuration file', 'command line')
+           OR source = 'session' AND reset_val <> boot_val
+FROM pg_settings";
+
+/// The default collation, those of indexes, and the locales without which a database lets nobody
+/// in. The name of the column for other providers' locales differs between majors.
+const COLLATIONS: &str = "\
+SELECT datlocprovider,
+       coalesce(to_json(d) ->> 'datlocale', to_json(d) ->> 'daticulocale', datcollate),
+       datcollversion, '\"default\"', encoding = 6
+FROM pg_database d WHERE datname = current_database()
+UNION ALL
+SELECT collprovider,
+       coalesce(to_json(c) ->> 'colllocale', to_json(c) ->> 'colliculocale', collcollate),
+       collversion, oid::regcollation::text, getdatabaseencoding() = 'UTF8'
+FROM pg_collation c
+WHERE collprovider <> 'd' AND oid IN (SELECT unnest(indcollation::oid[]) FROM pg_index)
+UNION ALL
+SELECT 'c', unnest(ARRAY[datcollate, datctype]), '', '', false FROM pg_database";
+
+/// What a source is like.
+#[derive(Debug)]
+pub struct Survey {
+    /// Its WAL.
+    pub identity: Identity,
+    /// Its major.
+    pub major: Major,
+    /// Bytes in a WAL segment.
+    pub wal_segment_size: u32,
+    /// Whether its pages carry checksums.
+    pub data_checksums: bool,
+    /// Whether it limits what a slot holds back.
+    pub limits_slots: bool,
+    /// The role that `initdb` has made.
+    pub superuser: String,
+    /// Those of its settings that are taken over.
+    pub settings: Settings,
+    /// What its data needs.
+    pub needs: Needs,
+}
+
+/// Fails with the reason, and with what to do, if no host could import this source.
+pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
+    let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
+    let (major, superuser) = check_role(&mut client, &address.user).await?;
+
+    let all: Vec<[String; 4]> = rows(&mut client, SETTINGS).await?;
+    let value =
+        |name: &str| all.iter().find(|[own, ..]| own == name).map_or("", |[_, value, ..]| value);
+    for (name, usual) in BUILD {
+        ensure!(
+            value(name) == usual,
+            "the source was built with {name} = {}, and not {usual}",
+            value(name)
+        );
+    }
+    ensure!(
+        value("wal_level") != "minimal" && value("max_wal_senders").parse::<u32>()? >= 2,
+        "the source needs wal_level = replica or logical, and max_wal_senders of 2 or more"
+    );
+    let custom = "SELECT rm_name FROM pg_get_wal_resource_managers() WHERE NOT rm_builtin";
+    if let Some([name]) = rows(&mut client, custom).await?.pop() {
+        return Err(anyhow!(
+            "the source has WAL of its own kind, for '{name}', which Varve cannot apply"
+        ));
+    }
+
+    let replication = connection::connect(address, Purpose::Replication).await;
+    let mut replication = replication.context("pg_hba.conf needs a line for 'replication'")?;
+    let is_kept = |[name, _, category, is_set]: &&[String; 4]| {
+        is_set == "t" && settings::is_kept(name, category)
+    };
+    let identity = connection::identify(&mut replication).await?;
+    let kept = all.iter().filter(is_kept).map(|[name, value, ..]| (name.clone(), value.clone()));
+    let mut settings = Settings::from_iter(kept);
+    // Few roles may read this view, and no other has the settings that applications have made up.
+    let custom = "SELECT lower(name), setting FROM pg_file_settings WHERE applied AND name ~ '[.]'";
+    let mut other = connection::connect(address, Purpose::Sql(&address.database)).await?;
+    for [name, value] in rows(&mut other, custom).await.unwrap_or_default() {
+        settings.entry(name).or_insert(value);
+    }
+
+    let mut needs = Needs::of(&settings);
+    let [is_intel] = row(&mut client, "SELECT version() ~ ' on (x86_64|amd64|i.86)'").await?;
+    needs.has_signed_char = (major < Major::V18).then_some(is_intel == "t");
+    for [name] in rows(&mut client, "SELECT datname FROM pg_database WHERE datallowconn").await? {
+        match connection::connect(address, Purpose::Sql(&name)).await {
+            Ok(mut client) => add_database(&mut needs, &mut client).await?,
+            Err(_) => needs.unexamined.push(name),
+        }
+    }
+    Ok(Survey {
+        identity,
+        major,
+        wal_segment_size: value("wal_segment_size").parse()?,
+        data_checksums: value("data_checksums") == "on",
+        limits_slots: value("max_slot_wal_keep_size") != "-1",
+        superuser,
+        settings,
+        needs,
+    })
+}
+
+/// The number of a source's major, which any role may ask for.
+pub async fn major_number(address: &Address) -> anyhow::Result<u32> {
+    let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
+    let [version] = row(&mut client, "SHOW server_version_num").await?;
+    Ok(version.parse::<u32>()? / 10_000)
+}
+
+/// Returns the source's major and its first superuser.
+async fn check_role(client: &mut Client, user: &str) -> anyhow::Result<(Major, String)> {
+    let [may_replicate, reads_settings, superuser, version] = row(client, ROLE).await?;
+    let number = version.parse::<u32>()? / 10_000;
+    let major = Major::try_from(number).map_err(|_| {
+        anyhow!("the source runs PostgreSQL {number}, and a base backup needs 15 to 19: use --dump")
+    })?;
+
+    let role = user.replace('"', "\"\"");
+    ensure!(
+        may_replicate == "t",
+        "'{user}' may not take a base backup. On the source: ALTER ROLE \"{role}\" REPLICATION. \
+         A managed service does not allow that: use --dump"
+    );
+    ensure!(
+        reads_settings == "t",
+        "'{user}' cannot read all settings. On the source: GRANT pg_read_all_settings TO \"{role}\""
+    );
+    Ok((major, superuser))
+}
+
+async fn add_database(needs: &mut Needs, client: &mut Client) -> anyhow::Result<()> {
+    let [bytes] = row(client, "SELECT pg_database_size(current_database())").await?;
+    needs.bytes += bytes.parse::<u64>()?;
+    let extensions = rows::<1>(client, "SELECT extname FROM pg_extension").await?;
+    needs.extensions.extend(extensions.into_iter().flatten());
+
+    for [provider, locale, version, name, is_utf8] in rows(client, COLLATIONS).await? {
+        let mut sorted = Vec::new();
+        if is_utf8 == "t" {
+            let texts = SAMPLE.join("'), ('");
+            let sql =
+                format!("SELECT x FROM (VALUES ('{texts}')) AS v (x) ORDER BY x COLLATE {name}");
+            // The role may lack the right to use the collation's schema.
+            sorted.extend(rows::<1>(client, &sql).await.into_iter().flatten().flatten());
+        }
+        needs.collations.insert(Collation { provider, locale, version, sorted });
+    }
+    Ok(())
+}

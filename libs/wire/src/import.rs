@@ -1,0 +1,162 @@
+//! What an importer says to the pageserver and to the control plane. The importer is a follower, or
+//! the command that imports a directory.
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+use types::{Lsn, Major, PgTimelineId};
+use utoipa::ToSchema;
+
+use crate::frame::{WireError, take_string};
+use crate::safekeeper::Boundary;
+
+/// Bytes in each part of a file of pages but its last.
+pub const PART_BYTES: usize = 1 << 20;
+/// The longest body with parts.
+pub const BODY_BYTES_MAX: usize = 64 << 20;
+
+/// Body of `PUT /v1/timelines/{id}/backup`: what the files that will come belong to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NewBackup {
+    /// Where the timeline begins. All pages count as of there.
+    pub start: Boundary,
+    /// The source's timeline.
+    #[schema(value_type = u32)]
+    pub pg_timeline_id: PgTimelineId,
+    /// Postgres's identifier of the database system.
+    #[serde(with = "as_text")]
+    #[schema(value_type = String)]
+    pub system_id: u64,
+    /// Bytes in a WAL segment.
+    pub wal_segment_size: u32,
+    /// The source's major.
+    #[schema(value_type = u32)]
+    pub postgres_version: Major,
+    /// Whether its pages carry checksums.
+    pub data_checksums: bool,
+}
+
+/// TOML has no numbers of 64 bits without a sign.
+mod as_text {
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(number: &u64, output: S) -> Result<S::Ok, S::Error> {
+        output.collect_str(number)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
+        String::deserialize(input)?.parse().map_err(D::Error::custom)
+    }
+}
+
+/// What the pageserver has of a backup.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct StoredBackup {
+    /// How many bodies with parts it has stored. The next one names this number.
+    pub bodies: u64,
+    /// The files that it has whole.
+    pub files: Vec<String>,
+    /// Present if the backup has ended: see [`BackupEnd`].
+    #[schema(value_type = Option<String>)]
+    pub consistent_lsn: Option<Lsn>,
+}
+
+/// Body of `POST /v1/timelines/{id}/backup/end`.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct BackupEnd {
+    /// As in [`StoredBackup`].
+    pub bodies: u64,
+    /// `pg_control`, in hexadecimal digits.
+    pub control_file: String,
+    /// From here on the pages are consistent.
+    #[schema(value_type = String)]
+    pub consistent_lsn: Lsn,
+}
+
+/// Whole pages of a file of pages, or all of another file. `POST /v1/timelines/{id}/backup/files`
+/// takes any number of them.
+///
+/// ```text
+/// path, 0 | offset u64 | is_last u8 | length u32 | bytes      (big-endian)
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FilePart {
+    /// Below the data directory.
+    pub path: String,
+    /// Where in the file it begins.
+    pub offset: u64,
+    /// Whether the file ends with it.
+    pub is_last: bool,
+    /// Its content.
+    pub bytes: Bytes,
+}
+
+impl FilePart {
+    /// Appends the part to `body`.
+    pub fn encode(&self, body: &mut BytesMut) {
+        body.put_slice(self.path.as_bytes());
+        body.put_u8(0);
+        body.put_u64(self.offset);
+        body.put_u8(self.is_last.into());
+        body.put_u32(self.bytes.len() as u32);
+        body.put_slice(&self.bytes);
+    }
+
+    /// Takes the next part off `body`.
+    pub fn decode(body: &mut Bytes) -> Result<FilePart, WireError> {
+        let short = || WireError::protocol("a part of a file ends early");
+        let path = take_string(body)?;
+        let mut header = body.split_to(body.len().min(13));
+        let offset = header.try_get_u64().map_err(|_| short())?;
+        let is_last = header.try_get_u8().map_err(|_| short())? != 0;
+        let len = header.try_get_u32().ok().filter(|len| *len as usize <= body.len());
+        Ok(FilePart {
+            path,
+            offset,
+            is_last,
+            bytes: body.split_to(len.ok_or_else(short)? as usize),
+        })
+    }
+}
+
+/// What an importer has found, and the catalog is to record. Repeating one changes nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Finding {
+    /// A base backup has begun here. The first one counts.
+    Start(Boundary),
+    /// The pageserver has all files, and the quorum the WAL that they need.
+    Consistent {
+        /// The end of the last base backup.
+        #[schema(value_type = String)]
+        lsn: Lsn,
+    },
+    /// The source has left this timeline.
+    Failover {
+        /// Where.
+        #[schema(value_type = String)]
+        lsn: Lsn,
+        /// The timeline on which it went on.
+        #[schema(value_type = u32)]
+        next: PgTimelineId,
+    },
+}
+
+/// How far a follower has come. Body of `PUT /v1/timelines/{id}/follower`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Progress {
+    /// Of the base backup.
+    pub copied_bytes: u64,
+    /// The size that the source expects it to have.
+    pub total_bytes: u64,
+    /// How much WAL the source had at the last contact that is not applied here.
+    pub lag_bytes: u64,
+    /// For how long not all WAL of the source is known to be applied here.
+    pub lag_millis: u64,
+    /// This follower has read the source's WAL to its end, and has no sign that there is more.
+    pub has_seen_end: bool,
+    /// Why it does not get on at the moment.
+    pub trouble: Option<String>,
+    /// That will not pass.
+    pub has_failed: bool,
+}
