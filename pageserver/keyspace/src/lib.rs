@@ -53,7 +53,7 @@ pub use error::IngestError;
 pub use files::{ImportError, SnapshotError, import, imported_at, small_files};
 pub use ingest::Ingest;
 pub use keys::{CLOCK_STEPS, CONTROL_FILE, LAST_COMMIT};
-pub use page::{PageError, page, unreadable_copy};
+pub use page::{PageError, page, unreadable_copy, unreadable_import};
 pub use sequences::SEQUENCES_PATH;
 pub use size::FileSize;
 pub use state::ClusterState;

@@ -180,6 +180,12 @@ pub fn unreadable_copy(at: Lsn, file: FileTag, block: BlockNumber) -> Value {
     .encode()
 }
 
+/// The value for a page that had a wrong checksum in a base backup that began at `at`. If it was
+/// only torn, an image follows.
+pub fn unreadable_import(at: Lsn) -> Value {
+    PageChange::Unreadable(at, "the import of a page with a wrong checksum").encode()
+}
+
 /// Makes the values that store records. They share blocks of memory: an allocation for each would
 /// be a fifth of all that ingest does.
 #[derive(Clone, Debug, Default)]

@@ -30,6 +30,11 @@ impl FileSize {
         FileSize { blocks: Some(blocks), floors: Vec::new() }
     }
 
+    /// A file that ends after `blocks`, whatever was stored beyond that up to `lsn`.
+    pub fn cut_off(blocks: u32, lsn: Lsn) -> FileSize {
+        FileSize { blocks: Some(blocks), floors: vec![(blocks, lsn)] }
+    }
+
     /// Versions of `block` count only if their LSN is higher than this.
     pub fn floor(&self, block: BlockNumber) -> Lsn {
         let above = self.floors.partition_point(|(from, _)| *from <= block);

@@ -66,7 +66,7 @@ pub async fn repair(
 /// The end of a record from which on the WAL gives all versions that are lost.
 async fn beginning(timeline: &Timeline, loss: &Loss) -> anyhow::Result<Lsn> {
     let store = &timeline.store;
-    let (oldest, first) = (store.gc_cutoff().max(store.origin().lsn()), *loss.lsns().start());
+    let (oldest, first) = (store.gc_cutoff().max(timeline.first_lsn()), *loss.lsns().start());
     if oldest < first {
         let before = timeline.newest_value(RESUME_POINT, Lsn(first.0 - 1)).await?;
         return Ok(before.map_or(oldest, |(lsn, _)| lsn.max(oldest)));

@@ -2,6 +2,8 @@
 //!
 //! Doc comments of handlers, parameters and answers appear in `docs/openapi/pageserver.json`.
 
+mod backup;
+
 use std::sync::Arc;
 
 use axum::Router;
@@ -109,6 +111,10 @@ pub struct FileEntry {
         delete_timeline,
         deleted_timelines,
         import,
+        backup::begin_backup,
+        backup::add_files,
+        backup::end_backup,
+        backup::confirm_backup,
         lsn_at,
         page,
         files,
@@ -139,6 +145,13 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
         .route("/v1/deleted_timelines", post(deleted_timelines))
         .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/import", put(import).layer(DefaultBodyLimit::disable()))
+        .route("/v1/timelines/{id}/backup", put(backup::begin_backup))
+        .route(
+            "/v1/timelines/{id}/backup/files",
+            post(backup::add_files).layer(DefaultBodyLimit::max(wire::import::BODY_BYTES_MAX)),
+        )
+        .route("/v1/timelines/{id}/backup/end", post(backup::end_backup))
+        .route("/v1/timelines/{id}/backup/confirm", post(backup::confirm_backup))
         .route("/v1/timelines/{id}/history", get(get_history).put(put_history))
         .route("/v1/timelines/{id}/hidden", put(hide))
         .route("/v1/timelines/{id}/space", get(space))

@@ -100,7 +100,7 @@ impl Timeline {
     /// The cutoff that the retention period and leases allow, up to `end`.
     fn cutoff(&self, end: Lsn) -> Option<Lsn> {
         self.retention.borrow().cutoff(
-            self.store.origin().lsn(),
+            self.first_lsn(),
             end,
             self.leases.holds().iter().map(|hold| hold.lsn),
         )
@@ -139,8 +139,7 @@ impl Timeline {
 
     /// Whether a whole segment of its own WAL before `lsn` is still retained.
     fn has_segment_before(&self, lsn: Lsn) -> bool {
-        self.segment(lsn)
-            > self.segment(self.retention.borrow().wal_cutoff.max(self.store.origin().lsn()))
+        self.segment(lsn) > self.segment(self.retention.borrow().wal_cutoff.max(self.first_lsn()))
     }
 
     /// The oldest WAL that the kept pages need: the whole record that ends at the cutoff, which is

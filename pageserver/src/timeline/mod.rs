@@ -59,12 +59,21 @@ pub struct Attributes {
     /// Start of the record that ends where the timeline begins.
     pub prev_record_lsn: Lsn,
     /// Its import has not ended. No client was told that the timeline exists, so the next start
-    /// deletes it.
+    /// deletes it, unless it comes from a base backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
+    /// Where the base backup began that it, or its root, was made from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_start_lsn: Option<Lsn>,
 }
 
 impl Attributes {
+    /// Where the WAL and the history of a timeline with this `origin` begin. The pages of a base
+    /// backup are stored before that.
+    pub fn first_lsn(&self, origin: Lsn) -> Lsn {
+        origin.max(self.backup_start_lsn.unwrap_or_default())
+    }
+
     /// Reads them from the timeline's manifest.
     pub fn of(store: &layers::Timeline) -> Result<Attributes, ReadError> {
         let attributes = serde_json::from_value(store.attributes());
@@ -410,6 +419,11 @@ impl Timeline {
         let Some(lsn) = lsn else { return Ok(self.ingest_lsn()) };
         self.wait_for(lsn).await?;
         Ok(lsn)
+    }
+
+    /// See [`Attributes::first_lsn`].
+    pub fn first_lsn(&self) -> Lsn {
+        self.attributes.first_lsn(self.store.origin().lsn())
     }
 
     /// Whether ingest has last failed at a damaged layer. Waiting rarely ends that.

@@ -108,7 +108,7 @@ async fn hold_oldest(lineage: &[InUse]) -> Result<(Edge, Vec<Lease>), ReadError>
 
     let retentions: Vec<_> = lineage
         .iter()
-        .map(|timeline| (timeline.store.origin().lsn(), timeline.retention.borrow().clone()))
+        .map(|timeline| (timeline.first_lsn(), timeline.retention.borrow().clone()))
         .collect();
     let Some(edge) = retention::edge(&retentions) else {
         let lsn = retentions.last().map_or(Lsn::INVALID, |(origin, _)| *origin);

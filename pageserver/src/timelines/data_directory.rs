@@ -101,6 +101,7 @@ pub fn inspect(files: &Spool) -> Result<(Imported, Attributes), DataDirectoryErr
             data_checksums,
             prev_record_lsn,
             unfinished: false,
+            backup_start_lsn: None,
         },
     ))
 }

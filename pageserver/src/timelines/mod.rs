@@ -4,6 +4,7 @@
 //! is opened on demand, and `upkeep.rs` puts it to sleep again. Nothing here has to
 //! survive a crash: the agenda tells the next start which timelines have work left.
 
+pub mod backup;
 pub mod data_directory;
 pub mod import;
 pub mod spool;
@@ -20,6 +21,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 use types::{Lsn, TimelineId};
 use wire::http::{ApiError, ErrorCode};
+use wire::import::NewBackup;
 use wire::pages::Reason;
 use wire::pageserver::{Imported, NewTimeline, State, Status, TimelineStatus};
 
@@ -30,6 +32,7 @@ use crate::shared::context::Context;
 use crate::timeline::entry::{Entry, EntryState, InUse};
 use crate::timeline::status::{attaching_status, status_of};
 use crate::timeline::{Attributes, Timeline};
+use crate::timelines::backup::Backup;
 
 /// Longest that a request waits for its timeline to be opened.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -156,6 +159,31 @@ impl Timelines {
         drop(gate);
         self.get(id).await?;
         Ok(imported)
+    }
+
+    /// Does `work` on the timeline of a base backup, after the work of earlier calls. With `new`,
+    /// the timeline is made first.
+    pub async fn with_backup<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        id: TimelineId,
+        new: Option<NewBackup>,
+        work: impl FnOnce(Backup) -> F,
+    ) -> Result<T, ApiError> {
+        let (entry, _gate) = self.enter(id).await?;
+        let working = async {
+            work(match new {
+                Some(new) => Backup::begin(&self.context, id, new).await?,
+                None => Backup::of(
+                    self.context.storage.open_timeline(id).await.map_err(ReadError::from)?,
+                )?,
+            })
+            .await
+        };
+        let outcome = working.await;
+        if entry.timeline.get().is_none() {
+            self.forget(&entry);
+        }
+        outcome
     }
 
     /// Takes a timeline away from its users: it keeps what its branches need, and is deleted with
@@ -401,7 +429,11 @@ impl Timelines {
             opened => opened?,
         };
 
-        if Attributes::of(&store)?.unfinished {
+        let attributes = Attributes::of(&store)?;
+        if attributes.unfinished && attributes.backup_start_lsn.is_some() {
+            return Err(ReadError::not_found(format!("timeline {id} is still being imported")));
+        }
+        if attributes.unfinished {
             // Writes a manifest: from here on storage refuses any process that may still be
             // importing it.
             store.flush().await?;

@@ -136,7 +136,9 @@ impl Objects {
             items.extend(self.if_lost(ancestor).await?);
         }
         items.extend(layers.into_iter().map(|layer| (layer.key.clone(), Item::Layer(layer))));
-        let Attributes { wal_segment_size, .. } = serde_json::from_value(attributes)?;
+        let attributes: Attributes = serde_json::from_value(attributes)?;
+        let (start_lsn, wal_segment_size) =
+            (attributes.first_lsn(start_lsn), attributes.wal_segment_size);
         let folder = self.prefix(&format!("wal/{id}/segments"));
         for segment in context.archive.expected_segments(id, start_lsn, wal_segment_size).await? {
             items.insert(format!("{folder}{}", segment.name()), Item::Segment(segment));
