@@ -103,6 +103,22 @@ pub struct Config {
     /// The project to which the branch belongs. Absent for the cluster's first project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Project>,
+    /// The project's data was made on another machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_imported: bool,
+    /// Postgres can open no connection to another server (hazard H-I2).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut_off: bool,
+    /// The data comes from an import. A primary makes this role a superuser if it is missing, and
+    /// gives it this password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_owner: Option<NewPassword>,
+    /// A primary runs this before any client can connect, unless the data has its mark.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub script: Option<Script>,
+    /// No Postgres runs. The WAL comes from this source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow: Option<Follow>,
     /// The program PgBouncer, of version 1.21 or later. Without it, clients that ask for a pooler
     /// get plain connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -143,6 +159,30 @@ pub struct Pageserver {
     pub listen_http: String,
 }
 
+/// What a follower needs to know.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Follow {
+    /// The source, with its password.
+    pub source: import::address::Address,
+    /// `host:port` of the control plane's management API.
+    pub api: String,
+    /// The name of its replication slot.
+    pub slot: String,
+    /// Whether that slot outlasts the connection.
+    pub has_lasting_slot: bool,
+    /// It does so even on a host that does not limit what a slot holds back.
+    pub insists_on_slot: bool,
+    /// The most bytes a second that the base backup may take.
+    pub rate: Option<u64>,
+    /// Whether it goes on after the base backup.
+    pub goes_on: bool,
+    /// What the source must be like. Its start is invalid until a base backup has begun.
+    pub backup: wire::import::NewBackup,
+    /// The end of the base backup, if that has ended.
+    pub consistent_lsn: Option<types::Lsn>,
+}
+
 /// A running replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -151,6 +191,20 @@ pub struct Standby {
     pub listen_http: String,
     /// Its [`Config::local_dir`].
     pub local_dir: PathBuf,
+}
+
+/// The SQL that a project runs on its new branches.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Script {
+    /// The role that runs it.
+    pub role: String,
+    /// The database in which it runs.
+    pub database: String,
+    /// Its statements.
+    pub sql: String,
+    /// The number that is noted in the data when it has ended.
+    pub mark: u32,
 }
 
 /// The only password that a branch is to have.

@@ -26,24 +26,33 @@ mod launch;
 
 mod proposer;
 
+mod export;
+mod follower;
+
 mod supervisor;
 
 #[cfg(test)]
 mod testing;
 
-pub use config::{Config, Hydrate, Limits, NewPassword, Pageserver, Project, Standby};
+pub use config::{
+    Config, Follow, Hydrate, Limits, NewPassword, Pageserver, Project, Script, Standby,
+};
 pub use configuration::access::OWN_ROLE;
 pub use configuration::locale::initdb_locale_options;
-pub use configuration::settings::check as check_setting;
+pub use configuration::settings::{check as check_setting, lines as settings_as_lines};
 pub use endpoint::notes::Notes;
+pub use export::export;
 /// Whether computes can fetch pages when they need them.
 pub use files::fuse::{available as fuse_available, try_mount as try_fuse_mount};
 pub use files::seal::{LOGGED as SEALED_PAGES, UNLOGGED as SEALED_UNLOGGED_TABLES};
+pub use follower::folder::import_folder;
+pub use follower::needs::needs_of;
 pub use postgres::abilities::{HostAbilities, host_abilities};
+pub use postgres::isolation::cut_off;
 pub use postgres::local_dir::{clean_up_after, unmount_below};
 pub use postgres::postgres_log::DIRECTORY as LOG_DIRECTORY;
 pub use postgres::program::{check_isolation, name_user};
 pub use postgres::trusted_extensions::directory as extensions_dir;
 pub use postgres::version::{PostgresVersion, UnfitPostgres, check_postgres};
 pub use supervisor::http::openapi;
-pub use supervisor::{EXIT_FENCED, Fenced, exit_code, run};
+pub use supervisor::{ANALYZE_ALL, EXIT_FENCED, Fenced, exit_code, run};

@@ -58,6 +58,17 @@ enum Command {
     /// own.
     #[command(subcommand)]
     Project(cli::project::Project),
+    /// Make a project from the Postgres that you have: a running server, or its files.
+    ///
+    /// It checks first, and changes nothing there but one replication slot. The copy of a server
+    /// goes on if this command is interrupted.
+    Import(cli::import::Import),
+    /// End following, so that the 'main' of an imported project can be written.
+    Promote(cli::import::Promote),
+    /// Write a branch out as a data directory for stock Postgres.
+    Export(cli::export::Export),
+    /// Make a new project from a branch, on a later major of Postgres.
+    Upgrade(cli::upgrade::Upgrade),
     /// Make, list, restore and delete branches.
     #[command(subcommand)]
     Branch(cli::branch::Branch),
@@ -234,6 +245,10 @@ fn main() -> ExitCode {
         Command::Doctor => return cli::exit_with(cli::doctor::run(&options)),
         Command::Scrub(scrub) => return cli::exit_with(scrub.run(&options)),
         Command::Project(project) => project.run(&options),
+        Command::Import(import) => import.run(&options),
+        Command::Promote(promote) => promote.run(&options),
+        Command::Export(export) => export.run(&options),
+        Command::Upgrade(upgrade) => upgrade.run(&options),
         Command::Branch(branch) => branch.run(&options),
         Command::Endpoint(endpoint) => endpoint.run(&options),
         Command::ConnectionString(connection_string) => connection_string.run(&options),

@@ -81,6 +81,13 @@ pub fn configuration(superuser: &str, login: Option<&str>) -> [(String, String);
     [("pg_hba.conf".into(), hba), ("pg_ident.conf".into(), ident.unwrap_or_default())]
 }
 
+/// The same files while a branch script runs as `role`. Nobody but compute_ctl can connect.
+pub fn configuration_for_script(role: &str, login: Option<&str>) -> [(String, String); 2] {
+    let [(name, hba), ident] = configuration(role, login);
+    let own = hba.split_inclusive('\n').filter(|line| !line.contains("scram-sha-256"));
+    [(name, own.collect()), ident]
+}
+
 /// The name of the user that runs this process, as Postgres will find it.
 pub fn own_login() -> Option<String> {
     Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.name)

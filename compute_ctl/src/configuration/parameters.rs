@@ -178,6 +178,9 @@ pub const PARAMETERS: &[Parameter] = &[
     entry("track_commit_timestamp", ALL, Stored),
     // Standbys and logical slots cannot read WAL that was written with less of these.
     entry("wal_level", ALL, Stored),
+    // Postgres does not start unless both are twice the size of a segment.
+    entry("min_wal_size", ALL, Stored),
+    entry("max_wal_size", ALL, Stored),
     entry("full_page_writes", ALL, Stored),
     // Pruning removes rows that these would keep.
     entry("vacuum_defer_cleanup_age", V15..=V15, Stored),

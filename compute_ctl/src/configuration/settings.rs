@@ -247,7 +247,8 @@ pub fn auto_conf(settings: &Settings) -> String {
     )
 }
 
-fn lines(settings: &Settings) -> String {
+/// Settings as a configuration file has them.
+pub fn lines(settings: &Settings) -> String {
     let escape = |value: &str| {
         value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n").replace('\r', "\\r")
     };

@@ -9,6 +9,7 @@ use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
 use tokio::sync::watch;
 use types::{Lsn, Term};
 use wire::compute::{State, Status, Step, WAITING_FOR_QUORUM};
+use wire::import::Progress;
 use wire::problems::{self, Problems};
 
 use crate::Config;
@@ -58,6 +59,7 @@ impl Board {
             cache: None,
             unlogged_emptied: None,
             start: Vec::new(),
+            follower: config.follow.as_ref().map(|_| Progress::default()),
             lost_slots: Vec::new(),
             problems: Vec::new(),
         };
@@ -166,6 +168,11 @@ impl Board {
                 "varve_compute_backpressure_milliseconds",
                 "How long writes of pages have waited for the safekeepers",
                 self.backpressure.held().as_millis() as u64,
+            ),
+            (
+                "varve_compute_follower_lag_milliseconds",
+                "For how long a follower has not been known to have all WAL of its source",
+                status.follower.as_ref().map_or(0, |progress| progress.lag_millis),
             ),
             (
                 "varve_compute_start_milliseconds",

@@ -250,7 +250,11 @@ impl<'a> Launch<'a> {
     pub fn configuration(&self) -> Vec<(String, Bytes)> {
         let postgresql_conf =
             (self.postgresql_conf)(&settings::configured(&self.settings, self.instance.major));
-        let access = access::configuration(&self.config.superuser, access::own_login().as_deref());
+        let login = access::own_login();
+        let access = match &self.config.script {
+            Some(script) => access::configuration_for_script(&script.role, login.as_deref()),
+            None => access::configuration(&self.config.superuser, login.as_deref()),
+        };
 
         let mut files: Vec<(String, Bytes)> =
             access.into_iter().map(|(name, content)| (name, content.into())).collect();

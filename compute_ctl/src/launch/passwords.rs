@@ -8,6 +8,7 @@ use anyhow::{bail, ensure};
 
 use super::Launch;
 use crate::config::NewPassword;
+use crate::configuration::access::MAKE_OWN_ROLE;
 use crate::postgres::single_user::Locked;
 
 /// What Postgres prints if every role has the password that it should have.
@@ -26,6 +27,35 @@ impl Launch<'_> {
         ensure!(output.contains(DONE), "Postgres has not changed the passwords");
         Ok(())
     }
+
+    /// Makes the roles that imported data lacks: Varve's own, and the project's owner.
+    pub async fn make_owner(
+        &mut self,
+        NewPassword { role, verifier }: &NewPassword,
+    ) -> anyhow::Result<()> {
+        check_verifier(verifier)?;
+        ensure!(!role.contains(['"', '\'', '\n']), "new_owner.role needs quotes");
+        // The owner may exist, if the data was Varve's before.
+        let sql = format!(
+            "SET log_min_error_statement = panic;\n{MAKE_OWN_ROLE}CREATE ROLE \"{role}\";\n\
+             ALTER ROLE \"{role}\" SUPERUSER LOGIN PASSWORD '{verifier}' VALID UNTIL 'infinity';\n\
+             SELECT 'owners: ' || count(*) FROM pg_authid WHERE rolpassword = '{verifier}';\n"
+        );
+        ensure!(
+            self.single_user(&[], &sql).await?.contains("owners: 1"),
+            "Postgres has not made it"
+        );
+        Ok(())
+    }
+}
+
+fn check_verifier(verifier: &str) -> anyhow::Result<()> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"+/=$:-".contains(&byte);
+    ensure!(
+        verifier.starts_with("SCRAM-SHA-256$") && verifier.bytes().all(is_plain),
+        "the configuration has a verifier that is not of SCRAM-SHA-256"
+    );
+    Ok(())
 }
 
 /// The statements, one transaction a line.
@@ -34,12 +64,7 @@ impl Launch<'_> {
 /// lock conflicts with a prepared transaction that has created or altered a role. The name is
 /// compared in hexadecimal digits, since it may hold anything, even the end of a line.
 fn sql(NewPassword { role, verifier }: &NewPassword) -> anyhow::Result<String> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"+/=$:-".contains(&byte);
-    ensure!(
-        verifier.starts_with("SCRAM-SHA-256$") && verifier.bytes().all(is_plain),
-        "new_password.verifier is no SCRAM-SHA-256 verifier"
-    );
-
+    check_verifier(verifier)?;
     let name: String = role.bytes().map(|byte| format!("{byte:02x}")).collect();
     let wanted =
         format!("CASE encode(namesend(rolname), 'hex') WHEN '{name}' THEN '{verifier}' END");

@@ -49,6 +49,7 @@ pub fn host_abilities(
         postgres_dir: postgres_dir.to_owned(),
         directories: vec![scratch.path().canonicalize()?],
         project: Project { number: 0, extensions: ["plpgsql".into()].into() },
+        is_cut_off: false,
         port: 0,
     };
     let (_, refused) = confinement.choose(Owner::of_compute(postgres_user, "trial")?);

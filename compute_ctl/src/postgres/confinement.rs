@@ -28,6 +28,8 @@ pub struct Confinement {
     pub project: crate::Project,
     /// The only TCP port that may be bound.
     pub port: u16,
+    /// See [`Config::is_cut_off`].
+    pub is_cut_off: bool,
 }
 
 impl Confinement {
@@ -44,6 +46,7 @@ impl Confinement {
             directories: vec![postgres_log::directory(&local_dir), local_dir],
             project,
             port: port.unwrap_or_default(),
+            is_cut_off: config.is_cut_off,
         }))
     }
 
@@ -142,6 +145,10 @@ impl Confinement {
                 view.replace(&path, content)?;
             }
         }
+        if has(Measure::PrivateTmp) && self.is_cut_off {
+            // The source may run on this host, and trust all who reach its socket.
+            view.hide(Path::new("/run/postgresql"))?;
+        }
         if has(Measure::PrivateProcesses) {
             view.hide_processes();
         }
@@ -149,6 +156,9 @@ impl Confinement {
         view.apply_to(command);
         if has(Measure::OwnPortOnly) {
             isolation::restrict_ports(command, self.port);
+        }
+        if self.is_cut_off {
+            isolation::cut_off(command);
         }
         Ok(())
     }

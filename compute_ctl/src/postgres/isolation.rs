@@ -114,7 +114,18 @@ pub fn restrict_ports(command: &mut Command, port: u16) {
             let rules = port_rules(port)?;
             check(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_u64, 0_u64, 0_u64, 0_u64))?;
             check(libc::syscall(libc::SYS_landlock_restrict_self, rules.as_raw_fd(), 0))?;
-            socket_filter::install()
+            socket_filter::refuse_other_kinds()
+        });
+    }
+}
+
+/// Keeps `command` and its descendants from connecting to other servers over the network.
+pub fn cut_off(command: &mut Command) {
+    // SAFETY: system calls alone, which touch nothing of the parent's.
+    unsafe {
+        command.pre_exec(|| {
+            check(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_u64, 0_u64, 0_u64, 0_u64))?;
+            socket_filter::refuse_connections()
         });
     }
 }

@@ -16,11 +16,17 @@ use types::{BlockNumber, Major, Oid, Xid};
 pub const PG_CLASS: Oid = 1259;
 /// Oid of `pg_database`.
 pub const PG_DATABASE: Oid = 1262;
+/// Oid of `pg_extension`.
+pub const PG_EXTENSION: Oid = 3079;
 /// Oid of `pg_subscription`.
 pub const PG_SUBSCRIPTION: Oid = 6100;
 /// Hints in a tuple's `t_infomask` that its writer has ended: `HEAP_XMIN_COMMITTED` and
 /// `HEAP_XMIN_INVALID`. A frozen tuple has both.
 const WRITER_HAS_ENDED: u16 = 0x0300;
+/// `HEAP_XMIN_INVALID` alone.
+const WRITER_HAS_ABORTED: u16 = 0x0200;
+/// `HEAP_XMAX_INVALID` or `HEAP_XMAX_LOCK_ONLY`.
+const IS_NOT_DELETED: u16 = 0x0880;
 /// Bytes of a name.
 const NAME_LEN: usize = 64;
 
@@ -32,6 +38,8 @@ struct Row<'a> {
     is_last: bool,
     /// The transaction that wrote it, unless the hint bits say that the transaction has ended.
     undecided_writer: Option<Xid>,
+    /// No transaction is known to have aborted it, and none may have deleted it.
+    seems_alive: bool,
 }
 
 /// All rows on a page.
@@ -59,12 +67,25 @@ fn rows(content: &Page, block: BlockNumber) -> impl Iterator<Item = Row<'_>> {
             fields: tuple.get(usize::from(tuple[22])..)?,
             is_last: (next_block, next_item) == (block, index + 1),
             undecided_writer,
+            seems_alive: u16_at(20) & WRITER_HAS_ENDED != WRITER_HAS_ABORTED
+                && u16_at(20) & IS_NOT_DELETED != 0,
         })
     })
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+/// A column of four bytes.
+pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+/// The oid, the name and all columns of each row that seems alive, in a catalog whose rows begin
+/// with those two. Unlike other answers, this one may also include too little.
+pub fn named_rows(catalog: &[u8]) -> impl Iterator<Item = (Oid, String, &[u8])> {
+    let alive = catalog.as_chunks().0.iter().flat_map(|content| rows(content, 0));
+    alive.filter(|row| row.seems_alive).filter_map(|Row { fields, .. }| {
+        let name = fields.get(4..4 + NAME_LEN)?.split(|byte| *byte == 0).next()?;
+        Some((u32_at(fields, 0)?, String::from_utf8_lossy(name).into(), fields))
+    })
 }
 
 /// The transactions that wrote rows of this page and may not have ended yet.

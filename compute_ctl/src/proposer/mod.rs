@@ -56,13 +56,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use tokio::sync::watch;
 use types::{Generation, Lsn, TimelineId};
+use wire::auth::read_token;
 use wire::nodes::Nodes;
 use wire::problems::Problems;
 use wire::sockets::Sockets;
 
 use crate::endpoint::backpressure::Backpressure;
+use crate::endpoint::status::Board;
 
 pub use leader::{Leader, elect};
 
@@ -100,6 +103,34 @@ pub struct Config {
     pub backpressure: Arc<Backpressure>,
     /// Becomes `true` with the first connection to Postgres.
     pub has_connected: watch::Sender<bool>,
+}
+
+/// Makes the compute of `config` the writer of its timeline. Before the end of an import, the
+/// pageserver has applied nothing, and is not waited for.
+pub async fn elect_for(
+    config: &crate::Config,
+    board: &Board,
+    is_importing: bool,
+) -> anyhow::Result<Leader> {
+    read_token(&config.token_file)
+        .with_context(|| format!("cannot read {}", config.token_file.display()))?;
+
+    let config = Config {
+        timeline_id: config.timeline_id,
+        token_file: config.token_file.clone(),
+        name: format!("{} (generation {})", config.endpoint_id, config.generation),
+        safekeepers: Nodes::open(&config.safekeepers_file)?,
+        sockets: config.sockets(),
+        generation: config.generation,
+        pageserver: (!is_importing).then(|| config.pageserver.listen_http.clone()),
+        time_limit: None,
+        spill_dir: config.local_dir.clone(),
+        waiting: Some(board.waiting.clone()),
+        problems: board.problems.clone(),
+        backpressure: board.backpressure.clone(),
+        has_connected: board.has_connected.clone(),
+    };
+    Ok(elect(config).await?)
 }
 
 /// Why WAL cannot be written.

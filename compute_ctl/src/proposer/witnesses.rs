@@ -26,7 +26,7 @@ const DELAY: Duration = Duration::from_millis(50);
 pub struct Witnesses {
     /// How all of them are reached.
     pub sockets: Sockets,
-    /// `host:port` of the pageserver's management API; `None` in tests without a pageserver.
+    /// `host:port` of the pageserver's management API; `None` if it cannot have applied any WAL.
     pub pageserver: Option<String>,
     /// Safekeepers, which can read the archive.
     pub safekeepers: Nodes,

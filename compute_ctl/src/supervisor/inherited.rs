@@ -17,6 +17,23 @@ use crate::page_client::PageSource;
 /// Oid of `pg_foreign_server` (catalog/pg_foreign_server.h).
 const PG_FOREIGN_SERVER: Oid = 1417;
 
+/// Makes the owner of imported data if the configuration asks for that, and returns where the WAL
+/// of that work ends.
+pub async fn make_owner(
+    config: &Config,
+    board: &Board,
+    launch: &mut Launch<'_>,
+) -> anyhow::Result<Option<Lsn>> {
+    let Some(owner) = &config.new_owner else { return Ok(None) };
+    let made = launch.make_owner(owner).await;
+    made.with_context(|| {
+        format!("the branch does not start, because it lacks the role '{}'", owner.role)
+    })?;
+
+    board.step("owner");
+    Ok(Some(launch.last_checkpoint_lsn().await?))
+}
+
 /// Replaces all passwords, if the configuration has a new one, and returns where the WAL of that
 /// work ends. After a failure the branch must not start: its parent's passwords would open it.
 pub async fn replace_passwords(
@@ -52,8 +69,8 @@ pub async fn empty_tables(
 /// Keeps the jobs of `pg_cron` on this branch. If that fails, none of them runs.
 pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>) {
     let Some(database) = launch.jobs_database() else { return };
-    // An ephemeral compute only shows the past, so it must run no jobs.
-    launch.hold_jobs = config.ephemeral;
+    // Neither a view of the past nor a copy of production may run jobs.
+    launch.hold_jobs = config.ephemeral || config.is_cut_off;
 
     match point_jobs_here(config, launch, &database).await {
         Ok(switched_off) => {

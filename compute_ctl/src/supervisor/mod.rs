@@ -10,6 +10,7 @@
 //! crash is harmless at any point.
 
 mod activity;
+mod collations;
 mod compute;
 mod differences;
 mod disk_guard;
@@ -27,6 +28,7 @@ mod primary;
 mod replica;
 mod report;
 mod running;
+mod script;
 mod start;
 mod tasks;
 mod unlogged;
@@ -43,15 +45,16 @@ use wire::compute::{State, login_checks_address};
 use wire::listener::Listener;
 
 use self::compute::Compute;
-use crate::Config;
 use crate::endpoint::status::Board;
 use crate::files::handover;
 use crate::postgres::confinement::Confinement;
 use crate::postgres::owner::Owner;
 use crate::postgres::version::check_postgres;
 use crate::postgres::{cgroup, local_dir, program};
+use crate::{Config, follower};
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
+pub use script::ANALYZE_ALL;
 
 /// Runs one Postgres until `shutdown` is cancelled, the management API gets a request to stop, or
 /// something fails.
@@ -115,6 +118,10 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
 /// Runs the whole lifecycle, as a primary or as a replica.
 async fn live(compute: &mut Compute, requests: handover::Requests) -> anyhow::Result<()> {
     let config = &compute.config;
+    if let Some(follow) = &config.follow {
+        let following = follower::live(config, follow, &compute.board);
+        return compute.stop.run_until_cancelled(following).await.unwrap_or(Ok(()));
+    }
     let postgres_dir = config.postgres_dir.clone();
     compute.installed_major =
         Some(spawn_blocking(move || check_postgres(&postgres_dir)).await??.major);
@@ -136,6 +143,6 @@ async fn live(compute: &mut Compute, requests: handover::Requests) -> anyhow::Re
     if compute.config.replica {
         replica::live(compute, owner, requests).await
     } else {
-        primary::live(compute, owner).await
+        Box::pin(primary::live(compute, owner)).await
     }
 }

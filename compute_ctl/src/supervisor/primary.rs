@@ -14,19 +14,16 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use types::Lsn;
-use wire::auth::read_token;
 use wire::compute::State;
-use wire::nodes::Nodes;
 
 use super::compute::Compute;
 use super::outcome::Fenced;
 use super::start::{Started, start};
 use super::unlogged::{self, note_unclean_stop};
-use super::{disk_guard, lease, limits, report, working_set};
+use super::{collations, disk_guard, lease, limits, report, script, working_set};
 use crate::Config;
 use crate::configuration::locale;
 use crate::endpoint::notes::Notes;
-use crate::endpoint::status::Board;
 use crate::files::seal;
 use crate::launch::EARLY_CRASH;
 use crate::postgres::local_dir::LocalDir;
@@ -54,7 +51,7 @@ pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
     let stop = compute.stop.clone();
     let root = compute.config.local_dir.clone();
     let preparing = async { spawn_blocking(move || LocalDir::prepare(&root, owner)).await? };
-    let electing = elect(&compute.config, &compute.board);
+    let electing = proposer::elect_for(&compute.config, &compute.board, false);
     let (local, leader) = tokio::select! {
         both = async { tokio::try_join!(preparing, electing) } => both?,
         () = stop.cancelled() => return Ok(()),
@@ -69,28 +66,6 @@ pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
         outcome = serve(compute, &leader, local) => outcome,
         reason = leader.fenced() => Err(reason.into()),
     }
-}
-
-async fn elect(config: &Config, board: &Board) -> anyhow::Result<Leader> {
-    read_token(&config.token_file)
-        .with_context(|| format!("cannot read {}", config.token_file.display()))?;
-
-    let config = proposer::Config {
-        timeline_id: config.timeline_id,
-        token_file: config.token_file.clone(),
-        name: format!("{} (generation {})", config.endpoint_id, config.generation),
-        safekeepers: Nodes::open(&config.safekeepers_file)?,
-        sockets: config.sockets(),
-        generation: config.generation,
-        pageserver: Some(config.pageserver.listen_http.clone()),
-        time_limit: None,
-        spill_dir: config.local_dir.clone(),
-        waiting: Some(board.waiting.clone()),
-        problems: board.problems.clone(),
-        backpressure: board.backpressure.clone(),
-        has_connected: board.has_connected.clone(),
-    };
-    Ok(proposer::elect(config).await?)
 }
 
 /// Starts Postgres, unless a stop is requested first. No client has used it then, so there is
@@ -151,7 +126,8 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
             }
             return finish(compute, leader, &started, status).await;
         }
-        () = accompany(compute, leader, &started, &mut working_set) => {
+        error = announce_ready(compute, leader, &started) => return Err(error),
+        () = accompany(compute, &started, &mut working_set) => {
             unreachable!("none of its parts ends")
         }
         error = started.local.watch(postmaster, started.socket.port, &compute.board.problems) => {
@@ -232,20 +208,15 @@ async fn stop_cleanly(
 }
 
 /// Does all that goes on beside a running Postgres, and cannot end it. Never returns.
-async fn accompany(
-    compute: &Compute,
-    leader: &Leader,
-    started: &Started,
-    working_set: &mut WorkingSet,
-) {
+async fn accompany(compute: &Compute, started: &Started, working_set: &mut WorkingSet) {
     tokio::select! {
-        () = announce_ready(compute, leader, started) => {}
         () = compute.count_pages() => {}
         () = limits::limit_size(compute, started.local.owner()) => {}
         () = limits::limit_local_disk(compute, &started.local, started.segment_size) => {}
         () = unlogged::keep_noting(compute) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}
+        () = collations::check(compute, started) => {}
         () = compute.keep_users_settings() => {}
         () = compute.forget_differences(&started.socket, Some(&started.role)) => {}
         () = follow_working_set(compute, started, working_set) => {}
@@ -254,7 +225,8 @@ async fn accompany(
     }
 }
 
-/// Reports that the compute is running, and then waits for ever.
+/// Reports that the compute is running, and then waits for ever. Returns only if the branch script
+/// fails.
 ///
 /// If the start has detached inherited subscriptions, their note is removed first, once that work
 /// is committed. The order matters because the control plane reads the note when it sees the
@@ -263,7 +235,10 @@ async fn accompany(
 ///
 /// New passwords and emptied tables must be committed too: after the report, the control plane
 /// stops asking for them.
-async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
+async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) -> anyhow::Error {
+    if let Err(error) = script::run(compute, started).await {
+        return error;
+    }
     if let Some(end_lsn) = started.detached_at.max(started.cleared_at)
         && leader.commit_lsn().wait_for(|lsn| *lsn >= end_lsn).await.is_err()
     {

@@ -264,6 +264,10 @@ async fn start(
     board.step("snapshot");
 
     let control = boot::standby_control(&snapshot, config.pg_timeline_id)?;
+    anyhow::ensure!(
+        config.ancestors.last().is_none_or(|left| left.lsn <= control.check_point_lsn),
+        "the source has failed over, and a replica needs its next checkpoint: try again later"
+    );
     let postgresql_conf = |settings: &Settings| postgresql_conf(config, settings);
     compute.major_of(&snapshot)?;
     let mut launch =

@@ -260,9 +260,20 @@ pub struct Branch {
     /// Where and when that branch began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schema_only_since: Option<Beginning>,
+    /// Its first start runs the project's branch script, unless the data has a mark with this
+    /// number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>)]
+    pub script_mark: Option<BranchId>,
     /// What the client that made it through `/api/v2` has noted about it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
+    /// Its timeline has the WAL of a server elsewhere, so it cannot be written.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_followed: bool,
+    /// Its Postgres may connect to other servers, although its project was imported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_connect_out: bool,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten)]
     #[schema(ignore, value_type = Object)]
@@ -318,7 +329,10 @@ impl Branch {
             restored_at: None,
             schema_only: None,
             schema_only_since: None,
+            script_mark: None,
             annotations: BTreeMap::new(),
+            is_followed: false,
+            may_connect_out: false,
             unknown: serde_json::Map::new(),
         }
     }
@@ -378,6 +392,11 @@ impl Branch {
         }
     }
 
+    /// Fails if it [is followed](Branch::is_followed).
+    pub fn check_not_followed(&self) -> Result<(), CatalogError> {
+        if self.is_followed { Err(CatalogError::Followed(self.project().into())) } else { Ok(()) }
+    }
+
     /// Fails if it is protected.
     pub fn check_unprotected(&self) -> Result<(), CatalogError> {
         if self.protected { Err(CatalogError::Protected(self.name.clone())) } else { Ok(()) }
@@ -433,7 +452,7 @@ impl Branch {
     /// Takes the generation after its own and after `seen`, for a start of its primary or a fence.
     pub fn take_generation(&mut self, seen: Generation) -> Generation {
         let is_first = self.generation == Generation(0);
-        self.may_inherit_subscriptions |= is_first && self.ancestor.is_some();
+        self.may_inherit_subscriptions |= is_first && self.ancestor.is_some() && !self.is_followed;
         self.generation = Generation(self.generation.max(seen).0.saturating_add(1));
         self.generation
     }
@@ -484,7 +503,7 @@ impl Branch {
     /// A replica begins at a checkpoint of its own timeline, which a new or restored branch lacks
     /// until its primary has run.
     pub fn lacks_checkpoint(&self) -> bool {
-        self.ancestor.is_some() && self.generation == Generation(0)
+        self.ancestor.is_some() && self.generation == Generation(0) && !self.is_followed
     }
 
     /// Whether its primary should run, and has not completed the start that writes that checkpoint.

@@ -13,6 +13,7 @@ use crate::branch_name;
 use crate::branch_tree::BranchTree;
 use crate::clients::{Service, is_default};
 use crate::error::CatalogError;
+use crate::import::TIMELINE_GAP;
 use crate::project::{DatabaseSystem, Projects};
 use crate::roles::EndpointKind;
 
@@ -267,7 +268,10 @@ impl Catalog {
     ) -> Branch {
         self.pg_timeline_id_last = PgTimelineId(self.pg_timeline_id_last.0 + 1);
         let project = self.projects.get(branch_name::project(name));
+        let import = project.and_then(|project| project.import.as_ref());
+        let offset = import.map_or(0, |import| import.timeline.0 + TIMELINE_GAP);
         Branch {
+            pg_timeline_id: PgTimelineId(self.pg_timeline_id_last.0 + offset),
             ancestor: Some(Position { timeline_id: ancestor, lsn: start.lsn }),
             stage: Stage::Incomplete,
             project_history_seconds: project.map(|project| project.history_seconds),
@@ -290,6 +294,10 @@ impl Catalog {
         (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
         draft.resets_passwords = seen.has_own_passwords;
         draft.inherit_schema_only(seen, false, None);
+        draft.script_mark = seen.script_mark;
+        if seen.is_followed {
+            (draft.is_followed, draft.pg_timeline_id) = (true, seen.pg_timeline_id);
+        }
         self.branches.put(draft);
 
         let unprotected = self.change_branch(seen, |branch| branch.protected = false)?;
@@ -329,6 +337,8 @@ impl Catalog {
             restored_at: Some(draft.created_at),
             schema_only: draft.schema_only,
             schema_only_since: draft.schema_only_since,
+            script_mark: draft.script_mark,
+            is_followed: draft.is_followed,
             ..old.clone()
         };
         new.note_retention(draft.known_retention());

@@ -122,6 +122,15 @@ pub enum CatalogError {
          safekeepers and the pageserver: 'varve status' shows what it waits for"
     )]
     NameOfPurgedProject(String),
+    /// The `main` of this project follows its source.
+    #[error(
+        "the branch 'main' of '{0}' follows its source, and cannot be changed. Work on a branch of \
+         it, or end following with 'varve promote --project {0}'"
+    )]
+    Followed(String),
+    /// The import of this project has not ended.
+    #[error("the import of '{0}' has not ended: 'varve import --project {0}' shows how far it is")]
+    Importing(String),
     /// The change is possible only in further projects.
     #[error(
         "the project 'default' cannot be deleted, and needs no list of extensions, since its owner \
@@ -167,6 +176,8 @@ impl CatalogError {
             | Error::NameOfDeletedProject(_)
             | Error::NameOfPurgedProject(_) => conflict(Code::ProjectExists),
             Error::BadProjectName(_) => (StatusCode::BAD_REQUEST, Code::ProjectInvalid),
+            Error::Followed(_) => conflict(Code::BranchFollowed),
+            Error::Importing(_) => conflict(Code::ImportUnfinished),
             Error::FirstProject => conflict(Code::ProjectIsFirst),
         }
     }

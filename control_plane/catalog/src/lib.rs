@@ -4,6 +4,7 @@
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod branch_name;
+pub mod import;
 
 pub mod clients;
 mod error;
@@ -12,9 +13,11 @@ pub mod roles;
 
 pub mod addresses;
 pub mod branch;
+mod branch_script;
 pub mod branch_tree;
 mod catalog;
 pub mod endpoint_id;
+mod import_changes;
 pub mod placement;
 mod project_changes;
 pub mod roster;

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use types::{Major, PageserverId};
 
 use crate::clients::{Clients, is_default};
+use crate::import::Import;
 
 /// Longest name of a project. With the name of a branch it still fits into a label of a host name.
 const NAME_LEN_MAX: usize = 40;
@@ -46,6 +47,19 @@ pub struct DatabaseSystem {
     /// What it may use.
     #[serde(default, skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
+    /// What runs on each of its new branches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub branch_script: Option<BranchScript>,
+}
+
+/// SQL that runs on each new branch of a project.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BranchScript {
+    /// The database in which the project's owner runs it.
+    pub database: String,
+    /// The statements. They are one transaction, unless they end it themselves.
+    pub sql: String,
 }
 
 /// What a project may use. An absent value means no limit.
@@ -146,6 +160,9 @@ pub struct Project {
     pub system: DatabaseSystem,
     /// How its first data is made.
     pub origin: Origin,
+    /// Present if that data is imported. Its owner is then made at the first start of each branch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import: Option<Import>,
     /// A database that its first data has beside `postgres`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<String>,

@@ -123,6 +123,9 @@ impl Catalog {
             password: Some(password),
             ..Branch::new(main, timeline_id, PgTimelineId(1), nowhere, project.created_at)
         });
+        if let Some(import) = project.import.as_ref().filter(|import| !import.is_dump) {
+            self.begin_import(timeline_id, import);
+        }
         if !project.pageserver.is_first() {
             self.format_min = self.format_min.max(Some(FORMAT_WITH_PAGESERVERS));
         }
@@ -200,6 +203,7 @@ impl Catalog {
     pub fn recover_project(&mut self, name: &str) -> Result<(), CatalogError> {
         let project = self.deleted_project(name)?.clone();
         self.projects.put(Project { deleted_at: None, ..project });
+        self.resume_following(name);
         self.set_purge_time(name, None)
     }
 

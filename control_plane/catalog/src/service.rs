@@ -31,7 +31,9 @@ impl Catalog {
     /// After how long without work an endpoint sleeps, if it ever does. A view of the past ends
     /// with its compute, and a standby is of use only while it runs.
     pub fn sleep_period(&self, branch: &Branch, kind: EndpointKind) -> Option<Duration> {
-        if branch.ephemeral || (kind == EndpointKind::Replica && branch.has_standby) {
+        let stays =
+            if kind == EndpointKind::Replica { branch.has_standby } else { branch.is_followed };
+        if branch.ephemeral || stays {
             return None;
         }
         let of_project = self.clients_of(branch.project()).sleep_after_seconds;

@@ -10,6 +10,7 @@ use wire::safekeeper::Boundary;
 use crate::CatalogError;
 use crate::branch::Password;
 use crate::branch::{Branch, BranchId, Position, Stage};
+use crate::import::{Import, Source};
 use crate::project::{DatabaseSystem, Origin, Project};
 use crate::roster::{NewNode, NodeRole, Roster};
 use crate::{Catalog, MAIN};
@@ -55,6 +56,7 @@ fn system() -> DatabaseSystem {
         postgres_version: Major::V17,
         settings: Default::default(),
         limits: Default::default(),
+        branch_script: None,
     }
 }
 
@@ -87,6 +89,7 @@ pub fn add_project_on(
         created_at: Timestamp::UNIX_EPOCH,
         system: system(),
         origin,
+        import: None,
         database: None,
         history_seconds: 3600,
         extensions: Default::default(),
@@ -95,6 +98,30 @@ pub fn add_project_on(
         unknown: Default::default(),
     };
     catalog.add_project(project, main, Password { verifier: String::new(), encrypted: None })
+}
+
+/// Adds a project that is imported from a server on Postgres's timeline 3. Its backup has not
+/// begun.
+pub fn add_import(
+    catalog: &mut Catalog,
+    name: &str,
+    main: TimelineId,
+    follows: bool,
+) -> Result<(), CatalogError> {
+    let source = Source {
+        name: "mover@source:5432/app".into(),
+        encrypted_address: String::new(),
+        superuser: "admin".into(),
+        slot: "varve".into(),
+        has_lasting_slot: false,
+        insists_on_slot: false,
+        rate: None,
+    };
+    let import =
+        Import { source: Some(source), follows, ..Import::new(PgTimelineId(3), Vec::new()) };
+    add_project(catalog, name, main)?;
+    catalog.begin_import(main, &import);
+    catalog.change_project(name, |project| project.import = Some(import))
 }
 
 /// Adds a draft for a restore, whose timeline id consists of the byte `id`.

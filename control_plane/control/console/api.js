@@ -14,7 +14,13 @@
  * @property {number | null} stored_bytes
  * @property {boolean} protected
  * @property {boolean} schema_only
+ * @property {Import} [import]
  * @property {Activity} state
+ *
+ * @typedef {object} Import
+ * @property {"copying" | "following" | "done" | "failed"} state
+ * @property {string | null} source
+ * @property {{lag_millis: number, trouble: string | null} | null} progress
  *
  * @typedef {{project: string, branch: Branch}} Place A branch, and where it is.
  */

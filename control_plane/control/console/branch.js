@@ -6,7 +6,7 @@ import { box, button, card, element, facts, fill, hint, live, notify } from "./e
 import { refresh, stateBadge } from "./elements.js";
 import { layersTab } from "./layers.js";
 import { sqlTab } from "./sql.js";
-import { duration, moment, sentence, size } from "./words.js";
+import { duration, lag, moment, sentence, size } from "./words.js";
 
 /** @typedef {import("./api.js").Place} Place */
 /** @typedef {import("./api.js").Branch} Branch */
@@ -74,6 +74,8 @@ function drawBranch(place) {
   const parentPage = url`#/projects/${project}/branches/${branch.parent ?? ""}`;
   const details = facts([
     ["Parent", branch.parent && element("a", { href: parentPage }, branch.parent)],
+    ["Follows", branch.import && `${branch.import.source ?? "files"}, ${lag(branch.import)}`],
+    ["Its follower says", branch.import?.progress?.trouble],
     ["Created", moment(branch.created_at)],
     ["Restored", branch.restored_at && moment(branch.restored_at)],
     ["Expires", branch.expires_at && moment(branch.expires_at)],

@@ -3,7 +3,7 @@
 import { get, url } from "./api.js";
 import { chooseMoment, createBranch, pageOf } from "./dialogs.js";
 import { box, button, choice, element, field, hint, live, redraw, stateBadge } from "./elements.js";
-import { count, duration, moment, size } from "./words.js";
+import { count, duration, lag, moment, size } from "./words.js";
 
 /** @typedef {import("./api.js").Branch} Branch */
 /** @typedef {{branch: Branch, depth: number}} Row */
@@ -173,6 +173,7 @@ function drawRow(project, { branch, depth }, span, forks) {
   const href = pageOf({ project, branch });
   const link = element("a", { href, title: branch.name, "data-focus": href }, branch.name);
   const tags = [
+    branch.import && lag(branch.import),
     branch.protected && "protected",
     branch.schema_only && "schema only",
     branch.expires_at && "expires",

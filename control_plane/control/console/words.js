@@ -59,3 +59,13 @@ export const sentence = (text) =>
 
 /** @param {unknown} error */
 export const reason = (error) => sentence(error instanceof Error ? error.message : String(error));
+
+/**
+ * How far a followed branch is behind its source.
+ * @param {import("./api.js").Import} own
+ */
+export function lag({ state, progress }) {
+  if (state === "copying") return "being copied";
+  if (state === "failed") return "no longer followed";
+  return progress ? `${(progress.lag_millis / 1000).toFixed(1)} s behind` : "not heard from";
+}

@@ -24,6 +24,7 @@ pub mod safekeepers;
 
 pub mod branches;
 
+pub mod imports;
 pub mod postgres;
 pub mod projects;
 pub mod startup;

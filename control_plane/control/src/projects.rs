@@ -329,12 +329,12 @@ pub async fn make_storage(state: &SharedState, name: &str) -> Result<(), ApiErro
     branch_reconciler::await_storage(state, &branch_name::full(name, MAIN)).await
 }
 
-fn invalid(message: String) -> ApiError {
+pub(crate) fn invalid(message: String) -> ApiError {
     ApiError::bad_request(ErrorCode::ProjectInvalid, message)
 }
 
 /// The catalog's record for `new`, without its number and its pageserver.
-fn plan_project(
+pub(crate) fn plan_project(
     state: &SharedState,
     catalog: &Catalog,
     new: NewProject,
@@ -372,6 +372,7 @@ fn plan_project(
         postgres_version: new.postgres_version.unwrap_or(catalog.first.postgres_version),
         settings: Default::default(),
         limits: Limits::default().changed_by(new.limits).map_err(invalid)?,
+        branch_script: None,
     };
     Ok(Project {
         name: new.name,
@@ -380,6 +381,7 @@ fn plan_project(
         created_at,
         system,
         origin,
+        import: None,
         database,
         history_seconds: new
             .history_seconds

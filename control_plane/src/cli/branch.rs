@@ -14,6 +14,7 @@ use control::api::BranchLsn;
 use control::branches::restore::{Rename, Reset, Restore, Switched};
 use control::branches::retention_settings::Period;
 use control::branches::{Created, Deleted, Expiry, NewBranch, Protection};
+use control::imports::promotion::ConnectOut;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
@@ -53,6 +54,9 @@ pub enum Branch {
         /// Empty its tables before its first client gets in. Its past still has the rows.
         #[arg(long)]
         schema_only: bool,
+        /// Do not run the project's branch script on it.
+        #[arg(long)]
+        without_script: bool,
         #[command(flatten)]
         settings: Settings,
     },
@@ -64,7 +68,7 @@ pub enum Branch {
     },
     /// Change how far back a branch's history reaches, when it expires, or whether it is protected.
     #[command(group = ArgGroup::new("change")
-        .args(["history", "expires", "protected"]).required(true).multiple(true))]
+        .args(["history", "expires", "protected", "connect_out"]).required(true).multiple(true))]
     Set {
         /// The branch.
         #[arg(value_name = "BRANCH")]
@@ -72,6 +76,10 @@ pub enum Branch {
         /// Refuse to delete or reset it, and to restore it without --keep-as. It no longer expires.
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         protected: Option<bool>,
+        /// In an imported project: let it connect to other servers, such as production's, and run
+        /// the jobs of pg_cron. Its endpoints restart.
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        connect_out: Option<bool>,
         #[command(flatten)]
         settings: Settings,
     },
@@ -149,14 +157,34 @@ impl Branch {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         match self {
-            Branch::Create { name, from, at, new_passwords, schema_only, settings } => {
+            Branch::Create {
+                name,
+                from,
+                at,
+                new_passwords,
+                schema_only,
+                without_script,
+                settings,
+            } => {
                 let (name, at) = (options.branch(&name), At::read(at.as_deref())?);
-                let new = NewBranch { new_passwords, schema_only, ..NewBranch::default() };
+                let new = NewBranch {
+                    new_passwords,
+                    schema_only,
+                    without_script,
+                    ..NewBranch::default()
+                };
                 create(&session, &name, &from, at, new, &settings, options)
             }
             Branch::Diff(diff) => diff.run(&session, options),
             Branch::List { prefix } => list(&session, prefix, options),
-            Branch::Set { name, protected, settings } => {
+            Branch::Set { name, protected, connect_out, settings } => {
+                if let Some(allowed) = connect_out {
+                    let path = format!("{}/connect-out", path_of(&options.branch(&name))?);
+                    session
+                        .wait(session.api.put::<Vec<String>>(&path, &ConnectOut { allowed }))?
+                        .iter()
+                        .for_each(warn);
+                }
                 set(&session, &options.branch(&name), protected, &settings, options)
             }
             Branch::Space { name } => {
@@ -248,7 +276,8 @@ fn create(
         return print_json(&created);
     }
 
-    let Created { branch, new_password } = created;
+    let Created { branch, new_password, warning } = created;
+    warning.iter().for_each(warn);
     let mut text =
         format!("Branch '{}' branches off '{from}' at {}", branch.name, branch.start_lsn);
     if let At::Time(_) = at {

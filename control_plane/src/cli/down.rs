@@ -7,14 +7,15 @@ use anyhow::{bail, ensure};
 use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
 use catalog::store::roster_store;
 use clap::Args;
+use compute_ctl::Follow;
 use node::directory::cluster::{Cluster, OBJECTS_DIR};
 use node::directory::{local_dirs, mistakes};
 use node::peers::joining::PLACE_FILE;
 use node::processes::{CLUSTER, Process, Processes};
-use node::supervisor::{cluster_deletion, computes};
+use node::supervisor::{cluster_deletion, computes, process_start};
 use serde_json::json;
 
-use crate::cli::{Options, confirm, print, print_json, warn};
+use crate::cli::{Options, block_on, confirm, print, print_json, warn};
 
 /// Longest that a process may take to stop before it is killed.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,6 +70,7 @@ impl Down {
         }
 
         if self.delete {
+            drop_slots(&cluster, &processes)?;
             return delete(&cluster, options.json);
         }
         warn_of_losses(&cluster, &processes.list());
@@ -180,6 +182,19 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
         )),
         None => Ok(()),
     }
+}
+
+/// Drops the slots that followers have left on their sources, whose names are about to be lost.
+fn drop_slots(cluster: &Cluster, processes: &Processes) -> anyhow::Result<()> {
+    for process in processes.list() {
+        let config = process_start::last_configuration(cluster, &process.record.id).ok().flatten();
+        let follow = config.and_then(|config| config.get("follow")?.clone().try_into().ok());
+        if let Some(Follow { source, slot, has_lasting_slot: true, .. }) = follow {
+            let dropping = async { Ok(import::slot::drop_everywhere(&source, &slot).await) };
+            block_on(dropping)?.iter().for_each(warn);
+        }
+    }
+    Ok(())
 }
 
 /// Stops computes first, so that their last WAL finds its quorum, and the quorum last.

@@ -11,6 +11,7 @@ use control::usage::Usage;
 use indicatif::BinaryBytes;
 use types::Major;
 
+use crate::cli::branch_script::Script;
 use crate::cli::{
     Options, Session, confirm, duration, endpoint, history, moment, print, print_json, print_table,
     project_path, size, warn, word,
@@ -60,6 +61,9 @@ pub enum Project {
         #[command(flatten)]
         settings: Settings,
     },
+    /// Show or set the SQL that runs on each new branch before anybody can connect, to mask
+    /// personal data.
+    Script(Script),
     /// Close a project, and delete its data after 7 days.
     Delete {
         /// The project.
@@ -165,6 +169,7 @@ impl Project {
         let session = Session::open(options)?;
         let (project, text) = match self {
             Project::List { prefix } => return list(&session, prefix, options.json),
+            Project::Script(script) => return script.run(&session, options),
             Project::Create {
                 name,
                 postgres_version,

@@ -7,40 +7,30 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use catalog::addresses::socket_service;
-use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::store::roster_store;
 use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
-use control::branches::retention_settings::Period;
-use control::branches::{Created, NewBranch};
 use control::endpoints::Login;
 use control::projects::ProjectInfo;
 use node::directory::cluster::Cluster;
 use node::directory::settings::postgres_for;
 use node::peers::joining::NODE_KEY_FILE;
 use node::processes::Processes;
-use node::processes::api_client::ApiClient;
 use relay::{Identity, Peer, Relay, Routes, Target};
 use wire::client::{ask_for_tls, connect_unix};
 
 use crate::cli::branch::path_of;
-use crate::cli::moment::At;
-use crate::cli::{Options, Session, connection_string, endpoint, path_in, project_path, warn};
+use crate::cli::{Options, Session, connection_string, endpoint, project_path, temporary, warn};
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
 /// The name of the socket that leads to another host.
 const SOCKET_NAME: &str = ".s.PGSQL.5432";
-/// The ephemeral branch of `--at` is deleted this long after its last renewal (hazard H-S21).
-const LEASE: Period = Period { seconds: 60 };
-/// The interval between renewals. Several may fail before the lease ends.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest that psql waits for an endpoint on another host.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest that psql waits for an endpoint to leave a node that does not answer. If that node is
@@ -103,32 +93,11 @@ impl Psql {
             return Err(command.exec()).context("cannot run psql");
         };
 
-        let project = branch_name::project(&branch);
-        let name = branch_name::full(project, &format!("past-{:08x}", rand::random::<u32>()));
-        let path = path_of(&name)?;
-        let new = NewBranch {
-            name: name.clone(),
-            from: Some(branch.clone()),
-            at: At::read_and_tell(Some(&at))?.for_api(),
-            ephemeral: true,
-            ..NewBranch::default()
-        };
-        let created: Created =
-            session.wait(session.api.post(&path_in(project, "branches")?, &new))?;
-
-        let renewing = keep_renewing(session.api.clone(), format!("{path}/renew"));
-        // If this process does not live to delete the branch, the branch expires.
-        let outcome = prepare(&session, options, (&name, EndpointKind::Primary), &mut command)
-            .and_then(|_route| {
-                // A key for its own branches gets a new password with each of them.
-                run_beside(command.envs(created.new_password.map(|new| ("PGPASSWORD", new))))
-            });
-
-        drop(renewing);
-        // The first token may have run out by now.
-        let session = Session::connect(options)?;
-        session.wait(session.api.delete(&format!("{path}?keep_children=true")))?;
-        outcome
+        temporary::with_branch(&session, options, &branch, Some(&at), |name, created| {
+            let _route = prepare(&session, options, (name, EndpointKind::Primary), &mut command)?;
+            // A key for its own branches gets a new password with each of them.
+            run_beside(command.envs(created.new_password.map(|new| ("PGPASSWORD", new))))
+        })
     }
 }
 
@@ -153,10 +122,11 @@ fn psql_for(session: &Session, project: &str) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Runs one statement on a branch as its first superuser, starting its endpoint if needed.
-pub fn run_sql(session: &Session, branch: &str, sql: &str) -> anyhow::Result<()> {
-    let mut command = Command::new(session.cluster()?.settings.postgres_dir.join("bin/psql"));
-    command.args(["-Xq", "-v", "ON_ERROR_STOP=1"]).stdin(Stdio::piped()).stderr(Stdio::piped());
+/// Runs one statement on a branch as its owner, starting its endpoint if needed. Returns its rows.
+pub fn run_sql(session: &Session, branch: &str, sql: &str) -> anyhow::Result<String> {
+    let mut command = psql_for(session, branch_name::project(branch))?;
+    command.args(["-XqAt", "-v", "ON_ERROR_STOP=1"]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let _route = prepare_connection(session, branch, EndpointKind::Primary, &mut command)?;
 
     // Not as an argument, which all users of the machine could see.
@@ -164,7 +134,21 @@ pub fn run_sql(session: &Session, branch: &str, sql: &str) -> anyhow::Result<()>
     psql.stdin.take().context("psql has no input")?.write_all(sql.as_bytes())?;
     let output = psql.wait_with_output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(())
+    Ok(String::from_utf8_lossy(&output.stdout).trim().into())
+}
+
+/// Runs all that `input` gives on a branch as its owner, in the database `template1`. Returns
+/// whether psql was content; it prints its errors itself.
+pub fn run_input(
+    session: &Session,
+    branch: &str,
+    input: impl Into<Stdio>,
+    arguments: &[&str],
+) -> anyhow::Result<bool> {
+    let mut command = psql_for(session, branch_name::project(branch))?;
+    command.args(["-Xq", "-d", "template1"]).args(arguments).stdin(input).stdout(Stdio::null());
+    let _route = prepare_connection(session, branch, EndpointKind::Primary, &mut command)?;
+    Ok(command.status().context("cannot run psql")?.success())
 }
 
 /// Runs psql while this process goes on, and returns its exit code. An interrupt is for psql alone.
@@ -184,24 +168,6 @@ fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
         .code()
         .and_then(|code| u8::try_from(code).ok())
         .map_or(ExitCode::FAILURE, ExitCode::from))
-}
-
-/// Renews an ephemeral branch at `path`, until the returned sender is dropped.
-fn keep_renewing(api: ApiClient, path: String) -> mpsc::Sender<()> {
-    let (sender, end) = mpsc::channel();
-    std::thread::spawn(move || {
-        loop {
-            // Failures are not printed: the lease does not run down while the control plane is
-            // down, and the terminal belongs to psql.
-            let _ = super::block_on(async {
-                Ok(api.on_new_connections().post::<Branch>(&path, &LEASE).await?)
-            });
-            if end.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
-                break;
-            }
-        }
-    });
-    sender
 }
 
 /// The password that the user has given for psql.
@@ -263,6 +229,13 @@ fn prepare_connection(
     kind: EndpointKind,
     command: &mut Command,
 ) -> anyhow::Result<Route> {
+    let mut login: Option<Login> = None;
+    if branch_name::project(branch) != DEFAULT_PROJECT {
+        login = Some(session.wait(session.api.get(&format!("{}/login", path_of(branch)?), &[]))?);
+    }
+    let is_followed = login.as_ref().is_some_and(|login| login.source_superuser.is_some());
+    let kind = if is_followed { EndpointKind::Replica } else { kind };
+
     let id = kind.process_id(branch);
     let mut route = Route { relay: start_within_reach(session, branch, kind)?, ..Route::default() };
     let socket = if let Some((_, dir)) = &route.relay {
@@ -289,22 +262,30 @@ fn prepare_connection(
         .env("PGUSER", "postgres")
         .env("PGDATABASE", "postgres");
 
-    if branch_name::project(branch) != DEFAULT_PROJECT {
-        let path = format!("{}/login", path_of(branch)?);
-        log_in_as_owner(command, session.wait(session.api.get(&path, &[]))?);
+    match login {
+        Some(Login { source_superuser: Some(user), database, .. }) => {
+            command.env("PGUSER", user).env("PGDATABASE", database);
+        }
+        Some(login) => log_in_as_owner(command, login),
+        None => {}
     }
     Ok(route)
 }
 
 /// Makes psql log in to a further project as its owner, unless its arguments name another user.
 /// Without the owner's password it logs in as Varve's own superuser, and takes the owner's role.
-fn log_in_as_owner(command: &mut Command, Login { user, password, database }: Login) {
-    let password = given_password().or(password.map(Into::into));
+fn log_in_as_owner(command: &mut Command, Login { user, password, database, .. }: Login) {
     let names_user = command.get_args().any(|argument| {
         ["-U", "--user"]
             .iter()
             .any(|option| argument.as_encoded_bytes().starts_with(option.as_bytes()))
     });
+
+    // After an import, PGPASSWORD is likely to have the source's password.
+    let password = match password.map(Into::into) {
+        Some(known) if user == control::imports::OWNER && !names_user => Some(known),
+        known => given_password().or(known),
+    };
 
     let options = std::env::var("PGOPTIONS").unwrap_or_default();
     if command.get_args().any(|one| one.to_string_lossy().ends_with(compute_ctl::OWN_ROLE)) {

@@ -234,6 +234,8 @@ fn recover(session: &Session) -> anyhow::Result<Vec<RestoredBranch>> {
     let up = || session.block_on(session.api.post::<ClusterStatus>("/v1/up", &()));
     match up() {
         Err(error) if is_lost(&error) => {
+            let leaving = session.api.post::<Vec<String>>("/v1/imports/leave", &());
+            session.wait(leaving)?.iter().for_each(warn);
             let recovering = session.api.post::<Vec<Recovered>>("/v1/safekeepers/recover", &());
             warn_of_new_beginnings(&session.wait(recovering)?);
             up()?
@@ -256,7 +258,11 @@ fn recover(session: &Session) -> anyhow::Result<Vec<RestoredBranch>> {
                 .api
                 .get::<BranchLsn>(&format!("{path}/lsn"), &[("at", Timestamp::now().to_string())]),
         );
-        let end: BranchLsn = session.wait(session.api.get(&format!("{path}/lsn"), &[]))?;
+        let end: BranchLsn = match session.wait(session.api.get(&format!("{path}/lsn"), &[])) {
+            // Its import has not ended.
+            Err(_) if branch.is_followed => continue,
+            end => end?,
+        };
 
         let history =
             session.wait(session.api.get::<History>(&format!("{path}/history"), &[])).ok();
@@ -303,7 +309,7 @@ fn set_new_password(
             Err(error) if name != MAIN => {
                 warn(format_args!("'{name}' keeps the old password: {error:#}"))
             }
-            outcome => outcome.context("the password cannot be set")?,
+            outcome => _ = outcome.context("the password cannot be set")?,
         }
         if !endpoints
             .iter()

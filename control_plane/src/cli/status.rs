@@ -74,6 +74,9 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     }
 
     print_sleep(&status.sleep)?;
+    for import in &status.imports {
+        print(format_args!("\n{}", super::import::in_words(import)))?;
+    }
 
     for (heading, entries) in
         [("Doing", &status.plan.actions), ("Waiting to", &status.plan.waiting)]

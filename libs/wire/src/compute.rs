@@ -70,6 +70,9 @@ pub struct Status {
     pub unlogged_emptied: Option<String>,
     /// The parts of the start so far, in order.
     pub start: Vec<Step>,
+    /// Present if it runs no Postgres, and follows a source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follower: Option<crate::import::Progress>,
     /// Replication slots that the last compute had and this one has not.
     pub lost_slots: Vec<LostSlot>,
     /// Problems that need an operator's attention, each with the next step.

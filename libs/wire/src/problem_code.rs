@@ -37,6 +37,18 @@ macro_rules! problem_codes {
 }
 
 problem_codes! {
+    "Imports" {
+        SourceTrouble = "source-trouble":
+            "a follower cannot read its source, or cannot move its slot there",
+            "the message says why; the follower keeps trying";
+        SourceLost = "source-lost":
+            "the source's WAL does not continue what was imported. Existing branches stay",
+            "import it again, as a new project";
+        CollationDiffers = "collation-differs":
+            "this host has another version of a collation than the one that imported indexes were \
+             built with",
+            "run the statements in the message";
+    }
     "Commits" {
         NoQuorum = "no-quorum":
             "commits wait for a majority of safekeepers",

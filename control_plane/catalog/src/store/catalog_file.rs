@@ -27,11 +27,12 @@ use types::TimelineId;
 
 use crate::branch::{Branch, BranchId, Stage};
 use crate::branch_tree::BranchTree;
-use crate::catalog::{Catalog, FORMAT_WITH_PAGESERVERS};
+use crate::catalog::Catalog;
+use crate::import::FORMAT_WITH_IMPORTS;
 use crate::project::{Project, Projects};
 
 /// The newest format that this program understands.
-pub const FORMAT: u64 = FORMAT_WITH_PAGESERVERS;
+pub const FORMAT: u64 = FORMAT_WITH_IMPORTS;
 /// It has no new fields, and keeps earlier versions of `varve up` away from a cluster whose
 /// endpoints the catalog places (hazard H-N16).
 pub const FORMAT_WITH_PLACEMENTS: u64 = 4;

@@ -663,7 +663,9 @@ pub async fn stored_branches(
 ) -> anyhow::Result<Result<Vec<TimelineId>, String>> {
     match CatalogStore::unread(bucket, tenant_id, None).read_newest().await {
         Ok(file) => {
-            let branches = file.iter().flat_map(|file| file.catalog.live_branches());
+            let branches = file.iter().flat_map(|file| {
+                file.catalog.live_branches().filter(|branch| !file.catalog.is_importing(branch))
+            });
             let complete = branches.filter(|branch| branch.stage == Stage::Complete);
             Ok(Ok(complete.map(|branch| branch.timeline_id).collect()))
         }

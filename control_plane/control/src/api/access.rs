@@ -102,7 +102,8 @@ impl Target {
         if [Method::GET, Method::HEAD].contains(method) {
             ["login", "connection", "password", "connection_uri", "reveal_password"].contains(&last)
         } else {
-            is_known && !["up", "renew", "place", "storage", "wake", "tasks"].contains(&last)
+            let own = ["up", "renew", "place", "storage", "wake", "tasks", "findings", "follower"];
+            is_known && !own.contains(&last)
         }
     }
 }
@@ -234,10 +235,11 @@ fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry 
         let fields = serde_json::from_slice::<serde_json::Value>(body).ok()?;
         fields.get(name)?.as_str().map(String::from)
     };
-    // Statements may have passwords and data.
-    let is_kept = body != b"null" && !target.route.ends_with("/sql");
+    // Statements may have passwords and data, and an import has the source's password.
+    let is_kept = body != b"null"
+        && !["/sql", "/branch-script", "/v1/imports"].iter().any(|end| target.route.ends_with(end));
     let project = match target.route.as_str() {
-        "/v1/projects" => field("name"),
+        "/v1/projects" | "/v1/imports" => field("name"),
         "/v1/api-keys" => field("project"),
         "/v1/api-keys/{key}" => {
             parts.uri.query().and_then(|query| query.strip_prefix("project=")).map(String::from)

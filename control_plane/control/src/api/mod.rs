@@ -5,6 +5,7 @@ mod branches;
 mod cluster;
 mod endpoints;
 mod history;
+mod imports;
 mod permissions;
 mod postgres;
 mod projects;
@@ -77,6 +78,12 @@ async fn to_the_end<T: Send + 'static>(
         projects::delete_project,
         projects::recover_project,
         projects::make_storage,
+        imports::begin_import,
+        imports::get_import,
+        imports::promote,
+        imports::set_connect_out,
+        imports::get_branch_script,
+        imports::set_branch_script,
         branches::list_branches,
         branches::create_branch,
         branches::delete_branch,
@@ -182,6 +189,17 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         )
         .route("/v1/projects/{project}/recover", post(projects::recover_project))
         .route("/v1/projects/{project}/storage", post(projects::make_storage))
+        .route("/v1/imports", post(imports::begin_import))
+        .route("/v1/imports/leave", post(imports::leave_sources))
+        .route("/v1/projects/{project}/import", get(imports::get_import))
+        .route("/v1/projects/{project}/promote", post(imports::promote))
+        .route("/v1/projects/{project}/import/end", post(imports::end_dump))
+        .route(
+            "/v1/projects/{project}/branch-script",
+            get(imports::get_branch_script).put(imports::set_branch_script),
+        )
+        .route("/v1/timelines/{id}/findings", post(imports::record_finding))
+        .route("/v1/timelines/{id}/follower", put(imports::note_progress))
         .route("/metrics/node", get(node_metrics))
         .route("/v1/machine", get(cluster::machine))
         .route("/v1/machine/sleep", get(service::sleepers))
@@ -236,6 +254,8 @@ fn project_routes() -> Router<AppState> {
         .route("/endpoints/{branch}/problems", get(endpoints::endpoint_problems))
         .route("/config", get(endpoints::list_config).put(endpoints::set_config))
         .route("/branches/{name}/protection", put(branches::set_protection))
+        .route("/branches/{name}/connect-out", put(imports::set_connect_out))
+        .route("/branches/{name}/storage", get(imports::get_storage))
         .route("/branches/{name}/login", get(branches::branch_login))
         .route("/branches/{name}/roles", get(postgres::list_roles).post(postgres::create_role))
         .route("/branches/{name}/roles/{role}", delete(postgres::delete_role))

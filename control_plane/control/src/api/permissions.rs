@@ -65,9 +65,8 @@ fn need(method: &Method, route: &str) -> Option<Need> {
         | ("GET", "/branches/{name}/diff" | "/branches/{name}/layers")
         | ("POST", "/branches/{name}/sql") => Need::Branch,
 
-        ("GET", "/endpoints" | "/space" | "/config") | ("PUT", "/branches/{name}/protection") => {
-            Need::Project
-        }
+        ("GET", "/endpoints" | "/space" | "/config" | "/import" | "/branch-script")
+        | ("PUT", "/branches/{name}/protection" | "/branch-script") => Need::Project,
         _ => return None,
     })
 }

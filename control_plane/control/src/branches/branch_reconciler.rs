@@ -204,7 +204,10 @@ async fn perform(
             state.catalog.update(forget).await
         }
         Step::Complete => {
-            state.storage.pageserver_of(catalog, branch).create_timeline(branch).await?;
+            // An importer makes its timeline there itself.
+            if !catalog.is_importing(branch) {
+                state.storage.pageserver_of(catalog, branch).create_timeline(branch).await?;
+            }
             membership::create_missing_timelines(state, catalog, branch).await?;
             // Answers only if a majority has the timeline.
             state.storage.commit_lsn(id, &catalog.quorum).await?;

@@ -36,6 +36,7 @@ pub async fn make(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
     let Some(main) = catalog.branches.get(id).filter(|main| main.stage == Stage::Empty) else {
         return Ok(());
     };
+    catalog.check_imported(main)?;
 
     let major = catalog.system_of(main).postgres_version;
     let missing = match find_postgres(state, major).await {

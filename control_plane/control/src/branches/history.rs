@@ -4,11 +4,12 @@ use std::str::FromStr;
 
 use axum::http::StatusCode;
 use catalog::branch::{Branch, Position};
+use catalog::import::Consistent;
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use types::{Lsn, TimelineId};
 use wire::http::{ApiError, ErrorCode};
-use wire::pageserver::History;
+use wire::pageserver::{Applied, History};
 use wire::safekeeper::Boundary;
 
 /// A moment as users write it.
@@ -52,12 +53,23 @@ pub async fn position_at(
     at: Option<Moment>,
 ) -> Result<Position, ApiError> {
     let catalog = state.catalog.get().await?;
+    catalog.check_imported(branch)?;
     state.renew(branch);
     let end =
         state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
 
+    let consistent = catalog.import_of(branch.project()).and_then(|import| import.consistent);
     let lsn = match at {
         None => end,
+        Some(moment) if consistent.is_some_and(|consistent| is_before(moment, consistent)) => {
+            let message = consistent.map(|Consistent { lsn, time }| {
+                format!("that is before the end of the project's import, at {lsn} and {time:.3}")
+            });
+            return Err(ApiError::bad_request(
+                ErrorCode::MomentTooEarly,
+                message.unwrap_or_default(),
+            ));
+        }
         Some(Moment::Lsn(lsn)) if lsn > end => {
             let message =
                 format!("{lsn} has not been written yet: '{}' ends at {end}", branch.name);
@@ -77,11 +89,19 @@ pub async fn position_at(
         }
         Some(Moment::Time(time)) => {
             let beginning = catalog.branches.lineage(branch).last().unwrap_or(branch).created_at;
-            lsn_at(state, branch, time, beginning).await?.min(end)
+            let first = consistent.map(|consistent| consistent.lsn).unwrap_or_default();
+            lsn_at(state, branch, time, beginning).await?.max(first).min(end)
         }
     };
 
     Ok(Position { timeline_id: catalog.branches.owner_of(branch, lsn), lsn })
+}
+
+fn is_before(moment: Moment, consistent: Consistent) -> bool {
+    match moment {
+        Moment::Lsn(lsn) => lsn < consistent.lsn,
+        Moment::Time(time) => time < consistent.time,
+    }
 }
 
 /// The branch point for a new timeline that is to be what `source` was `at` a moment: the ancestor
@@ -94,7 +114,19 @@ pub async fn branch_point(
     if at.is_none() {
         let (catalog, id) = (state.catalog.get().await?, source.timeline_id);
         state.renew(source);
-        let end = state.storage.committed_boundary(id, source.start_lsn, &catalog.quorum).await?;
+        let end =
+            match state.storage.committed_boundary(id, source.start_lsn, &catalog.quorum).await {
+                // After a recovery of the quorum, only the pageserver may know the last record.
+                Err(error) if error.status == StatusCode::INTERNAL_SERVER_ERROR => {
+                    let Applied { lsn, prev_record_lsn, .. } =
+                        state.pageserver_of(id).await?.applied_wal(id).await?;
+                    if lsn != state.storage.commit_lsn(id, &catalog.quorum).await? {
+                        return Err(error);
+                    }
+                    Boundary { lsn, prev_record_lsn }
+                }
+                end => end?,
+            };
         return Ok((catalog.branches.owner_of(source, end.lsn), end));
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod branch_reconciler;
 pub(crate) mod expiry;
 pub(crate) mod fence;
 pub(crate) mod first_data;
+pub(crate) mod followed;
 pub(crate) mod garbage;
 pub(crate) mod history;
 pub(crate) mod initdb;
@@ -78,6 +79,10 @@ pub struct NewBranch {
     /// Its tables are emptied before its first client gets in. Its past still has the rows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub schema_only: bool,
+    /// The project's branch script does not run on it, unless its parent has run that. Ignored for
+    /// a key for own branches.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_script: bool,
     /// What no request below `/v1` can give.
     #[serde(skip)]
     pub extras: Extras,
@@ -107,6 +112,9 @@ pub struct Created {
     /// Its owner's password, if it was to get a new one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_password: Option<String>,
+    /// Why it may lack the newest commits of the source that its parent follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// Whether a branch is to be protected.
@@ -149,6 +157,15 @@ pub async fn create(
         catalog.check_room_for(project, new.ephemeral)
     };
 
+    let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
+    let mut warning = None;
+    state.catalog.get().await?.check_restored(project)?;
+    if let Some(parent) =
+        state.catalog.get().await?.branches.named(&from).filter(|own| own.is_followed)
+    {
+        warning = followed::catch_up(state, parent, moment).await?.1;
+    }
+
     let _changing = state.locks.project(project).await;
     check(&*state.catalog.get().await?)?;
     state.check_nodes_take(&name)?;
@@ -156,7 +173,6 @@ pub async fn create(
         check_nodes_empty_tables(state)?;
     }
 
-    let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
     let parent = with_storage(state, &from).await?;
     let (ancestor, start) = history::branch_point(state, &parent, moment).await?;
     endpoint_files::delete_leftovers(state, &name).await?;
@@ -180,6 +196,12 @@ pub async fn create(
         if new.schema_only {
             next.make_schema_only();
         }
+        // A view of the past shows what its parent has had, to those who may read the parent.
+        next.script_mark = if created_by.is_none() && (new.ephemeral || new.without_script) {
+            present.script_mark
+        } else {
+            catalog.script_mark_for(&next, &present)
+        };
         let branch = Branch {
             parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,
@@ -207,7 +229,7 @@ pub async fn create(
     let branch = state.catalog.update(add).await?;
     let branch = if waits { make_storage(state, branch).await? } else { branch };
     expiry::note(state, &branch);
-    Ok(Created { branch, new_password })
+    Ok(Created { branch, new_password, warning })
 }
 
 /// A node of an earlier version would serve a schema-only branch with all its rows.

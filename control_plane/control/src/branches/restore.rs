@@ -28,6 +28,7 @@ use types::TimelineId;
 use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::Boundary;
 
+use crate::branches::followed;
 use crate::branches::history::{self, Moment};
 use crate::branches::{branch_reconciler, fence};
 use crate::endpoints::Paused;
@@ -117,6 +118,7 @@ pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Swi
 /// restore, the same moment means other data.
 async fn find(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    branch.check_not_followed()?;
     if branch.ephemeral {
         let message = format!(
             "'{name}' is only a temporary view of the past: 'varve branch create NAME --from \
@@ -139,6 +141,7 @@ async fn replace_timeline(
     let keep_as = keep_as.map(|name| branch_name::full(branch.project(), name));
     let keep_as = keep_as.as_deref();
 
+    let (source, staleness) = &followed::catch_up(state, source, at).await?;
     let changing = state.locks.project(branch.project()).await;
     let catalog = state.catalog.get().await?;
     catalog.same_branch(source)?;
@@ -159,7 +162,8 @@ async fn replace_timeline(
     let switched = switch(state, branch, draft, keep_as).await;
     drop(changing);
 
-    let warnings = paused.start_as(state, &branch.name).await;
+    let mut warnings = paused.start_as(state, &branch.name).await;
+    warnings.extend(staleness.clone());
     drop(operation);
     let switched = switched?;
     branch_reconciler::await_done(state, branch).await?;
@@ -216,6 +220,7 @@ async fn make_draft_on(
         draft.resets_passwords =
             source.needs_password_reset(branch.password.as_ref(), at.is_some());
         draft.inherit_schema_only(source, at.is_some(), at.and_then(Moment::time));
+        draft.script_mark = catalog.script_mark_for_restore(branch, &draft, source);
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
         catalog.branches.put(draft.clone());
         Ok(draft)

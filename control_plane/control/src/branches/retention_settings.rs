@@ -140,8 +140,16 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
 
 /// A branch's retention period, and the oldest moment that can be read.
 pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiError> {
-    let id = state.catalog.get().await?.live_branch(name)?.timeline_id;
-    state.pageserver_of(id).await?.history(id).await
+    let catalog = state.catalog.get().await?;
+    let branch = catalog.live_branch(name)?;
+    catalog.check_imported(branch)?;
+    let id = branch.timeline_id;
+    let mut history = state.pageserver_of(id).await?.history(id).await?;
+    let consistent = catalog.import_of(branch.project()).and_then(|import| import.consistent);
+    if let Some(end) = consistent.filter(|end| history.oldest_lsn < end.lsn) {
+        (history.oldest_lsn, history.oldest_time) = (end.lsn, Some(end.time.to_string()));
+    }
+    Ok(history)
 }
 
 /// Sets a branch's retention period, or makes it follow its project's. This also applies to the

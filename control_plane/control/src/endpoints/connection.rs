@@ -74,7 +74,10 @@ pub fn describe(
     is_pooled: bool,
     called: Option<&str>,
 ) -> Connection {
-    let login = login(state, catalog, branch);
+    let mut login = login(state, catalog, branch);
+    if let Some(user) = login.source_superuser.take() {
+        (login.user, login.password) = (user, None);
+    }
     describe_for(state, catalog, (branch, kind), is_pooled, called, login)
 }
 
@@ -85,8 +88,9 @@ pub fn describe_for(
     (branch, kind): (&Branch, EndpointKind),
     is_pooled: bool,
     called: Option<&str>,
-    Login { user, password, database }: Login,
+    Login { user, password, database, .. }: Login,
 ) -> Connection {
+    let kind = if branch.is_followed { EndpointKind::Replica } else { kind };
     let suffix = if is_pooled { POOLER_SUFFIX } else { "" };
     let endpoint = catalog.endpoint_id(branch.branch_id, kind) + suffix;
     let domain = catalog.service.domain.as_ref();

@@ -87,6 +87,10 @@ pub struct Login {
     /// The database that the project was made with, or `postgres`.
     #[serde(default = "usual_database")]
     pub database: String,
+    /// Present if the branch follows a source, and so lacks the owner: the source's first
+    /// superuser.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_superuser: Option<String>,
 }
 
 /// For the answers of earlier versions.
@@ -100,6 +104,7 @@ pub fn login(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Login {
         user: catalog.owner_of(branch.project()).into(),
         password: state.node.password_of(branch),
         database: catalog.database_of(branch.project()).into(),
+        source_superuser: branch.is_followed.then(|| computes::superuser(catalog, branch)),
     }
 }
 
@@ -247,7 +252,9 @@ async fn start_on(
 /// Starts the primary of a branch that [lacks a checkpoint](Branch::lacks_checkpoint), and stops it
 /// again unless it should run. A crash in between leaves the primary running.
 pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), ApiError> {
-    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    let catalog = state.catalog.get().await?;
+    let branch = catalog.live_branch(name)?.clone();
+    catalog.check_imported(&branch)?;
     if !branch.lacks_checkpoint() && !branch.is_in_first_start() {
         return Ok(());
     }

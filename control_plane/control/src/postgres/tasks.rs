@@ -61,7 +61,10 @@ pub async fn read(
     at: Option<&str>,
     task: &Task,
 ) -> Result<Vec<Row>, ApiError> {
-    if at.is_none() && placement::check_startable(branch, EndpointKind::Primary).is_ok() {
+    if at.is_none()
+        && !branch.is_followed
+        && placement::check_startable(branch, EndpointKind::Primary).is_ok()
+    {
         return run(state, branch, task).await;
     }
 
@@ -92,6 +95,7 @@ pub async fn read(
 /// Runs a task on a branch's primary, which is started or woken unless it was stopped on purpose.
 pub async fn run(state: &SharedState, branch: &Branch, task: &Task) -> Result<Vec<Row>, ApiError> {
     let kind = EndpointKind::Primary;
+    branch.check_not_followed()?;
     placement::check_startable(branch, kind).map_err(|error| ApiError {
         message: format!("{error}: 'varve endpoint start' starts it"),
         ..error

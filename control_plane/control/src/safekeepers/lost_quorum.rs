@@ -172,7 +172,7 @@ async fn recover_all<'a>(
 ) -> Result<Remains<'a>, ApiError> {
     let mut branches = Vec::from_iter(planned.needed_branches());
     // Ancestors first.
-    branches.sort_by_key(|branch| branch.pg_timeline_id);
+    branches.sort_by_key(|branch| (branch.pg_timeline_id, branch.start_lsn));
 
     let mut remains = Remains::default();
     // For each timeline: how far its WAL is left, and where a child that leaves it later has to
@@ -269,9 +269,11 @@ async fn plan_quorum(state: &SharedState) -> Result<Catalog, ApiError> {
 /// How far the pageserver has applied a branch's WAL. It applies no more WAL of a deleted parent
 /// that it has hidden, and may not have a new branch yet.
 async fn applied_wal(state: &SharedState, branch: &Branch) -> Result<Option<Applied>, ApiError> {
+    let is_new =
+        branch.stage == Stage::Incomplete || state.catalog.get().await?.is_importing(branch);
     let has_none = |error: &ApiError| match error.status {
         StatusCode::GONE => branch.deleting,
-        status => status == StatusCode::NOT_FOUND && branch.stage == Stage::Incomplete,
+        status => status == StatusCode::NOT_FOUND && is_new,
     };
     match state.pageserver_of(branch.timeline_id).await?.applied_wal(branch.timeline_id).await {
         Err(error) if has_none(&error) => Ok(None),

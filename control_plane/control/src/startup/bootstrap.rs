@@ -49,6 +49,7 @@ pub async fn create_unless_done(state: &SharedState, members: Vec<Member>) -> Re
         postgres_version: imported.postgres_version,
         settings: Default::default(),
         limits: Default::default(),
+        branch_script: None,
     };
     let mut catalog = Catalog::new(state.cluster.settings.tenant_id, quorum, first, main.clone());
 

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use catalog::branch::{Branch, Stage};
-use catalog::roles::{CONTROL_PLANE, pageserver_id, safekeeper_id};
+use catalog::roles::{CONTROL_PLANE, EndpointKind, pageserver_id, safekeeper_id};
 use catalog::{Catalog, MAIN, branch_name};
 use consensus::Member;
 use futures::future::join_all;
@@ -35,6 +35,7 @@ use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
 
 use crate::endpoints::sleep::{self, SleepStatus};
+use crate::imports::{self, ImportInfo};
 use crate::safekeepers::lost_quorum::describe_loss;
 use crate::status::plan::PlanStatus;
 use crate::status::proxy::ProxyStatus;
@@ -65,6 +66,9 @@ pub struct ClusterStatus {
     /// The endpoints that have a node and may sleep, with what keeps them awake.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sleep: Vec<SleepStatus>,
+    /// The projects that are being imported, or follow a source.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub imports: Vec<ImportInfo>,
     /// The history of each branch of the project, if it has storage.
     #[serde(deserialize_with = "read_timelines")]
     pub timelines: Vec<BranchStatus>,
@@ -279,9 +283,15 @@ async fn collect_with(
         }
 
         check_timelines(&timelines, &mut findings);
+        check_followers(catalog, &mut findings);
         check_lags(state, catalog, &timelines, &mut findings);
     }
 
+    let project = match scope {
+        Scope::Project(name) if name != catalog::DEFAULT_PROJECT => Some(name),
+        _ => None,
+    };
+    let imports = catalog.iter().flat_map(|own| imports::under_way(state, own, project)).collect();
     let (shown, outage_details) = store_outage::merge(findings.0);
     let findings = Findings(shown);
     let branches = timelines
@@ -302,6 +312,7 @@ async fn collect_with(
         caches,
         proxies,
         sleep,
+        imports,
         timelines,
     })
 }
@@ -544,6 +555,20 @@ fn check_missing_wal(
                 deployment.retry_repair()
             );
             findings.add(CONTROL_PLANE, ProblemCode::BranchIncomplete, name, message);
+        }
+    }
+}
+
+/// A follower that runs reports its own problems.
+fn check_followers(catalog: &Catalog, findings: &mut Findings) {
+    for project in catalog.projects.all().filter(|project| project.deleted_at.is_none()) {
+        if let Some(import) = &project.import
+            && let Some(main) = catalog.main_of(&project.name)
+            && let Some(reason) = imports::why_not_run(import, main)
+        {
+            let process = EndpointKind::Primary.process_id(&main.name);
+            let message = format!("the source is not followed, because {reason}");
+            findings.add(&process, ProblemCode::SourceTrouble, "", message);
         }
     }
 }

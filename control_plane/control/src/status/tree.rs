@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::branches::retention_settings;
 use crate::endpoints::sleep::{self, SleepStatus};
+use crate::imports::{self, ImportInfo};
 
 /// What an endpoint is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -51,6 +52,9 @@ pub struct TreeEntry {
     pub protected: bool,
     /// Whether it was made without the rows of its parent.
     pub schema_only: bool,
+    /// Present while it holds the WAL of a server elsewhere, and cannot be written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import: Option<ImportInfo>,
     /// What its primary is doing.
     pub state: Activity,
 }
@@ -96,6 +100,10 @@ pub async fn of_project(state: &SharedState, catalog: &Catalog, project: &str) -
         stored_bytes: stored(branch),
         protected: branch.protected,
         schema_only: branch.is_schema_only(),
+        import: branch
+            .is_followed
+            .then(|| imports::describe(state, catalog, project).ok())
+            .flatten(),
         state: activity(state, &sleepers, branch, EndpointKind::Primary),
     });
     entries.collect()

@@ -216,6 +216,7 @@ impl Cluster {
             tls_cert_file: None,
             tls_key_file: None,
             load_balancers: vec![],
+            further_postgres_dirs: vec![],
             pageserver,
             configuration,
         };
@@ -262,6 +263,22 @@ impl Cluster {
         let own = address.map(|address| format!("listen = {}", toml::Value::from(address)));
         let lines = Vec::from_iter(own.as_deref().into_iter().chain(text.lines().filter(stays)));
         write_private(&file, &(lines.join("\n") + "\n"))?;
+        sync_dir(&self.dir)
+    }
+
+    /// Puts the first of the `further_postgres_dirs` into `cluster.toml`.
+    pub fn set_further_postgres(&self, dir: &Path) -> anyhow::Result<()> {
+        let file = self.dir.join(SETTINGS_FILE);
+        let line = format!("further_postgres_dirs = {}", toml::Value::try_from([dir])?);
+        let text = format!("{line}\n{}", Toml::read(&file)?.text);
+        // The user may have edited that key, and a node's file is made from `node.toml`.
+        anyhow::ensure!(
+            self.settings.node.is_none() && text.parse::<toml::Table>().is_ok(),
+            "endpoints would not find {}: add it to further_postgres_dirs in the settings of \
+             each host",
+            dir.display()
+        );
+        write_private(&file, &text)?;
         sync_dir(&self.dir)
     }
 

@@ -57,6 +57,9 @@ pub struct NodeConfig {
     /// Connections to the proxy from these addresses begin with a header of the PROXY protocol.
     #[serde(default)]
     pub load_balancers: Vec<Network>,
+    /// Installations of other majors, in places where Varve does not look by itself.
+    #[serde(default)]
+    pub further_postgres_dirs: Vec<PathBuf>,
     /// Further keys for the roles, as in `cluster.toml`.
     #[serde(default)]
     pub configuration: Configuration,

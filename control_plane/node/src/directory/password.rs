@@ -98,7 +98,8 @@ impl PasswordKey {
         Ok(())
     }
 
-    fn encrypt(self, password: &str, tenant_id: TenantId) -> anyhow::Result<String> {
+    /// The inverse of [`PasswordKey::reveal`].
+    pub fn encrypt(self, password: &str, tenant_id: TenantId) -> anyhow::Result<String> {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut sealed = password.as_bytes().to_vec();
         self.cipher()

@@ -154,10 +154,15 @@ pub struct Majors {
 }
 
 impl Majors {
-    /// The installation in `own_dir`, and for each other major the one that [`find`] would find.
-    pub fn find(&mut self, own_dir: &Path, user: Option<(u32, u32)>) -> BTreeMap<Major, PathBuf> {
+    /// For each major the first of `own_dirs` that has it, or else the one that [`find`] would
+    /// find.
+    pub fn find(
+        &mut self,
+        own_dirs: Vec<PathBuf>,
+        user: Option<(u32, u32)>,
+    ) -> BTreeMap<Major, PathBuf> {
         let named = std::env::var_os("VARVE_POSTGRES").map(PathBuf::from);
-        let dirs = [own_dir.to_owned()].into_iter().chain(named).chain(candidates());
+        let dirs = own_dirs.into_iter().chain(named).chain(candidates());
         let with_time = |dir: PathBuf| {
             let changed_at = std::fs::metadata(dir.join("bin/postgres")).ok()?.modified().ok()?;
             is_reachable(&dir, user).then_some((dir, changed_at))

@@ -64,6 +64,9 @@ pub struct Settings {
     /// The major that is installed there. A cluster keeps the one that it was made with.
     #[serde(default, skip_serializing_if = "Major::is_implied")]
     pub postgres_version: Major,
+    /// Installations of other majors, in places where Varve does not look by itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub further_postgres_dirs: Vec<PathBuf>,
     /// Whether bootstrap enables page checksums. After bootstrap the data itself records this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub data_checksums: bool,
@@ -321,7 +324,11 @@ pub fn postgres_for(settings: &Settings, major: Major) -> anyhow::Result<PathBuf
     if settings.postgres_version == major {
         return Ok(settings.postgres_dir.clone());
     }
-    Ok(postgres::choose(None, user_ids(&settings.postgres_user)?, Some(major))?.dir)
+    let mut named = settings.further_postgres_dirs.iter();
+    match named.find_map(|dir| postgres::check(dir, Some(major)).ok()) {
+        Some(named) => Ok(named.dir),
+        None => Ok(postgres::find(user_ids(&settings.postgres_user)?, Some(major))?.dir),
+    }
 }
 
 #[cfg(test)]

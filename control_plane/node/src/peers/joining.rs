@@ -332,6 +332,7 @@ fn prepare_dir(
         tls_cert_file: config.tls_cert_file.as_deref().map(std::path::absolute).transpose()?,
         tls_key_file: config.tls_key_file.as_deref().map(std::path::absolute).transpose()?,
         load_balancers: config.load_balancers.clone(),
+        further_postgres_dirs: config.further_postgres_dirs.clone(),
         pageserver: node.loopback.route_to_pageserver(),
         configuration: config.configuration.clone(),
     };

@@ -78,6 +78,9 @@ pub async fn locate(state: &SharedState, id: &str) -> Result<Location, Refusal> 
             "this node is cut off from the endpoint or from the rest of the cluster",
             "Connect through another node",
         ),
+        _ if branch.is_followed && kind == EndpointKind::Primary => {
+            closed("this branch follows its source", "Connect to a branch of it, or to its replica")
+        }
         Some(node_id) if node_id == state.node.id() => Home::Here,
         Some(node_id) => Home::Node(node_id),
         None if placement.should_run => Home::Moving,

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use anyhow::Context as _;
 use catalog::addresses::Loopback;
 use catalog::branch::{Branch, Password};
+use catalog::import::Source;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeEntry, Roster};
 use catalog::store::roster_store::RosterStore;
+use import::address::Address;
 use parking_lot::Mutex;
 use planner::actions::Plan;
 use planner::observed::deadlines::Now;
@@ -90,6 +93,7 @@ impl Node {
             knows_projects: true,
             knows_pageservers: true,
             knows_schema_only: true,
+            knows_imports: true,
             ..Report::default()
         };
         Node {
@@ -142,6 +146,24 @@ impl Node {
         let Some(own) = &branch.password else { return self.password() };
         let tenant_id = self.roster.get().tenant_id;
         self.password_key.lock().as_ref()?.reveal(own.encrypted.as_ref()?, tenant_id)
+    }
+
+    /// How to log in to a source, if this node can decrypt that.
+    pub fn address_of(&self, source: &Source) -> anyhow::Result<Address> {
+        let (key, tenant_id) = (*self.password_key.lock(), self.roster.get().tenant_id);
+        let json = key.and_then(|key| key.reveal(&source.encrypted_address, tenant_id));
+        let json = json.context("this node lacks the key to the source's password")?;
+        // The error would quote it.
+        serde_json::from_str(&json).ok().context("the source's address is damaged")
+    }
+
+    /// A source's address as the catalog keeps it.
+    pub fn encrypt_address(&self, address: &Address) -> anyhow::Result<String> {
+        let key = self.password_key.lock().context(
+            "no node has the key with which the source's password is to be encrypted: put the \
+             password_key of 'varve init' into one node's file",
+        )?;
+        key.encrypt(&serde_json::to_string(address)?, self.roster.get().tenant_id)
     }
 
     /// A new password, in plain text and as the catalog keeps it.

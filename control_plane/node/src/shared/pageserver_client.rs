@@ -74,6 +74,14 @@ impl PageserverClient {
         Ok(found.lsn)
     }
 
+    /// Makes a timeline durable up to the end of its base backup, and names its damaged pages.
+    pub async fn confirm_backup(&self, id: TimelineId, lsn: Lsn) -> Result<Vec<String>, ApiError> {
+        self.api
+            .post(&format!("/v1/timelines/{id}/backup/confirm?lsn={lsn}"), &())
+            .await
+            .map_err(|error| self.failed(error))
+    }
+
     /// A timeline's retention period, and the oldest moment that can be read.
     pub async fn history(&self, id: TimelineId) -> Result<History, ApiError> {
         self.api

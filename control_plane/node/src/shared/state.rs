@@ -1,7 +1,8 @@
 //! The state that all operations of the control plane share. It depends on none of them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bucket::{Bucket, BucketError};
 use catalog::branch::Branch;
@@ -12,6 +13,7 @@ use parking_lot::Mutex;
 use planner::observed::usage::Meter;
 use types::{PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
+use wire::import::Progress;
 use wire::problems::Problems;
 
 use crate::directory::cluster::{Cluster, history_in};
@@ -54,6 +56,8 @@ pub struct SharedState {
     pub meter: Mutex<Option<Meter>>,
     /// The caches on this machine's disk, as of the last second.
     pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
+    /// What each follower has last told this node, and when.
+    pub followers: Mutex<BTreeMap<TimelineId, (Progress, Instant)>>,
     /// This node's own certificate for clients.
     pub made_certificate: Mutex<MadeCertificate>,
 
@@ -83,6 +87,7 @@ impl SharedState {
             troubled_timelines: Mutex::default(),
             meter: Mutex::default(),
             caches: Mutex::default(),
+            followers: Mutex::default(),
             made_certificate: Mutex::default(),
             process_locks: NamedLocks::default(),
         }

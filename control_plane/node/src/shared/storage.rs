@@ -87,7 +87,7 @@ fn new_timeline(catalog: &Catalog, branch: &Branch) -> NewTimeline {
         postgres_version: system.postgres_version,
         configuration: catalog.quorum.clone(),
         term: branch.quorum_term,
-        ancestors: catalog.branches.history(branch),
+        ancestors: catalog.pg_history(branch),
     }
 }
 
@@ -363,6 +363,21 @@ impl Storage {
             // "The WAL has expired" says more than "another safekeeper is down".
             let telling = errors.into_iter().max_by_key(|error| error.status == StatusCode::GONE);
             telling.unwrap_or(ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers"))
+        })
+    }
+
+    /// Committed WAL that lies within one segment.
+    pub async fn wal(&self, id: TimelineId, from: Lsn, to: Lsn) -> Result<Vec<u8>, ApiError> {
+        let (path, query) = (
+            format!("/v1/timelines/{id}/wal"),
+            [("from", from.to_string()), ("to", to.to_string())],
+        );
+        let ask =
+            async |one: SafekeeperClient| one.api.get_bytes(&path, &query).await.map_err(relay);
+        first_success(self.safekeepers().into_iter().map(ask)).await.map_err(|mut errors| {
+            errors
+                .pop()
+                .unwrap_or(ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers"))
         })
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use catalog::branch::Branch;
-use catalog::project::Limits;
+use catalog::project::{BranchScript, Limits};
 use catalog::roles::{EndpointKind, Role};
 use catalog::{Catalog, branch_name};
 
@@ -131,7 +131,7 @@ async fn spawn_compute(
         tenant_id: settings.tenant_id,
         timeline_id: branch.timeline_id,
         pg_timeline_id: branch.pg_timeline_id,
-        ancestors: catalog.branches.history(branch),
+        ancestors: catalog.pg_history(branch),
         auth_public_key: cluster.issuer()?.public_key(),
         auth_keys_file: Some(cluster.public_keys_file()),
         token_file,
@@ -168,6 +168,13 @@ async fn spawn_compute(
             number: project.number,
             extensions: project.extensions.clone(),
         }),
+        is_imported: catalog.import_of(branch.project()).is_some(),
+        is_cut_off: catalog.import_of(branch.project()).is_some() && !branch.may_connect_out,
+        new_owner: new_owner(catalog, branch),
+        script: script(catalog, branch, kind)?,
+        follow: follow(state, catalog, branch)
+            .filter(|_| kind == EndpointKind::Primary)
+            .transpose()?,
         pgbouncer: pgbouncer::find().ok().map(|(program, _)| program),
         limits: compute_limits(catalog.system_of(branch).limits),
         settings: BTreeMap::new(),
@@ -192,7 +199,11 @@ async fn spawn_compute(
 }
 
 /// The role that `initdb` has made. A further project has none but Varve's own (hazard H-V6).
-fn superuser(catalog: &Catalog, branch: &Branch) -> String {
+pub fn superuser(catalog: &Catalog, branch: &Branch) -> String {
+    let source = catalog.import_of(branch.project()).and_then(|import| import.source.as_ref());
+    if let Some(source) = source.filter(|_| branch.is_followed) {
+        return source.superuser.clone();
+    }
     match catalog.projects.get(branch.project()) {
         Some(_) => compute_ctl::OWN_ROLE.into(),
         None => compute_ctl::Config::default_superuser(),
@@ -203,6 +214,62 @@ fn superuser(catalog: &Catalog, branch: &Branch) -> String {
 fn new_password(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassword> {
     let verifier = branch.password.as_ref().filter(|_| branch.resets_passwords)?.verifier.clone();
     Some(compute_ctl::NewPassword { role: catalog.owner_of(branch.project()).into(), verifier })
+}
+
+/// The owner that the first start on a source's data has to make.
+fn new_owner(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassword> {
+    let is_due = branch.may_inherit_subscriptions && catalog.begins_with_source(branch);
+    let verifier = branch.password.as_ref().filter(|_| is_due)?.verifier.clone();
+    Some(compute_ctl::NewPassword { role: catalog.owner_of(branch.project()).into(), verifier })
+}
+
+/// The branch script that the next start has to make sure of, if any.
+fn script(
+    catalog: &Catalog,
+    branch: &Branch,
+    kind: EndpointKind,
+) -> anyhow::Result<Option<compute_ctl::Script>> {
+    let Some((script, mark)) = catalog.script_due(branch) else { return Ok(None) };
+    anyhow::ensure!(
+        kind == EndpointKind::Primary,
+        "the branch script has not ended on '{}': start its primary first",
+        branch.name
+    );
+    let BranchScript { database, sql } = script.clone();
+    let role = catalog.owner_of(branch.project()).into();
+    Ok(Some(compute_ctl::Script { role, database, sql, mark: mark.0 }))
+}
+
+/// What takes the place of the primary on a followed timeline.
+fn follow(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+) -> Option<anyhow::Result<compute_ctl::Follow>> {
+    let project = catalog.projects.get(branch.project()).filter(|_| branch.is_followed)?;
+    let configure = || {
+        let import = project.import.as_ref().context("the project was not imported")?;
+        let source = import.source.as_ref().context("its import from files has not ended")?;
+        Ok(compute_ctl::Follow {
+            source: state.node.address_of(source)?,
+            api: state.cluster.settings.api.clone(),
+            slot: source.slot.clone(),
+            has_lasting_slot: source.has_lasting_slot,
+            insists_on_slot: source.insists_on_slot,
+            rate: source.rate,
+            goes_on: import.follows,
+            backup: wire::import::NewBackup {
+                start: branch.start(),
+                pg_timeline_id: branch.pg_timeline_id,
+                system_id: project.system.system_id,
+                wal_segment_size: project.system.wal_segment_size,
+                postgres_version: project.system.postgres_version,
+                data_checksums: project.origin.data_checksums,
+            },
+            consistent_lsn: import.consistent.map(|consistent| consistent.lsn),
+        })
+    };
+    Some(configure())
 }
 
 fn compute_limits(limits: Limits) -> compute_ctl::Limits {

@@ -187,7 +187,8 @@ fn find_majors(
 ) -> Option<BTreeMap<Major, PathBuf>> {
     let settings = settings::read(&state.cluster.dir).ok()?;
     let user = state.cluster.postgres_ids().ok()?;
-    state.node.entry.is(NodeRole::Compute).then(|| known.find(&settings.postgres_dir, user))
+    let dirs = [vec![settings.postgres_dir], settings.further_postgres_dirs].concat();
+    state.node.entry.is(NodeRole::Compute).then(|| known.find(dirs, user))
 }
 
 /// The extensions of other majors than the first project's, once the cluster has projects.

@@ -68,7 +68,8 @@ async fn keep_probing(
         let answer = api.get::<Status>("/v1/status", &[]).await;
         // A refusal, as of a token that could not be made, is an answer too.
         let is_silent = matches!(answer, Err(CallError::Unreachable { .. }));
-        let status = answer.ok();
+        // A follower has no Postgres, and no election before its source has answered.
+        let status = answer.ok().filter(|status| status.follower.is_none());
         let is_running = status.as_ref().is_some_and(|status| status.state == State::Running);
         let silent = if is_silent {
             Some(("it does not answer", Some(record.pid)))

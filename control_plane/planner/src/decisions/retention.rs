@@ -110,8 +110,8 @@ fn readers(catalog: &Catalog) -> BTreeMap<TimelineId, Readers> {
 }
 
 /// Whether the pageserver has this timeline. An incomplete one gets its retention when it is made.
-fn is_stored(timeline: &Branch) -> bool {
-    matches!(timeline.stage, Stage::Complete | Stage::Reduced)
+fn is_stored(catalog: &Catalog, timeline: &Branch) -> bool {
+    matches!(timeline.stage, Stage::Complete | Stage::Reduced) && !catalog.is_importing(timeline)
 }
 
 /// The timelines whose retention is not known to be what their readers need, with what it should
@@ -121,7 +121,7 @@ pub fn updates(catalog: &Catalog, cluster_seconds: u64) -> Updates {
     for (id, readers) in readers(catalog) {
         let Some(timeline) = catalog.branches.get(id) else { continue };
         let wanted = readers.kept_for.retention(cluster_seconds);
-        if is_stored(timeline)
+        if is_stored(catalog, timeline)
             && !readers.kept_for.is_empty()
             && timeline.known_retention() != Some(wanted)
         {
@@ -147,7 +147,7 @@ pub fn extensions(now: &Catalog, next: &Catalog, cluster_seconds: u64) -> Update
             // timeline.
             known => known == Some(wanted),
         };
-        if has_enough || !is_stored(timeline) || readers.kept_for.is_empty() {
+        if has_enough || !is_stored(now, timeline) || readers.kept_for.is_empty() {
             continue;
         }
 

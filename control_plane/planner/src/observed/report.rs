@@ -26,6 +26,9 @@ pub struct Report {
     pub knows_pageservers: bool,
     /// Whether its computes empty the tables of a branch that is to have only the schema.
     pub knows_schema_only: bool,
+    /// It can read a catalog with imported projects.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub knows_imports: bool,
     /// The version of the roster whose keys it accepts.
     pub roster_version: u64,
     /// The version of the catalog whose endpoints it runs.

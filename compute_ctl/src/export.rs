@@ -1,0 +1,100 @@
+//! Writes a branch out as a plain data directory, which stock Postgres starts without Varve.
+//!
+//! The branch is one that was made for this, and whose primary has run once: that has mended it,
+//! and has disabled its subscriptions. Nothing in the result leads to the servers, the archive or
+//! the directories of the original (hazard H-I12).
+//!
+//! # Crash story
+//! The control file is written last, when all else is on disk. Postgres starts no directory without
+//! it.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use futures::future::LocalBoxFuture;
+use import::files::CONTROL_FILE;
+use tokio::sync::watch;
+use types::{Lsn, Term};
+use wire::problems::Problems;
+
+use crate::Config;
+use crate::configuration::parameters;
+use crate::configuration::settings::{self, AUTO_CONF};
+use crate::files::boot::Boot;
+use crate::files::data_directory::DataDirectory;
+use crate::files::eager;
+use crate::page_client::{PageClient, PageSource};
+use crate::postgres::owner::{Owner, replace_file};
+use crate::replication::slots;
+
+const HBA: &str = "\
+local all all peer
+host all all 127.0.0.1/32 scram-sha-256
+host all all ::1/128 scram-sha-256
+";
+
+/// Writes the branch of `config`, whose log ends at `lsn`, into the empty directory `target`. That
+/// will stand at `place` in the end.
+///
+/// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+pub fn export<'a>(
+    config: &'a Config,
+    lsn: Lsn,
+    target: &'a Path,
+    place: &'a Path,
+) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+    Box::pin(write(config, lsn, target, place))
+}
+
+async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Result<()> {
+    let (term, read_lsn) = (watch::Sender::new(Term(0)), watch::Sender::new(lsn));
+    let client =
+        PageClient::new(config, term.subscribe(), read_lsn.subscribe(), Problems::default());
+    let mut snapshot = client.get_snapshot(lsn, true).await?;
+    slots::restore_settings(&mut snapshot);
+
+    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() as i64;
+    let boot = Boot::plan(&snapshot, config.pg_timeline_id, now, false)?;
+    let altered = snapshot.small_files.iter().find(|(path, _)| path == AUTO_CONF);
+    let altered =
+        altered.map(|(_, text)| settings::parse_auto_conf(&String::from_utf8_lossy(text)));
+
+    // The data needs the room that the last start has had.
+    let mut all = parameters::last_values(&boot.control.settings);
+    all.extend(config.settings.clone().into_iter().chain(altered.unwrap_or_default()));
+    let mut kept = import::settings::kept_by(&config.postgres_dir, all)?;
+    kept.extend(import::settings::room_for_wal(boot.segment_size()));
+    let configuration = [
+        ("postgresql.conf", settings::lines(&kept)),
+        (AUTO_CONF, settings::auto_conf(&Default::default())),
+        ("pg_hba.conf", HBA.into()),
+        ("pg_ident.conf", String::new()),
+    ];
+    let configuration = configuration.map(|(name, text)| (name.into(), text.into())).into();
+
+    let mut directory =
+        DataDirectory::from_snapshot(&snapshot, &boot.control, place, vec![], configuration)?;
+    directory.directories.extend(["pg_wal", "pg_wal/archive_status"].map(String::from));
+    directory.small_files.retain(|(path, _)| path != CONTROL_FILE);
+
+    let owner = Owner::find(&config.postgres_user)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(target)?;
+    fs::set_permissions(target, fs::Permissions::from_mode(0o700))?;
+    let pages: Arc<dyn PageSource> = client;
+    eager::write(target, &directory, &pages, owner).await?;
+    eager::write_wal(&target.join("pg_wal"), &boot.wal_files(&config.ancestors), owner)?;
+
+    let sync = || rustix::fs::syncfs(File::open(target)?).context("cannot sync the export");
+    sync()?;
+    replace_file(&target.join("global"), "pg_control", &boot.control.encode()[..])?;
+    if owner.is_other_user {
+        for path in [&target.join(CONTROL_FILE), target] {
+            chown(path, Some(owner.uid), Some(owner.gid))?;
+        }
+    }
+    sync()
+}

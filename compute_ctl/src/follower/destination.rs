@@ -1,0 +1,183 @@
+//! What an importer asks of the control plane, the pageserver and the safekeepers over HTTP.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use bytes::{Bytes, BytesMut};
+use import::Fatal;
+use import::files::CONTROL_FILE;
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use types::Lsn;
+use wire::auth::read_token;
+use wire::http::ErrorBody;
+use wire::import::{BackupEnd, FilePart, Finding, NewBackup, Progress, StoredBackup};
+use wire::nodes::Nodes;
+use wire::pageserver::Applied;
+use wire::safekeeper::Boundary;
+use wire::sockets::{Sockets, request};
+
+use crate::Config;
+
+/// A body with parts of files is sent when it has this size.
+const BODY_BYTES: usize = 4 << 20;
+/// Longest that a short call may take.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The timeline into which something is imported.
+pub struct Destination<'a> {
+    config: &'a Config,
+    /// Where the control plane listens.
+    api: &'a str,
+    sockets: Sockets,
+}
+
+/// What an importer has to store, in the order in which it comes.
+pub enum Item {
+    /// A part of a file.
+    Part(FilePart),
+    /// The last item. From this position on the pages are consistent.
+    End(Lsn),
+}
+
+impl<'a> Destination<'a> {
+    /// The timeline of `config`.
+    pub fn new(config: &'a Config, api: &'a str) -> Destination<'a> {
+        Destination { config, api, sockets: config.sockets().keeping_connections() }
+    }
+
+    async fn call(
+        &self,
+        (method, address, path): (Method, &str, &str),
+        complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    ) -> anyhow::Result<Response> {
+        let path = format!("/v1/timelines/{}/{path}", self.config.timeline_id);
+        let call =
+            request(method, address, &path).bearer_auth(read_token(&self.config.token_file)?);
+        let response = self
+            .sockets
+            .send(address, complete(call))
+            .await
+            .map_err(|error| error.without_url())?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+
+        let message = response
+            .json()
+            .await
+            .map_or_else(|_| status.to_string(), |body: ErrorBody| body.message);
+        Err(match status {
+            StatusCode::BAD_REQUEST => Fatal(message).into(),
+            _ => anyhow!(status).context(message),
+        })
+    }
+
+    /// Has the catalog record something, and returns where the timeline begins.
+    pub async fn tell(&self, finding: Finding) -> anyhow::Result<Boundary> {
+        let route = (Method::POST, self.api, "findings");
+        let told = self.call(route, |call| call.json(&finding).timeout(TIMEOUT)).await;
+        Ok(told.context("the control plane")?.json().await?)
+    }
+
+    /// Lets `varve status` show how far the follower is.
+    pub async fn report(&self, progress: &Progress) -> anyhow::Result<()> {
+        let route = (Method::PUT, self.api, "follower");
+        self.call(route, |call| call.json(progress).timeout(TIMEOUT)).await.map(drop)
+    }
+
+    async fn pageserver(
+        &self,
+        method: Method,
+        path: &str,
+        complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    ) -> anyhow::Result<Response> {
+        let route = (method, self.config.pageserver.listen_http.as_str(), path);
+        self.call(route, complete).await.context("the pageserver")
+    }
+
+    /// How far the pageserver has applied the WAL. It goes on with that as long as somebody asks.
+    pub async fn applied_lsn(&self) -> anyhow::Result<Lsn> {
+        let asked = self.pageserver(Method::GET, "position", |call| call.timeout(TIMEOUT / 6));
+        Ok(asked.await?.json::<Applied>().await?.lsn)
+    }
+
+    /// Waits until the pageserver has applied the WAL up to `lsn`, and has the catalog record that
+    /// the import is consistent from there on.
+    pub async fn finish(&self, lsn: Lsn) -> anyhow::Result<()> {
+        while self.applied_lsn().await? < lsn {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.tell(Finding::Consistent { lsn }).await.map(drop)
+    }
+
+    /// What the pageserver has of the backup.
+    pub async fn begin(&self, backup: &NewBackup) -> anyhow::Result<StoredBackup> {
+        Ok(self.pageserver(Method::PUT, "backup", |call| call.json(backup)).await?.json().await?)
+    }
+
+    /// Stores those of the `items` that are not `stored` yet, and returns the position in the last.
+    pub async fn store(
+        &self,
+        stored: StoredBackup,
+        mut items: mpsc::Receiver<Item>,
+    ) -> anyhow::Result<Lsn> {
+        let (mut bodies, files) = (stored.bodies, BTreeSet::from_iter(stored.files));
+        let (mut body, mut control_file) = (BytesMut::new(), None);
+        loop {
+            let item = items.recv().await.context("the files have ended early")?;
+            match &item {
+                Item::Part(part) if part.path == CONTROL_FILE => {
+                    control_file = Some(hex::encode(&part.bytes))
+                }
+                Item::Part(part) if !files.contains(&part.path) => part.encode(&mut body),
+                _ => {}
+            }
+
+            if body.len() >= BODY_BYTES || matches!(item, Item::End(_)) {
+                let (path, full) = (format!("backup/files?bodies={bodies}"), body.split().freeze());
+                self.pageserver(Method::POST, &path, |call| call.body(full)).await?;
+                bodies += 1;
+            }
+            if let Item::End(consistent_lsn) = item {
+                let control_file = control_file.context("the backup has no control file")?;
+                let end = BackupEnd { bodies, control_file, consistent_lsn };
+                self.pageserver(Method::POST, "backup/end", |call| call.json(&end)).await?;
+                return Ok(consistent_lsn);
+            }
+        }
+    }
+
+    /// The committed WAL from `from` up to `to`, without a beginning that has expired or is lost.
+    pub async fn wal(&self, mut from: Lsn, to: Lsn, segment_size: u32) -> anyhow::Result<Bytes> {
+        let mut wal = BytesMut::new();
+        while from < to {
+            let end = to.min(pgformat::segment::round_up(Lsn(from.0 + 1), segment_size));
+            match self.wal_in_segment(from, end).await {
+                Ok(Some(part)) => wal.extend_from_slice(&part),
+                Err(error) if end == to => return Err(error),
+                Ok(None) | Err(_) => wal.clear(),
+            }
+            from = end;
+        }
+        Ok(wal.freeze())
+    }
+
+    async fn wal_in_segment(&self, from: Lsn, to: Lsn) -> anyhow::Result<Option<Bytes>> {
+        let (range, mut reason) =
+            ([("from", from.to_string()), ("to", to.to_string())], String::new());
+        for node in Nodes::open(&self.config.safekeepers_file)?.all() {
+            let route = (Method::GET, node.listen_http.as_str(), "wal");
+            match self.call(route, |call| call.query(&range).timeout(TIMEOUT / 6)).await {
+                Ok(response) => return Ok(Some(response.bytes().await?)),
+                Err(error) if error.downcast_ref() == Some(&StatusCode::GONE) => return Ok(None),
+                Err(error) => reason = format!("{error:#}"),
+            }
+        }
+        bail!("no safekeeper gives the WAL before {to}: {reason}")
+    }
+}

@@ -1,0 +1,113 @@
+//! Imports a data directory or a base backup, in the process of the command that can read it.
+//!
+//! # After a crash
+//! The same command goes on where the quorum's log ends, and leaves out the files that the
+//! pageserver has.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use anyhow::ensure;
+use futures::future::LocalBoxFuture;
+use import::folder::Folder;
+use import::records::Records;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use types::Lsn;
+use wire::import::{Finding, NewBackup};
+
+use super::PARTS_AHEAD;
+use super::destination::{Destination, Item};
+use crate::endpoint::status::Board;
+use crate::{Config, proposer};
+
+/// Fills the timeline of `config` from `folder`. The control plane listens at `api`. `advance` is
+/// told of each number of bytes that is done.
+///
+/// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+pub fn import_folder<'a>(
+    config: &'a Config,
+    api: &'a str,
+    folder: Arc<Folder>,
+    advance: impl Fn(u64) + Send + 'static,
+) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+    Box::pin(run(config, Destination::new(config, api), folder, Box::new(advance)))
+}
+
+async fn run(
+    config: &Config,
+    destination: Destination<'_>,
+    folder: Arc<Folder>,
+    advance: Box<dyn Fn(u64) + Send>,
+) -> anyhow::Result<()> {
+    let start = destination.tell(Finding::Start(folder.start)).await?;
+    ensure!(start == folder.start, "the import has begun with other files: delete the project");
+    let backup = NewBackup {
+        start,
+        pg_timeline_id: folder.timeline,
+        system_id: folder.control.system_id,
+        wal_segment_size: folder.control.segment_size(),
+        postgres_version: folder.control.major,
+        data_checksums: folder.control.data_checksums(),
+    };
+
+    append_wal(config, &folder).await?;
+    let stored = destination.begin(&backup).await?;
+    let end_lsn = folder.end_lsn;
+    if stored.consistent_lsn.is_none() {
+        let (done, (sender, items)) =
+            (BTreeSet::from_iter(stored.files.clone()), mpsc::channel(PARTS_AHEAD));
+        let reading = spawn_blocking(move || read_files(&folder, &done, &sender, &*advance));
+        let (stored, read) = tokio::join!(destination.store(stored, items), reading);
+        read?.and(stored)?;
+    }
+    destination.finish(end_lsn).await
+}
+
+async fn append_wal(config: &Config, folder: &Folder) -> anyhow::Result<()> {
+    let leader = proposer::elect_for(config, &Board::new(config), true).await?;
+    let (mut at, control) = (leader.end_lsn(), &folder.control);
+    let mut records = Records::new(at, None, control.major, control.segment_size());
+    // Without a label, nothing has changed while the files were read.
+    let consistent_lsn = Some(if folder.is_backup { folder.end_lsn } else { Lsn::INVALID });
+    while at < folder.end_lsn {
+        let mut wal = folder.wal(at)?;
+        wal.truncate(folder.end_lsn.bytes_since(at) as usize);
+        ensure!(!wal.is_empty(), "the WAL at {at} has gone");
+        let len = wal.len() as u64;
+        records.feed(at, wal, consistent_lsn)?;
+        at.0 += len;
+        if let Some((start, whole)) = records.take() {
+            leader.append(start, whole).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Ends early without an error if the receiver does, since that knows why.
+fn read_files(
+    folder: &Folder,
+    done: &BTreeSet<String>,
+    sender: &mpsc::Sender<Item>,
+    advance: &dyn Fn(u64),
+) -> anyhow::Result<()> {
+    let send = |item| sender.blocking_send(item).is_ok();
+    if !folder.tablespaces().map(Item::Part).all(send) {
+        return Ok(());
+    }
+    for (path, len) in folder.files() {
+        if done.contains(path) {
+            advance(len);
+            continue;
+        }
+        for part in folder.parts(path, len)? {
+            let part = part?;
+            advance(part.bytes.len() as u64);
+            if !send(Item::Part(part)) {
+                return Ok(());
+            }
+        }
+    }
+    send(Item::End(folder.end_lsn));
+    Ok(())
+}

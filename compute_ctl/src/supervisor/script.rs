@@ -1,0 +1,96 @@
+//! Runs the project's branch script on a new branch (hazard H-I10).
+//!
+//! Postgres runs and its WAL is streamed, so the script may write any amount. Until it has ended,
+//! `pg_hba.conf` lets only compute_ctl in. The script has a session of the project's owner, and no
+//! right beyond that role's.
+//!
+//! # After a crash
+//! The mark is written last. Without it, the next start runs the whole script again.
+
+use anyhow::Context as _;
+use tokio::task::spawn_blocking;
+use wire::client::{Answer, Client};
+
+use super::compute::Compute;
+use super::start::Started;
+use crate::Script;
+use crate::configuration::access;
+use crate::postgres::owner::replace_file;
+
+const PREPARED: &str = "\
+SELECT database, format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts";
+/// Statistics have samples of the old values, and `ANALYZE` keeps those of an empty table.
+const FORGET_STATISTICS: &str =
+    "DELETE FROM pg_statistic WHERE starelid >= 16384; DELETE FROM pg_statistic_ext_data";
+/// `ANALYZE`, without the tables for which it fails: it cannot reach foreign partitions.
+pub const ANALYZE_ALL: &str = "\
+DO $$ DECLARE one regclass; BEGIN
+    FOR one IN SELECT oid FROM pg_catalog.pg_class WHERE relkind IN ('r', 'm', 'p') AND oid >= 16384
+    LOOP
+        BEGIN EXECUTE 'ANALYZE ' || one::text; EXCEPTION WHEN OTHERS THEN END;
+        COMMIT;
+    END LOOP;
+END $$";
+
+/// Makes sure that the script has run, and then lets clients in.
+pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
+    let Some(script) = &compute.config.script else { return Ok(()) };
+    let mut own = access::connect_for_sql(&started.socket, &started.role, "").await?;
+
+    let mark = format!(
+        "Varve has run the script for branch {} of {}.",
+        script.mark, compute.config.tenant_id
+    );
+    let look = format!("SELECT FROM pg_shdescription WHERE description = '{mark}'");
+    if own.query(&look).await?.is_empty() {
+        compute.board.update(|status| status.reason = Some("its branch script is running".into()));
+        change_data(script, started, &mut own)
+            .await
+            .context("the branch does not start, because its project's branch script has failed")?;
+        // A comment on nothing, so that no statement replaces it.
+        let number = script.mark;
+        own.query(&format!("INSERT INTO pg_shdescription VALUES ({number}, 1, '{mark}')")).await?;
+        compute.board.update(|status| status.reason = None);
+        compute.board.step("script");
+    }
+    // A replica opens at the last checkpoint.
+    own.query("CHECKPOINT").await?;
+
+    let files = access::configuration(&compute.config.superuser, access::own_login().as_deref());
+    let (owner, data) = (started.local.owner(), started.local.data());
+    let write = move || {
+        files.iter().try_for_each(|(name, text)| replace_file(&data, name, text.as_bytes()))
+    };
+    spawn_blocking(move || owner.impersonate(write)).await??;
+    own.query("SELECT pg_reload_conf()").await?;
+    Ok(())
+}
+
+async fn change_data(script: &Script, started: &Started, own: &mut Client) -> anyhow::Result<()> {
+    let Started { socket, role, .. } = started;
+    // If one were committed later, its rows would not have been masked.
+    for row in own.query(PREPARED).await? {
+        let [Some(database), Some(statement)] = &row[..] else { continue };
+        access::connect_to_database(socket, role, database, "").await?.query(statement).await?;
+    }
+
+    let options = socket.options();
+    let parameters = [
+        ("user", script.role.as_str()),
+        ("database", &script.database),
+        ("application_name", "branch script"),
+        ("client_encoding", "UTF8"),
+        ("options", &options),
+    ];
+    let mut client = Client::connect(&socket.address, &parameters, "").await?;
+    // It may leave its transaction open.
+    for sql in [&script.sql, "COMMIT"] {
+        client.send(sql).await?;
+        while !matches!(client.answer().await?, Answer::Ready) {}
+    }
+
+    let mut own = access::connect_to_database(socket, role, &script.database, "").await?;
+    own.query(FORGET_STATISTICS).await?;
+    own.query(ANALYZE_ALL).await?;
+    Ok(())
+}

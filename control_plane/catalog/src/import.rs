@@ -1,0 +1,77 @@
+//! What the catalog knows of a project that was imported.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::{Lsn, PgTimelineId};
+use wire::safekeeper::Ancestor;
+
+/// The format of a catalog that has had an imported project. Earlier versions would start a primary
+/// on a followed timeline.
+pub const FORMAT_WITH_IMPORTS: u64 = 7;
+/// The Postgres timeline ids of branches lie this far above the source's, which leaves room for its
+/// failovers (hazard H-I13).
+pub const TIMELINE_GAP: u32 = 65_536;
+
+/// Where a project's data has come from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Import {
+    /// The running server; absent for files, and after the promotion.
+    pub source: Option<Source>,
+    /// Whether `main` stays with the source after the base backup.
+    pub follows: bool,
+    /// Its data is restored from a dump, into an ordinary `main`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dump: bool,
+    /// The source's Postgres timeline when the import began.
+    pub timeline: PgTimelineId,
+    /// The timelines before that one.
+    pub history: Vec<Ancestor>,
+    /// Where the project's history begins; absent until the base backup has ended.
+    pub consistent: Option<Consistent>,
+    /// Pages that had a wrong checksum, and that no image has replaced by then.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_pages: Vec<String>,
+}
+
+impl Import {
+    /// One that has not begun, of files whose WAL is on this `timeline`.
+    pub const fn new(timeline: PgTimelineId, history: Vec<Ancestor>) -> Import {
+        Import {
+            source: None,
+            follows: false,
+            is_dump: false,
+            timeline,
+            history,
+            consistent: None,
+            damaged_pages: Vec::new(),
+        }
+    }
+}
+
+/// The end of a base backup. Before it, pages may be torn or from the future (hazard H-I7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Consistent {
+    /// In the WAL.
+    pub lsn: Lsn,
+    /// When Varve had all up to there.
+    pub time: Timestamp,
+}
+
+/// A running server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// Its role, hosts and database, for people.
+    pub name: String,
+    /// How to log in there, encrypted with a key that only nodes have (hazard H-I18).
+    pub encrypted_address: String,
+    /// The role that `initdb` has made there.
+    pub superuser: String,
+    /// The name of our replication slot.
+    pub slot: String,
+    /// Whether that slot outlasts the follower's connection (hazard H-I4).
+    pub has_lasting_slot: bool,
+    /// It does so even on a host that does not limit what a slot holds back.
+    pub insists_on_slot: bool,
+    /// The most bytes a second that the base backup may take.
+    pub rate: Option<u64>,
+}

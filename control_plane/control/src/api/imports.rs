@@ -1,0 +1,146 @@
+//! Routes that import projects, end following, and keep branches from harming their source.
+
+use axum::extract::State;
+use catalog::project::BranchScript;
+use catalog::{Catalog, branch_name};
+use jiff::Timestamp;
+use types::TimelineId;
+use wire::http::{Admin, Authenticated, ErrorBody, Json, Path};
+use wire::import::{Finding, Progress};
+use wire::safekeeper::Boundary;
+
+use super::scope::{BranchName, InProject};
+use super::{Answer, Shared, to_the_end};
+use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
+use crate::imports::{self, ImportInfo, NewImport, Restored, Storage, script};
+
+/// Checks a source, and begins its import into a new project.
+#[utoipa::path(
+    post,
+    path = "/v1/imports",
+    request_body = NewImport,
+    responses((status = 200, body = ImportInfo), (status = 400, body = ErrorBody))
+)]
+pub async fn begin_import(
+    _: Admin,
+    State(state): Shared,
+    Json(new): Json<NewImport>,
+) -> Answer<ImportInfo> {
+    imports::begin(&state, new).await.map(Json)
+}
+
+/// How far the import of a project is, and how far behind its source.
+#[utoipa::path(
+    get,
+    path = "/v1/projects/{project}/import",
+    responses((status = 200, body = ImportInfo), (status = 400, body = ErrorBody))
+)]
+pub async fn get_import(InProject(name): InProject, State(state): Shared) -> Answer<ImportInfo> {
+    imports::describe(&state, &*state.catalog.get().await?, &name).map(Json)
+}
+
+/// Ends following. The project's `main` can be written, and may connect to other servers.
+#[utoipa::path(
+    post,
+    path = "/v1/projects/{project}/promote",
+    request_body = Promote,
+    responses((status = 200, body = Promoted), (status = 409, body = ErrorBody))
+)]
+pub async fn promote(
+    InProject(name): InProject,
+    State(state): Shared,
+    Json(how): Json<Promote>,
+) -> Answer<Promoted> {
+    to_the_end(async move { promotion::promote(&state, &name, how).await }).await.map(Json)
+}
+
+/// Lets a branch of an imported project connect to other servers, or not. Its endpoints restart;
+/// the answer says why some do not.
+#[utoipa::path(
+    put,
+    path = "/v1/branches/{name}/connect-out",
+    params(("name" = String, Path)),
+    request_body = ConnectOut,
+    responses((status = 200, body = Vec<String>), (status = 400, body = ErrorBody))
+)]
+pub async fn set_connect_out(
+    BranchName(name): BranchName,
+    State(state): Shared,
+    Json(new): Json<ConnectOut>,
+) -> Answer<Vec<String>> {
+    to_the_end(async move { promotion::set_connect_out(&state, &name, new).await }).await.map(Json)
+}
+
+/// The SQL that runs on each new branch of a project, or `null`.
+#[utoipa::path(
+    get,
+    path = "/v1/projects/{project}/branch-script",
+    responses((status = 200, body = Option<BranchScript>), (status = 404, body = ErrorBody))
+)]
+pub async fn get_branch_script(
+    InProject(name): InProject,
+    State(state): Shared,
+) -> Answer<Option<BranchScript>> {
+    let catalog = state.catalog.get().await?;
+    catalog.check_project(&name)?;
+    Ok(Json(catalog.system(&name).branch_script.clone()))
+}
+
+/// Sets that SQL; `null` removes it.
+#[utoipa::path(
+    put,
+    path = "/v1/projects/{project}/branch-script",
+    request_body = Option<BranchScript>,
+    responses((status = 200, body = Option<BranchScript>), (status = 400, body = ErrorBody))
+)]
+pub async fn set_branch_script(
+    InProject(name): InProject,
+    State(state): Shared,
+    Json(new): Json<Option<BranchScript>>,
+) -> Answer<Option<BranchScript>> {
+    script::set(&state, &name, new.clone()).await.map(|()| Json(new))
+}
+
+/// For the command that restores a cluster.
+pub async fn leave_sources(_: Admin, State(state): Shared) -> Answer<Vec<String>> {
+    promotion::leave_sources(&state).await.map(Json)
+}
+
+/// For the command that restores a dump.
+pub async fn end_dump(
+    InProject(name): InProject,
+    State(state): Shared,
+    Json(Restored { database }): Json<Restored>,
+) -> Answer<()> {
+    let end = |catalog: &mut Catalog| Ok(catalog.end_dump(&name, &database, Timestamp::now())?);
+    state.catalog.update(end).await.map(Json)
+}
+
+/// For the commands that import and export files.
+pub async fn get_storage(BranchName(name): BranchName, State(state): Shared) -> Answer<Storage> {
+    let catalog = state.catalog.get().await?;
+    catalog.check_project(branch_name::project(&name))?;
+    Ok(Json(imports::storage_of(&catalog, catalog.live_branch(&name)?)))
+}
+
+/// For an importer.
+pub async fn record_finding(
+    Authenticated(claims): Authenticated,
+    State(state): Shared,
+    Path(id): Path<TimelineId>,
+    Json(finding): Json<Finding>,
+) -> Answer<Boundary> {
+    claims.require_writer(id)?;
+    to_the_end(async move { imports::record(&state, id, finding).await }).await.map(Json)
+}
+
+/// For a follower.
+pub async fn note_progress(
+    Authenticated(claims): Authenticated,
+    State(state): Shared,
+    Path(id): Path<TimelineId>,
+    Json(progress): Json<Progress>,
+) -> Answer<()> {
+    claims.require_writer(id)?;
+    imports::note_progress(&state, id, progress).await.map(Json)
+}

@@ -1,0 +1,97 @@
+//! Makes sure that "now" on a followed branch is what its source has now (hazard H-I14).
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use catalog::branch::Branch;
+use import::connection;
+use node::shared::state::SharedState;
+use tokio::time::{sleep, timeout};
+use types::Lsn;
+use wire::http::{ApiError, ErrorCode};
+
+use crate::branches::branch_reconciler;
+use crate::branches::history::Moment;
+
+/// Longest wait for the source and the follower.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Waits until a `branch` that is followed has what its source had `at` a moment, or has now.
+/// Returns the branch, which may have another timeline by then, and a warning if it has stayed
+/// behind.
+///
+/// The caller must not hold the lock of the project, which a failover needs.
+pub async fn catch_up(
+    state: &SharedState,
+    branch: &Branch,
+    at: Option<Moment>,
+) -> Result<(Branch, Option<String>), ApiError> {
+    let catalog = state.catalog.get().await?;
+    catalog.check_imported(branch)?;
+    let has_it = match at {
+        _ if !branch.is_followed => true,
+        Some(Moment::Lsn(lsn)) => end_of(state, branch).await.is_ok_and(|end| lsn <= end),
+        _ => false,
+    };
+    if has_it {
+        return Ok((branch.clone(), None));
+    }
+
+    let waited = timeout(TIMEOUT, await_source(state, branch)).await;
+    let outcome =
+        waited.ok().context("the source is more than 5 s ahead, or does not answer").flatten();
+    let branch = state.catalog.get().await?.live_branch(&branch.name)?.clone();
+    let Err(reason) = outcome else { return Ok((branch, None)) };
+
+    let age = lag_of(state, &branch)
+        .map_or("an unknown time".into(), |lag| format!("{} s", lag.as_secs()));
+    let message = format!("'{}' has been behind its source for {age}: {reason:#}", branch.name);
+    if let Some(Moment::Time(time)) = at {
+        // A later commit proves that nothing before that time is missing.
+        let (id, pageserver) = (branch.timeline_id, state.pageserver_of(branch.timeline_id).await?);
+        if pageserver.lsn_at(id, time).await?
+            == pageserver.lsn_at(id, jiff::Timestamp::now()).await?
+        {
+            let message = format!("{message}. What the source had at {time} is not known yet");
+            return Err(ApiError::conflict(ErrorCode::SourceAhead, message));
+        }
+    }
+    Ok((branch, at.is_none().then_some(message)))
+}
+
+/// For how long a followed branch has not been known to have all, if its follower has ever
+/// reported.
+pub fn lag_of(state: &SharedState, branch: &Branch) -> Option<Duration> {
+    let followers = state.followers.lock();
+    let (progress, heard_at) = followers.get(&branch.timeline_id)?;
+    Some(Duration::from_millis(progress.lag_millis) + heard_at.elapsed())
+}
+
+async fn end_of(state: &SharedState, branch: &Branch) -> Result<Lsn, ApiError> {
+    branch_reconciler::await_storage(state, &branch.name).await?;
+    state.storage.commit_lsn(branch.timeline_id, &state.catalog.get().await?.quorum).await
+}
+
+async fn await_source(state: &SharedState, branch: &Branch) -> anyhow::Result<()> {
+    let catalog = state.catalog.get().await?;
+    let source = catalog.import_of(branch.project()).and_then(|import| import.source.as_ref());
+    anyhow::ensure!(branch.placement.should_run, "its follower is stopped");
+    let address = state.node.address_of(source.context("it has no source")?)?;
+    let system_id = catalog.system_of(branch).system_id;
+    let theirs = connection::choose(&address, system_id).await?.identity;
+    anyhow::ensure!(theirs.system_id == system_id, "another server answers there");
+
+    loop {
+        let branch = state.catalog.get().await?.live_branch(&branch.name)?.clone();
+        let has_failed =
+            state.followers.lock().get(&branch.timeline_id).is_some_and(|(own, _)| own.has_failed);
+        anyhow::ensure!(!has_failed, "following has ended, and 'varve status' says why");
+        if branch.pg_timeline_id == theirs.timeline
+            && end_of(state, &branch).await? >= theirs.flush_lsn
+        {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

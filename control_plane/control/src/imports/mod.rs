@@ -1,0 +1,552 @@
+//! Makes projects from a running Postgres or from its files, and records what their importers find.
+//! `docs/rfcs/0012-import.md` has the design.
+//!
+//! # Crash story
+//! Each step is one change of the catalog (`catalog::import`). An importer repeats a finding until
+//! it is recorded.
+
+pub mod checks;
+pub mod promotion;
+pub mod script;
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use catalog::Catalog;
+use catalog::branch::Branch;
+use catalog::import::{Import, Source};
+use catalog::project::{DatabaseSystem, Project};
+use import::address::Address;
+use import::{connection, survey};
+use jiff::Timestamp;
+use node::shared::blocking::{self, internal};
+use node::shared::state::SharedState;
+use serde::{Deserialize, Serialize};
+use types::{Generation, Lsn, Major, PageserverId, PgTimelineId, TimelineId};
+use wire::http::{ApiError, ErrorCode};
+use wire::import::{Finding, Progress};
+use wire::safekeeper::{Ancestor, Boundary};
+
+use self::checks::require_format;
+use crate::branches::{branch_reconciler, followed, history};
+use crate::projects::{self, NewProject};
+
+/// The superuser that each branch of an imported project gets.
+pub const OWNER: &str = "varve_admin";
+/// Leaves room for the timelines of all branches above a source's.
+const TIMELINE_MAX: u32 = 1 << 31;
+
+/// What is to be imported: a `server`, `files`, or a `dump`.
+#[derive(Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewImport {
+    /// The new project's name.
+    pub name: String,
+    /// A running Postgres.
+    #[serde(default)]
+    pub server: Option<Server>,
+    /// A data directory, which the caller sends itself from one of the hosts.
+    #[serde(default)]
+    pub files: Option<Files>,
+    /// The major of an empty project, into which the caller restores a dump.
+    #[serde(default)]
+    #[schema(value_type = Option<u32>)]
+    pub dump: Option<Major>,
+    /// The project whose branch script, limits, retention period and rules for clients it gets.
+    #[serde(default)]
+    pub upgrades: Option<String>,
+}
+
+/// A running Postgres that is to be imported.
+#[derive(Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Server {
+    /// Its URL, as for libpq.
+    pub url: String,
+    /// The password, unless the URL has it.
+    pub password: Option<String>,
+    /// The content of `sslrootcert`.
+    pub authorities: Option<String>,
+    /// Whether `main` goes on following it after the copy.
+    pub follow: bool,
+    /// The slot stays while Varve is away, even if the source does not limit what it holds back.
+    pub lasting_slot: bool,
+    /// The most bytes a second that the copy may take.
+    pub rate: Option<u64>,
+    /// Import it even if this host may sort text in another way.
+    pub accept_collations: bool,
+}
+
+/// What a data directory says of itself.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Files {
+    /// Postgres's identifier of the database system.
+    pub system_id: u64,
+    /// Its major.
+    #[schema(value_type = u32)]
+    pub postgres_version: Major,
+    /// Bytes in a WAL segment.
+    pub wal_segment_size: u32,
+    /// Whether its pages carry checksums.
+    pub data_checksums: bool,
+    /// Its timeline.
+    #[schema(value_type = u32)]
+    pub pg_timeline_id: PgTimelineId,
+    /// The timelines before that one.
+    pub history: Vec<Ancestor>,
+    /// The settings that are taken over.
+    pub settings: BTreeMap<String, String>,
+    /// The database that connection strings name.
+    pub database: Option<String>,
+}
+
+/// The end of the import of a dump.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Restored {
+    /// The database that it has made.
+    pub database: String,
+}
+
+/// Where an import is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ImportState {
+    /// Its files are being copied.
+    Copying,
+    /// `main` follows the source.
+    Following,
+    /// `main` can be written.
+    Done,
+    /// The copy or the following cannot go on. Its progress says why.
+    Failed,
+}
+
+/// The import of one project.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ImportInfo {
+    /// The project.
+    pub project: String,
+    /// Where it is.
+    pub state: ImportState,
+    /// The server that it comes from, while Varve connects to that.
+    pub source: Option<String>,
+    /// The replication slot that stays there while Varve is away, if there is one.
+    pub lasting_slot: Option<String>,
+    /// What its follower has last reported.
+    pub progress: Option<Progress>,
+    /// Where its history begins.
+    #[schema(value_type = Option<String>)]
+    pub consistent_lsn: Option<Lsn>,
+    /// Whether the Postgres of `main` may connect to other servers.
+    pub may_connect_out: bool,
+    /// Pages that were damaged in the source, up to 100. Reading one is an error.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_pages: Vec<String>,
+    /// What the checks could not find out, or were told to accept. Only at its beginning.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// What a command on one of the hosts needs to read or to fill the timeline of a branch.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Storage {
+    /// The timeline.
+    #[schema(value_type = String)]
+    pub timeline_id: TimelineId,
+    /// Postgres's number for it.
+    #[schema(value_type = u32)]
+    pub pg_timeline_id: PgTimelineId,
+    /// The timelines that it comes from.
+    pub history: Vec<Ancestor>,
+    /// The generation of its last writer.
+    #[schema(value_type = u32)]
+    pub generation: Generation,
+    /// The pageserver that has it.
+    #[schema(value_type = u32)]
+    pub pageserver: PageserverId,
+    /// Its major.
+    #[schema(value_type = u32)]
+    pub postgres_version: Major,
+    /// The settings of its endpoints.
+    pub settings: BTreeMap<String, String>,
+}
+
+pub(crate) fn refused(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::bad_request(ErrorCode::ImportRefused, format!("{reason:#}"))
+}
+
+/// See [`Storage`].
+pub fn storage_of(catalog: &Catalog, branch: &Branch) -> Storage {
+    Storage {
+        timeline_id: branch.timeline_id,
+        pg_timeline_id: branch.pg_timeline_id,
+        history: catalog.pg_history(branch),
+        generation: branch.generation,
+        pageserver: catalog.pageserver_of(branch),
+        postgres_version: catalog.system_of(branch).postgres_version,
+        settings: catalog.settings_for(branch, BTreeMap::new()),
+    }
+}
+
+/// The import of `project`, and its `main`.
+pub(crate) fn find<'a>(
+    catalog: &'a Catalog,
+    project: &str,
+) -> Result<(&'a Import, &'a Branch), ApiError> {
+    catalog.check_project(project)?;
+    let found = catalog.import_of(project).zip(catalog.main_of(project));
+    found.ok_or_else(|| refused(format!("the project '{project}' was not imported")))
+}
+
+/// Where the import of `project` is.
+pub fn describe(
+    state: &SharedState,
+    catalog: &Catalog,
+    project: &str,
+) -> Result<ImportInfo, ApiError> {
+    let (import, main) = find(catalog, project)?;
+    let lag = followed::lag_of(state, main).unwrap_or_default();
+    let report = state.followers.lock().get(&main.timeline_id).cloned();
+    let progress = report.map(|(progress, heard_at)| match heard_at.elapsed().as_secs() {
+        ..3 => progress,
+        _ => Progress {
+            lag_millis: lag.as_millis() as u64,
+            has_seen_end: false,
+            trouble: Some("the follower does not report".into()),
+            ..progress
+        },
+    });
+    let source = import.source.as_ref();
+    let progress = match why_not_run(import, main) {
+        Some(reason) => Some(Progress { trouble: Some(reason), ..progress.unwrap_or_default() }),
+        None => progress.filter(|_| main.is_followed),
+    };
+    Ok(ImportInfo {
+        project: project.into(),
+        state: match import.consistent {
+            _ if progress.as_ref().is_some_and(|progress| progress.has_failed) => {
+                ImportState::Failed
+            }
+            None => ImportState::Copying,
+            Some(_) if main.is_followed => ImportState::Following,
+            Some(_) => ImportState::Done,
+        },
+        source: source.map(|source| source.name.clone()),
+        lasting_slot: source
+            .filter(|source| source.has_lasting_slot)
+            .map(|source| source.slot.clone()),
+        progress,
+        consistent_lsn: import.consistent.map(|consistent| consistent.lsn),
+        may_connect_out: main.may_connect_out,
+        damaged_pages: import.damaged_pages.clone(),
+        warnings: Vec::new(),
+    })
+}
+
+/// The imports that are not done: that of `project`, or all.
+pub fn under_way(state: &SharedState, catalog: &Catalog, project: Option<&str>) -> Vec<ImportInfo> {
+    let all = catalog.projects.all().filter(|own| own.import.is_some());
+    let wanted = all.filter(|own| project.is_none_or(|name| name == own.name));
+    let described = wanted.filter_map(|own| describe(state, catalog, &own.name).ok());
+    described.filter(|import| import.state != ImportState::Done).collect()
+}
+
+/// Why no follower is even tried for a `main` that needs one.
+pub(crate) fn why_not_run(import: &Import, main: &Branch) -> Option<String> {
+    (import.source.is_some() && !main.placement.should_run).then(|| {
+        format!(
+            "its follower is stopped: 'varve endpoint start --project {}' starts it",
+            main.project()
+        )
+    })
+}
+
+/// Checks a source, and makes its project. The planner starts the follower of a server. An import
+/// of the same files, or of a dump, that has not ended goes on.
+pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, ApiError> {
+    let (catalog, name) = (state.catalog.get().await?, new.name);
+    let plain = NewProject {
+        name: name.clone(),
+        owner: Some(OWNER.into()),
+        superuser: true,
+        ..NewProject::default()
+    };
+    let mut project = projects::plan_project(state, &catalog, plain)?;
+    let (timeline_id, (_, password)) =
+        (TimelineId(rand::random()), state.node.generate_password().map_err(internal)?);
+
+    let is_same = |(import, _): (&Import, _)| {
+        let system_id = new.files.as_ref().map(|files| files.system_id);
+        import.source.is_none()
+            && import.consistent.is_none()
+            && if import.is_dump {
+                new.dump.is_some()
+            } else {
+                system_id == Some(catalog.system(&name).system_id)
+            }
+    };
+    if find(&catalog, &name).is_ok_and(is_same) {
+        return describe(state, &catalog, &name);
+    }
+    if let Ok((Import { source: Some(source), .. }, _)) = find(&catalog, &name)
+        && let Some(server) = &new.server
+    {
+        return change_address(state, &name, source, server).await;
+    }
+    if find(&catalog, &name).is_ok() {
+        let message =
+            format!("'{name}' is imported already: 'varve import --project {name}' tells more");
+        return Err(ApiError::conflict(ErrorCode::ProjectExists, message));
+    }
+    if let Some(old) = &new.upgrades {
+        catalog.check_project(old)?;
+        take_rules(state, &catalog, old, &mut project);
+    }
+    // The name first: the other checks take a while.
+    Catalog::clone(&catalog).add_project(project.clone(), timeline_id, password.clone())?;
+
+    let warnings = match (new.server, new.files, new.dump) {
+        (Some(server), None, None) => {
+            plan_for_server(state, &mut project, server, timeline_id).await?
+        }
+        (None, Some(files), None) => {
+            checks::check_major(state, files.postgres_version).await?;
+            plan_for_files(&mut project, files, None)?;
+            Vec::new()
+        }
+        (None, None, Some(major)) => {
+            checks::check_major(state, major).await?;
+            plan_for_dump(&mut project, major);
+            Vec::new()
+        }
+        _ => return Err(refused("give one of server, files and dump")),
+    };
+
+    let add = |catalog: &mut Catalog| {
+        require_format(state, catalog)?;
+        let pageserver = state.pageserver_for_new_project(catalog);
+        catalog.add_project(
+            Project { pageserver, ..project.clone() },
+            timeline_id,
+            password.clone(),
+        )?;
+        describe(state, catalog, &name)
+    };
+    Ok(ImportInfo { warnings, ..state.catalog.update(add).await? })
+}
+
+/// Gives a project that follows the same database system another address or password.
+async fn change_address(
+    state: &SharedState,
+    name: &str,
+    source: &Source,
+    server: &Server,
+) -> Result<ImportInfo, ApiError> {
+    let (address, system_id) =
+        (address_of(server)?, state.catalog.get().await?.system(name).system_id);
+    let host = Box::pin(connection::choose(&address, system_id)).await.map_err(refused)?;
+    if host.identity.system_id != system_id {
+        return Err(refused(format!(
+            "'{name}' follows another database system: choose another name"
+        )));
+    }
+
+    let source = Source {
+        name: address.to_string(),
+        encrypted_address: state.node.encrypt_address(&address).map_err(refused)?,
+        rate: server.rate,
+        ..source.clone()
+    };
+    let change = |catalog: &mut Catalog| {
+        catalog.change_source(name, source.clone(), true)?;
+        catalog.main_of(name).inspect(|main| _ = state.followers.lock().remove(&main.timeline_id));
+        describe(state, catalog, name)
+    };
+    state.catalog.update(change).await
+}
+
+fn address_of(server: &Server) -> Result<Address, ApiError> {
+    let mut address: Address = server.url.parse().map_err(refused)?;
+    address.password = address.password.or_else(|| server.password.clone());
+    address.authorities.clone_from(&server.authorities);
+    if address.authorities_file.is_some() && address.authorities.is_none() {
+        return Err(refused("give the content of sslrootcert as 'authorities'"));
+    }
+    Ok(address)
+}
+
+/// Gives `project` the script, the limits, the retention period and the rules for clients of `old`.
+fn take_rules(state: &SharedState, catalog: &Catalog, old: &str, project: &mut Project) {
+    let DatabaseSystem { branch_script, limits, .. } = catalog.system(old).clone();
+    (project.system.branch_script, project.system.limits) = (branch_script, limits);
+    project.clients = catalog.clients_of(old).clone();
+    let of_cluster = state.node.roster.get().history_seconds;
+    project.history_seconds =
+        catalog.projects.get(old).map_or(of_cluster, |old| old.history_seconds);
+}
+
+fn plan_for_dump(project: &mut Project, major: Major) {
+    project.system.postgres_version = major;
+    project.import = Some(Import { is_dump: true, ..Import::new(PgTimelineId(1), Vec::new()) });
+}
+
+fn plan_for_files(
+    project: &mut Project,
+    files: Files,
+    source: Option<(Source, bool)>,
+) -> Result<(), ApiError> {
+    let Files { system_id, postgres_version, wal_segment_size, mut settings, .. } = files;
+    if !pgformat::segment::is_valid_size(wal_segment_size)
+        || !(1..TIMELINE_MAX).contains(&files.pg_timeline_id.0)
+    {
+        return Err(refused(
+            "Varve cannot work with this size of WAL segments, or with this timeline",
+        ));
+    }
+    settings.extend(import::settings::room_for_wal(wal_segment_size));
+
+    project.system = DatabaseSystem {
+        system_id,
+        wal_segment_size,
+        postgres_version,
+        settings,
+        ..project.system.clone()
+    };
+    (project.origin.data_checksums, project.database) = (files.data_checksums, files.database);
+    let (source, follows) = source.unzip();
+    let import = Import::new(files.pg_timeline_id, files.history);
+    project.import = Some(Import { source, follows: follows == Some(true), ..import });
+    Ok(())
+}
+
+/// Returns warnings.
+async fn plan_for_server(
+    state: &SharedState,
+    project: &mut Project,
+    server: Server,
+    id: TimelineId,
+) -> Result<Vec<String>, ApiError> {
+    let address = address_of(&server)?;
+    let survey = Box::pin(survey::survey(&address)).await.map_err(refused)?;
+    let postgres_dir = checks::check_major(state, survey.major).await?;
+    let (settings, needs) = (state.cluster.settings.clone(), survey.needs);
+    let check = move || {
+        Ok(checks::check_needs(
+            &needs,
+            &settings,
+            postgres_dir.as_deref(),
+            server.accept_collations,
+        ))
+    };
+    let mut warnings = blocking::run(check).await?.map_err(refused)?;
+    let has_lasting_slot = server.follow && (survey.limits_slots || server.lasting_slot);
+    if server.follow && !has_lasting_slot {
+        warnings.push(
+            "the source has no max_slot_wal_keep_size, so it keeps no WAL for Varve while Varve is \
+             away. After a longer break the import may have to be repeated"
+                .into(),
+        );
+    }
+
+    let source = Source {
+        name: address.to_string(),
+        encrypted_address: state.node.encrypt_address(&address).map_err(refused)?,
+        superuser: survey.superuser,
+        slot: format!("varve_{id}"),
+        has_lasting_slot,
+        insists_on_slot: server.lasting_slot,
+        rate: server.rate,
+    };
+    let files = Files {
+        system_id: survey.identity.system_id,
+        postgres_version: survey.major,
+        wal_segment_size: survey.wal_segment_size,
+        data_checksums: survey.data_checksums,
+        pg_timeline_id: survey.identity.timeline,
+        history: survey.identity.history,
+        settings: survey.settings,
+        database: Some(address.database),
+    };
+    plan_for_files(project, files, Some((source, server.follow))).map(|()| warnings)
+}
+
+/// Keeps what the follower of the timeline `id` reports.
+pub async fn note_progress(
+    state: &SharedState,
+    id: TimelineId,
+    progress: Progress,
+) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let mut followers = state.followers.lock();
+    if followers.insert(id, (progress, Instant::now())).is_none() {
+        followers.retain(|id, _| {
+            catalog.branches.get(*id).is_some_and(|own| own.is_followed && !own.deleting)
+        });
+    }
+    Ok(())
+}
+
+/// Records what the importer of the timeline `id` has found, and returns where that begins.
+pub async fn record(
+    state: &SharedState,
+    id: TimelineId,
+    finding: Finding,
+) -> Result<Boundary, ApiError> {
+    let followed = async || {
+        let branch =
+            state.catalog.get().await?.branches.get(id).filter(|own| own.is_followed).cloned();
+        branch.ok_or_else(|| refused(format!("timeline {id} is not imported")))
+    };
+    let _changing = state.locks.project(followed().await?.project()).await;
+    let (main, new_id, now) = (followed().await?, TimelineId(rand::random()), Timestamp::now());
+
+    match finding {
+        // It was recorded before.
+        _ if main.deleting => return Ok(main.start()),
+        Finding::Start(start) => {
+            let note = |catalog: &mut Catalog| {
+                catalog.note_backup_start(id, start);
+                Ok(())
+            };
+            state.catalog.update(note).await?;
+        }
+        Finding::Consistent { lsn } => {
+            let end = exact_boundary(state, id, lsn).await?;
+            let damage = state.pageserver_of(id).await?.confirm_backup(id, lsn).await?;
+            state
+                .catalog
+                .update(|catalog| {
+                    Ok(catalog.note_consistent(&main, (end, damage.clone()), new_id, now)?)
+                })
+                .await?;
+        }
+        Finding::Failover { lsn, next } => {
+            let start = exact_boundary(state, id, lsn).await?;
+            let (_, end) = history::branch_point(state, &main, None).await?;
+            let lost = (TimelineId(rand::random()), end);
+            let switch = |catalog: &mut Catalog| {
+                Ok(catalog.follow_failover(&main, (new_id, start, next), lost, now)?)
+            };
+            state.catalog.update(switch).await?;
+        }
+    }
+
+    // If this fails, the planner goes on with it.
+    let present = state.catalog.get().await?.live_branch(&main.name)?.timeline_id;
+    let _ = branch_reconciler::complete(state, present).await;
+    Ok(followed().await?.start())
+}
+
+async fn exact_boundary(
+    state: &SharedState,
+    id: TimelineId,
+    lsn: Lsn,
+) -> Result<Boundary, ApiError> {
+    let found = state.storage.boundary(id, lsn).await?;
+    if found.lsn != lsn {
+        return Err(refused(format!("the source names {lsn}, where no record of its WAL ends")));
+    }
+    Ok(found)
+}

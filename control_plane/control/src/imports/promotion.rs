@@ -1,0 +1,221 @@
+//! Ends following, so that the `main` of an imported project can be written (hazard H-I9), and lets
+//! imported branches connect to other servers (hazard H-I2).
+//!
+//! # Crash story
+//! One change of the catalog decides. Before it the planner starts the follower again, and after it
+//! the planner makes the new timeline.
+
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::branch::Branch;
+use catalog::import::Source;
+use import::address::Address;
+use import::connection::{self, Purpose};
+use import::records::is_kind;
+use import::slot;
+use jiff::Timestamp;
+use node::shared::blocking::internal;
+use node::shared::state::SharedState;
+use pgformat::records::{rmgr, xlog};
+use pgformat::segment;
+use pgformat::wal::StreamDecoder;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use types::{Lsn, TimelineId};
+use wire::http::{ApiError, ErrorCode};
+use wire::import::Progress;
+use wire::safekeeper::Boundary;
+
+use super::{describe, find, refused};
+use crate::branches::{branch_reconciler, fence, history};
+use crate::endpoints::Paused;
+
+/// Longest wait for the follower to commit the last WAL of a source that has just stopped.
+const LAST_WAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// No checkpoint is longer, with a page header in it.
+const CHECKPOINT_BYTES_MAX: u64 = 256;
+
+/// How a project is promoted.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Promote {
+    /// Also if the source may have commits that Varve lacks.
+    pub force: bool,
+}
+
+/// A project whose `main` can be written.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Promoted {
+    /// Where its own WAL begins.
+    #[schema(value_type = String)]
+    pub lsn: Lsn,
+    /// If not, it has only been allowed to connect to other servers.
+    pub was_followed: bool,
+    /// What is left to do.
+    pub warnings: Vec<String>,
+}
+
+/// Whether a branch of an imported project may connect to other servers.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ConnectOut {
+    /// Foreign tables, `dblink` and subscriptions then work, and pg_cron runs its jobs.
+    pub allowed: bool,
+}
+
+/// Makes `main` a branch like any other, at the end of its log.
+pub async fn promote(
+    state: &SharedState,
+    project: &str,
+    Promote { force }: Promote,
+) -> Result<Promoted, ApiError> {
+    let catalog = state.catalog.get().await?;
+    let (import, main) = find(&catalog, project)?;
+    catalog.check_imported(main)?;
+    let Some(source) = &import.source else {
+        let warnings = set_connect_out(state, &main.name, ConnectOut { allowed: true }).await?;
+        return Ok(Promoted { lsn: main.start_lsn, was_followed: false, warnings });
+    };
+
+    let changing = state.locks.project(project).await;
+    branch_reconciler::complete(state, main.timeline_id).await?;
+    if !force {
+        check_stopped(state, &catalog, main, &state.node.address_of(source).map_err(internal)?)
+            .await?;
+    }
+
+    let paused = Paused::stop(state, &main.name).await?;
+    let switched = switch(state, main).await;
+    drop(changing);
+    let mut warnings = paused.start_as(state, &main.name).await;
+    let lsn = switched?.lsn;
+    warnings.extend(drop_slot(state, source).await);
+    Ok(Promoted { lsn, was_followed: true, warnings })
+}
+
+async fn switch(state: &SharedState, main: &Branch) -> Result<Boundary, ApiError> {
+    let main = fence::depose_computes(state, main).await?;
+    let (id, (_, end)) =
+        (TimelineId(rand::random()), history::branch_point(state, &main, None).await?);
+    let promote = |catalog: &mut Catalog| {
+        catalog.promote(&main, end, id, Timestamp::now())?;
+        catalog.branches.change(id, |main| main.may_connect_out = true);
+        Ok(())
+    };
+    state.catalog.update(promote).await?;
+    branch_reconciler::complete(state, id).await.map(|()| end)
+}
+
+/// Fails unless the source does not answer, and the log ends in its shutdown checkpoint.
+async fn check_stopped(
+    state: &SharedState,
+    catalog: &Catalog,
+    main: &Branch,
+    address: &Address,
+) -> Result<(), ApiError> {
+    let ahead = |reason: &str| {
+        let message = format!("{reason}. With --force it is promoted without its later commits");
+        Err(ApiError::conflict(ErrorCode::SourceAhead, message))
+    };
+    let progress = || describe(state, catalog, main.project()).ok()?.progress;
+    if let Some(Progress { has_failed: true, trouble: Some(reason), .. }) = progress() {
+        return ahead(&format!("following has ended, because {reason}"));
+    }
+    if connection::connect(address, Purpose::Replication)
+        .await
+        .map_or_else(|none| none.is_alive, |_| true)
+    {
+        return ahead("the source is running: stop it first, with 'pg_ctl stop -m fast'");
+    }
+
+    let deadline = Instant::now() + LAST_WAL_TIMEOUT;
+    // A shutdown checkpoint may be that of an earlier stop.
+    let has_seen_end = || progress().is_some_and(|progress| progress.has_seen_end);
+    while !has_seen_end() || !ends_in_shutdown(state, catalog, main).await? {
+        if Instant::now() > deadline {
+            return ahead(
+                "the source does not answer, and Varve has not seen it stop cleanly. Start it, \
+                 wait until 'varve status' shows no lag, and stop it with 'pg_ctl stop -m fast'",
+            );
+        }
+        sleep(LAST_WAL_TIMEOUT / 50).await;
+    }
+    Ok(())
+}
+
+async fn ends_in_shutdown(
+    state: &SharedState,
+    catalog: &Catalog,
+    main: &Branch,
+) -> Result<bool, ApiError> {
+    let (_, Boundary { lsn, prev_record_lsn }) = history::branch_point(state, main, None).await?;
+    let size = catalog.system_of(main).wal_segment_size;
+    let mut at = import::records::boundary_before(prev_record_lsn, size);
+    if at < main.start_lsn || lsn.bytes_since(at) > CHECKPOINT_BYTES_MAX {
+        return Ok(false);
+    }
+
+    let mut decoder = StreamDecoder::checked(at, size);
+    while at < lsn {
+        let end = lsn.min(segment::round_up(Lsn(at.0 + 1), size));
+        // No safekeeper may know yet that it is committed.
+        let Ok(wal) = state.storage.wal(main.timeline_id, at, end).await else { return Ok(false) };
+        decoder.feed(at, &wal).map_err(refused)?;
+        at = end;
+    }
+    let last = decoder.next().map_err(refused)?;
+    Ok(last.is_some_and(|record| is_kind(&record, (rmgr::XLOG, xlog::CHECKPOINT_SHUTDOWN))))
+}
+
+/// Drops the lasting slot on a source that is no longer followed. If that fails, returns how people
+/// can do it (hazard H-I4).
+pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
+    match state.node.address_of(source) {
+        _ if !source.has_lasting_slot => Vec::new(),
+        Ok(address) => slot::drop_everywhere(&address, &source.slot).await,
+        Err(_) => vec![slot::how_to_drop(&source.name, &source.slot)],
+    }
+}
+
+/// Keeps a restored cluster from its sources, since the original may still follow them. Returns
+/// what people may do about each.
+pub async fn leave_sources(state: &SharedState) -> Result<Vec<String>, ApiError> {
+    let left = state.catalog.update(|catalog| Ok(catalog.leave_sources(rand::random())?)).await?;
+    let advice = |(project, source): &(String, Source)| {
+        let start = format!(
+            "'{project}' does not follow {} before 'varve endpoint start --project {project}'",
+            source.name
+        );
+        let slot = source.has_lasting_slot.then(|| {
+            let how = slot::how_to_drop(&source.name, &source.slot);
+            format!("once it does, and if the original cluster is gone: {how}")
+        });
+        [start].into_iter().chain(slot)
+    };
+    Ok(left.iter().flat_map(advice).collect())
+}
+
+/// Restarts the endpoints that run. Returns why some do not start.
+pub async fn set_connect_out(
+    state: &SharedState,
+    name: &str,
+    ConnectOut { allowed }: ConnectOut,
+) -> Result<Vec<String>, ApiError> {
+    let changing = state.locks.project(catalog::branch_name::project(name)).await;
+    let catalog = state.catalog.get().await?;
+    let branch = catalog.live_branch(name)?;
+    find(&catalog, branch.project())?;
+    if branch.may_connect_out == allowed {
+        return Ok(Vec::new());
+    }
+
+    let paused = Paused::stop(state, name).await?;
+    let set = |catalog: &mut Catalog| {
+        Ok(catalog.change_branch(branch, |own| own.may_connect_out = allowed)?)
+    };
+    let outcome = state.catalog.update(set).await;
+    drop(changing);
+    let warnings = paused.start_as(state, name).await;
+    outcome.map(|_| warnings)
+}

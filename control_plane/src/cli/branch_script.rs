@@ -1,0 +1,66 @@
+//! `varve project script`
+
+use std::path::PathBuf;
+
+use catalog::project::BranchScript;
+use catalog::{MAIN, branch_name};
+use clap::Args;
+use control::endpoints::Login;
+
+use crate::cli::branch::path_of;
+use crate::cli::{Options, Session, print, print_json, project_path};
+
+/// Options of `varve project script`.
+#[derive(Args)]
+pub struct Script {
+    /// The project.
+    name: String,
+    /// A file with the statements, which the project's owner runs as one transaction [default:
+    /// print them]
+    file: Option<PathBuf>,
+    /// The database in which they run [default: the one that 'varve psql' opens]
+    #[arg(long, requires = "file")]
+    database: Option<String>,
+    /// Run nothing on new branches. The past of masked branches is then no longer masked.
+    #[arg(long, conflicts_with = "file")]
+    remove: bool,
+}
+
+impl Script {
+    /// Runs the subcommand.
+    pub fn run(self, session: &Session, options: &Options) -> anyhow::Result<()> {
+        let (name, is_change) = (&self.name, self.file.is_some() || self.remove);
+        let path = format!("{}/branch-script", project_path(name)?);
+        let script: Option<BranchScript> = if is_change {
+            session.wait(session.api.put(&path, &self.read(session)?))?
+        } else {
+            session.wait(session.api.get(&path, &[]))?
+        };
+
+        match script {
+            _ if options.json => print_json(&script),
+            None => print(format_args!("Project '{name}' has no branch script.")),
+            Some(BranchScript { database, .. }) if is_change => print(format_args!(
+                "New branches of '{name}' run it in the database '{database}'. Those that exist \
+                 stay as they are until they are reset."
+            )),
+            Some(BranchScript { database, sql }) => {
+                print(format_args!("-- In the database '{database}'\n{}", sql.trim_end()))
+            }
+        }
+    }
+
+    fn read(&self, session: &Session) -> anyhow::Result<Option<BranchScript>> {
+        let Some(file) = &self.file else { return Ok(None) };
+        let sql = wire::text_file::read(file)?;
+        let database = match self.database.clone() {
+            Some(database) => database,
+            None if self.name == catalog::DEFAULT_PROJECT => "postgres".into(),
+            None => {
+                let path = format!("{}/login", path_of(&branch_name::full(&self.name, MAIN))?);
+                session.wait(session.api.get::<Login>(&path, &[]))?.database
+            }
+        };
+        Ok(Some(BranchScript { database, sql }))
+    }
+}

@@ -1,0 +1,123 @@
+//! `varve import --dump`: copies one database with stock `pg_dump`, from a server that gives no
+//! base backup. It only reads there (hazard H-I19).
+//!
+//! # Crash story
+//! The import counts as unfinished until all is restored. The same command drops the database, and
+//! restores it again.
+
+use std::io::{Seek as _, Write as _};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, ensure};
+use catalog::{MAIN, branch_name};
+use control::imports::{ImportInfo, NewImport, Restored};
+use control::projects::ProjectInfo;
+use import::address::Address;
+use import::survey;
+use node::directory::settings::postgres_for;
+use types::Major;
+
+use crate::cli::{Session, project_path, psql, warn};
+
+/// Subscriptions would come with the names of production's slots (hazard H-I1).
+const DATA: &[&str] =
+    &["--create", "--clean", "--if-exists", "--no-subscriptions", "--no-tablespaces"];
+/// Few roles may read passwords.
+const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
+
+/// Makes the project, and returns once it has the roles and the database of `address`.
+pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Result<()> {
+    let number = session.block_on(survey::major_number(address))?;
+    let new = NewImport {
+        name: project.into(),
+        dump: Some(oldest_major_for(session, number)?),
+        ..NewImport::default()
+    };
+    session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
+
+    let path = project_path(project)?;
+    let made: ProjectInfo = session.wait(session.api.get(&path, &[]))?;
+    let bin = postgres_for(&session.cluster()?.settings, made.postgres_version)?.join("bin");
+    let main = branch_name::full(project, MAIN);
+    let copy = || {
+        warn("copying the roles, without their passwords");
+        copy_roles(session, &main, dumper(&bin.join("pg_dumpall"), address), address)?;
+        warn(format_args!("copying the database '{}'", address.database));
+        copy_database(session, &main, dumper(&bin.join("pg_dump"), address))
+    };
+    copy().with_context(|| {
+        format!(
+            "the import has not ended. The same command begins it again, and 'varve project delete \
+             {project} --now' gives it up"
+        )
+    })?;
+
+    let restored = Restored { database: address.database.clone() };
+    session.wait(session.api.post(&format!("{path}/import/end"), &restored))
+}
+
+/// The oldest major on this host that can take a dump of the major `number`.
+fn oldest_major_for(session: &Session, number: u32) -> anyhow::Result<Major> {
+    let settings = &session.cluster()?.settings;
+    let mut majors = Major::ALL.into_iter().filter(|major| u32::from(*major) >= number);
+    majors.find(|major| postgres_for(settings, *major).is_ok()).with_context(|| {
+        format!("the source runs PostgreSQL {number}: install postgresql-{number} on this host")
+    })
+}
+
+fn dumper(program: &Path, address: &Address) -> Command {
+    let mut command = Command::new(program);
+    command.env_remove("PGSERVICE").env_remove("PGHOSTADDR").envs(address.environment());
+    command.arg("--no-password").stdin(Stdio::null()).stdout(Stdio::piped());
+    command
+}
+
+/// The programs print their own errors. Those of psql are not fatal: a role may have a
+/// setting that only its service knows.
+fn copy_roles(
+    session: &Session,
+    branch: &str,
+    mut dumper: Command,
+    address: &Address,
+) -> anyhow::Result<()> {
+    // It takes a name with this sign for a connection string.
+    let database = match &address.database {
+        name if name.contains('=') => {
+            format!("dbname='{}'", name.replace('\\', "\\\\").replace('\'', "\\'"))
+        }
+        name => name.clone(),
+    };
+    dumper.args(ROLES).args(["--database", &database]).stderr(Stdio::inherit());
+    let dumped = dumper.output().context("cannot run pg_dumpall")?;
+    ensure!(dumped.status.success(), "pg_dumpall has failed");
+
+    let mut file = tempfile::tempfile()?;
+    for line in String::from_utf8_lossy(&dumped.stdout).lines() {
+        // From 16 on, only the first superuser may be named as a grantor without further rights.
+        match line.rsplit_once(" GRANTED BY ").filter(|_| line.starts_with("GRANT ")) {
+            Some((grant, _)) => writeln!(file, "{grant};")?,
+            None if line.starts_with("CREATE ROLE ") && line.ends_with(';') => {
+                writeln!(
+                    file,
+                    "DO $role$ BEGIN {line} EXCEPTION WHEN duplicate_object THEN END $role$;"
+                )?;
+            }
+            None => writeln!(file, "{line}")?,
+        }
+    }
+    file.rewind()?;
+    ensure!(psql::run_input(session, branch, file, &[])?, "psql has failed");
+    Ok(())
+}
+
+fn copy_database(session: &Session, branch: &str, mut dumper: Command) -> anyhow::Result<()> {
+    let mut child = dumper.args(DATA).spawn().context("cannot run pg_dump")?;
+    let output = child.stdout.take().context("pg_dump has no output")?;
+    let arguments = ["-v", "ON_ERROR_STOP=1", "-f", "-", "-c", compute_ctl::ANALYZE_ALL];
+    let restored = psql::run_input(session, branch, output, &arguments);
+    let dumped = child.wait()?;
+    ensure!(restored?, "Postgres has refused a part of the dump");
+    ensure!(dumped.success(), "pg_dump has failed");
+    Ok(())
+}

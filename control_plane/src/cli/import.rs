@@ -1,0 +1,354 @@
+//! `varve import` and `varve promote`.
+
+use std::io::IsTerminal as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use catalog::{DEFAULT_PROJECT, MAIN, branch_name};
+use clap::Args;
+use control::imports::promotion::{self, Promoted};
+use control::imports::{Files, ImportInfo, ImportState, NewImport, Server, checks};
+use import::address::{self, Address};
+use import::folder::Folder;
+use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
+use node::directory::settings::postgres_for;
+use wire::auth::Scope;
+use wire::import::Progress;
+
+use crate::cli::{
+    Options, Session, dump, print, print_json, project_path, psql, size, storage, warn,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the control plane may be away. The import goes on meanwhile.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the progress is told where there is no terminal for a bar.
+const LINE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Options of `varve import`.
+#[derive(Args)]
+pub struct Import {
+    /// A running server as postgresql://ROLE@HOST/DATABASE, with its password in PGPASSWORD; a data
+    /// directory that is not in use; or the base.tar of pg_basebackup [default: wait for the import
+    /// that the project has, and show where it is]
+    #[arg(value_name = "URL|DIR|TAR")]
+    source: Option<String>,
+    /// Go on following the server, as a standby does, until 'varve promote'.
+    #[arg(long, requires = "source")]
+    follow: bool,
+    /// Copy the URL's database and all roles with pg_dump, for a service that gives no base backup.
+    #[arg(long, requires = "source", conflicts_with_all = ["follow", "max_rate"])]
+    dump: bool,
+    /// Keep a slot on the server while Varve is away, even if that may fill the server's disk.
+    #[arg(long, requires = "follow")]
+    lasting_slot: bool,
+    /// The most that the server sends in a second, such as 100MB.
+    #[arg(long, value_name = "SIZE", value_parser = size::bytes, requires = "source")]
+    max_rate: Option<u64>,
+    /// Return once the copy of a server has begun.
+    #[arg(long, conflicts_with = "dump")]
+    no_wait: bool,
+    /// Import it even if this host sorts text in another way. Its indexes then need REINDEX.
+    #[arg(long, requires = "source")]
+    accept_collations: bool,
+}
+
+/// Options of `varve promote`.
+#[derive(Args)]
+pub struct Promote {
+    /// Also if the source is running, or has not stopped cleanly. Its later commits are left
+    /// behind.
+    #[arg(long)]
+    force: bool,
+}
+
+fn named_project(options: &Options) -> anyhow::Result<&str> {
+    let named = options.named_project().filter(|name| *name != DEFAULT_PROJECT);
+    named.context("an import has a project of its own: name it with --project")
+}
+
+fn parse(url: &str) -> anyhow::Result<Address> {
+    url.parse().map_err(anyhow::Error::msg)
+}
+
+fn progress_bar() -> anyhow::Result<ProgressBar> {
+    let bar =
+        if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
+    let template = "{bar:40} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
+    Ok(bar.with_style(ProgressStyle::with_template(template)?))
+}
+
+impl Import {
+    /// Returns once the project can have branches.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let (project, session) = (named_project(options)?, Session::open(options)?);
+        let complete = |source: &String| match address::is_url(source) {
+            true => address::with_variables(source, |name| std::env::var(name).ok()),
+            false => source.clone(),
+        };
+        match self.source.as_ref().map(complete).as_deref() {
+            Some(url) if self.dump => {
+                let (mut address, server) = (parse(url)?, self.server(url)?);
+                address.password = address.password.or(server.password);
+                address.authorities = server.authorities;
+                dump::import(&session, project, &address)?;
+            }
+            Some(url) if address::is_url(url) => {
+                let new = NewImport {
+                    name: project.into(),
+                    server: Some(self.server(url)?),
+                    ..NewImport::default()
+                };
+                let begun: ImportInfo = session.wait(session.api.post("/v1/imports", &new))?;
+                begun.warnings.iter().for_each(warn);
+            }
+            Some(path) => {
+                ensure!(
+                    Path::new(path).exists() || !path.contains([':', '=']),
+                    "a server's URL begins with postgresql://"
+                );
+                ensure!(
+                    !self.follow && self.max_rate.is_none(),
+                    "--follow and --max-rate need a running server"
+                );
+                import_files(&session, project, Path::new(path), self.accept_collations, None)?;
+            }
+            None => {}
+        }
+
+        let info = await_copy(&session, project, self.no_wait)?;
+        if !info.damaged_pages.is_empty() {
+            warn(format_args!(
+                "the source has pages with a wrong checksum, and reading them is an error here \
+                 too. As TABLESPACE/DATABASE/FILE: {}",
+                info.damaged_pages.join(", ")
+            ));
+        }
+        if options.json {
+            return print_json(&info);
+        }
+        print(in_words(&info))?;
+        print(match info.state {
+            ImportState::Copying => {
+                format!("'varve import --project {project}' waits for the end.")
+            }
+            ImportState::Following => {
+                format!("A copy to work on: varve branch create test --project {project}")
+            }
+            _ if info.may_connect_out => return Ok(()),
+            _ => format!(
+                "It cannot connect to other servers before 'varve promote --project {project}'."
+            ),
+        })
+    }
+
+    fn server(&self, url: &str) -> anyhow::Result<Server> {
+        let address = parse(url)?;
+        let read = |file: String| {
+            std::fs::read_to_string(&file).with_context(|| format!("cannot read {file}"))
+        };
+        Ok(Server {
+            url: url.into(),
+            password: std::env::var("PGPASSWORD").ok(),
+            authorities: address.authorities_file.map(read).transpose()?,
+            follow: self.follow,
+            lasting_slot: self.lasting_slot,
+            rate: self.max_rate,
+            accept_collations: self.accept_collations,
+        })
+    }
+}
+
+/// Imports the data directory or the base backup at `path`, or goes on with that. It may be what
+/// has become of an `upgraded` project, whose clients have used a certain database.
+pub fn import_files(
+    session: &Session,
+    project: &str,
+    path: &Path,
+    accepts_collations: bool,
+    upgraded: Option<(&str, &str)>,
+) -> anyhow::Result<()> {
+    let (cluster, folder) = (session.cluster()?, Arc::new(Folder::open(path)?));
+    if !folder.has_configuration() {
+        warn(format_args!(
+            "{} has no postgresql.conf, so its time zone, its libraries and other settings do \
+             not come along. 'varve config set' sets them",
+            path.display()
+        ));
+    }
+    let (control, host) = (&folder.control, cluster.current_settings()?);
+    let postgres_dir = postgres_for(&host, control.major)?;
+    let settings = import::settings::kept_by(&postgres_dir, folder.settings()?)?;
+    let needs = compute_ctl::needs_of(&folder, &settings)?;
+    let checked = checks::check_needs(&needs, &host, Some(&postgres_dir), accepts_collations);
+    checked.map_err(anyhow::Error::msg)?.iter().for_each(warn);
+
+    let database = upgraded.map_or("postgres", |(_, database)| database);
+    let files = Files {
+        system_id: control.system_id,
+        postgres_version: control.major,
+        wal_segment_size: control.segment_size(),
+        data_checksums: control.data_checksums(),
+        pg_timeline_id: folder.timeline,
+        history: folder.history()?,
+        settings,
+        database: needs
+            .databases
+            .iter()
+            .min_by_key(|name| (*name != database, name.starts_with("template")))
+            .cloned(),
+    };
+    let new = NewImport {
+        name: project.into(),
+        files: Some(files),
+        upgrades: upgraded.map(|(project, _)| project.into()),
+        ..NewImport::default()
+    };
+    session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
+
+    let bar = progress_bar()?;
+    bar.set_length(needs.bytes);
+    let (config, _token) =
+        storage::open(session, &branch_name::full(project, MAIN), Scope::Compute)?;
+    let shown = bar.clone();
+    let importing =
+        compute_ctl::import_folder(&config, &cluster.settings.api, folder, move |bytes| {
+            shown.inc(bytes)
+        });
+    let outcome = session.block_on(importing);
+    bar.finish_and_clear();
+    outcome.with_context(|| {
+        format!(
+            "the import has not ended. The same command goes on with it, and 'varve project \
+             delete {project} --now' gives it up"
+        )
+    })
+}
+
+/// Shows the progress of a project's copy until that has ended.
+fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result<ImportInfo> {
+    let (path, bar) = (format!("{}/import", project_path(project)?), progress_bar()?);
+    let mut info: ImportInfo = session.wait(session.api.get(&path, &[]))?;
+    let (mut answered_at, mut told_at, mut told) = (Instant::now(), Instant::now(), None);
+    while info.state == ImportState::Copying && !no_wait {
+        ensure!(info.source.is_some(), "the import has not ended: repeat its command");
+        let progress = info.progress.clone().unwrap_or_default();
+        if let Some(trouble) = progress.trouble.filter(|trouble| told.as_ref() != Some(trouble)) {
+            bar.suspend(|| {
+                warn(format_args!("{trouble}. Varve keeps trying, also without this command"))
+            });
+            told = Some(trouble);
+        }
+
+        bar.set_length(progress.total_bytes);
+        bar.set_position(progress.copied_bytes);
+        let says_nothing = bar.is_hidden() || progress.copied_bytes >= progress.total_bytes;
+        if says_nothing && told_at.elapsed() > LINE_INTERVAL {
+            bar.suspend(|| warn(in_words(&info)));
+            told_at = Instant::now();
+        }
+
+        std::thread::sleep(POLL_INTERVAL);
+        match session.block_on(session.api.get(&path, &[])) {
+            Ok(now) => (info, answered_at) = (now, Instant::now()),
+            Err(error) if error.is_not_found() || answered_at.elapsed() > RETURN_TIMEOUT => {
+                bail!(error)
+            }
+            Err(_) => {}
+        }
+    }
+    bar.finish_and_clear();
+    let advice = match info.consistent_lsn {
+        Some(_) => "Its branches stay".into(),
+        None => format!("'varve project delete {project} --now' removes it"),
+    };
+    ensure!(info.state != ImportState::Failed, "{} {advice}", in_words(&info));
+    Ok(info)
+}
+
+/// Where an import is, in one sentence.
+pub fn in_words(ImportInfo { project, state, source, progress, .. }: &ImportInfo) -> String {
+    let is_by_command = source.is_none();
+    let (source, progress) =
+        (source.as_deref().unwrap_or("its files"), progress.clone().unwrap_or_default());
+    let has_reported = Progress { trouble: None, ..progress.clone() } != Progress::default();
+    let trouble = progress.trouble.map(|trouble| format!(": {trouble}")).unwrap_or_default();
+    match state {
+        ImportState::Copying if is_by_command => {
+            format!("The import of '{project}' has not ended. If its command has, repeat that.")
+        }
+        ImportState::Copying if progress.copied_bytes >= progress.total_bytes.max(1) => {
+            let left = BinaryBytes(progress.lag_bytes);
+            format!("Project '{project}' has all files, and {left} of WAL to apply{trouble}.")
+        }
+        ImportState::Copying => {
+            let [done, all] = [progress.copied_bytes, progress.total_bytes].map(BinaryBytes);
+            format!("Project '{project}' has copied {done} of {all} from {source}{trouble}.")
+        }
+        ImportState::Following if !has_reported => {
+            format!(
+                "Project '{project}' is to follow {source}, and its follower has not \
+                 reported{trouble}."
+            )
+        }
+        ImportState::Following => {
+            let seconds = progress.lag_millis as f64 / 1000.0;
+            format!("Project '{project}' follows {source}, {seconds:.1} s behind{trouble}.")
+        }
+        ImportState::Failed => {
+            format!("Project '{project}' no longer gets anything from {source}{trouble}.")
+        }
+        ImportState::Done => format!("Project '{project}' is imported."),
+    }
+}
+
+/// Prints a statement for each subscription that Varve has disabled on the `main` of `project`.
+pub fn tell_subscriptions(session: &Session, project: &str) -> anyhow::Result<()> {
+    // Their slots are production's, and only people know whether it has stopped using them.
+    let sql = "SELECT format('In %I: ALTER SUBSCRIPTION %2$I SET (slot_name = ...); \
+               ALTER SUBSCRIPTION %2$I ENABLE;', datname, subname) \
+               FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE NOT subenabled";
+    let statements = psql::run_sql(session, &branch_name::full(project, MAIN), sql)?;
+    if !statements.is_empty() {
+        warn(format_args!(
+            "subscriptions are disabled. Once nothing else uses their slots, which mostly have \
+             their names:\n{statements}"
+        ));
+    }
+    Ok(())
+}
+
+impl Promote {
+    /// Returns once `main` can be written.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let (project, session) = (named_project(options)?, Session::open(options)?);
+        let (path, how) = (
+            format!("{}/promote", project_path(project)?),
+            promotion::Promote { force: self.force },
+        );
+        let promoted: Promoted = session.wait(session.api.post(&path, &how))?;
+        if options.json {
+            return print_json(&promoted);
+        }
+
+        promoted.warnings.iter().for_each(warn);
+        if let Err(error) = tell_subscriptions(&session, project) {
+            warn(format_args!(
+                "subscriptions, if there are any, are disabled. They cannot be listed: {error:#}"
+            ));
+        }
+        if !promoted.was_followed {
+            return print(format_args!(
+                "The branch 'main' of '{project}' may connect to other servers."
+            ));
+        }
+        print(format_args!(
+            "The branch 'main' of '{project}' can be written, from {} on.\nThe rows of unlogged \
+             tables and the source's replication slots have not come along. Run VACUUM once, which \
+             finds the free space in tables.",
+            promoted.lsn
+        ))
+    }
+}

@@ -1,0 +1,68 @@
+//! A branch that lasts as long as one command.
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use catalog::branch::Branch;
+use catalog::branch_name;
+use control::branches::retention_settings::Period;
+use control::branches::{Created, NewBranch};
+use node::processes::api_client::ApiClient;
+
+use crate::cli::branch::path_of;
+use crate::cli::moment::At;
+use crate::cli::{Options, Session, path_in, warn};
+
+/// The branch is deleted this long after its last renewal (hazard H-S21).
+const LEASE: Period = Period { seconds: 60 };
+/// The interval between renewals. Several may fail before the lease ends.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Calls `work` with the full name of a new branch, which is what `parent` was `at` a moment or is
+/// now. If this process does not live to delete the branch, the branch expires.
+pub fn with_branch<T>(
+    session: &Session,
+    options: &Options,
+    parent: &str,
+    at: Option<&str>,
+    work: impl FnOnce(&str, Created) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let project = branch_name::project(parent);
+    let name = branch_name::full(project, &format!("past-{:08x}", rand::random::<u32>()));
+    let path = path_of(&name)?;
+    let new = NewBranch {
+        name: name.clone(),
+        from: Some(parent.into()),
+        at: At::read_and_tell(at)?.for_api(),
+        ephemeral: true,
+        ..NewBranch::default()
+    };
+    let created: Created = session.wait(session.api.post(&path_in(project, "branches")?, &new))?;
+    created.warning.iter().for_each(warn);
+
+    let renewing = keep_renewing(session.api.clone(), format!("{path}/renew"));
+    let outcome = work(&name, created);
+    drop(renewing);
+    // The first token may have run out by now.
+    let session = Session::connect(options)?;
+    session.wait(session.api.delete(&format!("{path}?keep_children=true")))?;
+    outcome
+}
+
+/// Renews an ephemeral branch at `path`, until the returned sender is dropped.
+fn keep_renewing(api: ApiClient, path: String) -> mpsc::Sender<()> {
+    let (sender, end) = mpsc::channel();
+    std::thread::spawn(move || {
+        loop {
+            // Failures are not printed: the lease does not run down while the control plane is
+            // down, and the terminal may belong to psql.
+            let _ = super::block_on(async {
+                Ok(api.on_new_connections().post::<Branch>(&path, &LEASE).await?)
+            });
+            if end.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                break;
+            }
+        }
+    });
+    sender
+}
