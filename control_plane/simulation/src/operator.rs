@@ -7,11 +7,11 @@ use catalog::branch::{Branch, Stage};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState, Roster};
-use catalog::testing::{add_project_on, new_node, roster_of};
-use catalog::{MAIN, branch_name};
+use catalog::testing::{add_import, add_project_on, new_node, roster_of};
+use catalog::{Catalog, MAIN, branch_name};
 use rand::Rng as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
-use types::{Lsn, NodeId, TimelineId};
+use types::{Lsn, NodeId, PgTimelineId, TimelineId};
 use wire::safekeeper::Boundary;
 
 use crate::executor::outdated;
@@ -38,9 +38,11 @@ enum Command {
     CreateProject,
     DeleteProject,
     RecoverProject,
+    Import,
+    GoOnWithImport,
 }
 
-const COMMANDS: [Command; 19] = {
+const COMMANDS: [Command; 22] = {
     use {Command::*, EndpointKind::*, NodeState::*};
     [
         Create,
@@ -62,6 +64,9 @@ const COMMANDS: [Command; 19] = {
         CreateProject,
         DeleteProject,
         RecoverProject,
+        Import,
+        GoOnWithImport,
+        GoOnWithImport,
     ]
 };
 
@@ -135,6 +140,14 @@ impl World {
             Command::RecoverProject => {
                 self.change_catalog(id, |catalog| Ok(catalog.recover_project(branch.project())?))
             }
+            Command::Import => self.import(id),
+            Command::GoOnWithImport => self.go_on_with_import(id, &catalog),
+            Command::Create | Command::Start(EndpointKind::Replica)
+                if catalog.is_importing(branch) =>
+            {
+                None
+            }
+            Command::Restore if branch.is_followed => None,
             Command::Create => self.create_branch(id, branch),
             Command::Delete if branch.short_name() == MAIN => None,
             Command::Delete => {
@@ -214,6 +227,42 @@ impl World {
             Ok(name)
         })?;
         self.start_endpoint(id, &branch_name::full(&name, MAIN), EndpointKind::Primary)
+    }
+
+    /// Begins an import, whose backup begins at once. The planner has to find a host for its
+    /// follower.
+    fn import(&mut self, id: NodeId) -> Option<()> {
+        let (timeline_id, follows) = (TimelineId(self.random.random()), self.random.random());
+        self.change_catalog(id, |catalog| {
+            let name = format!("i{}", catalog.pg_timeline_id_last.0 + 1);
+            add_import(catalog, &name, timeline_id, follows)?;
+            catalog.note_backup_start(timeline_id, START);
+            Ok(())
+        })
+    }
+
+    /// Ends the backup of some import, lets its source fail over, or promotes it.
+    fn go_on_with_import(&mut self, id: NodeId, catalog: &Catalog) -> Option<()> {
+        let is_followed = |main: &&Branch| main.is_followed && main.stage == Stage::Complete;
+        let main = catalog.live_branches().filter(is_followed).choose(&mut self.random)?;
+        let [new, lost] = [(); 2].map(|()| TimelineId(self.random.random()));
+        let (clock, fails_over) = (self.clocks(id).clock, self.random.random());
+        let end = Boundary { lsn: Lsn(START.lsn.0 + 8), prev_record_lsn: START.lsn };
+
+        self.backup = None;
+        if catalog.is_importing(main) {
+            self.change_catalog(id, |catalog| {
+                Ok(catalog.note_consistent(main, (START, vec![]), new, clock)?)
+            })
+        } else if fails_over {
+            let next = (new, START, PgTimelineId(main.pg_timeline_id.0 + 1));
+            self.change_catalog(id, |catalog| {
+                Ok(catalog.follow_failover(main, next, (lost, end), clock)?)
+            })
+        } else {
+            let main = self.fence(id, main)?;
+            self.change_catalog(id, |catalog| Ok(catalog.promote(&main, START, new, clock)?))
+        }
     }
 
     fn delete_project(&mut self, id: NodeId, name: &str) -> Option<()> {
