@@ -150,6 +150,25 @@ fn what_neons_api_has_stored_still_counts() {
     assert_eq!(rows, ["1", "2", ""]);
 }
 
+/// `tests/released/make-imports` has made this project. Its follower is stopped.
+#[test]
+fn an_imported_project_keeps_its_source_its_script_and_its_beginning() {
+    let (cluster, facts) = open_with_facts("imports-1");
+    let rows = "SELECT string_agg(v, ',' ORDER BY v) FROM t";
+    assert_eq!(cluster.sql("prod:started", rows), "masked,masked,own");
+    assert_eq!(cluster.sql("prod:unstarted", rows), "masked,masked");
+    assert_eq!(cluster.sql_at("prod:main", &facts["lsn"], rows), "secret");
+    cluster.refused(&["branch", "create", "prod:early", "--at", "0/100"]);
+
+    let import = cluster.json(&["import", "--project", "prod"]);
+    assert_eq!(
+        [&import["state"], &import["source"]],
+        ["following", "admin@127.0.0.1:1999/postgres"]
+    );
+    let main = cluster.json(&["branch", "list", "--project", "prod", "--prefix", "started"]);
+    assert_eq!(main[0]["may_connect_out"], true);
+}
+
 /// `tests/released/make-pageservers` has made these projects on three hosts.
 #[test]
 fn projects_on_several_pageservers_are_restored_on_one_machine() {
