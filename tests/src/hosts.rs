@@ -20,7 +20,7 @@ use crate::namespaces::{Namespace, run_network_tool};
 use crate::{Cluster, TIMEOUT, Way, eventually, lock_machine, postgres_dir, varve_binary};
 
 /// Where clients and the object store are.
-const OUTSIDE: &str = "10.74.0.254";
+pub const OUTSIDE: &str = "10.74.0.254";
 
 /// The size of a host's own disk.
 const DISK_BYTES: u64 = 3 << 30;
@@ -41,6 +41,8 @@ pub struct Hosts {
     pub object_store: String,
     /// The password that `varve init` printed.
     pub password: String,
+    /// The key that `varve init` has printed. No node has it.
+    pub password_key: String,
     /// The build of Varve that runs commands and new nodes.
     pub program: PathBuf,
     /// Absent if a folder is the object store.
@@ -124,10 +126,11 @@ impl Hosts {
             .expect("permissions");
 
         let object_store = scratch.path().join("bucket").display().to_string();
-        let (password, namespaces, running) = Default::default();
+        let (password, password_key, namespaces, running) = Default::default();
         Hosts {
             object_store,
             password,
+            password_key,
             program: varve_binary(),
             weed: None,
             has_network: false,
@@ -144,6 +147,7 @@ impl Hosts {
             serde_json::from_str(&self.varve(0, &["init", &self.object_store, "--json"]))
                 .expect("JSON");
         self.password = made["password"].as_str().expect("a password").into();
+        self.password_key = made["password_key"].as_str().unwrap_or_default().into();
 
         (1..=count).for_each(|host| self.add(host));
         self.await_ready();

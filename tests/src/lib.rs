@@ -15,6 +15,8 @@ mod line;
 mod namespaces;
 mod pgbouncer;
 mod slow_store;
+pub mod source;
+mod stock_files;
 mod way;
 mod web;
 
@@ -33,12 +35,13 @@ use tokio_postgres::{Client, NoTls};
 pub use browser::{Browser, keys};
 pub use delay::{Delay, can_delay};
 pub use disk::{Disk, disk_bytes};
-pub use hosts::{FrozenDisk, Hosts};
+pub use hosts::{FrozenDisk, Hosts, OUTSIDE};
 pub use ledger::Ledger;
 pub use line::line;
 pub use namespaces::{Namespace, in_own_network, isolate, run_network_tool};
 pub use pgbouncer::PgBouncer;
 pub use slow_store::SlowStore;
+pub use stock_files::compare_with_files;
 pub use way::{Way, allow_many_files, make_certificate, tls_connector, tool_with_tls};
 pub use web::Web;
 
@@ -343,7 +346,9 @@ impl Cluster {
 
     /// The id of a branch's timeline.
     pub fn timeline_of(&self, branch: &str) -> String {
-        let all = self.json(&["branch", "list"]);
+        let project = branch.split_once(':').map_or("default", |(project, _)| project);
+        let branch = branch.rsplit(':').next().unwrap_or(branch);
+        let all = self.json(&["branch", "list", "--project", project]);
         let found = all.as_array().into_iter().flatten().find(|entry| entry["name"] == branch);
         found
             .and_then(|entry| entry["timeline_id"].as_str())

@@ -72,6 +72,9 @@ enum Task {
         #[arg(allow_hyphen_values = true)]
         options: Vec<String>,
     },
+    /// Run all tests of imports, also those that take minutes; needs the variables that ./test
+    /// sets.
+    Imports,
     /// Run Neon's own clients against a new cluster; needs Node.js and a psql with TLS.
     Neon {
         /// Only these: `python`, `node`, `neonctl5`, `neonctl2`.
@@ -272,6 +275,8 @@ fn main() -> ExitCode {
         }
         Task::Soak { options } => run_release("soak", &options),
         Task::Hosts { options } => run_release("hosts", &options),
+        Task::Imports => run("cargo", &["build", "--workspace", "--all-targets", "--locked"])
+            .and_then(|()| run(NEXTEST[0], &[&NEXTEST[1..], &["--profile", "imports"]].concat())),
         Task::Neon { clients } => try_neon_clients(&clients),
     };
     outcome.map_or_else(

@@ -31,6 +31,7 @@ impl Target<'_> {
     /// Runs a schedule of `driver` and demands that every test passes.
     fn run(&self, driver: &str, suite: &str, schedule: &str) {
         let (host, port, password) = self.address();
+        let user = self.url.split([':', '/']).nth(3).expect("a user");
         let inputs = postgres_dir().join("test").join(suite);
         let output_dir = self.cluster.dir.parent().expect("a parent").join(suite);
         std::fs::create_dir_all(&output_dir).expect("a directory");
@@ -39,15 +40,7 @@ impl Target<'_> {
             .expect("the directory is Postgres's");
 
         let mut command = Command::new(inputs.join(driver));
-        command.args([
-            "--host",
-            host,
-            "--port",
-            port,
-            "--user",
-            "postgres",
-            "--max-concurrent-tests=20",
-        ]);
+        command.args(["--host", host, "--port", port, "--user", user, "--max-concurrent-tests=20"]);
         command
             .arg("--dlpath")
             .arg(postgres_dir().join("test/regress"))
@@ -95,6 +88,11 @@ impl Target<'_> {
             .collect::<Vec<_>>()
             .join("\n")
     }
+}
+
+/// Runs the regression suite on the server at `url`. Its output goes beside the files of `cluster`.
+pub fn run_regression_suite(cluster: &Cluster, url: String) {
+    Target { cluster, url }.run("pg_regress", "regress", "parallel_schedule");
 }
 
 fn differences(output_dir: &Path) -> String {

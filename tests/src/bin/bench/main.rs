@@ -10,6 +10,7 @@ mod console;
 mod cpu;
 mod floor;
 mod growth;
+mod imports;
 mod in_process;
 mod neighbours;
 mod node;
@@ -94,6 +95,8 @@ enum Part {
     Console,
     /// From a sleeping endpoint to its first answer.
     Wake,
+    /// An import beside `pg_basebackup`, and its follower beside a stock standby.
+    Import,
     /// The same as `machine` on three nodes; needs root.
     Nodes,
     /// The same with a millisecond between the hosts.
@@ -112,6 +115,8 @@ enum Part {
     Projects,
     /// A project beside one that takes all it can get.
     Neighbours,
+    /// The memory for an import of 1 and of 10 GB.
+    ImportMemory,
     /// How costs grow in a test suite that restores its database before each test.
     Restores,
 }
@@ -182,6 +187,8 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Http => proxy::queries_over_http(bench),
         Part::Console => console::tree(bench),
         Part::Wake => proxy::wakes(bench),
+        Part::Import => imports::run(bench, is_tiny),
+        Part::ImportMemory => imports::memory(is_tiny),
         Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),
         Part::Distant if !harness::can_delay() => {
             eprintln!("NOT RUN: a delay between hosts needs /dev/net/tun.");

@@ -73,7 +73,7 @@ fn idle_clients(bench: &Bench, cluster: &Cluster, pid: u32) {
     assert_eq!(cluster.problems(), "[]");
 }
 
-fn resident_kib(pid: u32) -> f64 {
+pub fn resident_kib(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).expect("a figure")

@@ -1,0 +1,122 @@
+//! What an import and its follower cost, beside `pg_basebackup` and a stock standby.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use harness::source::Source;
+use harness::{Cluster, as_postgres};
+
+use crate::table::{Bench, Goal, Work};
+use crate::{cpu, milliseconds, pgbench, proxy};
+
+/// pgbench's scale factor for a gigabyte.
+const SCALE_OF_GB: u32 = 67;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+fn loaded_source(scale: u32) -> Source {
+    let source = Source::new("shared_buffers = 128MB\nmax_slot_wal_keep_size = 4GB");
+    pgbench::load(&source.admin(), scale);
+    source.sql("CHECKPOINT");
+    source
+}
+
+fn seconds_of(bench: &Bench, work: impl FnOnce() -> String) -> f64 {
+    bench.measure(|| {
+        let start = Instant::now();
+        work();
+        start.elapsed().as_secs_f64()
+    })
+}
+
+/// The highest `figure` while `work` is done.
+fn peak_during(figure: impl Fn() -> f64 + Sync, work: impl FnOnce()) -> f64 {
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let sampling = scope.spawn(|| {
+            let mut peak = figure();
+            while !is_done.load(Ordering::Relaxed) {
+                std::thread::sleep(SAMPLE_INTERVAL);
+                peak = peak.max(figure());
+            }
+            peak
+        });
+        work();
+        is_done.store(true, Ordering::Relaxed);
+        sampling.join().expect("a thread")
+    })
+}
+
+/// The copy, and the follower.
+pub fn run(bench: &Bench, is_tiny: bool) {
+    let source = loaded_source(if is_tiny { 1 } else { SCALE_OF_GB });
+    let cluster = Cluster::start(&[]);
+    let name = "import of a gigabyte".into();
+    bench.compare(
+        Work { name, unit: "s", peer: "pg_basebackup", goal: Goal::RatioAtMost(1.5) },
+        |round| {
+            let project = format!("copy-{round}");
+            let import = || cluster.varve(&["import", &source.url(), "--project", &project]);
+            let seconds = seconds_of(bench, import);
+            cluster.varve(&["project", "delete", &project, "--now"]);
+            seconds
+        },
+        |_| {
+            let (url, copy) = (source.admin(), source.path("copy"));
+            let back_up = || as_postgres("pg_basebackup", &["-d", &url, "-D", &copy, "-c", "fast"]);
+            let seconds = seconds_of(bench, back_up);
+            std::fs::remove_dir_all(copy).expect("a copy");
+            seconds
+        },
+    );
+
+    cluster.varve(&["import", &source.url(), "--project", "prod", "--follow"]);
+    follow(bench, &source, &cluster);
+}
+
+/// The follower and a standby get the same WAL at the same time.
+fn follow(bench: &Bench, source: &Source, cluster: &Cluster) {
+    let _standby = Source::standby_of(&source.admin());
+    source.await_answer("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'", "2");
+    let senders = source.sql("SELECT pid FROM pg_stat_replication ORDER BY application_name");
+    let senders = Vec::from_iter(senders.lines().map(|pid| pid.parse::<u32>().expect("a pid")));
+    let times = || [0, 1].map(|index| cpu::time_of(senders[index]));
+    let follower = cluster.process("endpoint-prod%3Amain");
+    let lag = || {
+        let metrics = harness::metrics_of(&follower);
+        harness::metric(&metrics, "varve_compute_follower_lag_milliseconds") as f64
+    };
+
+    let run = |_| {
+        let (before, seconds) = (times(), 5 * bench.size.seconds.saturating_sub(1));
+        let load = || _ = bench.measure(|| pgbench::rate(&source.admin(), seconds, 4, &[]));
+        let (peak, after) = (peak_during(lag, load), times());
+        (peak, [0, 1].map(|index| milliseconds(after[index] - before[index])))
+    };
+    let runs = Vec::from_iter((0..bench.size.rounds).map(run));
+
+    let name = "the walsender's CPU during pgbench".into();
+    let work = Work { name, unit: "ms", peer: "stock standby", goal: Goal::RatioAtMost(1.0) };
+    bench.compare(work, |round| runs[round].1[0], |round| runs[round].1[1]);
+    let name = "the follower's longest lag then".into();
+    bench.state(name, "ms", Goal::AtMost(1000.0), |round| runs[round].0);
+}
+
+/// Prints the most memory that the pageserver and the follower have together, for each size.
+pub fn memory(is_tiny: bool) {
+    for scale in if is_tiny { vec![1] } else { vec![SCALE_OF_GB, 10 * SCALE_OF_GB] } {
+        let (source, cluster) = (loaded_source(scale), Cluster::start(&[]));
+        let resident = || {
+            let status = cluster.json(&["status"]);
+            let takes_part = |process: &&serde_json::Value| {
+                ["pageserver", "endpoint-prod%3Amain"].iter().any(|id| process["id"] == *id)
+            };
+            let processes = status["processes"].as_array().into_iter().flatten().filter(takes_part);
+            let running = processes.filter(|process| process["running"] == true);
+            running.filter_map(|one| Some(proxy::resident_kib(one["pid"].as_u64()? as u32))).sum()
+        };
+        let arguments = ["import", &source.url(), "--project", "prod", "--follow"];
+        let kib = peak_during(resident, || _ = cluster.varve(&arguments));
+        let size = source.sql("SELECT pg_size_pretty(pg_database_size('app'))");
+        println!("An import of {size} takes {:.0} MiB of memory at most.", kib / 1024.0);
+    }
+}

@@ -1,0 +1,72 @@
+//! The ways out: a plain data directory, and a later major.
+
+use std::fs;
+
+use harness::source::{ROWS, Source};
+use harness::{Cluster, postgres_dir};
+
+/// Hazard H-I12.
+#[test]
+fn stock_postgres_starts_an_export_which_leaves_the_source_alone() {
+    let source = Source::new("archive_mode = on");
+    let [space, archive] = ["space", "archive"].map(|name| source.path(name));
+    source.sql(&format!("COPY (SELECT) TO PROGRAM 'mkdir -m 700 {space} {archive}'"));
+    source.sql(&format!("ALTER SYSTEM SET archive_command = 'touch {archive}/%f'"));
+    source.sql(&format!("CREATE TABLESPACE space LOCATION '{space}'"));
+    source.sql("ALTER TABLE t SET TABLESPACE space");
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["import", &source.url(), "--project", "prod"]);
+    cluster.varve(&["archive", "verify", "prod:main"]);
+    source.stop("fast");
+    fs::remove_dir_all(&space).unwrap();
+
+    let then =
+        cluster.sql("prod:main", "INSERT INTO t VALUES (2); COMMIT; SELECT pg_current_wal_lsn()");
+    cluster.sql("prod:main", "INSERT INTO t VALUES (3)");
+    let copy = Source::without_data();
+    let data = copy.path("data");
+    fs::create_dir(format!("{data}.unfinished")).unwrap();
+    assert!(cluster.refused(&["export", "prod:main", &data]).1.contains("an earlier export"));
+    fs::remove_dir(format!("{data}.unfinished")).unwrap();
+    cluster.varve(&["export", "prod:main", &data, "--at", then.lines().last().unwrap()]);
+    assert!(cluster.refused(&["export", "prod:main", &data]).1.contains("is not empty"));
+    assert!(cluster.varve(&["scrub"]).contains("0 damaged"));
+    drop(cluster);
+
+    copy.start_copy();
+    assert_eq!(copy.sql(&format!("INSERT INTO t VALUES (4); {ROWS}")), "1,2,4");
+    assert_eq!(copy.sql("SHOW archive_mode"), "off");
+    assert!(!fs::exists(&space).unwrap());
+}
+
+/// Hazard H-I20.
+#[test]
+fn a_branch_is_upgraded_into_a_new_project_and_stays_as_it_is() {
+    let newer = std::env::var("VARVE_TEST_OTHER_POSTGRES").expect("./test sets it");
+    let cluster = Cluster::start(&["--postgres-dir", &postgres_dir().display().to_string()]);
+    let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
+    cluster.varve(&["config", "set", "max_prepared_transactions", "2"]);
+    cluster.varve(&["endpoint", "restart"]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
+    cluster.sql("main", "BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'p'");
+    assert!(cluster.refused(&upgrade).1.contains("prepared transactions"));
+    cluster.sql("main", "COMMIT PREPARED 'p'");
+
+    let script = cluster.dir.join("../mask.sql").display().to_string();
+    fs::write(&script, "UPDATE t SET a = 0").unwrap();
+    cluster.varve(&["project", "script", "default", &script]);
+
+    let upgrading = std::thread::scope(|scope| {
+        let upgrading = scope.spawn(|| cluster.json(&upgrade));
+        while !upgrading.is_finished() {
+            cluster.sql("main", "CREATE TABLE late (); DROP TABLE late; SELECT pg_sleep(0.5)");
+        }
+        upgrading.join().unwrap()
+    });
+    assert_eq!(upgrading["has_later_wal"], true);
+    let facts = "SELECT current_setting('server_version_num')::int / 10000, count(*) FROM pg_stats \
+                 WHERE tablename = 't'";
+    assert_eq!(cluster.sql("next:main", facts), "18|1");
+    assert_eq!(["main", "next:main"].map(|branch| cluster.sql(branch, ROWS)), ["1,2"; 2]);
+    assert_eq!(cluster.rows_of_new("next:masked"), "0,0");
+}

@@ -1,0 +1,273 @@
+//! Varve follows a stock Postgres, which comes to no harm by that.
+
+use std::fs;
+use std::process::Command;
+
+use harness::source::{PASSWORD, ROWS, SLOTS, Source};
+use harness::{Cluster, eventually, metric};
+
+const LIMITED: &str = "max_slot_wal_keep_size = 1GB\nwal_keep_size = 256MB";
+const IS_STREAMING: &str =
+    "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'varve'";
+
+/// Hazards H-I1, H-I2, H-I6 and H-I18.
+#[test]
+fn no_branch_acts_on_the_source() {
+    let (source, publisher) = (Source::new(""), Source::new("wal_level = logical"));
+    publisher.sql("CREATE PUBLICATION p FOR TABLE t");
+    source.sql(&format!(
+        "CREATE SUBSCRIPTION feed CONNECTION '{}' PUBLICATION p WITH (copy_data = false)",
+        publisher.admin()
+    ));
+    source.sql(&format!(
+        "CREATE EXTENSION postgres_fdw;
+         CREATE SERVER s FOREIGN DATA WRAPPER postgres_fdw
+             OPTIONS (host '127.0.0.1', port '{}', dbname 'app');
+         CREATE USER MAPPING FOR PUBLIC SERVER s OPTIONS (user 'admin');
+         CREATE FOREIGN TABLE far (a int) SERVER s OPTIONS (table_name 't')",
+        source.port
+    ));
+    let cluster = source.follow();
+
+    assert_eq!(cluster.rows_of_new("prod:test"), "1");
+    cluster.refused(&["psql", "prod:test", "--", "-c", "DELETE FROM far"]);
+    assert_eq!(source.sql(ROWS), "1");
+
+    // The slot is free for a branch that may connect, and the rows still go to the source.
+    source.sql("ALTER SUBSCRIPTION feed DISABLE");
+    cluster.varve(&["branch", "set", "prod:test", "--connect-out"]);
+    publisher.sql("INSERT INTO t VALUES (2)");
+    let enabled =
+        "SELECT count(*), (SELECT count(*) FROM pg_subscription WHERE subenabled) FROM far";
+    assert_eq!(cluster.sql("prod:test", enabled), "1|0");
+    source.sql("ALTER SUBSCRIPTION feed ENABLE");
+    source.await_answer(ROWS, "1,2");
+
+    eventually("the replica has the row", || cluster.sql("prod:main", ROWS) == "1,2");
+    cluster.refused(&["psql", "prod:main", "--", "-c", "INSERT INTO t VALUES (9)"]);
+    let lsn = cluster.varve(&["lsn", "prod:main"]);
+    let (_, refusal) = cluster.refused(&["branch", "restore", "prod:main", "--at", &lsn]);
+    assert!(refusal.contains("follows its source"), "{refusal}");
+    assert!(cluster.varve(&["role", "list", "--project", "prod"]).contains("mover"));
+    cluster.varve(&["endpoint", "restart", "prod:main"]);
+    source.sql("INSERT INTO t VALUES (3)");
+    assert_eq!(cluster.rows_of_new("prod:later"), "1,2,3");
+
+    let mut seen = cluster.files_with("", PASSWORD);
+    seen.retain(|file| !file.contains("/endpoint-prod"));
+    assert_eq!(seen, [""; 0]);
+    let read = format!("SELECT pg_read_file('{}')", cluster.files_with("", PASSWORD)[0]);
+    assert!(cluster.refused(&["psql", "prod:test", "--", "-c", &read]).1.contains("could not"));
+}
+
+/// Hazards H-I3, H-I9 and H-I14.
+#[test]
+fn the_source_never_waits_for_varve_and_is_taken_over_only_when_it_has_stopped() {
+    let source = Source::new(&format!("{LIMITED}\nsearch_path = 'public, more'"));
+    let cluster = source.follow();
+    let promote = ["promote", "--project", "prod"];
+
+    source.configure("synchronous_standby_names = '*'");
+    source.sql("SELECT pg_reload_conf()");
+    source.await_answer("SHOW synchronous_standby_names", "*");
+    source.sql("SET synchronous_commit = local; INSERT INTO t VALUES (2)");
+    assert_eq!(cluster.rows_of_new("prod:test"), "1,2");
+    assert_eq!(cluster.sql("prod:test", "SHOW search_path"), "public, more");
+    assert_eq!(source.sql("SELECT sync_state FROM pg_stat_replication"), "async");
+    source.configure("synchronous_standby_names = ''");
+    assert!(cluster.refused(&promote).1.contains("the source is running"));
+
+    let safekeepers = ["safekeeper-1", "safekeeper-2"];
+    safekeepers.iter().for_each(|id| cluster.kill(id));
+    source.stop("fast");
+    cluster.varve(&["up"]);
+    source.start();
+    source.await_answer(IS_STREAMING, "1");
+    source.sql("INSERT INTO t VALUES (3)");
+    assert_eq!(cluster.rows_of_new("prod:whole"), "1,2,3");
+
+    source.stop("immediate");
+    assert!(cluster.refused(&promote).1.contains("has not seen it stop cleanly"));
+    let late = cluster.output(&["branch", "create", "prod:late"]);
+    assert!(
+        String::from_utf8_lossy(&late.stderr).contains("has been behind its source"),
+        "{late:?}"
+    );
+    let now = jiff::Timestamp::now().to_string();
+    let (_, refusal) = cluster.refused(&["branch", "create", "prod:never", "--at", &now]);
+    assert!(refusal.contains("is not known yet"), "{refusal}");
+    cluster.await_problem("is not followed");
+    let follower = cluster.metrics("endpoint-prod%3Amain");
+    assert!(metric(&follower, "varve_compute_follower_lag_milliseconds") > 3000);
+
+    // The log ends in a shutdown checkpoint, and the source has run again without letting Varve in.
+    source.start();
+    source.await_answer(IS_STREAMING, "1");
+    source.sql("ALTER ROLE mover PASSWORD 'changed'");
+    source.stop("fast");
+    source.start();
+    source.sql("INSERT INTO t VALUES (4)");
+    cluster.await_problem("password authentication failed");
+    source.stop("fast");
+    assert!(cluster.refused(&promote).1.contains("has not seen it stop cleanly"));
+
+    source.start();
+    cluster.varve(&["import", &source.url_of("mover:changed", "app"), "--project", "prod"]);
+    source.await_answer(IS_STREAMING, "1");
+    source.stop("fast");
+    let promoted = cluster.json(&promote);
+    assert!(promoted["warnings"].to_string().contains("pg_drop_replication_slot"), "{promoted}");
+    assert_eq!(cluster.sql("prod:main", &format!("INSERT INTO t VALUES (5); {ROWS}")), "1,2,3,4,5");
+}
+
+/// Hazard H-I4.
+#[test]
+fn the_slot_does_not_fill_the_sources_disk_and_goes_with_its_project() {
+    let source = Source::with_options(
+        &["--wal-segsize=1"],
+        "max_slot_wal_keep_size = 8MB\nmin_wal_size = 2MB\nmax_wal_size = 64MB",
+    );
+    let cluster = source.follow();
+    cluster.varve(&["project", "delete", "prod"]);
+    assert_eq!(source.sql(SLOTS), "0");
+    cluster.varve(&["project", "recover", "prod"]);
+    source.await_answer(SLOTS, "1");
+
+    cluster.varve(&["endpoint", "stop", "prod:main"]);
+    cluster.await_problem("its follower is stopped");
+    source.sql("INSERT INTO t SELECT generate_series(2, 200000)");
+    source.sql("CHECKPOINT");
+    assert_eq!(source.sql("SELECT wal_status FROM pg_replication_slots"), "lost");
+
+    cluster.varve(&["endpoint", "start", "prod:main"]);
+    cluster.await_problem("no longer has the WAL");
+    assert_eq!(cluster.rows_of_new("prod:after"), "1");
+    source.await_answer(SLOTS, "0");
+}
+
+/// Hazards H-I5 and H-I13.
+#[test]
+fn main_goes_through_two_failovers_and_a_branch_keeps_what_was_lost() {
+    let first = Source::new(LIMITED);
+    let second = Source::standby_of(&first.admin());
+    let third = Source::standby_of(&second.admin());
+    let cluster = Cluster::start(&[]);
+    let hosts = [&first, &second, &third].map(|one| format!("127.0.0.1:{}", one.port)).join(",");
+    let url = format!("postgresql://mover:{PASSWORD}@{hosts}/app");
+    cluster.varve(&["import", &url, "--project", "prod", "--follow"]);
+
+    first.sql("INSERT INTO t VALUES (2)");
+    second.await_answer(ROWS, "1,2");
+    second.sql("SELECT pg_promote()");
+    first.sql("INSERT INTO t VALUES (-1)");
+    assert_eq!(cluster.rows_of_new("prod:before"), "-1,1,2");
+    first.stop("immediate");
+    // Its WAL gets longer than Varve's.
+    second.sql("CREATE TABLE filler AS SELECT generate_series(1, 9999); INSERT INTO t VALUES (3)");
+    assert_eq!(cluster.rows_of_new("prod:second"), "1,2,3");
+
+    // The old primary is back, and comes first in the URL.
+    first.start();
+    third.await_answer(ROWS, "1,2,3");
+    second.stop("fast");
+    third.sql("SELECT pg_promote()");
+    third.sql("INSERT INTO t VALUES (4)");
+    assert_eq!(cluster.rows_of_new("prod:third"), "1,2,3,4");
+
+    let branches = cluster.varve(&["branch", "list", "--project", "prod"]);
+    let lost =
+        branches.split_whitespace().find(|word| word.starts_with("lost-by")).expect(&branches);
+    assert_eq!(cluster.sql(&format!("prod:{lost}"), ROWS), "-1,1,2");
+
+    let timeline = "SELECT timeline_id > 65536 FROM pg_control_checkpoint()";
+    assert_eq!(cluster.sql("prod:third", timeline), "t");
+    cluster.varve(&["endpoint", "start", "prod:third", "--replica"]);
+    assert_eq!(cluster.varve(&["psql", "prod:third", "--replica", "-XAtqc", ROWS]), "1,2,3,4");
+    third.sql("CHECKPOINT");
+    eventually("a replica of main starts", || {
+        cluster.output(&["psql", "prod:main", "-XAtqc", ROWS]).stdout == b"1,2,3,4\n"
+    });
+}
+
+/// Hazard H-I5.
+#[test]
+fn a_source_that_was_restored_from_a_snapshot_is_not_followed_on() {
+    let source = Source::new(LIMITED);
+    let cluster = source.follow();
+    let (data, snapshot) = (source.path("data"), source.path("snapshot"));
+    source.stop("fast");
+    assert!(Command::new("cp").args(["-a", &data, &snapshot]).status().unwrap().success());
+    source.start();
+    source.sql("INSERT INTO t VALUES (2)");
+    assert_eq!(cluster.rows_of_new("prod:before"), "1,2");
+
+    // The same identifier and timeline, and more WAL than Varve has.
+    cluster.varve(&["endpoint", "stop", "prod:main"]);
+    source.stop("immediate");
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&snapshot, &data).unwrap();
+    source.start();
+    source.sql("INSERT INTO t SELECT generate_series(100, 5000)");
+    cluster.varve(&["endpoint", "start", "prod:main"]);
+
+    cluster.await_problem("has other WAL");
+    assert_eq!(cluster.rows_of_new("prod:after"), "1,2");
+    source.await_answer(SLOTS, "0");
+}
+
+/// Hazard H-I8.
+#[test]
+fn following_ends_before_changes_that_the_wal_lacks() {
+    let source = Source::new("wal_keep_size = 256MB");
+    let cluster = source.follow();
+
+    cluster.varve(&["endpoint", "stop", "prod:main"]);
+    // A slot without a limit does not last.
+    source.await_answer(SLOTS, "0");
+    source.stop("fast");
+    source.configure("wal_level = minimal\nmax_wal_senders = 0\nwal_skip_threshold = 0");
+    source.start();
+    source.sql("TRUNCATE t; INSERT INTO t SELECT generate_series(100, 5000)");
+    source.stop("fast");
+    source.configure("wal_level = replica\nmax_wal_senders = 10");
+    source.start();
+    cluster.varve(&["endpoint", "start", "prod:main"]);
+
+    cluster.await_problem("minimal");
+    assert_eq!(cluster.rows_of_new("prod:after"), "1");
+}
+
+/// Hazard H-I4.
+#[test]
+fn a_restored_copy_of_the_cluster_leaves_the_slot_of_the_original_alone() {
+    let source = Source::new(LIMITED);
+    let original = source.follow();
+    original.varve(&[
+        "import",
+        &source.url(),
+        "--project",
+        "slow",
+        "--max-rate",
+        "32kB",
+        "--no-wait",
+    ]);
+    source.await_answer("SELECT count(*) FROM pg_stat_progress_basebackup", "1");
+    original.varve(&["down"]);
+    let objects = source.path("objects");
+    let copied =
+        Command::new("cp").arg("-a").arg(original.dir.join("objects")).arg(&objects).status();
+    assert!(copied.unwrap().success());
+    source.await_answer(SLOTS, "1");
+    original.varve(&["down", "--delete"]);
+    assert_eq!(source.sql(SLOTS), "0");
+    drop(original);
+
+    let copy = Cluster::start(&["--object-store", &objects, "--restore", "--force"]);
+    copy.await_problem("its follower is stopped");
+    assert_eq!(copy.rows_of_new("prod:test"), "1");
+    assert_eq!(source.sql(SLOTS), "0");
+
+    source.sql("INSERT INTO t VALUES (2)");
+    copy.varve(&["import", &source.url(), "--project", "prod"]);
+    assert_eq!(copy.rows_of_new("prod:later"), "1,2");
+}
