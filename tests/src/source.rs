@@ -69,6 +69,8 @@ impl Source {
             "pg_basebackup",
             &["-d", url, "-D", &standby.path("data"), "-RN", "-c", "fast"],
         );
+        // The regression suite makes such a tablespace.
+        standby.configure("allow_in_place_tablespaces = on");
         standby.start_copy();
         standby
     }

@@ -99,7 +99,9 @@ async fn compare(mut pageserver: Pageserver, data_dir: &Path) -> usize {
         for (block, (stock, stored)) in
             (0..).zip(stock.as_chunks().0.iter().zip(stored.as_chunks().0))
         {
-            differences.extend(difference(file, block, stock, stored));
+            if !(pageserver.is_imported && changes_without_wal(file, block, stock)) {
+                differences.extend(difference(file, block, stock, stored));
+            }
             compared += 1;
         }
     }
@@ -128,6 +130,13 @@ fn files_of_pages(data_dir: &Path) -> BTreeMap<FileTag, BTreeMap<u32, PathBuf>> 
         }
     }
     files
+}
+
+/// Whether two base backups may differ in this page: a sequence is logged ahead, and the first page
+/// of SP-GiST remembers pages with room.
+fn changes_without_wal(file: FileTag, block: BlockNumber, content: &Page) -> bool {
+    let is_first = block == 0 && file.as_slru().is_none();
+    is_first && [rmgr::SEQ, rmgr::SPGIST].contains(&method_of(content))
 }
 
 fn difference(file: FileTag, block: BlockNumber, stock: &Page, stored: &Page) -> Option<String> {

@@ -34,9 +34,7 @@ fn stop_and_compare(cluster: &Cluster, source: &Source, standby: &Source) {
 /// Hazards H-I7 and H-I16.
 #[test]
 fn a_source_that_runs_the_regression_suite_is_imported_with_the_pages_of_a_stock_standby() {
-    let source = Source::new(&format!(
-        "{KEEPS_WAL}\nmax_prepared_transactions = 2\nallow_in_place_tablespaces = on"
-    ));
+    let source = Source::new(&format!("{KEEPS_WAL}\nmax_prepared_transactions = 2"));
     let cluster = Cluster::start(&[]);
     let standby = std::thread::scope(|scope| {
         let url = source.url_of("admin:none", "app");
