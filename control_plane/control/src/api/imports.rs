@@ -19,7 +19,7 @@ use crate::imports::{self, ImportInfo, NewImport, Restored, Storage, script};
     post,
     path = "/v1/imports",
     request_body = NewImport,
-    responses((status = 200, body = ImportInfo), (status = 400, body = ErrorBody))
+    responses((status = 200, body = ImportInfo), (status = 409, body = ErrorBody))
 )]
 pub async fn begin_import(
     _: Admin,
@@ -61,7 +61,7 @@ pub async fn promote(
     path = "/v1/branches/{name}/connect-out",
     params(("name" = String, Path)),
     request_body = ConnectOut,
-    responses((status = 200, body = Vec<String>), (status = 400, body = ErrorBody))
+    responses((status = 200, body = Vec<String>), (status = 409, body = ErrorBody))
 )]
 pub async fn set_connect_out(
     BranchName(name): BranchName,
@@ -91,7 +91,7 @@ pub async fn get_branch_script(
     put,
     path = "/v1/projects/{project}/branch-script",
     request_body = Option<BranchScript>,
-    responses((status = 200, body = Option<BranchScript>), (status = 400, body = ErrorBody))
+    responses((status = 200, body = Option<BranchScript>), (status = 409, body = ErrorBody))
 )]
 pub async fn set_branch_script(
     InProject(name): InProject,
