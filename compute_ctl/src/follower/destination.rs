@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use types::Lsn;
 use wire::auth::read_token;
-use wire::http::ErrorBody;
+use wire::http::{ErrorBody, ErrorCode};
 use wire::import::{BackupEnd, FilePart, Finding, NewBackup, Progress, StoredBackup};
 use wire::nodes::Nodes;
 use wire::pageserver::Applied;
@@ -33,6 +33,17 @@ pub struct Destination<'a> {
     /// Where the control plane listens.
     api: &'a str,
     sockets: Sockets,
+}
+
+/// What a safekeeper says of WAL that it will never give.
+#[derive(Debug, thiserror::Error)]
+enum Missing {
+    /// No safekeeper keeps it any more.
+    #[error("expired")]
+    Expired,
+    /// This one has lost it.
+    #[error("lost")]
+    Lost,
 }
 
 /// What an importer has to store, in the order in which it comes.
@@ -67,12 +78,15 @@ impl<'a> Destination<'a> {
             return Ok(response);
         }
 
-        let message = response
-            .json()
-            .await
-            .map_or_else(|_| status.to_string(), |body: ErrorBody| body.message);
+        let body = response.json().await.ok();
+        let (code, message) = body.map_or_else(
+            || (String::new(), status.to_string()),
+            |ErrorBody { code, message }| (code, message),
+        );
         Err(match status {
             StatusCode::BAD_REQUEST => Fatal(message).into(),
+            StatusCode::GONE => anyhow!(Missing::Expired).context(message),
+            _ if code == ErrorCode::Unreadable.as_str() => anyhow!(Missing::Lost).context(message),
             _ => anyhow!(status).context(message),
         })
     }
@@ -152,32 +166,50 @@ impl<'a> Destination<'a> {
         }
     }
 
+    /// The last record boundary at or below `lsn`; `None` if that WAL has expired or is lost.
+    pub async fn boundary(&self, lsn: Lsn) -> anyhow::Result<Option<Boundary>> {
+        let answer = self.safekeepers("boundary", &[("lsn", lsn.to_string())]).await?;
+        Ok(answer.map(|json| serde_json::from_slice(&json)).transpose()?)
+    }
+
     /// The committed WAL from `from` up to `to`, without a beginning that has expired or is lost.
     pub async fn wal(&self, mut from: Lsn, to: Lsn, segment_size: u32) -> anyhow::Result<Bytes> {
         let mut wal = BytesMut::new();
         while from < to {
             let end = to.min(pgformat::segment::round_up(Lsn(from.0 + 1), segment_size));
-            match self.wal_in_segment(from, end).await {
-                Ok(Some(part)) => wal.extend_from_slice(&part),
-                Err(error) if end == to => return Err(error),
-                Ok(None) | Err(_) => wal.clear(),
+            let range = [("from", from.to_string()), ("to", end.to_string())];
+            match self.safekeepers("wal", &range).await? {
+                Some(part) => wal.extend_from_slice(&part),
+                None => wal.clear(),
             }
             from = end;
         }
         Ok(wal.freeze())
     }
 
-    async fn wal_in_segment(&self, from: Lsn, to: Lsn) -> anyhow::Result<Option<Bytes>> {
-        let (range, mut reason) =
-            ([("from", from.to_string()), ("to", to.to_string())], String::new());
-        for node in Nodes::open(&self.config.safekeepers_file)?.all() {
-            let route = (Method::GET, node.listen_http.as_str(), "wal");
-            match self.call(route, |call| call.query(&range).timeout(TIMEOUT / 6)).await {
+    /// The answer of the first safekeeper that has one. `None` if the WAL that it needs has expired,
+    /// or a majority has lost it.
+    async fn safekeepers(
+        &self,
+        path: &str,
+        query: &[(&str, String)],
+    ) -> anyhow::Result<Option<Bytes>> {
+        let nodes = Nodes::open(&self.config.safekeepers_file)?.all();
+        let (mut lost, mut reason) = (0, String::new());
+        for node in &nodes {
+            let route = (Method::GET, node.listen_http.as_str(), path);
+            match self.call(route, |call| call.query(query).timeout(TIMEOUT / 6)).await {
                 Ok(response) => return Ok(Some(response.bytes().await?)),
-                Err(error) if error.downcast_ref() == Some(&StatusCode::GONE) => return Ok(None),
-                Err(error) => reason = format!("{error:#}"),
+                Err(error) => match error.downcast_ref() {
+                    Some(Missing::Expired) => return Ok(None),
+                    Some(Missing::Lost) => lost += 1,
+                    None => reason = format!("{error:#}"),
+                },
             }
         }
-        bail!("no safekeeper gives the WAL before {to}: {reason}")
+        if 2 * lost > nodes.len() {
+            return Ok(None);
+        }
+        bail!("no safekeeper gives the WAL that is to be compared with the source's: {reason}")
     }
 }

@@ -24,6 +24,7 @@ use import::Fatal;
 use import::address::Address;
 use import::base_backup::{BaseBackup, Next};
 use import::connection::{self, Host, NoConnection, is_missing_file};
+use import::overlap::{COMPARED_BYTES, Reach};
 use import::records;
 use import::slot::{Lasting, Slot};
 use pgformat::wal::StreamDecoder;
@@ -36,7 +37,7 @@ use wire::problems::ProblemCode;
 use wire::safekeeper::Boundary;
 
 use self::destination::{Destination, Item};
-use self::stream::{COMPARED_BYTES, Receiver};
+use self::stream::Receiver;
 use crate::Config;
 use crate::config::Follow;
 use crate::endpoint::status::Board;
@@ -160,21 +161,27 @@ impl Follower<'_> {
         }
     }
 
-    /// Returns whether it is fatal.
+    /// Returns whether it is fatal. Such a trouble stays until the source has proved sound.
     fn note_trouble(&self, work: Work, error: &anyhow::Error) -> bool {
         let trouble = (format!("{error:#}"), error.is::<Fatal>());
         if trouble.1 || error.downcast_ref().is_some_and(|none: &NoConnection| none.is_open) {
             self.has_seen_end.set(false);
         }
-        if self.troubles.borrow_mut().insert(work, trouble.clone()).as_ref() != Some(&trouble) {
+        let mut troubles = self.troubles.borrow_mut();
+        if troubles.get(&work).is_none_or(|old| *old != trouble && old.1 <= trouble.1) {
             tracing::warn!("{}", trouble.0);
+            troubles.insert(work, trouble.clone());
         }
         trouble.1
     }
 
+    /// Notes that the source's WAL continues ours.
+    fn note_sound(&self) {
+        self.troubles.borrow_mut().remove(&Work::Wal);
+    }
+
     /// Notes that the source's WAL ends at `lsn` now.
     fn note_source(&self, lsn: Lsn) {
-        self.troubles.borrow_mut().remove(&Work::Wal);
         let mut samples = self.samples.borrow_mut();
         let len = samples.len();
         if len > 2 && (len >= SAMPLES_MAX || samples[len - 2].1.elapsed() < SAMPLE_INTERVAL) {
@@ -286,25 +293,21 @@ impl Follower<'_> {
     }
 
     async fn keep_streaming(&self, leader: &Leader) -> Infallible {
-        let mut compared_bytes = COMPARED_BYTES;
+        let mut reach = Reach::Full;
         loop {
-            let outcome = stream::follow(self, leader, compared_bytes).await;
-            let in_segment = leader.end_lsn().segment_offset(self.backup.get().wal_segment_size);
-            let error = match outcome {
-                // A slot that was made anew keeps whole segments, and perhaps only the last of
-                // ours.
-                Err(error) if is_missing_file(&error) && compared_bytes > in_segment.into() => {
-                    compared_bytes = in_segment.into();
-                    continue;
-                }
+            let error = match stream::follow(self, leader, reach).await {
                 Err(error) if is_missing_file(&error) => {
+                    if let Some(shorter) = reach.shorter() {
+                        reach = shorter;
+                        continue;
+                    }
                     Fatal(format!("the source no longer has the WAL after {}", leader.end_lsn()))
                         .into()
                 }
                 Err(error) => error,
                 Ok(()) => anyhow::anyhow!("the source has stopped, or has left its timeline"),
             };
-            compared_bytes = COMPARED_BYTES;
+            reach = Reach::Full;
             // Another of the source's hosts may have what this one lacks.
             sleep(if self.note_trouble(Work::Wal, &error) { FATAL_DELAY } else { RETRY_DELAY })
                 .await;
@@ -317,8 +320,8 @@ impl Follower<'_> {
         }
         loop {
             let moving = async || {
-                let committed = *leader.commit_lsn().borrow();
-                self.move_slot(Lsn(committed.0.saturating_sub(COMPARED_BYTES))).await
+                let kept = leader.last_record_lsn().min(*leader.commit_lsn().borrow());
+                self.move_slot(Lsn(kept.0.saturating_sub(COMPARED_BYTES))).await
             };
             self.retry(Work::Slot, RETRY_DELAY, moving).await;
             sleep(SLOT_INTERVAL).await;

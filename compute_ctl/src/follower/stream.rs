@@ -7,11 +7,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use import::Fatal;
 use import::connection::Host;
 use import::course::{self, Course, Identity};
-use import::records::{self, Records};
+use import::overlap::{Overlap, Reach};
+use import::records::Records;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use types::Lsn;
@@ -22,8 +23,6 @@ use wire::replication::{FromSender, StandbyStatus};
 use super::Follower;
 use crate::proposer::Leader;
 
-/// How much of our WAL is compared with the source's at each connection (hazard H-I5).
-pub const COMPARED_BYTES: u64 = 1 << 20;
 /// Messages of the source that may wait for the quorum. Each has 128 KiB at most, or one record.
 const WAITING_MAX: usize = 128;
 /// When they have waited this long, the connection is closed.
@@ -39,6 +38,8 @@ pub struct Receiver {
     writer: CopyWriter,
     received_lsn: Lsn,
     asked_at: Instant,
+    /// The source has said that it has sent all.
+    is_at_end: bool,
 }
 
 impl Receiver {
@@ -54,7 +55,13 @@ impl Receiver {
         );
         let started = timeout(SILENCE_MAX, client.copy_both(&command)).await;
         let (reader, writer) = started.context("the source does not answer")??;
-        Ok(Receiver { reader, writer, received_lsn: from, asked_at: Instant::now() })
+        Ok(Receiver {
+            reader,
+            writer,
+            received_lsn: from,
+            asked_at: Instant::now(),
+            is_at_end: false,
+        })
     }
 
     async fn send_status(&mut self, reply: bool) -> anyhow::Result<()> {
@@ -65,111 +72,146 @@ impl Receiver {
         Ok(timeout(SILENCE_MAX, self.writer.flush()).await??)
     }
 
-    /// The next WAL and where it begins; `None` if the source has ended the stream.
+    /// The next WAL and where it begins; `None` if the source has ended the stream. It is empty if
+    /// the source has only shown that it is there.
     pub async fn next(&mut self, follower: &Follower<'_>) -> anyhow::Result<Option<(Lsn, Bytes)>> {
-        let mut heard_at = Instant::now();
-        loop {
+        let began = Instant::now();
+        let message = loop {
             if self.asked_at.elapsed() >= ASK_INTERVAL {
-                ensure!(heard_at.elapsed() < SILENCE_MAX, "the source has fallen silent");
+                ensure!(began.elapsed() < SILENCE_MAX, "the source has fallen silent");
                 self.asked_at = Instant::now();
                 self.send_status(true).await?;
             }
-            let Ok(message) = timeout_at(self.asked_at + ASK_INTERVAL, self.reader.next()).await
-            else {
-                continue;
-            };
-
-            heard_at = Instant::now();
-            match message?.map(FromSender::decode).transpose()? {
-                None => return Ok(None),
-                Some(FromSender::Keepalive { end_lsn, reply }) => {
-                    follower.note_source(end_lsn);
-                    follower.has_seen_end.set(end_lsn <= self.received_lsn);
-                    if reply {
-                        self.send_status(false).await?;
-                    }
-                }
-                Some(FromSender::Wal { start, end_lsn, wal }) => {
-                    ensure!(start == self.received_lsn, "the source has sent WAL out of order");
-                    follower.note_source(end_lsn);
-                    self.received_lsn.0 += wal.len() as u64;
-                    follower.has_seen_end.set(end_lsn <= self.received_lsn);
-                    return Ok(Some((start, wal)));
-                }
+            if let Ok(message) = timeout_at(self.asked_at + ASK_INTERVAL, self.reader.next()).await
+            {
+                break message?;
             }
-        }
+        };
+
+        let at = self.received_lsn;
+        let (end_lsn, wal) = match message.map(FromSender::decode).transpose()? {
+            None => return Ok(None),
+            Some(FromSender::Keepalive { end_lsn, reply }) => {
+                if reply {
+                    self.send_status(false).await?;
+                }
+                (end_lsn, Bytes::new())
+            }
+            Some(FromSender::Wal { start, end_lsn, wal }) => {
+                ensure!(start == at, "the source has sent WAL out of order");
+                (end_lsn, wal)
+            }
+        };
+        self.received_lsn.0 += wal.len() as u64;
+        self.is_at_end = end_lsn <= self.received_lsn;
+        follower.note_source(end_lsn);
+        Ok(Some((at, wal)))
     }
 }
 
-/// Follows the source until the connection ends. The last `compared_bytes` of the log must be the
-/// same there.
-pub async fn follow(
-    follower: &Follower<'_>,
-    leader: &Leader,
-    compared_bytes: u64,
-) -> anyhow::Result<()> {
+/// Follows the source until the connection ends. The end of our log must be the same there.
+pub async fn follow(follower: &Follower<'_>, leader: &Leader, reach: Reach) -> anyhow::Result<()> {
     let (config, backup) = (follower.config, follower.backup.get());
     let Host { client, identity: theirs, .. } = follower.choose_host().await?;
     follower.has_seen_end.set(false);
+    let end = leader.end_lsn();
     let ours = Identity {
         system_id: backup.system_id,
         timeline: config.pg_timeline_id,
-        flush_lsn: leader.end_lsn(),
+        flush_lsn: end,
         history: config.ancestors.clone(),
     };
     match course::decide(&ours, follower.consistent_lsn.get(), &theirs) {
         Course::Stream => {}
-        Course::Wait => bail!(
-            "the source's WAL ends at {}, before ours at {}",
-            theirs.flush_lsn,
-            ours.flush_lsn
-        ),
+        Course::Wait => {
+            bail!("the source's WAL ends at {}, before ours at {end}", theirs.flush_lsn)
+        }
         Course::End(reason) => bail!(Fatal(reason)),
         Course::Switch { lsn, next } => {
+            compare(follower, client, read_overlap(follower, lsn, reach).await?.0).await?;
             follower.destination.tell(Finding::Failover { lsn, next }).await?;
             // The node stops this process, and starts one for the new timeline.
             return std::future::pending().await;
         }
     }
 
-    let end = ours.flush_lsn;
-    let from = Lsn(end.0.saturating_sub(compared_bytes)).max(backup.start.lsn);
-    let wal = follower.destination.wal(from, end, backup.wal_segment_size).await?;
-    let known = records::last_records(Lsn(end.0 - wal.len() as u64), &wal, backup.wal_segment_size);
-    let receiver = Receiver::start(follower, client, Lsn(end.0 - known.len() as u64)).await?;
-
-    let prev_record_lsn = (end == backup.start.lsn).then_some(backup.start.prev_record_lsn);
+    let (overlap, prev_record_lsn) = read_overlap(follower, end, reach).await?;
+    let receiver = Receiver::start(follower, client, overlap.start()).await?;
     let records =
         Records::new(end, prev_record_lsn, backup.postgres_version, backup.wal_segment_size);
     let (sender, waiting) = mpsc::channel(WAITING_MAX);
     // What has been received is committed, however the connection ends.
-    let (received, committed) =
-        tokio::join!(receive(follower, receiver, known, records, sender), commit(leader, waiting));
+    let (received, committed) = tokio::join!(
+        receive(follower, receiver, overlap, records, sender),
+        commit(leader, waiting)
+    );
     committed.and(received)
 }
 
-/// The source's WAL begins with what is `known` already.
+/// What is compared of our log up to `end`, and where its last record starts if that is known.
+async fn read_overlap(
+    follower: &Follower<'_>,
+    end: Lsn,
+    reach: Reach,
+) -> anyhow::Result<(Overlap, Option<Lsn>)> {
+    let (start, size) = (follower.backup.get().start, follower.backup.get().wal_segment_size);
+    if end <= start.lsn {
+        return Ok((Overlap::none(end), Some(start.prev_record_lsn)));
+    }
+
+    let boundary = follower.destination.boundary(end).await?;
+    let mut overlap = Overlap::none(end);
+    if let Some(boundary) = boundary {
+        let range = reach.range(start.lsn, boundary, size);
+        let wal = follower.destination.wal(range.start, range.end, size).await?;
+        overlap = Overlap::new(&wal, range.end, boundary, size);
+    }
+    if overlap.is_done() {
+        tracing::warn!("the WAL before {end} is gone here or on the source, and is not compared");
+    }
+    Ok((overlap, boundary.map(|boundary| boundary.prev_record_lsn)))
+}
+
+/// Fails unless the source has the WAL of `overlap`.
+async fn compare(
+    follower: &Follower<'_>,
+    client: wire::client::Client,
+    mut overlap: Overlap,
+) -> anyhow::Result<()> {
+    if overlap.is_done() {
+        return Ok(());
+    }
+    let mut receiver = Receiver::start(follower, client, overlap.start()).await?;
+    while !overlap.is_done() {
+        let (at, wal) = receiver.next(follower).await?.context("the source has ended its WAL")?;
+        overlap.pass(at, wal)?;
+    }
+    Ok(())
+}
+
 async fn receive(
     follower: &Follower<'_>,
     mut receiver: Receiver,
-    mut known: Bytes,
+    mut overlap: Overlap,
     mut records: Records,
     sender: mpsc::Sender<(Lsn, Bytes)>,
 ) -> anyhow::Result<()> {
-    while let Some((at, mut wal)) = receiver.next(follower).await? {
-        let len = known.len().min(wal.len());
-        if known.split_to(len) != wal[..len] {
-            bail!(Fatal(format!("the source has other WAL after {at} than it had before")));
-        }
-        wal.advance(len);
-        if !known.is_empty() {
-            continue;
+    while let Some((at, wal)) = receiver.next(follower).await? {
+        let (at, wal) = overlap.pass(at, wal)?;
+        let mut fed = Ok(());
+        if !wal.is_empty() {
+            fed = records.feed(at, wal, follower.consistent_lsn.get());
         }
 
-        let fed = records.feed(Lsn(at.0 + len as u64), wal, follower.consistent_lsn.get());
-        if let Some(whole) = records.take() {
+        let whole = records.take();
+        let is_sound = fed.is_ok() && overlap.is_done() && (whole.is_some() || receiver.is_at_end);
+        follower.has_seen_end.set(is_sound && receiver.is_at_end);
+        if let Some(whole) = whole {
             let sent = timeout(QUORUM_TIMEOUT, sender.send(whole)).await;
             sent.context("the safekeepers do not take the source's WAL")??;
+        }
+        if is_sound {
+            follower.note_sound();
         }
         fed?;
     }

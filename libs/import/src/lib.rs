@@ -15,6 +15,7 @@ mod tls;
 pub mod collation;
 pub mod connection;
 pub mod folder;
+pub mod overlap;
 
 pub mod base_backup;
 pub mod needs;

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use pgformat::control::Settings;
 use pgformat::records::{dbase, rmgr, xlog};
-use pgformat::wal::{PAGE_SIZE, PageHeader, RawRecord, Record, StreamDecoder};
+use pgformat::wal::{PAGE_SIZE, PageHeader, RawRecord, Record, StreamDecoder, WalError};
 use types::{Lsn, Major};
 use wire::safekeeper::Boundary;
 
@@ -26,29 +26,6 @@ pub fn boundary_at(lsn: Lsn, first: &RawRecord) -> anyhow::Result<Boundary> {
     let prev = first.bytes.get(8..16).and_then(|bytes| bytes.try_into().ok());
     let prev = prev.context("a record without a header")?;
     Ok(Boundary { lsn, prev_record_lsn: Lsn(u64::from_le_bytes(prev)) })
-}
-
-/// The whole records at the end of `wal`, which begins at `at` and ends at a boundary. Before them
-/// may be a part of a record, or what stands in for WAL that a quorum has lost.
-pub fn last_records(at: Lsn, wal: &Bytes, segment_size: u32) -> Bytes {
-    let end = Lsn(at.0 + wal.len() as u64);
-    let first_record = |from: Lsn, mut decoder: StreamDecoder| {
-        decoder.feed_bytes(from, wal.slice(from.bytes_since(at) as usize..)).ok()?;
-        let first = decoder.next().ok()??;
-        let mut last_end = first.end;
-        while let Some(record) = decoder.next().ok()? {
-            last_end = record.end;
-        }
-        (last_end == end).then_some(first.start)
-    };
-
-    let pages = (at.0.next_multiple_of(PAGE_SIZE as u64)..end.0).step_by(PAGE_SIZE).map(Lsn);
-    let mut starts =
-        pages.filter_map(|page| first_record(page, StreamDecoder::from_page(page, segment_size)));
-    let start =
-        at.0.is_multiple_of(8).then(|| first_record(at, StreamDecoder::checked(at, segment_size)));
-    let start = start.flatten().or_else(|| starts.next()).unwrap_or(end);
-    wal.slice(start.bytes_since(at) as usize..)
 }
 
 /// Whether a record is of this resource manager and this kind.
@@ -88,11 +65,20 @@ impl Records {
     pub fn feed(&mut self, at: Lsn, wal: Bytes, consistent_lsn: Option<Lsn>) -> anyhow::Result<()> {
         self.held.extend_from_slice(&wal);
         self.decoder.feed_bytes(at, wal)?;
-        while let Some(record) = self.decoder.next()? {
+        while let Some(record) = self.next()? {
             self.check(&record, consistent_lsn)?;
             self.end = record.end;
         }
         Ok(())
+    }
+
+    fn next(&mut self) -> anyhow::Result<Option<RawRecord>> {
+        self.decoder.next().map_err(|error| match error {
+            WalError::Prev { at, .. } => {
+                Fatal(format!("the source has other WAL before {at} than it had before")).into()
+            }
+            error => error.into(),
+        })
     }
 
     fn check(&self, record: &RawRecord, consistent_lsn: Option<Lsn>) -> anyhow::Result<()> {

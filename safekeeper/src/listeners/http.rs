@@ -1,6 +1,7 @@
 //! The management API. This checks tokens and parameters, and leaves the work to `timelines` and
 //! the jobs.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -188,7 +189,12 @@ fn unreadable(lsn: Lsn, error: &std::io::Error) -> ApiError {
             ErrorCode::LsnExpired,
             format!("{lsn} is older than the branch's history: choose a later moment"),
         ),
-        None => ApiError::internal(format!("cannot read WAL before {lsn}: {error}")),
+        None => {
+            let is_lost = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData);
+            let code = if is_lost { ErrorCode::Unreadable } else { ErrorCode::Internal };
+            let message = format!("cannot read WAL before {lsn}: {error}");
+            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, code, message)
+        }
     }
 }
 

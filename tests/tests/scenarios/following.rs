@@ -7,8 +7,8 @@ use harness::source::{PASSWORD, ROWS, SLOTS, Source};
 use harness::{Cluster, eventually, metric};
 
 const LIMITED: &str = "max_slot_wal_keep_size = 1GB\nwal_keep_size = 256MB";
-const IS_STREAMING: &str =
-    "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'varve'";
+const IS_STREAMING: &str = "\
+SELECT count(*) FROM pg_stat_replication WHERE application_name = 'varve' AND state = 'streaming'";
 
 /// Hazards H-I1, H-I2, H-I6 and H-I18.
 #[test]
@@ -116,6 +116,7 @@ fn the_source_never_waits_for_varve_and_is_taken_over_only_when_it_has_stopped()
     source.await_answer(IS_STREAMING, "1");
     source.stop("fast");
     let promoted = cluster.json(&promote);
+    assert!(promoted["stopped_at"].is_string(), "{promoted}");
     assert!(promoted["warnings"].to_string().contains("pg_drop_replication_slot"), "{promoted}");
     assert_eq!(cluster.sql("prod:main", &format!("INSERT INTO t VALUES (5); {ROWS}")), "1,2,3,4,5");
 }
@@ -189,30 +190,59 @@ fn main_goes_through_two_failovers_and_a_branch_keeps_what_was_lost() {
     });
 }
 
-/// Hazard H-I5.
-#[test]
-fn a_source_that_was_restored_from_a_snapshot_is_not_followed_on() {
+/// Has Varve follow a source up to a segment switch, stops the follower, and starts the source from
+/// a snapshot that lacks the last row.
+fn follow_and_restore(prepare: impl FnOnce(&Source)) -> (Source, Cluster) {
     let source = Source::new(LIMITED);
     let cluster = source.follow();
     let (data, snapshot) = (source.path("data"), source.path("snapshot"));
     source.stop("fast");
-    assert!(Command::new("cp").args(["-a", &data, &snapshot]).status().unwrap().success());
+    assert!(Command::new("cp").args(["-a", &data, &snapshot]).status().expect("cp runs").success());
     source.start();
     source.sql("INSERT INTO t VALUES (2)");
+    source.sql("SELECT pg_switch_wal()");
     assert_eq!(cluster.rows_of_new("prod:before"), "1,2");
 
-    // The same identifier and timeline, and more WAL than Varve has.
     cluster.varve(&["endpoint", "stop", "prod:main"]);
     source.stop("immediate");
-    fs::remove_dir_all(&data).unwrap();
-    fs::rename(&snapshot, &data).unwrap();
+    fs::remove_dir_all(&data).expect("the data directory");
+    fs::rename(&snapshot, &data).expect("the snapshot");
     source.start();
-    source.sql("INSERT INTO t SELECT generate_series(100, 5000)");
+    prepare(&source);
     cluster.varve(&["endpoint", "start", "prod:main"]);
+    (source, cluster)
+}
 
+/// Hazard H-I5.
+#[test]
+fn a_source_that_was_restored_from_a_snapshot_is_not_followed_on() {
+    // The same identifier and timeline, records of the same lengths, and more WAL than Varve has.
+    let (source, cluster) = follow_and_restore(|source| {
+        source.sql("INSERT INTO t VALUES (3)");
+        source.sql("SELECT pg_switch_wal()");
+        source.sql("INSERT INTO t VALUES (4)");
+    });
     cluster.await_problem("has other WAL");
     assert_eq!(cluster.rows_of_new("prod:after"), "1,2");
     source.await_answer(SLOTS, "0");
+
+    source.stop("fast");
+    assert!(cluster.refused(&["promote", "--project", "prod"]).1.contains("following has ended"));
+}
+
+/// Hazard H-I5.
+#[test]
+fn a_failover_of_a_source_that_was_restored_from_a_snapshot_is_not_followed() {
+    let (_source, cluster) = follow_and_restore(|source| {
+        source.sql("INSERT INTO t VALUES (3)");
+        source.sql("SELECT pg_switch_wal()");
+        source.stop("immediate");
+        fs::write(source.path("data/standby.signal"), "").unwrap();
+        source.start();
+        source.sql("SELECT pg_promote()");
+    });
+    cluster.await_problem("has other WAL");
+    assert_eq!(cluster.rows_of_new("prod:after"), "1,2");
 }
 
 /// Hazard H-I8.
