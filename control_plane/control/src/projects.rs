@@ -118,6 +118,8 @@ fn known_limits<'de, D: Deserializer<'de>>(input: D) -> Result<Limits, D::Error>
 pub enum ProjectState {
     /// It has no storage yet.
     Unused,
+    /// Its import has not ended.
+    Importing,
     /// It has been used.
     Active,
     /// It is closed, and can be recovered.
@@ -193,6 +195,9 @@ pub fn describe(
         state: match main {
             None => ProjectState::Purging,
             Some(_) if catalog.check_project(name).is_err() => ProjectState::Deleted,
+            Some(_) if catalog.import_of(name).is_some_and(|own| own.consistent.is_none()) => {
+                ProjectState::Importing
+            }
             Some(main) if main.stage == Stage::Empty => ProjectState::Unused,
             Some(_) => ProjectState::Active,
         },

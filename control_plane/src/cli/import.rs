@@ -344,6 +344,9 @@ impl Promote {
                 "The branch 'main' of '{project}' may connect to other servers."
             ));
         }
+        if let Some(time) = promoted.stopped_at {
+            print(format_args!("The source has stopped at {time}, and all up to then is here."))?;
+        }
         print(format_args!(
             "The branch 'main' of '{project}' can be written, from {} on.\nThe rows of unlogged \
              tables and the source's replication slots have not come along. Run VACUUM once, which \

@@ -25,13 +25,13 @@ SELECT rolsuper OR rolreplication, pg_has_role('pg_read_all_settings', 'USAGE'),
        (SELECT rolname FROM pg_roles WHERE oid = 10), current_setting('server_version_num')
 FROM pg_roles WHERE rolname = current_user";
 
-/// Values that belong to this role or this database are not the server's. This session has set its
-/// own `search_path`.
+/// This session has set its own `search_path`, which hides where the other value comes from.
 const SETTINGS: &str = "\
-SELECT lower(name), CASE source WHEN 'session' THEN reset_val ELSE setting END, category,
-       source IN ('configuration file', 'command line')
-           OR source = 'session' AND reset_val <> boot_val
-FROM pg_settings";
+RESET search_path;
+SELECT name, setting, category, source FROM pg_catalog.pg_settings;
+SET search_path = pg_catalog";
+/// Values from elsewhere belong to this role or this database, and are not the server's.
+const OWN_SOURCES: [&str; 2] = ["configuration file", "command line"];
 
 /// The default collation, those of indexes, and the locales without which a database lets nobody
 /// in. The name of the column for other providers' locales differs between majors.
@@ -75,7 +75,8 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
     let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
     let (major, superuser) = check_role(&mut client, &address.user).await?;
 
-    let all: Vec<[String; 4]> = rows(&mut client, SETTINGS).await?;
+    let mut all: Vec<[String; 4]> = rows(&mut client, SETTINGS).await?;
+    all.iter_mut().for_each(|[name, ..]| name.make_ascii_lowercase());
     let value =
         |name: &str| all.iter().find(|[own, ..]| own == name).map_or("", |[_, value, ..]| value);
     for (name, usual) in BUILD {
@@ -98,8 +99,8 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
 
     let replication = connection::connect(address, Purpose::Replication).await;
     let mut replication = replication.context("pg_hba.conf needs a line for 'replication'")?;
-    let is_kept = |[name, _, category, is_set]: &&[String; 4]| {
-        is_set == "t" && settings::is_kept(name, category)
+    let is_kept = |[name, _, category, source]: &&[String; 4]| {
+        OWN_SOURCES.contains(&source.as_str()) && settings::is_kept(name, category)
     };
     let identity = connection::identify(&mut replication).await?;
     let kept = all.iter().filter(is_kept).map(|[name, value, ..]| (name.clone(), value.clone()));

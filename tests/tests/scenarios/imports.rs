@@ -1,11 +1,11 @@
 //! The database that people already have is imported: from a server, from its files, or as a dump.
 
 use std::fs;
-use std::os::unix::fs::FileExt as _;
-use std::process::Stdio;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _, chown};
+use std::process::{Command, Stdio};
 
 use harness::source::{ROWS, SLOTS, Source};
-use harness::{Cluster, as_postgres};
+use harness::{Cluster, as_postgres, disk_bytes, eventually, postgres_user};
 
 /// Hazards H-I11, H-I17 and H-I19.
 #[test]
@@ -36,6 +36,78 @@ fn what_this_host_lacks_is_named_before_anything_is_copied() {
     source.configure("shared_preload_libraries = 'lost'");
     assert!(refusal(&source.path("data")).contains("library lost is missing"));
     assert!(!cluster.varve(&["project", "list"]).contains("prod"));
+}
+
+/// Hazard H-I17. No such builds are at hand, so the source's system catalogs pretend.
+#[test]
+fn a_server_of_another_kind_is_refused_by_name() {
+    let (source, cluster) = (Source::new(""), Cluster::start(&[]));
+    let refusal_after = |sql: &str| {
+        source
+            .sql(&format!("SET allow_system_table_mods = on; SET search_path = pg_catalog; {sql}"));
+        cluster.refused(&["import", &source.url(), "--project", "prod"]).1
+    };
+
+    let refusal = refusal_after(
+        "ALTER FUNCTION pg_get_wal_resource_managers RENAME TO real_managers;
+         CREATE FUNCTION pg_get_wal_resource_managers(OUT rm_name text, OUT rm_builtin bool)
+             LANGUAGE sql AS $$SELECT 'columns', false$$",
+    );
+    assert!(refusal.contains("WAL of its own kind, for 'columns'"), "{refusal}");
+
+    let refusal = refusal_after(
+        "ALTER VIEW pg_settings RENAME TO real_settings;
+         CREATE VIEW pg_settings AS SELECT name, category, source,
+             CASE name WHEN 'block_size' THEN '32768' ELSE setting END AS setting FROM real_settings;
+         GRANT SELECT ON pg_settings TO PUBLIC",
+    );
+    assert!(refusal.contains("block_size = 32768"), "{refusal}");
+
+    let refusal = refusal_after(
+        "ALTER FUNCTION current_setting(text) RENAME TO real_setting;
+         CREATE FUNCTION current_setting(text) RETURNS text LANGUAGE sql AS $$SELECT '140012'$$",
+    );
+    assert!(refusal.contains("PostgreSQL 14") && refusal.contains("--dump"), "{refusal}");
+}
+
+/// Hazards H-I17 and H-I18. Only the distribution's Postgres has TLS.
+#[test]
+fn a_server_as_debian_lays_it_out_is_followed_over_tls() {
+    let source = Source::new("timezone = 'Asia/Tokyo'");
+    source.sql("ALTER ROLE mover SET search_path = elsewhere");
+    let [key, certificate, other] = ["key", "certificate", "other"].map(|name| source.path(name));
+    for made in [&other, &certificate] {
+        let options = "req -x509 -newkey rsa:2048 -nodes -subj /CN=source -addext \
+                       subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE";
+        let mut openssl = Command::new("openssl");
+        openssl.args(options.split(' ')).args(["-keyout", &key, "-out", made]);
+        assert!(openssl.output().unwrap().status.success());
+    }
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    chown(&key, postgres_user(), None).unwrap();
+
+    source.stop("fast");
+    let hba =
+        "host all admin 127.0.0.1/32 trust\nhostssl all,replication all 127.0.0.1/32 password";
+    fs::write(source.path("pg_hba.conf"), hba).unwrap();
+    source.configure(&format!(
+        "data_directory = '{}'\nssl = on\nssl_key_file = '{key}'\nssl_cert_file = '{certificate}'",
+        source.path("data")
+    ));
+    for name in ["postgresql.conf", "pg_ident.conf"] {
+        fs::rename(source.path(&format!("data/{name}")), source.path(name)).unwrap();
+    }
+    as_postgres("pg_ctl", &["-D", &source.path(""), "-w", "-l", &source.path("log"), "start"]);
+
+    let cluster = Cluster::start(&[]);
+    let url = |authority| format!("{}?sslmode=verify-full&sslrootcert={authority}", source.url());
+    let (_, refusal) = cluster.refused(&["import", &url(&other), "--project", "prod"]);
+    assert!(refusal.contains("certificate"), "{refusal}");
+    cluster.varve(&["import", &url(&certificate), "--project", "prod", "--follow"]);
+    source.sql("INSERT INTO t VALUES (2)");
+    assert_eq!(cluster.rows_of_new("prod:test"), "1,2");
+    let settings = cluster.sql("prod:test", "SHOW timezone; SHOW search_path");
+    assert_eq!(settings, "Asia/Tokyo\n\"$user\", public");
 }
 
 /// Hazards H-I7, H-I16, H-I17 and H-I19.
@@ -89,6 +161,7 @@ fn an_import_fails_if_a_databases_files_are_copied_meanwhile() {
     let arguments = ["import", &source.url(), "--project", "prod", "--max-rate", "1MB"];
     let importing = cluster.command(&arguments).stderr(Stdio::piped()).spawn().unwrap();
     source.await_answer("SELECT backup_streamed > 0 FROM pg_stat_progress_basebackup", "t");
+    assert!(cluster.varve(&["project", "list"]).contains("importing"));
     source.sql("CREATE DATABASE copied STRATEGY file_copy");
 
     let output = importing.wait_with_output().unwrap();
@@ -97,6 +170,34 @@ fn an_import_fails_if_a_databases_files_are_copied_meanwhile() {
     cluster.refused(&["branch", "create", "prod:early"]);
     source.await_answer(SLOTS, "0");
     source.await_answer("SELECT count(*) FROM pg_stat_progress_basebackup", "0");
+}
+
+/// Hazard H-I15.
+#[test]
+fn an_import_stores_nothing_twice_after_a_break() {
+    const TABLES: u64 = 16;
+    let source = Source::new("");
+    for table in 0..TABLES {
+        // 4 MB that cannot be compressed.
+        source.sql(&format!(
+            "CREATE TABLE r{table} AS SELECT string_agg(sha256((random() + j)::text::bytea), '')
+             FROM generate_series(1, 2500) i, generate_series(1, 50) j GROUP BY i"
+        ));
+    }
+    let cluster = Cluster::start(&[]);
+    let stored = || disk_bytes(&cluster.dir.join("objects"));
+    let before = stored();
+
+    let arguments = ["import", &source.url(), "--project", "prod", "--max-rate", "20MB"];
+    let mut importing = cluster.command(&arguments).stderr(Stdio::null()).spawn().unwrap();
+    let is_far = "SELECT backup_streamed > backup_total * 0.6 FROM pg_stat_progress_basebackup";
+    source.await_answer(is_far, "t");
+    cluster.crash("endpoint-prod%3Amain");
+    assert!(importing.wait().unwrap().success());
+
+    assert_eq!(cluster.sql("prod:main", "SELECT count(*) FROM r0"), "2500");
+    // The system catalogs take 8 MB.
+    eventually("each table is stored once", || stored() - before < (TABLES + 5) * 4_000_000);
 }
 
 /// Hazard H-I10.

@@ -1,9 +1,11 @@
-//! Imports that take minutes. `cargo xtask imports` runs them.
+//! Imports that take minutes. `./test long` runs them.
 
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
-use harness::source::{PASSWORD, ROWS, Source};
+use harness::source::{PASSWORD, ROWS, SLOTS, Source};
 use harness::{
     Cluster, Hosts, OUTSIDE, compare_with_files, eventually, in_own_network, postgres_tool,
 };
@@ -129,4 +131,65 @@ fn a_follower_moves_when_its_host_is_lost() {
             hosts.await_ready();
         }
     });
+}
+
+/// Hazards H-I4 and H-I9.
+#[test]
+fn a_promotion_under_load_happens_whole_or_not_at_all_wherever_it_is_killed() {
+    let (source, cluster) = (Source::new(KEEPS_WAL), Cluster::start(&[]));
+    for (round, millis) in [0, 30, 60, 100, 150, 250, 500].into_iter().enumerate() {
+        let project = format!("p{round}");
+        let (main, promote) = (format!("{project}:main"), ["promote", "--project", &project]);
+        cluster.varve(&["import", &source.url(), "--project", &project, "--follow"]);
+        source.sql("INSERT INTO t SELECT max(a) + 1 FROM t");
+        let rows = source.sql(ROWS);
+        cluster.varve(&["branch", "create", &format!("{project}:caught-up")]);
+        cluster.refused(&promote);
+
+        std::thread::scope(|scope| {
+            let forced = scope.spawn(|| cluster.output(&[&promote[..], &["--force"]].concat()));
+            scope.spawn(|| {
+                source.sql("CREATE TABLE l AS SELECT generate_series(1, 500000); DROP TABLE l")
+            });
+            std::thread::sleep(Duration::from_millis(millis));
+            cluster.crash("control-plane");
+            forced.join().unwrap();
+        });
+        eventually("it is promoted", || {
+            cluster.output(&[&promote[..], &["--force"]].concat()).status.success()
+        });
+        let written = format!("CREATE TABLE own (); {ROWS}");
+        assert_eq!(cluster.sql(&main, &written), rows, "killed after {millis} ms");
+        assert_eq!(source.sql(SLOTS), "0", "killed after {millis} ms");
+        cluster.varve(&["project", "delete", &project, "--now"]);
+    }
+}
+
+/// Hazards H-I12 and H-I20.
+#[test]
+fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
+    let newer = std::env::var("VARVE_TEST_OTHER_POSTGRES").expect("./test sets it");
+    let (cluster, copy) = (Cluster::start(&[]), Source::without_data());
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
+    cluster.sql("main", "CREATE TABLE big AS SELECT generate_series(1, 3000000)");
+
+    let (data, unfinished) = (copy.path("data"), copy.path("data.unfinished"));
+    let mut exporting = cluster.command(&["export", "main", &data]).spawn().unwrap();
+    while !Path::new(&unfinished).join("base").exists() {
+        assert!(exporting.try_wait().unwrap().is_none(), "it has ended first");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    exporting.kill().and_then(|()| exporting.wait()).unwrap();
+    assert!(!Path::new(&data).exists());
+
+    let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
+    let mut upgrading = cluster.command(&upgrade).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(upgrading.stderr.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().contains("analyzing")));
+    std::thread::sleep(Duration::from_millis(500));
+    upgrading.kill().and_then(|()| upgrading.wait()).unwrap();
+    assert!(!cluster.varve(&["project", "list"]).contains("next"));
+
+    cluster.varve(&upgrade);
+    assert_eq!(["main", "next:main"].map(|branch| cluster.sql(branch, ROWS)), ["1"; 2]);
 }

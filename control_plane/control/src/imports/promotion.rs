@@ -3,7 +3,8 @@
 //!
 //! # Crash story
 //! One change of the catalog decides. Before it the planner starts the follower again, and after it
-//! the planner makes the new timeline.
+//! the planner makes the new timeline. The slot on the source is dropped before that change, which
+//! forgets the source; a follower that starts again makes a new one.
 
 use std::time::Duration;
 
@@ -17,9 +18,10 @@ use import::slot;
 use jiff::Timestamp;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
+use pgformat::control::CheckPoint;
 use pgformat::records::{rmgr, xlog};
 use pgformat::segment;
-use pgformat::wal::StreamDecoder;
+use pgformat::wal::{Record, StreamDecoder};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use types::{Lsn, TimelineId};
@@ -52,6 +54,11 @@ pub struct Promoted {
     pub lsn: Lsn,
     /// If not, it has only been allowed to connect to other servers.
     pub was_followed: bool,
+    /// When the source wrote the shutdown checkpoint at which its WAL ends, by its own clock. Absent
+    /// if that was not checked.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub stopped_at: Option<Timestamp>,
     /// What is left to do.
     pub warnings: Vec<String>,
 }
@@ -75,23 +82,31 @@ pub async fn promote(
     catalog.check_imported(main)?;
     let Some(source) = &import.source else {
         let warnings = set_connect_out(state, &main.name, ConnectOut { allowed: true }).await?;
-        return Ok(Promoted { lsn: main.start_lsn, was_followed: false, warnings });
+        return Ok(Promoted {
+            lsn: main.start_lsn,
+            was_followed: false,
+            stopped_at: None,
+            warnings,
+        });
     };
 
     let changing = state.locks.project(project).await;
     branch_reconciler::complete(state, main.timeline_id).await?;
+    let mut stopped_at = None;
     if !force {
-        check_stopped(state, &catalog, main, &state.node.address_of(source).map_err(internal)?)
-            .await?;
+        let address = state.node.address_of(source).map_err(internal)?;
+        stopped_at = Some(check_stopped(state, &catalog, main, &address).await?);
     }
 
     let paused = Paused::stop(state, &main.name).await?;
+    let advice = drop_slot(state, source).await;
+    // The answer is lost if the control plane dies.
+    advice.iter().for_each(|advice| tracing::warn!("{advice}"));
     let switched = switch(state, main).await;
     drop(changing);
     let mut warnings = paused.start_as(state, &main.name).await;
-    let lsn = switched?.lsn;
-    warnings.extend(drop_slot(state, source).await);
-    Ok(Promoted { lsn, was_followed: true, warnings })
+    warnings.extend(advice);
+    Ok(Promoted { lsn: switched?.lsn, was_followed: true, stopped_at, warnings })
 }
 
 async fn switch(state: &SharedState, main: &Branch) -> Result<Boundary, ApiError> {
@@ -107,13 +122,14 @@ async fn switch(state: &SharedState, main: &Branch) -> Result<Boundary, ApiError
     branch_reconciler::complete(state, id).await.map(|()| end)
 }
 
-/// Fails unless the source does not answer, and the log ends in its shutdown checkpoint.
+/// Fails unless the source does not answer, and the log ends in its shutdown checkpoint. Returns the
+/// time of that.
 async fn check_stopped(
     state: &SharedState,
     catalog: &Catalog,
     main: &Branch,
     address: &Address,
-) -> Result<(), ApiError> {
+) -> Result<Timestamp, ApiError> {
     let ahead = |reason: &str| {
         let message = format!("{reason}. With --force it is promoted without its later commits");
         Err(ApiError::conflict(ErrorCode::SourceAhead, message))
@@ -132,7 +148,12 @@ async fn check_stopped(
     let deadline = Instant::now() + LAST_WAL_TIMEOUT;
     // A shutdown checkpoint may be that of an earlier stop.
     let has_seen_end = || progress().is_some_and(|progress| progress.has_seen_end);
-    while !has_seen_end() || !ends_in_shutdown(state, catalog, main).await? {
+    loop {
+        if has_seen_end()
+            && let Some(time) = shutdown_at_end(state, catalog, main).await?
+        {
+            return Ok(time);
+        }
         if Instant::now() > deadline {
             return ahead(
                 "the source does not answer, and Varve has not seen it stop cleanly. Start it, \
@@ -141,31 +162,39 @@ async fn check_stopped(
         }
         sleep(LAST_WAL_TIMEOUT / 50).await;
     }
-    Ok(())
 }
 
-async fn ends_in_shutdown(
+/// The time of the shutdown checkpoint in which the log ends, if it does.
+async fn shutdown_at_end(
     state: &SharedState,
     catalog: &Catalog,
     main: &Branch,
-) -> Result<bool, ApiError> {
+) -> Result<Option<Timestamp>, ApiError> {
     let (_, Boundary { lsn, prev_record_lsn }) = history::branch_point(state, main, None).await?;
     let size = catalog.system_of(main).wal_segment_size;
     let mut at = import::records::boundary_before(prev_record_lsn, size);
     if at < main.start_lsn || lsn.bytes_since(at) > CHECKPOINT_BYTES_MAX {
-        return Ok(false);
+        return Ok(None);
     }
 
-    let mut decoder = StreamDecoder::checked(at, size);
+    let mut decoder = StreamDecoder::new(at, size);
     while at < lsn {
         let end = lsn.min(segment::round_up(Lsn(at.0 + 1), size));
         // No safekeeper may know yet that it is committed.
-        let Ok(wal) = state.storage.wal(main.timeline_id, at, end).await else { return Ok(false) };
+        let Ok(wal) = state.storage.wal(main.timeline_id, at, end).await else { return Ok(None) };
         decoder.feed(at, &wal).map_err(refused)?;
         at = end;
     }
     let last = decoder.next().map_err(refused)?;
-    Ok(last.is_some_and(|record| is_kind(&record, (rmgr::XLOG, xlog::CHECKPOINT_SHUTDOWN))))
+    let Some(last) = last.filter(|last| is_kind(last, (rmgr::XLOG, xlog::CHECKPOINT_SHUTDOWN)))
+    else {
+        return Ok(None);
+    };
+
+    let major = catalog.system_of(main).postgres_version;
+    let record = Record::decode(last.bytes, major).map_err(refused)?;
+    let seconds = CheckPoint::decode(&record.main, major).map_err(refused)?.time;
+    Timestamp::from_second(seconds).map(Some).map_err(refused)
 }
 
 /// Drops the lasting slot on a source that is no longer followed. If that fails, returns how people
