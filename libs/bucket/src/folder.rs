@@ -33,6 +33,8 @@ const ABANDONED_WITHOUT_LOCKS: Duration = Duration::from_secs(24 * 3600);
 /// theirs.
 const DURABLE_DIRS_MAX: usize = 50_000;
 const TEMPORARY: &str = ".tmp";
+/// How much of a file is copied at a time.
+const COPY_BYTES: usize = 256 << 10;
 
 /// Objects as files below one folder. Several processes of one machine may share it.
 pub struct Folder {
@@ -99,6 +101,20 @@ impl Folder {
             work(&shared, &key).map_err(|error| shared.bucket_error(&key, &error).counted())
         });
         task.await.map_err(|error| BucketError::Unavailable(error.to_string()))?
+    }
+
+    async fn run_put<T: Send + 'static>(
+        &self,
+        key: &str,
+        work: impl FnOnce(&Shared, &str) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, BucketError> {
+        check_key(key)?;
+        requests::count(Kind::Put);
+        // "Not found" here means that the folder itself went away.
+        self.run(key, work).await.map_err(|error| match error {
+            BucketError::NotFound(_) => self.shared.gone().counted(),
+            error => error,
+        })
     }
 }
 
@@ -240,7 +256,8 @@ impl Shared {
         }
     }
 
-    fn put(&self, key: &str, bytes: &[u8]) -> io::Result<Put> {
+    /// `fill` writes the content.
+    fn put(&self, key: &str, fill: impl FnOnce(&File) -> io::Result<()>) -> io::Result<Put> {
         self.prepare()?;
         self.sweep();
 
@@ -254,7 +271,7 @@ impl Shared {
         }
 
         let temporary = self.root.join(TEMPORARY).join(format!("{:032x}", rand::random::<u128>()));
-        let written = write_new(&temporary, bytes).and_then(|_locked| {
+        let written = write_new(&temporary, fill).and_then(|_locked| {
             match fs::hard_link(&temporary, &path) {
                 Ok(()) => Ok(Put::Created),
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(Put::Exists),
@@ -343,12 +360,23 @@ impl Shared {
 }
 
 /// Writes a temporary file, which stays locked while the result is open.
-fn write_new(path: &Path, bytes: &[u8]) -> io::Result<File> {
-    let mut file = OpenOptions::new().write(true).create_new(true).open(path)?;
+fn write_new(path: &Path, fill: impl FnOnce(&File) -> io::Result<()>) -> io::Result<File> {
+    let file = OpenOptions::new().write(true).create_new(true).open(path)?;
     // Without locks, its age alone protects it.
     let _ = file.try_lock();
-    file.write_all(bytes)?;
+    fill(&file)?;
     file.sync_all().map(|()| file)
+}
+
+/// Copies the first `len` bytes of a file. `is_unreadable` tells whose fault an error is.
+fn copy(from: &File, len: u64, mut to: &File, is_unreadable: &mut bool) -> io::Result<()> {
+    let mut buffer = vec![0; COPY_BYTES];
+    for offset in (0..len).step_by(COPY_BYTES) {
+        let part = &mut buffer[..(len - offset).min(COPY_BYTES as u64) as usize];
+        from.read_exact_at(part, offset).inspect_err(|_| *is_unreadable = true)?;
+        to.write_all(part)?;
+    }
+    Ok(())
 }
 
 fn is_abandoned(temporary: &Path) -> io::Result<bool> {
@@ -367,14 +395,22 @@ fn is_abandoned(temporary: &Path) -> io::Result<bool> {
 #[async_trait]
 impl Bucket for Folder {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
-        check_key(key)?;
-        requests::count(Kind::Put);
-        // "Not found" here means that the folder itself went away.
-        self.run(key, move |shared, key| shared.put(key, &bytes)).await.map_err(|error| match error
-        {
-            BucketError::NotFound(_) => self.shared.gone().counted(),
-            error => error,
+        self.run_put(key, move |shared, key| shared.put(key, |mut file| file.write_all(&bytes)))
+            .await
+    }
+
+    async fn put_file_if_absent(
+        &self,
+        key: &str,
+        file: Arc<File>,
+        len: u64,
+    ) -> Result<Option<Put>, BucketError> {
+        self.run_put(key, move |shared, key| {
+            let mut is_unreadable = false;
+            let put = shared.put(key, |to| copy(&file, len, to, &mut is_unreadable));
+            if is_unreadable { Ok(None) } else { put.map(Some) }
         })
+        .await
     }
 
     async fn get(&self, key: &str) -> Result<Bytes, BucketError> {

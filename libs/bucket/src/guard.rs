@@ -9,6 +9,7 @@
 //! A folder is checked around each request. A check of S3 costs a request, so its result is used
 //! for [`REMOTE_CHECK_INTERVAL`], and only writes and answers that say "nothing there" need one.
 
+use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -144,6 +145,15 @@ impl Guarded {
 impl Bucket for Guarded {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
         self.write(self.bucket.put_if_absent(key, bytes)).await
+    }
+
+    async fn put_file_if_absent(
+        &self,
+        key: &str,
+        file: Arc<File>,
+        len: u64,
+    ) -> Result<Option<Put>, BucketError> {
+        self.write(self.bucket.put_file_if_absent(key, file, len)).await
     }
 
     async fn get(&self, key: &str) -> Result<Bytes, BucketError> {

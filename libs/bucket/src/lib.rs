@@ -7,6 +7,7 @@
 //! Crash story: an object is there whole or not at all. A put whose answer was lost is asked again
 //! until it is resolved ([`put_once`]).
 
+use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +76,16 @@ pub trait Bucket: Send + Sync {
     /// Stores `bytes` under `key` if nothing is there. One of any number of concurrent callers gets
     /// [`Put::Created`].
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError>;
+    /// The same for the first `len` bytes of `file`, which are never in memory all at once. `None`
+    /// if this store cannot do that, or the file cannot be read: then nothing was stored.
+    async fn put_file_if_absent(
+        &self,
+        _key: &str,
+        _file: Arc<File>,
+        _len: u64,
+    ) -> Result<Option<Put>, BucketError> {
+        Ok(None)
+    }
     /// The whole object.
     async fn get(&self, key: &str) -> Result<Bytes, BucketError>;
     /// The bytes in `range`, which must lie inside the object.

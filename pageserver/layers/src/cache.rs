@@ -60,6 +60,12 @@ impl<T> Cache<T> {
         Ok(loaded)
     }
 
+    /// Drops a part that will not be asked for again.
+    pub fn forget(&self, id: PartId) {
+        let mut parts = self.parts();
+        parts.bytes -= parts.slots.pop(&id).map_or(0, |slot| slot.bytes);
+    }
+
     /// Counts a part that was loaded, and drops the least recently used ones until the rest fits.
     fn charge(&self, id: PartId, bytes: usize) {
         let mut parts = self.parts();

@@ -68,13 +68,18 @@ impl LocalFile {
         self.held.lock()
     }
 
+    /// The file that [`LocalFile::hold`] was given.
+    pub fn held_file(&self) -> Option<Arc<File>> {
+        self.held().clone()
+    }
+
     /// Reads a part of the file.
     pub async fn read(&self, range: Range<u64>) -> std::io::Result<Bytes> {
         if let Some(bytes) = bucket::cached::read(&self.path, &range) {
             return Ok(bytes);
         }
 
-        let (path, held) = (self.path.clone(), self.held().clone());
+        let (path, held) = (self.path.clone(), self.held_file());
         let read = move || {
             let file = held.map_or_else(|| File::open(path).map(Arc::new), Ok)?;
             let mut bytes =
@@ -151,6 +156,15 @@ pub struct Damage {
 }
 
 static NUMBERS: AtomicU64 = AtomicU64::new(0);
+
+impl Drop for Layer {
+    /// A merge reads each index of the layers that it replaces, which would fill the cache.
+    fn drop(&mut self) {
+        for number in 0..=self.meta.more_indexes.len() {
+            self.context.indexes.forget((self.number, self.meta.index(number).1.start));
+        }
+    }
+}
 
 impl Layer {
     /// A layer of `timeline` whose bytes are in the object store, in `local`, or both.

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
+use bucket::Put;
+
 use crate::StorageError;
 use crate::key_lsn::KeyLsn;
 use crate::layer::Layer;
@@ -39,6 +41,30 @@ impl Timeline {
             return Ok(());
         }
 
+        let mut put = None;
+        if let Some(file) = layer.local.held_file() {
+            put = self
+                .context
+                .bucket
+                .put_file_if_absent(&layer.object, file, layer.meta.size)
+                .await?;
+        }
+        if put != Some(Put::Created) {
+            self.upload_from_memory(layer).await?;
+        }
+
+        layer.uploaded.store(true, Relaxed);
+        layer.local.hold(None);
+        if self.context.bucket.is_local() {
+            layer.local.remove();
+        } else {
+            layer.local.keep.store(true, Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Also finds out whether an object that exists already is this layer.
+    async fn upload_from_memory(&self, layer: &Layer) -> Result<(), StorageError> {
         let path = layer.local.path();
         let bytes =
             layer.local.read(0..layer.meta.size).await.map_err(|error| {
@@ -49,14 +75,6 @@ impl Timeline {
                 "another object exists at {}, which was to be a new layer",
                 layer.object
             )));
-        }
-
-        layer.uploaded.store(true, Relaxed);
-        layer.local.hold(None);
-        if self.context.bucket.is_local() {
-            layer.local.remove();
-        } else {
-            layer.local.keep.store(true, Relaxed);
         }
         Ok(())
     }

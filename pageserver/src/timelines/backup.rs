@@ -153,7 +153,7 @@ impl Backup {
 
     async fn put(&self, lsn: Lsn, versions: Versions) -> Result<(), ApiError> {
         let batch = versions.into_iter().map(|(key, value)| (key, lsn, value)).collect();
-        self.store.put(lsn, batch).await.map_err(change_failed)
+        self.store.put_in_bulk(lsn, batch).await.map_err(change_failed)
     }
 
     /// Stores the parts in `body`, which follows this many `bodies`.

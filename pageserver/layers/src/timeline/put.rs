@@ -15,12 +15,22 @@ use crate::format::VALUE_BYTES_MAX;
 use crate::key_lsn::Entry;
 use crate::manifest::Origin;
 
-/// Full layers that wait to be written. With the one that fills, a timeline holds at most three
-/// times its share of memory.
-const FROZEN_MAX: usize = 2;
-/// Versions that are put ahead fill layers of a fraction of the usual size, so that a change larger
-/// than memory leaves most of the memory to other timelines.
-const AHEAD_FRACTION: usize = 4;
+/// How much of its share of memory a timeline may fill.
+#[derive(Clone, Copy)]
+struct Room {
+    /// A layer is full at this fraction of the usual size.
+    fraction: usize,
+    /// Full layers that may wait to be written, beside the one that fills.
+    frozen_max: usize,
+}
+
+/// A timeline holds at most three times its share.
+const USUAL: Room = Room { fraction: 1, frozen_max: 2 };
+/// For versions that are put ahead, so that a change larger than memory leaves most of the memory
+/// to other timelines.
+const AHEAD: Room = Room { fraction: 4, frozen_max: 2 };
+/// For a bulk load, which fills whatever it gets.
+const BULK: Room = Room { fraction: 2, frozen_max: 1 };
 /// How often a `put` that waits for room on the local disk checks again.
 const DISK_DELAY: Duration = Duration::from_millis(100);
 
@@ -35,7 +45,16 @@ impl Timeline {
     /// waiting `put` holds, and no object store (hazard H-D21), until the layers that wait for it
     /// have filled their share of the disk (hazard H-S15).
     pub async fn put(&self, end: Lsn, batch: Vec<(Key, Lsn, Value)>) -> Result<(), StorageError> {
-        self.put_when_there_is_room(Some(end), end, &batch).await
+        self.put_when_there_is_room(USUAL, Some(end), end, &batch).await
+    }
+
+    /// As [`Timeline::put`] with a third of the memory, for a load that nothing reads meanwhile.
+    pub async fn put_in_bulk(
+        &self,
+        end: Lsn,
+        batch: Vec<(Key, Lsn, Value)>,
+    ) -> Result<(), StorageError> {
+        self.put_when_there_is_room(BULK, Some(end), end, &batch).await
     }
 
     /// Adds a part of the versions at `lsn`, which is after `ingest_lsn`. They stay invisible until
@@ -46,12 +65,13 @@ impl Timeline {
         lsn: Lsn,
         batch: Vec<(Key, Lsn, Value)>,
     ) -> Result<(), StorageError> {
-        self.put_when_there_is_room(None, lsn, &batch).await
+        self.put_when_there_is_room(AHEAD, None, lsn, &batch).await
     }
 
     /// Adds versions up to `last`. `ingest_lsn` becomes `end`, or stays if that is `None`.
     async fn put_when_there_is_room(
         &self,
+        room: Room,
         end: Option<Lsn>,
         last: Lsn,
         batch: &[Entry],
@@ -70,11 +90,11 @@ impl Timeline {
         }
 
         loop {
-            if let Some(outcome) = self.try_put(end, last, batch) {
+            if let Some(outcome) = self.try_put(room, end, last, batch) {
                 return outcome;
             }
             self.wait(|state| {
-                (state.frozen.len() < FROZEN_MAX || state.halted.is_some()).then_some(())
+                (state.frozen.len() < room.frozen_max || state.halted.is_some()).then_some(())
             })
             .await;
         }
@@ -114,13 +134,12 @@ impl Timeline {
     /// Returns `None` while there is no room.
     fn try_put(
         &self,
+        room: Room,
         end: Option<Lsn>,
         last: Lsn,
         batch: &[Entry],
     ) -> Option<Result<(), StorageError>> {
-        let layer_bytes = self.share.layer_bytes.load(Relaxed);
-        let layer_bytes = if end.is_none() { layer_bytes / AHEAD_FRACTION } else { layer_bytes };
-
+        let layer_bytes = self.share.layer_bytes.load(Relaxed) / room.fraction;
         let mut state = self.state_mut();
         if let Some(error) = &state.halted {
             return Some(Err(error.clone()));
@@ -149,7 +168,7 @@ impl Timeline {
 
         let is_full = state.open.bytes() >= layer_bytes;
         if is_full {
-            if state.frozen.len() >= FROZEN_MAX {
+            if state.frozen.len() >= room.frozen_max {
                 return None;
             }
             state.freeze();

@@ -1,5 +1,6 @@
 //! What an import and its follower cost, beside `pg_basebackup` and a stock standby.
 
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -76,6 +77,8 @@ pub fn run(bench: &Bench, is_tiny: bool) {
 /// The follower and a standby get the same WAL at the same time.
 fn follow(bench: &Bench, source: &Source, cluster: &Cluster) {
     let _standby = Source::standby_of(&source.admin());
+    // Neither server has synced its gigabyte, and the kernel would write those during the load.
+    assert!(Command::new("sync").status().expect("sync runs").success());
     source.await_answer("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'", "2");
     let senders = source.sql("SELECT pid FROM pg_stat_replication ORDER BY application_name");
     let senders = Vec::from_iter(senders.lines().map(|pid| pid.parse::<u32>().expect("a pid")));
@@ -87,8 +90,9 @@ fn follow(bench: &Bench, source: &Source, cluster: &Cluster) {
     };
 
     let run = |_| {
+        bench.await_quiet();
         let (before, seconds) = (times(), 5 * bench.size.seconds.saturating_sub(1));
-        let load = || _ = bench.measure(|| pgbench::rate(&source.admin(), seconds, 4, &[]));
+        let load = || _ = bench.measure_at_once(|| pgbench::rate(&source.admin(), seconds, 4, &[]));
         let (peak, after) = (peak_during(lag, load), times());
         (peak, [0, 1].map(|index| milliseconds(after[index] - before[index])))
     };
@@ -103,8 +107,13 @@ fn follow(bench: &Bench, source: &Source, cluster: &Cluster) {
 
 /// Prints the most memory that the pageserver and the follower have together, for each size.
 pub fn memory(is_tiny: bool) {
-    for scale in if is_tiny { vec![1] } else { vec![SCALE_OF_GB, 10 * SCALE_OF_GB] } {
-        let (source, cluster) = (loaded_source(scale), Cluster::start(&[]));
+    let (source, mut copies) = (loaded_source(if is_tiny { 1 } else { SCALE_OF_GB }), 1);
+    for gigabytes in if is_tiny { vec![1] } else { vec![1, 10] } {
+        for copy in std::mem::replace(&mut copies, gigabytes)..gigabytes {
+            let sql = format!("CREATE DATABASE copy{copy} TEMPLATE app STRATEGY file_copy");
+            harness::query(&source.url_of("admin", "postgres"), &sql);
+        }
+        let cluster = Cluster::start(&[]);
         let resident = || {
             let status = cluster.json(&["status"]);
             let takes_part = |process: &&serde_json::Value| {
@@ -116,7 +125,7 @@ pub fn memory(is_tiny: bool) {
         };
         let arguments = ["import", &source.url(), "--project", "prod", "--follow"];
         let kib = peak_during(resident, || _ = cluster.varve(&arguments));
-        let size = source.sql("SELECT pg_size_pretty(pg_database_size('app'))");
+        let size = source.sql("SELECT pg_size_pretty(sum(pg_database_size(oid))) FROM pg_database");
         println!("An import of {size} takes {:.0} MiB of memory at most.", kib / 1024.0);
     }
 }
