@@ -20,8 +20,8 @@ use wire::pageserver::Imported;
 use crate::timeline::Attributes;
 use crate::timelines::spool::Spool;
 
-/// Bytes of values in one part of the content.
-const PART_BYTES: usize = 8 << 20;
+/// Bytes of values in one part of the content. Few, so that the next part reuses its memory.
+const PART_BYTES: usize = 1 << 20;
 /// How much of a file is read at a time.
 const READ_BYTES: u64 = 1 << 20;
 /// No small file that is kept comes near this size. Others (logs) may be of any size and are
@@ -146,7 +146,7 @@ struct PageSegment {
     len: u64,
 }
 
-/// Sends everything in the directory that is kept, in parts of about 8 MiB. Blocks until each is
+/// Sends everything in the directory that is kept, in parts of about 1 MiB. Blocks until each is
 /// taken.
 pub fn read_content(
     files: &Spool,

@@ -1,4 +1,4 @@
-//! Makes new data directories with the stock programs, as tar files of some 40 MB.
+//! Makes new data directories with the stock programs, as tar files.
 //!
 //! `initdb` takes most of a second, so a node keeps what it has made for further projects: as
 //! `initdb` has left it, and with the owners that were last asked for. No copy has a password, and
@@ -9,6 +9,7 @@
 //! clears the scratch directory.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{Cursor, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -27,6 +28,7 @@ use node::directory::private_files::{make_private_dir, write_private};
 use pgformat::control::ControlFile;
 use pgformat::{checksum, segment};
 use ring::digest::{SHA256, digest};
+use tar::EntryType;
 use types::Major;
 
 /// The file of `pg_authid` in a new data directory, in every major.
@@ -114,7 +116,9 @@ fn copy_path(
     options: &[String],
     sql: &str,
 ) -> anyhow::Result<PathBuf> {
-    let recipe = digest(&SHA256, format!("{:?}", (postgres_dir, options, sql)).as_bytes());
+    // An earlier version, which cannot unpack links, has other names.
+    let recipe = format!("{:?}", (postgres_dir, options, sql, "links"));
+    let recipe = digest(&SHA256, recipe.as_bytes());
     let release = fs::metadata(postgres_dir.join("bin/postgres"))?.mtime();
     let name = format!("{}.{release:x}", hex::encode(&recipe.as_ref()[..16]));
     Ok(cluster.dir.join(local_dirs::TEMPLATES).join(name))
@@ -253,6 +257,51 @@ fn owner_sql(project: &Project, verifier: &str) -> String {
     )
 }
 
+/// Adds the directory `dir` below `root` with all that is in it. The databases are nearly equal, so
+/// a file of theirs becomes a hard link if `seen` has its content.
+fn append_dir(
+    tar: &mut tar::Builder<Vec<u8>>,
+    root: &Path,
+    dir: &Path,
+    seen: &mut HashMap<(usize, u32), Vec<PathBuf>>,
+) -> anyhow::Result<()> {
+    let header = |kind, mode, len: usize| {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_mode(mode);
+        header.set_size(len as u64);
+        header
+    };
+    tar.append_data(&mut header(EntryType::Directory, 0o700, 0), dir, std::io::empty())?;
+
+    for entry in fs::read_dir(root.join(dir))? {
+        let entry = entry?;
+        let path = dir.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            append_dir(tar, root, &path, seen)?;
+            continue;
+        }
+
+        let content = fs::read(entry.path())?;
+        if dir.starts_with("./base") {
+            let similar = seen.entry((content.len(), crc32c::crc32c(&content))).or_default();
+            let is_equal =
+                |other: &&PathBuf| fs::read(root.join(other)).is_ok_and(|it| it == content);
+            if let Some(first) = similar.iter().find(is_equal) {
+                tar.append_link(&mut header(EntryType::Link, 0o600, 0), &path, first)?;
+                continue;
+            }
+            similar.push(path.clone());
+        }
+        tar.append_data(
+            &mut header(EntryType::Regular, 0o600, content.len()),
+            &path,
+            &content[..],
+        )?;
+    }
+    Ok(())
+}
+
 impl<'a> Scratch<'a> {
     fn new(cluster: &Cluster, postgres_dir: &'a Path) -> anyhow::Result<Scratch<'a>> {
         let dir = local_dirs::reachable_by_postgres(cluster, "initdb")?;
@@ -319,9 +368,7 @@ impl<'a> Scratch<'a> {
     /// Moves the data directory into a tar file.
     fn pack(&self) -> anyhow::Result<Vec<u8>> {
         let mut tar = tar::Builder::new(Vec::new());
-        tar.mode(tar::HeaderMode::Deterministic);
-        tar.sparse(false);
-        tar.append_dir_all(".", self.data())?;
+        append_dir(&mut tar, &self.data(), Path::new("."), &mut HashMap::new())?;
         fs::remove_dir_all(self.data())?;
         Ok(tar.into_inner()?)
     }
@@ -334,6 +381,8 @@ impl<'a> Scratch<'a> {
             let path = self.data().join(entry.path()?);
             if entry.header().entry_type().is_dir() {
                 fs::create_dir_all(&path)?;
+            } else if let Some(first) = entry.link_name()? {
+                fs::copy(self.data().join(first), &path)?;
             } else {
                 let mut content = Vec::new();
                 entry.read_to_end(&mut content)?;
@@ -371,6 +420,27 @@ mod tests {
 
         (0..20).for_each(|name| keep_copy(&dir.path().join(name.to_string()), b"").unwrap());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), COPIES_MAX);
+    }
+
+    #[test]
+    fn equal_files_of_databases_are_packed_once_and_come_back_as_files_of_their_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let scratch = Scratch { dir: dir.path().into(), postgres_dir: dir.path(), ids: None };
+        let files = [("base/1/7", 1), ("base/4/7", 1), ("base/5/7", 2), ("global/7", 1)];
+        let path = |name| scratch.data().join(name);
+        for (name, byte) in files {
+            fs::create_dir_all(path(name).parent().unwrap()).unwrap();
+            fs::write(path(name), vec![byte; 100_000]).unwrap();
+        }
+
+        let mut tar = scratch.pack().unwrap();
+        assert_eq!(tar.len() / 100_000, 3);
+        assert_eq!(file_in(&mut tar, "global/7").unwrap().len(), 100_000);
+        scratch.unpack(&tar).unwrap();
+        for (name, byte) in files {
+            assert!(fs::read(path(name)).unwrap() == vec![byte; 100_000], "{name}");
+            assert_eq!(fs::metadata(path(name)).unwrap().nlink(), 1);
+        }
     }
 
     #[test]
