@@ -72,9 +72,11 @@ enum Task {
         #[arg(allow_hyphen_values = true)]
         options: Vec<String>,
     },
-    /// Run all tests of imports, also those that take minutes; needs the variables that ./test
-    /// sets.
-    Imports,
+    /// Run the tests that take too long for CI; needs the variables that ./test sets.
+    Long {
+        /// Only the tests with one of these words in their names.
+        names: Vec<String>,
+    },
     /// Run Neon's own clients against a new cluster; needs Node.js and a psql with TLS.
     Neon {
         /// Only these: `python`, `node`, `neonctl5`, `neonctl2`.
@@ -134,38 +136,54 @@ fn ci() -> anyhow::Result<()> {
     run("ruff", &["check", "--no-cache", "tests/neon"])?;
     run("ruff", &["format", "--no-cache", "--check", "tests/neon"])?;
     run("cargo", &["fmt", "--all", "--check"])?;
-    run("cargo", &["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])?;
-    let documentation = ["doc", "--workspace", "--no-deps", "--document-private-items", "--locked"];
-    run(
-        "env",
-        &[
-            &["RUSTDOCFLAGS=-D warnings -A rustdoc::private-intra-doc-links", "cargo"],
-            &documentation[..],
-        ]
-        .concat(),
-    )?;
-
-    // The end-to-end tests start the varve program. Built together with the tests: alone it would
-    // be built from other features of its libraries, which takes as long again.
-    run("cargo", &["build", "--workspace", "--all-targets", "--locked"])?;
+    build()?;
     scratch::with_folder(run_tests)
 }
 
-/// Runs all tests, with their temporary files in `scratch`.
-///
-/// Tests with servers mostly wait. The model checks only compute, and get the time that is left.
-fn run_tests(scratch: &Path) -> anyhow::Result<()> {
-    let arguments = [&["-n", "19"], &NEXTEST[..], &["--profile", "models"]].concat();
-    let mut models = command("nice", &arguments);
-    models.env("TMPDIR", scratch);
-    let checking = std::thread::spawn(move || models.output());
-    let outcome = run_tests_with_servers(scratch);
+/// The end-to-end tests start the varve program. Built together with the tests: alone it would be
+/// built from other features of its libraries, which takes as long again.
+fn build() -> anyhow::Result<()> {
+    run("cargo", &["build", "--workspace", "--all-targets", "--locked"])
+}
 
-    println!("\n== nice {}", arguments.join(" "));
-    let output = checking.join().ok().context("the model checks were not started")??;
-    eprint!("{}", String::from_utf8_lossy(&output.stderr));
-    anyhow::ensure!(output.status.success(), "the model checks failed");
+/// Runs the lints and the tests, with their temporary files in `scratch`.
+///
+/// Tests with servers mostly wait. The others only compute, and get the time that is left.
+fn run_tests(scratch: &Path) -> anyhow::Result<()> {
+    let tmpdir = scratch.to_owned();
+    let computing = std::thread::spawn(move || {
+        let run = |arguments: Vec<&'static str>| {
+            let mut nice = command("nice", &[&["-n", "19"], &arguments[..]].concat());
+            nice.env("TMPDIR", &tmpdir)
+                .env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links");
+            let started = Instant::now();
+            (arguments.join(" "), nice.output(), started.elapsed())
+        };
+        computing_commands().map(run)
+    });
+    let mut outcome = run_tests_with_servers(scratch);
+
+    for (name, output, time) in computing.join().ok().context("the lints were not started")? {
+        let output = output.with_context(|| format!("cannot run {name}"))?;
+        println!("\n== {name}\n{}== {time:.0?}", String::from_utf8_lossy(&output.stderr));
+        if !output.status.success() {
+            outcome = Err(anyhow::anyhow!("'{name}' failed"));
+        }
+    }
     outcome
+}
+
+/// The lints have a directory of their own, since cargo locks the one that it builds in.
+fn computing_commands() -> [Vec<&'static str>; 3] {
+    let lint = |task, options: &[&'static str]| {
+        [&["cargo", task, "--workspace", "--locked", "--target-dir", "target/lints"], options]
+            .concat()
+    };
+    [
+        lint("clippy", &["--all-targets", "--", "-D", "warnings"]),
+        lint("doc", &["--no-deps", "--document-private-items"]),
+        [&NEXTEST[..], &["--profile", "models"]].concat(),
+    ]
 }
 
 fn run_tests_with_servers(scratch: &Path) -> anyhow::Result<()> {
@@ -188,7 +206,6 @@ fn run_tests_with_servers(scratch: &Path) -> anyhow::Result<()> {
     // The benchmarks still work; their figures mean nothing here.
     run_there(&["target/debug/bench", "--tiny"])?;
     run_there(&["target/debug/soak", "--tiny"])?;
-    run_there(&["target/debug/soak", "--table-mb", "20"])?;
     if distribution.is_empty() {
         println!(
             "\nNOT RUN: the tests on the distribution's own PostgreSQL, since it has none that \
@@ -196,6 +213,22 @@ fn run_tests_with_servers(scratch: &Path) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Runs the end-to-end tests that [`ci`] leaves out.
+fn long(names: &[String]) -> anyhow::Result<()> {
+    const LEFT_OUT: &str = "package(scenarios) - default() - test(/_is_followed_over_tls$/)";
+    build()?;
+    scratch::with_folder(|scratch| {
+        let tmpdir = format!("TMPDIR={}", scratch.display());
+        let filter = ["--profile", "without-models", "--ignore-default-filter", "-E", LEFT_OUT];
+        let names = Vec::from_iter(names.iter().map(String::as_str));
+        run("env", &[&[&*tmpdir], &NEXTEST[..], &filter, &names].concat())?;
+        if names.is_empty() {
+            run("env", &[&tmpdir, "target/debug/soak", "--table-mb", "20"])?;
+        }
+        Ok(())
+    })
 }
 
 /// Runs all tests of the redo verifier on `postgres`: a major that is built from its source, or an
@@ -275,8 +308,7 @@ fn main() -> ExitCode {
         }
         Task::Soak { options } => run_release("soak", &options),
         Task::Hosts { options } => run_release("hosts", &options),
-        Task::Imports => run("cargo", &["build", "--workspace", "--all-targets", "--locked"])
-            .and_then(|()| run(NEXTEST[0], &[&NEXTEST[1..], &["--profile", "imports"]].concat())),
+        Task::Long { names } => long(&names),
         Task::Neon { clients } => try_neon_clients(&clients),
     };
     outcome.map_or_else(
