@@ -4,9 +4,10 @@
 //! The source hears how far we have received, and never that anything is flushed. So its commits do
 //! not wait for us, and its shutdown only until we have read all (hazard H-I3).
 
+use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use import::Fatal;
 use import::connection::Host;
@@ -20,13 +21,16 @@ use wire::client::{CopyReader, CopyWriter};
 use wire::import::Finding;
 use wire::replication::{FromSender, StandbyStatus};
 
-use super::Follower;
+use super::{Follower, Work};
 use crate::proposer::Leader;
 
 /// Messages of the source that may wait for the quorum. Each has 128 KiB at most, or one record.
 const WAITING_MAX: usize = 128;
 /// When they have waited this long, the connection is closed.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+const NO_QUORUM: &str = "the safekeepers do not take the source's WAL";
+/// A source that has not been called for this long after its stop may have run again (hazard H-I9).
+const UNWATCHED_MAX: Duration = Duration::from_secs(2);
 /// How often the source is asked where its WAL ends.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 /// A source that has said nothing for this long is taken for lost.
@@ -140,12 +144,19 @@ pub async fn follow(follower: &Follower<'_>, leader: &Leader, reach: Reach) -> a
     let records =
         Records::new(end, prev_record_lsn, backup.postgres_version, backup.wal_segment_size);
     let (sender, waiting) = mpsc::channel(WAITING_MAX);
-    // What has been received is committed, however the connection ends.
-    let (received, committed) = tokio::join!(
-        receive(follower, receiver, overlap, records, sender),
-        commit(leader, waiting)
-    );
-    committed.and(received)
+    let mut committing = pin!(commit(leader, waiting));
+    let received = tokio::select! {
+        received = receive(follower, receiver, overlap, records, sender) => received,
+        failure = &mut committing => return failure,
+    };
+
+    // What has been received is committed, however the connection has ended.
+    if let Ok(committed) = timeout(UNWATCHED_MAX, &mut committing).await {
+        return committed.and(received);
+    }
+    follower.has_seen_end.set(false);
+    follower.note_trouble(Work::Wal, &anyhow!(NO_QUORUM));
+    committing.await.and(received)
 }
 
 /// What is compared of our log up to `end`, and where its last record starts if that is known.
@@ -208,7 +219,7 @@ async fn receive(
         follower.has_seen_end.set(is_sound && receiver.is_at_end);
         if let Some(whole) = whole {
             let sent = timeout(QUORUM_TIMEOUT, sender.send(whole)).await;
-            sent.context("the safekeepers do not take the source's WAL")??;
+            sent.context(NO_QUORUM)??;
         }
         if is_sound {
             follower.note_sound();

@@ -47,9 +47,14 @@ pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
         change_data(script, started, &mut own)
             .await
             .context("the branch does not start, because its project's branch script has failed")?;
-        // A comment on nothing, so that no statement replaces it.
+        // A comment on nothing, so that no statement replaces it. Data that another cluster has
+        // exported may have one of this number.
         let number = script.mark;
-        own.query(&format!("INSERT INTO pg_shdescription VALUES ({number}, 1, '{mark}')")).await?;
+        own.query(&format!(
+            "DELETE FROM pg_shdescription WHERE objoid = {number} AND classoid = 1;
+             INSERT INTO pg_shdescription VALUES ({number}, 1, '{mark}')"
+        ))
+        .await?;
         compute.board.update(|status| status.reason = None);
         compute.board.step("script");
     }

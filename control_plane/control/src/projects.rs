@@ -23,7 +23,7 @@ use types::{Major, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 
 use crate::branches::retention_settings::{self, check_seconds};
-use crate::branches::{branch_reconciler, expiry, first_data, from_now};
+use crate::branches::{branch_reconciler, expiry, first_data, followed, from_now};
 use crate::endpoints;
 use crate::endpoints::clients::ClientRules;
 use crate::usage::{self, Usage};
@@ -472,22 +472,35 @@ pub async fn change(
 /// it is to go `now`. Deleting a deleted project again does not change that time.
 pub async fn delete(state: &SharedState, name: &str, now: bool) -> Result<ProjectInfo, ApiError> {
     let changing = state.locks.project(name).await;
-    let close = |catalog: &mut Catalog| {
+    let source = state.catalog.get().await?.import_of(name).and_then(|own| own.source.clone());
+    let close = |catalog: &mut Catalog, purges: bool| {
         if catalog.projects.get(name).is_none_or(|project| project.deleted_at.is_none()) {
             catalog.delete_project(name, Timestamp::now(), from_now(RECOVERY_SECONDS))?;
         }
-        if now && !catalog.is_purged(name) {
+        if purges && !catalog.is_purged(name) {
             catalog.purge_project(name)?;
         }
         Ok((describe(state, catalog, name)?, catalog.clone()))
     };
-    let (deleted, catalog) = state.catalog.update(close).await?;
+    // A purge forgets the source, so it waits until the slot there is dropped.
+    let purges = now && source.is_none();
+    let (mut deleted, catalog) = state.catalog.update(|catalog| close(catalog, purges)).await?;
     catalog.main_of(name).inspect(|main| expiry::note(state, main));
 
     for branch in catalog.live_branches_of(name) {
         for kind in [EndpointKind::Replica, EndpointKind::Primary] {
             endpoints::stop(state, &branch.name, kind).await?;
         }
+    }
+    if let Some(source) = source {
+        let mut warnings = followed::drop_slot(state, &source).await;
+        if now {
+            deleted = state.catalog.update(|catalog| close(catalog, true)).await?.0;
+        } else {
+            let lost = "the source keeps no more WAL for it, so a recovery may not go on following";
+            warnings.push(lost.into());
+        }
+        deleted.warnings = warnings;
     }
     drop(changing);
 

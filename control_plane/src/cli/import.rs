@@ -219,11 +219,12 @@ pub fn import_files(
         });
     let outcome = session.block_on(importing);
     bar.finish_and_clear();
-    outcome.with_context(|| {
-        format!(
-            "the import has not ended. The same command goes on with it, and 'varve project \
-             delete {project} --now' gives it up"
-        )
+    let delete = format!("'varve project delete {project} --now'");
+    outcome.with_context(|| match upgraded {
+        Some(_) => format!("the import has not ended: run {delete}, and repeat the upgrade"),
+        None => format!(
+            "the import has not ended. The same command goes on with it, and {delete} gives it up"
+        ),
     })
 }
 

@@ -17,7 +17,7 @@ use control::api::BranchLsn;
 use control::branches::space::BranchSpace;
 use control::endpoints::Login;
 use control::imports::checks;
-use control::projects::ProjectInfo;
+use control::projects::{ProjectInfo, ProjectState};
 use import::folder::Folder;
 use indicatif::BinaryBytes;
 use node::directory::private_files::make_private_dir;
@@ -93,7 +93,14 @@ impl Upgrade {
                 session.block_on(session.api.get::<ProjectInfo>(&project_path(project)?, &[])),
             )
         };
-        ensure!(ask(name)?.is_err(), "there is a project '{name}' already: choose another name");
+        match ask(name)?.map(|project| project.state) {
+            Ok(ProjectState::Importing) => bail!(
+                "an import into '{name}' has not ended. If an upgrade has left it, run 'varve \
+                 project delete {name} --now' and repeat this command"
+            ),
+            Ok(_) => bail!("there is a project '{name}' already: choose another name"),
+            Err(_) => {}
+        }
         let from = ask(catalog::branch_name::project(branch))??.postgres_version;
         ensure!(from < major, "'{branch}' has PostgreSQL {from}: --to must be a later major");
 

@@ -11,8 +11,7 @@ use wire::client::{Answer, Client, Row};
 use wire::frame::take_string;
 use wire::import::FilePart;
 
-use crate::address::Address;
-use crate::connection::{self, Purpose, columns};
+use crate::connection::columns;
 use crate::files::{self, TarStream};
 
 /// The range of `MAX_RATE`, in kB a second.
@@ -53,11 +52,10 @@ fn position(row: Row) -> anyhow::Result<(Lsn, PgTimelineId)> {
 impl BaseBackup {
     /// Returns once the source has written its checkpoint. It sends at most `rate` bytes a second.
     pub async fn begin(
-        address: &Address,
+        mut client: Client,
         major: Major,
         rate: Option<u64>,
     ) -> anyhow::Result<BaseBackup> {
-        let mut client = connection::connect(address, Purpose::Replication).await?;
         let rate = rate.map(|rate| format!(", MAX_RATE {}", (rate >> 10).clamp(RATES.0, RATES.1)));
         // The pageserver verifies checksums, and the source's archive is not needed.
         let options =

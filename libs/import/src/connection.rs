@@ -47,9 +47,9 @@ pub enum Purpose<'a> {
 pub struct NoConnection {
     /// What each host has said.
     reasons: String,
-    /// Some Postgres runs there, and has refused.
+    /// Some Postgres runs there, and it has refused us or we have refused it.
     pub is_alive: bool,
-    /// It did so although it is neither starting nor stopping.
+    /// It has not said that it is starting or stopping.
     pub is_open: bool,
 }
 
@@ -61,7 +61,8 @@ pub struct Host {
     pub client: Client,
     /// What it says of itself.
     pub identity: Identity,
-    is_standby: bool,
+    /// Whether it replays the WAL of another.
+    pub is_standby: bool,
 }
 
 /// Connects to the host of the system `system_id` that has the newest timeline, since an old
@@ -121,12 +122,18 @@ fn join_failures(first: Option<anyhow::Error>, second: anyhow::Error) -> anyhow:
 pub async fn connect(address: &Address, purpose: Purpose<'_>) -> Result<Client, NoConnection> {
     let (mut reasons, mut is_alive, mut is_open) = (Vec::new(), false, false);
     for (host, port) in &address.hosts {
-        let connected = timeout(CONNECT_TIMEOUT, log_in(address, (host, *port), purpose)).await;
+        let mut has_answered = false;
+        let logging_in = log_in(address, (host, *port), purpose, &mut has_answered);
+        let connected = timeout(CONNECT_TIMEOUT, logging_in).await;
         match connected.unwrap_or_else(|_| Err(anyhow!("it does not answer"))) {
             Ok(client) => return Ok(client),
             Err(error) => {
-                if let Some(WireError::Server { code, .. }) = error.downcast_ref() {
-                    (is_alive, is_open) = (true, is_open || code != CANNOT_CONNECT_NOW);
+                let code = match error.downcast_ref() {
+                    Some(WireError::Server { code, .. }) => Some(code.as_str()),
+                    _ => None,
+                };
+                if has_answered || code.is_some() {
+                    (is_alive, is_open) = (true, is_open || code != Some(CANNOT_CONNECT_NOW));
                 }
                 reasons.push(format!("{host}:{port}: {error}"));
             }
@@ -135,12 +142,14 @@ pub async fn connect(address: &Address, purpose: Purpose<'_>) -> Result<Client, 
     Err(NoConnection { reasons: reasons.join("; "), is_alive, is_open })
 }
 
+/// Sets `has_answered` when the host has said anything, since it may be we who refuse.
 async fn log_in(
     address: &Address,
     host: (&str, u16),
     purpose: Purpose<'_>,
+    has_answered: &mut bool,
 ) -> anyhow::Result<Client> {
-    let (stream, is_private) = open(address, host).await?;
+    let (stream, is_private) = open(address, host, has_answered).await?;
     let own = match purpose {
         Purpose::Sql(database) => ("database", database),
         Purpose::Replication => ("replication", "true"),
@@ -153,8 +162,11 @@ async fn log_in(
     ];
     parameters.extend(address.options.as_deref().map(|options| ("options", options)));
     let mut login = Login { address, is_private, scram: None };
-    let mut client =
-        Client::start_up_with(stream, &parameters, |kind, data| login.answer(kind, &data)).await?;
+    let answer = |kind, data: Bytes| {
+        *has_answered = true;
+        login.answer(kind, &data)
+    };
+    let mut client = Client::start_up_with(stream, &parameters, answer).await?;
     if matches!(purpose, Purpose::Sql(_)) {
         client.query("SET search_path = pg_catalog").await?;
     }
@@ -165,6 +177,7 @@ async fn log_in(
 async fn open(
     address: &Address,
     (host, port): (&str, u16),
+    has_answered: &mut bool,
 ) -> anyhow::Result<(Box<dyn Stream>, bool)> {
     if host.starts_with('/') {
         let socket = Path::new(host).join(format!(".s.PGSQL.{port}"));
@@ -175,7 +188,9 @@ async fn open(
     make_relayed(&stream)?;
     if address.ssl_mode != SslMode::Disable {
         stream.write_all(&TLS_REQUEST).await?;
-        if stream.read_u8().await? == b'S' {
+        let has_tls = stream.read_u8().await? == b'S';
+        *has_answered = true;
+        if has_tls {
             let name = host.to_owned().try_into()?;
             return Ok((Box::new(tls::connector(address)?.connect(name, stream).await?), true));
         }

@@ -62,6 +62,9 @@ impl WalArchive {
                 cache().put(segment, wal.clone());
                 Ok(wal)
             }
+            Err(error @ ArchiveError::Damaged { .. }) => {
+                Err(io::Error::new(io::ErrorKind::InvalidData, error))
+            }
             Err(error) if !error.is_not_found() => Err(io::Error::other(error)),
             _ => Err(io::Error::new(
                 io::ErrorKind::NotFound,

@@ -121,6 +121,61 @@ fn the_source_never_waits_for_varve_and_is_taken_over_only_when_it_has_stopped()
     assert_eq!(cluster.sql("prod:main", &format!("INSERT INTO t VALUES (5); {ROWS}")), "1,2,3,4,5");
 }
 
+/// Hazards H-I4 and H-I9.
+#[test]
+fn a_source_that_has_run_unseen_is_not_taken_over_and_a_failed_promotion_costs_nothing() {
+    let source = Source::new(LIMITED);
+    let cluster = source.follow();
+    let promote = ["promote", "--project", "prod"];
+    let refusal = || cluster.refused(&promote).1;
+
+    // It is Varve that refuses: a password in clear text.
+    let hba = fs::read_to_string(source.path("data/pg_hba.conf")).unwrap();
+    fs::write(source.path("data/pg_hba.conf"), hba.replace("md5", "password")).unwrap();
+    source.await_answer(IS_STREAMING, "1");
+    source.stop("fast");
+    source.start();
+    source.sql("INSERT INTO t VALUES (2)");
+    cluster.await_problem("clear text");
+    assert!(refusal().contains("the source is running"));
+    source.stop("fast");
+    assert!(refusal().contains("has not seen it stop cleanly"));
+
+    fs::write(source.path("data/pg_hba.conf"), hba).unwrap();
+    source.start();
+    assert_eq!(cluster.rows_of_new("prod:first"), "1,2");
+    ["safekeeper-1", "safekeeper-2"].iter().for_each(|id| cluster.kill(id));
+    source.stop("fast");
+    source.start();
+    source.sql("INSERT INTO t VALUES (3)");
+    cluster.await_problem("the safekeepers do not take");
+    source.stop("fast");
+    cluster.varve(&["up"]);
+    assert!(refusal().contains("has not seen it stop cleanly"));
+
+    source.start();
+    assert_eq!(cluster.rows_of_new("prod:second"), "1,2,3");
+    ["safekeeper-1", "safekeeper-2"].iter().for_each(|id| cluster.kill(id));
+    cluster.refused(&[&promote[..], &["--force"]].concat());
+    assert_eq!(source.sql(SLOTS), "1");
+}
+
+/// Hazard H-I4.
+#[test]
+fn no_slot_stays_on_a_host_that_the_follower_has_left() {
+    let primary = Source::new(LIMITED);
+    let (standby, cluster) = (Source::standby_of(&primary.admin()), Cluster::start(&[]));
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port, standby.port);
+    let url = format!("postgresql://mover:{PASSWORD}@{hosts}/app");
+    cluster.varve(&["import", &url, "--project", "prod", "--follow"]);
+
+    primary.stop("fast");
+    standby.await_answer(IS_STREAMING, "1");
+    primary.start();
+    standby.await_answer(SLOTS, "1");
+    primary.await_answer(SLOTS, "0");
+}
+
 /// Hazard H-I4.
 #[test]
 fn the_slot_does_not_fill_the_sources_disk_and_goes_with_its_project() {

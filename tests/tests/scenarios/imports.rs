@@ -1,8 +1,9 @@
 //! The database that people already have is imported: from a server, from its files, or as a dump.
 
 use std::fs;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, PermissionsExt as _, chown};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use harness::source::{ROWS, SLOTS, Source};
 use harness::{Cluster, as_postgres, disk_bytes, eventually, postgres_user};
@@ -172,11 +173,11 @@ fn an_import_fails_if_a_databases_files_are_copied_meanwhile() {
     source.await_answer("SELECT count(*) FROM pg_stat_progress_basebackup", "0");
 }
 
-/// Hazard H-I15.
+/// Hazards H-I7 and H-I15.
 #[test]
-fn an_import_stores_nothing_twice_after_a_break() {
+fn an_import_stores_nothing_twice_after_a_break_and_begins_at_its_end() {
     const TABLES: u64 = 16;
-    let source = Source::new("");
+    let source = Source::new("max_wal_senders = 2");
     for table in 0..TABLES {
         // 4 MB that cannot be compressed.
         source.sql(&format!(
@@ -192,12 +193,41 @@ fn an_import_stores_nothing_twice_after_a_break() {
     let mut importing = cluster.command(&arguments).stderr(Stdio::null()).spawn().unwrap();
     let is_far = "SELECT backup_streamed > backup_total * 0.6 FROM pg_stat_progress_basebackup";
     source.await_answer(is_far, "t");
+    let inside = source.sql("SELECT pg_current_wal_lsn()");
+    source.sql("INSERT INTO t VALUES (2)");
     cluster.crash("endpoint-prod%3Amain");
     assert!(importing.wait().unwrap().success());
 
+    cluster.refused(&["branch", "create", "prod:torn", "--at", &inside]);
+    assert_eq!(cluster.sql("prod:main", ROWS), "1,2");
     assert_eq!(cluster.sql("prod:main", "SELECT count(*) FROM r0"), "2500");
     // The system catalogs take 8 MB.
     eventually("each table is stored once", || stored() - before < (TABLES + 5) * 4_000_000);
+}
+
+/// Hazards H-I7 and H-I15.
+#[test]
+fn a_copy_that_keeps_failing_spares_the_source_and_does_not_go_on_from_a_standby() {
+    let source = Source::new("log_checkpoints = on");
+    let (standby, cluster) = (Source::standby_of(&source.admin()), Cluster::start(&[]));
+    let closed = source.path("data/lost+found");
+    fs::DirBuilder::new().mode(0o000).create(&closed).unwrap();
+    let checkpoints = || {
+        let log = fs::read_to_string(source.path("log")).unwrap();
+        log.matches("checkpoint starting").count()
+    };
+
+    let before = checkpoints();
+    cluster.varve(&["import", &source.url(), "--project", "prod", "--no-wait"]);
+    cluster.await_problem("lost+found");
+    let (_, refusal) = cluster.refused(&["import", &standby.url(), "--project", "prod"]);
+    assert!(refusal.contains("another standby"), "{refusal}");
+    std::thread::sleep(Duration::from_secs(13));
+    assert_eq!(checkpoints(), before + 1);
+
+    fs::remove_dir(closed).unwrap();
+    cluster.varve(&["import", &source.url(), "--project", "prod"]);
+    assert_eq!(cluster.sql("prod:main", ROWS), "1");
 }
 
 /// Hazard H-I10.

@@ -8,7 +8,6 @@ use wire::http::{Admin, ErrorBody, Json, Path, Query};
 use super::scope::{InProject, Page};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::first_data;
-use crate::imports::promotion::drop_slot;
 use crate::projects::{self, ChangeProject, NewProject, ProjectInfo};
 
 /// How a project is deleted.
@@ -92,18 +91,7 @@ pub async fn delete_project(
     Path(name): Path<String>,
     Query(query): Query<DeleteQuery>,
 ) -> Answer<ProjectInfo> {
-    let delete = async move {
-        let source = state.catalog.get().await?.import_of(&name).and_then(|own| own.source.clone());
-        let mut deleted = projects::delete(&state, &name, query.now).await?;
-        if let Some(source) = source {
-            deleted.warnings.extend(drop_slot(&state, &source).await);
-            deleted.warnings.extend((!query.now).then(|| {
-                "the source keeps no more WAL for it, so a recovery may not go on following".into()
-            }));
-        }
-        Ok(deleted)
-    };
-    to_the_end(delete).await.map(Json)
+    to_the_end(async move { projects::delete(&state, &name, query.now).await }).await.map(Json)
 }
 
 /// Opens a deleted project again.

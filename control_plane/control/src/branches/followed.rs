@@ -1,10 +1,12 @@
-//! Makes sure that "now" on a followed branch is what its source has now (hazard H-I14).
+//! What the control plane asks of the source of a followed branch: where its WAL ends, so that "now"
+//! is what it has now (hazard H-I14), and to drop Varve's slot.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use catalog::branch::Branch;
-use import::connection;
+use catalog::import::Source;
+use import::{connection, slot};
 use node::shared::state::SharedState;
 use tokio::time::{sleep, timeout};
 use types::Lsn;
@@ -94,4 +96,17 @@ async fn await_source(state: &SharedState, branch: &Branch) -> anyhow::Result<()
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Drops the lasting slot on a source that is no longer followed. If that fails, returns how people
+/// can do it (hazard H-I4).
+pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
+    let advice = match state.node.address_of(source) {
+        _ if !source.has_lasting_slot => Vec::new(),
+        Ok(address) => slot::drop_everywhere(&address, &source.slot).await,
+        Err(_) => vec![slot::how_to_drop(&source.name, &source.slot)],
+    };
+    // The answer is lost if the control plane dies.
+    advice.iter().for_each(|advice| tracing::warn!("{advice}"));
+    advice
 }

@@ -290,10 +290,10 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     if find(&catalog, &name).is_ok_and(is_same) {
         return describe(state, &catalog, &name);
     }
-    if let Ok((Import { source: Some(source), .. }, _)) = find(&catalog, &name)
+    if let Ok((import @ Import { source: Some(source), .. }, _)) = find(&catalog, &name)
         && let Some(server) = &new.server
     {
-        return change_address(state, &name, source, server).await;
+        return change_address(state, &name, (import, source), server).await;
     }
     if find(&catalog, &name).is_ok() {
         let message =
@@ -341,7 +341,7 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
 async fn change_address(
     state: &SharedState,
     name: &str,
-    source: &Source,
+    (import, source): (&Import, &Source),
     server: &Server,
 ) -> Result<ImportInfo, ApiError> {
     let (address, system_id) =
@@ -353,10 +353,30 @@ async fn change_address(
         )));
     }
 
+    let old_hosts = state.node.address_of(source).map(|old| old.hosts).unwrap_or_default();
+    if import.consistent.is_none() && host.is_standby && old_hosts != address.hosts {
+        return Err(refused(
+            "a copy cannot go on from another standby, which may be behind the files that are \
+             stored: name the primary",
+        ));
+    }
+
+    let mut warnings = Vec::new();
+    // It is not dropped, since the new address may be another name of the same server.
+    if source.has_lasting_slot && old_hosts.iter().any(|old| !address.hosts.contains(old)) {
+        let how = import::slot::how_to_drop(&source.name, &source.slot);
+        warnings.push(format!("if the old address leads to another server: {how}"));
+    }
+    if server.follow && !import.follows {
+        warnings.push(format!("'{name}' was begun without --follow, and will not follow"));
+    }
+    let insists = server.lasting_slot && import.follows;
     let source = Source {
         name: address.to_string(),
         encrypted_address: state.node.encrypt_address(&address).map_err(refused)?,
-        rate: server.rate,
+        rate: server.rate.or(source.rate),
+        has_lasting_slot: source.has_lasting_slot || insists,
+        insists_on_slot: source.insists_on_slot || insists,
         ..source.clone()
     };
     let change = |catalog: &mut Catalog| {
@@ -364,7 +384,7 @@ async fn change_address(
         catalog.main_of(name).inspect(|main| _ = state.followers.lock().remove(&main.timeline_id));
         describe(state, catalog, name)
     };
-    state.catalog.update(change).await
+    Ok(ImportInfo { warnings, ..state.catalog.update(change).await? })
 }
 
 fn address_of(server: &Server) -> Result<Address, ApiError> {

@@ -30,7 +30,7 @@ use wire::import::Progress;
 use wire::safekeeper::Boundary;
 
 use super::{describe, find, refused};
-use crate::branches::{branch_reconciler, fence, history};
+use crate::branches::{branch_reconciler, fence, followed, history};
 use crate::endpoints::Paused;
 
 /// Longest wait for the follower to commit the last WAL of a source that has just stopped.
@@ -99,27 +99,32 @@ pub async fn promote(
     }
 
     let paused = Paused::stop(state, &main.name).await?;
-    let advice = drop_slot(state, source).await;
-    // The answer is lost if the control plane dies.
-    advice.iter().for_each(|advice| tracing::warn!("{advice}"));
-    let switched = switch(state, main).await;
+    let switched = switch(state, main, source).await;
     drop(changing);
     let mut warnings = paused.start_as(state, &main.name).await;
+    let (lsn, advice) = switched?;
     warnings.extend(advice);
-    Ok(Promoted { lsn: switched?.lsn, was_followed: true, stopped_at, warnings })
+    Ok(Promoted { lsn, was_followed: true, stopped_at, warnings })
 }
 
-async fn switch(state: &SharedState, main: &Branch) -> Result<Boundary, ApiError> {
+/// Returns where the new timeline begins, and how to drop the slots that have stayed.
+async fn switch(
+    state: &SharedState,
+    main: &Branch,
+    source: &Source,
+) -> Result<(Lsn, Vec<String>), ApiError> {
     let main = fence::depose_computes(state, main).await?;
     let (id, (_, end)) =
         (TimelineId(rand::random()), history::branch_point(state, &main, None).await?);
+    // Not earlier: if there is no quorum, the follower needs the WAL that the slot has kept.
+    let advice = followed::drop_slot(state, source).await;
     let promote = |catalog: &mut Catalog| {
         catalog.promote(&main, end, id, Timestamp::now())?;
         catalog.branches.change(id, |main| main.may_connect_out = true);
         Ok(())
     };
     state.catalog.update(promote).await?;
-    branch_reconciler::complete(state, id).await.map(|()| end)
+    branch_reconciler::complete(state, id).await.map(|()| (end.lsn, advice))
 }
 
 /// Fails unless the source does not answer, and the log ends in its shutdown checkpoint. Returns the
@@ -195,16 +200,6 @@ async fn shutdown_at_end(
     let record = Record::decode(last.bytes, major).map_err(refused)?;
     let seconds = CheckPoint::decode(&record.main, major).map_err(refused)?.time;
     Timestamp::from_second(seconds).map(Some).map_err(refused)
-}
-
-/// Drops the lasting slot on a source that is no longer followed. If that fails, returns how people
-/// can do it (hazard H-I4).
-pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
-    match state.node.address_of(source) {
-        _ if !source.has_lasting_slot => Vec::new(),
-        Ok(address) => slot::drop_everywhere(&address, &source.slot).await,
-        Err(_) => vec![slot::how_to_drop(&source.name, &source.slot)],
-    }
 }
 
 /// Keeps a restored cluster from its sources, since the original may still follow them. Returns

@@ -16,7 +16,7 @@ use pgformat::wal::{BlockImage, BlockRef, Record};
 use pgformat::{Page, page};
 use redo::visibility_map as vm;
 use store::Store;
-use types::{BLOCK_SIZE, FileTag, Fork, Key, Lsn, Major, SlruKind};
+use types::{BLOCK_SIZE, FileTag, Fork, Key, Lsn, Major, PgTimelineId, SlruKind};
 
 const HEAP: FileTag = FileTag::new(1663, 5, 16384, Fork::Main);
 const VM: FileTag = HEAP.with_fork(Fork::Vm);
@@ -444,6 +444,19 @@ fn the_oldest_transactions_move_with_truncations_and_checkpoints() {
     apply(&mut store, &record(rmgr::XLOG, xlog::CHECKPOINT_ONLINE, &online.encode(Major::V17)));
     let counters = store.control_file().check_point;
     assert_eq!((counters.oldest_xid, counters.oldest_commit_ts_xid), (1_050_000, 900));
+}
+
+/// H-I13: a promoted standby writes no shutdown checkpoint.
+#[test]
+fn the_timeline_of_a_promoted_standby_is_taken_from_its_wal() {
+    let mut store = store(Vec::new());
+    apply(&mut store, &record(rmgr::XLOG, xlog::END_OF_RECOVERY, &numbers(&[0, 0, 2, 1, 1, 0])));
+    let counters = store.control_file().check_point;
+    assert_eq!(counters.timeline, PgTimelineId(2));
+
+    let online = CheckPoint { timeline: PgTimelineId(3), ..counters };
+    apply(&mut store, &record(rmgr::XLOG, xlog::CHECKPOINT_ONLINE, &online.encode(Major::V17)));
+    assert_eq!(store.control_file().check_point.timeline, PgTimelineId(3));
 }
 
 /// H-P20g: what a newer Postgres writes is named, not skipped.

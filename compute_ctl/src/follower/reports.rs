@@ -1,0 +1,96 @@
+//! Tells how far the follower is behind its source, and what troubles it.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use types::Lsn;
+use wire::import::Progress;
+use wire::problems::ProblemCode;
+
+use super::{Follower, Work};
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// The source's position is remembered at most this often, for the lag.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+const SAMPLES_MAX: usize = 1000;
+
+impl Follower<'_> {
+    /// Notes that the source's WAL ends at `lsn` now.
+    pub(super) fn note_source(&self, lsn: Lsn) {
+        let mut samples = self.samples.borrow_mut();
+        let len = samples.len();
+        if len > 2 && (len >= SAMPLES_MAX || samples[len - 2].1.elapsed() < SAMPLE_INTERVAL) {
+            samples.pop_back();
+        }
+        samples.push_back((lsn, Instant::now()));
+    }
+
+    /// How far the pageserver has applied the WAL. During the base backup the quorum stands for it.
+    async fn applied_lsn(&self) -> Lsn {
+        if self.consistent_lsn.get().is_none() {
+            return self.board.status().commit_lsn;
+        }
+        // The pageserver has problems of its own, and meanwhile the lag grows.
+        self.destination.applied_lsn().await.unwrap_or_else(|_| self.samples.borrow()[0].0)
+    }
+
+    fn progress(&self, applied_lsn: Lsn) -> Progress {
+        let mut samples = self.samples.borrow_mut();
+        while samples.get(1).is_some_and(|(lsn, _)| *lsn <= applied_lsn) {
+            samples.pop_front();
+        }
+
+        let troubles = self.troubles.borrow();
+        let trouble = troubles.values().min_by_key(|(_, is_fatal)| !is_fatal);
+        // While the source answers and we have all, the time since its last answer is no lag.
+        let since =
+            if troubles.contains_key(&Work::Wal) { samples.front() } else { samples.get(1) };
+        let (copied_bytes, total_bytes) = self.copied.get();
+        Progress {
+            copied_bytes,
+            total_bytes,
+            lag_bytes: samples
+                .back()
+                .and_then(|(lsn, _)| lsn.checked_sub(applied_lsn))
+                .filter(|_| applied_lsn.is_valid())
+                .unwrap_or(0),
+            lag_millis: since.map_or(0, |(_, at)| at.elapsed().as_millis() as u64),
+            trouble: trouble.map(|(message, _)| message.clone()),
+            has_seen_end: self.has_seen_end.get(),
+            has_failed: trouble.is_some_and(|(_, is_fatal)| *is_fatal),
+        }
+    }
+
+    pub(super) async fn keep_reporting(&self) -> Infallible {
+        loop {
+            let (progress, problems) =
+                (self.progress(self.applied_lsn().await), &self.board.problems);
+            let (code, other, advice) = if progress.has_failed {
+                (
+                    ProblemCode::SourceLost,
+                    ProblemCode::SourceTrouble,
+                    "Its branches stay. To go on, import it again",
+                )
+            } else {
+                (ProblemCode::SourceTrouble, ProblemCode::SourceLost, "Varve keeps trying")
+            };
+            problems.clear(other, "");
+            match &progress.trouble {
+                Some(trouble) => {
+                    _ = problems.set(
+                        code,
+                        "",
+                        format!("{} is not followed: {trouble}. {advice}", self.follow.source),
+                    )
+                }
+                None => problems.clear(code, ""),
+            }
+
+            self.board.update(|status| status.follower = Some(progress.clone()));
+            // The control plane shows how old its last report is.
+            let _ = self.destination.report(&progress).await;
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+}

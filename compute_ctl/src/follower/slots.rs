@@ -1,0 +1,79 @@
+//! Keeps the follower's slot on the host that it reads from, and no longer than that is of use
+//! (hazard H-I4).
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use import::overlap::COMPARED_BYTES;
+use import::slot::{self, Lasting, Slot};
+use tokio::time::sleep;
+use types::Lsn;
+
+use super::{Follower, RETRY_DELAY, Work};
+use crate::proposer::Leader;
+
+/// A temporary slot is dropped when no WAL could be read for this long.
+const AWAY_MAX: Duration = Duration::from_secs(60);
+const SLOT_INTERVAL: Duration = Duration::from_secs(5);
+/// How often slots are dropped on the hosts that the follower has left.
+const OTHER_SLOTS_INTERVAL: Duration = Duration::from_secs(20);
+
+impl Follower<'_> {
+    pub(super) async fn keep_moving_slot(&self, leader: &Leader) -> Infallible {
+        self.await_host().await;
+        loop {
+            let moving = async || {
+                let kept = leader.last_record_lsn().min(*leader.commit_lsn().borrow());
+                self.move_slot(Lsn(kept.0.saturating_sub(COMPARED_BYTES))).await
+            };
+            self.retry(Work::Slot, RETRY_DELAY, moving).await;
+            sleep(SLOT_INTERVAL).await;
+        }
+    }
+
+    /// The follower mostly leaves a host because that is down, and so cannot drop its slot then
+    /// (hazard H-I4).
+    pub(super) async fn keep_dropping_other_slots(&self) -> Infallible {
+        loop {
+            sleep(OTHER_SLOTS_INTERVAL).await;
+            let is_sound = !self.troubles.borrow().contains_key(&Work::Wal);
+            let host = self.host.borrow().clone();
+            if let Some(host) = host.filter(|_| is_sound && self.follow.has_lasting_slot) {
+                let mut others = self.follow.source.clone();
+                others.hosts.retain(|other| !host.hosts.contains(other));
+                // A host that does not answer is tried again.
+                slot::drop_everywhere(&others, &self.follow.slot).await;
+            }
+        }
+    }
+
+    /// A follower that cannot go on keeps no WAL on the source.
+    pub(super) async fn move_slot(&self, lsn: Lsn) -> anyhow::Result<()> {
+        let (name, mut place) = (&self.follow.slot, self.slot.lock().await);
+        let Some(host) = self.host.borrow().clone() else { return Ok(()) };
+        if let Some((_, slot)) = place.take_if(|(old, _)| *old != host) {
+            // That host may be gone.
+            let _ = slot.remove().await;
+        }
+        let lasting = match (self.follow.has_lasting_slot, self.follow.insists_on_slot) {
+            (false, _) => Lasting::Never,
+            (true, false) => Lasting::IfLimited,
+            (true, true) => Lasting::Always,
+        };
+        let mut slot = match place.take() {
+            Some((_, slot)) => slot,
+            None => Slot::connect(&host, name, lasting).await?,
+        };
+        let has_failed = self.troubles.borrow().values().any(|(_, is_fatal)| *is_fatal);
+        let is_away = self.troubles.borrow().contains_key(&Work::Wal)
+            && self.samples.borrow().back().is_some_and(|(_, at)| at.elapsed() > AWAY_MAX);
+        if has_failed || (is_away && !slot.is_lasting()) {
+            return slot.remove().await;
+        }
+
+        slot.keep_from(lsn).await.with_context(|| format!("the slot {name} cannot be moved"))?;
+        *place = Some((host, slot));
+        Ok(())
+    }
+}
