@@ -41,8 +41,8 @@ impl Follower<'_> {
         let attempts = if files > files_before { 0 } else { attempts };
         sleep(BACKUP_DELAY * ((1 << attempts.min(BACKUP_DOUBLINGS_MAX)) - 1)).await;
 
-        // A temporary slot has gone with the last follower, and the backup's checkpoint would remove
-        // the WAL that has not been read since.
+        // A temporary slot has gone with the last follower, and the backup's checkpoint would
+        // remove the WAL that has not been read since.
         self.await_host().await;
         self.move_slot(Lsn::INVALID).await?;
 

@@ -187,8 +187,8 @@ impl<'a> Destination<'a> {
         Ok(wal.freeze())
     }
 
-    /// The answer of the first safekeeper that has one. `None` if the WAL that it needs has expired,
-    /// or a majority has lost it.
+    /// The answer of the first safekeeper that has one. `None` if the WAL that it needs has
+    /// expired, or a majority has lost it.
     async fn safekeepers(
         &self,
         path: &str,

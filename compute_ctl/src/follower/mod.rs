@@ -182,6 +182,13 @@ impl Follower<'_> {
     /// Connects to the best host of the source, which is to have the slot from now on.
     async fn choose_host(&self) -> anyhow::Result<Host> {
         let host = connection::choose(&self.follow.source, self.backup.get().system_id).await?;
+        // An old primary may answer while the present one restarts.
+        anyhow::ensure!(
+            self.follow.source.hosts.len() == 1
+                || host.identity.timeline >= self.config.pg_timeline_id,
+            "the only hosts that answer are on an earlier timeline than {}",
+            self.config.pg_timeline_id
+        );
         self.host.replace(Some(host.address.clone()));
         Ok(host)
     }

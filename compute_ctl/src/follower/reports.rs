@@ -67,11 +67,14 @@ impl Follower<'_> {
             let (progress, problems) =
                 (self.progress(self.applied_lsn().await), &self.board.problems);
             let (code, other, advice) = if progress.has_failed {
-                (
-                    ProblemCode::SourceLost,
-                    ProblemCode::SourceTrouble,
-                    "Its branches stay. To go on, import it again",
-                )
+                let advice = match self.consistent_lsn.get() {
+                    Some(_) => {
+                        "Its branches stay. Repeat 'varve import' with the address of a server \
+                         that continues its WAL, or import it as a new project"
+                    }
+                    None => "Delete the project, and import it again",
+                };
+                (ProblemCode::SourceLost, ProblemCode::SourceTrouble, advice)
             } else {
                 (ProblemCode::SourceTrouble, ProblemCode::SourceLost, "Varve keeps trying")
             };

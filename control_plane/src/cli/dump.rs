@@ -46,9 +46,9 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
         warn(format_args!("copying the database '{}'", address.database));
         copy_database(session, &main, dumper(&bin.join("pg_dump"), address))
     };
-    copy().with_context(|| {
-        format!(
-            "the import has not ended. The same command begins it again, and 'varve project delete \
+    copy().map_err(|error| {
+        anyhow::anyhow!(
+            "{error:#}. The same command begins the import again, and 'varve project delete \
              {project} --now' gives it up"
         )
     })?;
@@ -118,6 +118,9 @@ fn copy_database(session: &Session, branch: &str, mut dumper: Command) -> anyhow
     let restored = psql::run_input(session, branch, output, &arguments);
     let dumped = child.wait()?;
     ensure!(restored?, "Postgres has refused a part of the dump");
-    ensure!(dumped.success(), "pg_dump has failed");
+    ensure!(
+        dumped.success(),
+        "pg_dump has failed. If it lacks a permission, grant pg_read_all_data to its role"
+    );
     Ok(())
 }

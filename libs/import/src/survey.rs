@@ -72,6 +72,9 @@ pub struct Survey {
 
 /// Fails with the reason, and with what to do, if no host could import this source.
 pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
+    // The host that the follower will choose. If none lets it in, the checks say why.
+    let chosen = connection::choose(address, 0).await.ok().map(|host| host.address);
+    let address = chosen.as_ref().unwrap_or(address);
     let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
     let (major, superuser) = check_role(&mut client, &address.user).await?;
 
@@ -106,10 +109,14 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
     let kept = all.iter().filter(is_kept).map(|[name, value, ..]| (name.clone(), value.clone()));
     let mut settings = Settings::from_iter(kept);
     // Few roles may read this view, and no other has the settings that applications have made up.
-    let custom = "SELECT lower(name), setting FROM pg_file_settings WHERE applied AND name ~ '[.]'";
-    let mut other = connection::connect(address, Purpose::Sql(&address.database)).await?;
-    for [name, value] in rows(&mut other, custom).await.unwrap_or_default() {
-        settings.entry(name).or_insert(value);
+    let may_read = "SELECT has_table_privilege('pg_file_settings', 'SELECT') \
+                    AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')";
+    if row(&mut client, may_read).await? == ["t"] {
+        let sql =
+            "SELECT lower(name), setting FROM pg_file_settings WHERE applied AND name ~ '[.]'";
+        for [name, value] in rows(&mut client, sql).await? {
+            settings.entry(name).or_insert(value);
+        }
     }
 
     let mut needs = Needs::of(&settings);

@@ -43,7 +43,7 @@ problem_codes! {
             "the message says why; the follower keeps trying";
         SourceLost = "source-lost":
             "the source's WAL does not continue what was imported. Existing branches stay",
-            "import it again, as a new project";
+            "name a server that continues that WAL, or import it as a new project";
         CollationDiffers = "collation-differs":
             "this host has another version of a collation than the one that imported indexes were \
              built with",

@@ -45,6 +45,7 @@ fn no_branch_acts_on_the_source() {
 
     eventually("the replica has the row", || cluster.sql("prod:main", ROWS) == "1,2");
     cluster.refused(&["psql", "prod:main", "--", "-c", "INSERT INTO t VALUES (9)"]);
+    assert!(cluster.varve(&["connection-string", "prod:main"]).contains("//admin@"));
     let lsn = cluster.varve(&["lsn", "prod:main"]);
     let (_, refusal) = cluster.refused(&["branch", "restore", "prod:main", "--at", &lsn]);
     assert!(refusal.contains("follows its source"), "{refusal}");
@@ -229,6 +230,12 @@ fn main_goes_through_two_failovers_and_a_branch_keeps_what_was_lost() {
     third.sql("SELECT pg_promote()");
     third.sql("INSERT INTO t VALUES (4)");
     assert_eq!(cluster.rows_of_new("prod:third"), "1,2,3,4");
+
+    third.stop("fast");
+    cluster.await_problem("on an earlier timeline");
+    third.start();
+    cluster.varve(&["import", &url, "--project", "again"]);
+    assert_eq!(cluster.sql("again:main", ROWS), "1,2,3,4");
 
     let branches = cluster.varve(&["branch", "list", "--project", "prod"]);
     let lost =

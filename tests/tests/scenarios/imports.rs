@@ -59,7 +59,8 @@ fn a_server_of_another_kind_is_refused_by_name() {
     let refusal = refusal_after(
         "ALTER VIEW pg_settings RENAME TO real_settings;
          CREATE VIEW pg_settings AS SELECT name, category, source,
-             CASE name WHEN 'block_size' THEN '32768' ELSE setting END AS setting FROM real_settings;
+             CASE name WHEN 'block_size' THEN '32768' ELSE setting END AS setting
+             FROM real_settings;
          GRANT SELECT ON pg_settings TO PUBLIC",
     );
     assert!(refusal.contains("block_size = 32768"), "{refusal}");

@@ -1,5 +1,5 @@
-//! What the control plane asks of the source of a followed branch: where its WAL ends, so that "now"
-//! is what it has now (hazard H-I14), and to drop Varve's slot.
+//! What the control plane asks of the source of a followed branch: where its WAL ends, so that
+//! "now" is what it has now (hazard H-I14), and to drop Varve's slot.
 
 use std::time::Duration;
 

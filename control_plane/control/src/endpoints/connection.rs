@@ -74,10 +74,7 @@ pub fn describe(
     is_pooled: bool,
     called: Option<&str>,
 ) -> Connection {
-    let mut login = login(state, catalog, branch);
-    if let Some(user) = login.source_superuser.take() {
-        (login.user, login.password) = (user, None);
-    }
+    let login = login(state, catalog, branch);
     describe_for(state, catalog, (branch, kind), is_pooled, called, login)
 }
 
@@ -88,8 +85,10 @@ pub fn describe_for(
     (branch, kind): (&Branch, EndpointKind),
     is_pooled: bool,
     called: Option<&str>,
-    Login { user, password, database, .. }: Login,
+    Login { user, password, database, source_superuser }: Login,
 ) -> Connection {
+    // A replica of a followed branch has only the source's roles.
+    let (user, password) = source_superuser.map_or((user, password), |own| (own, None));
     let kind = if branch.is_followed { EndpointKind::Replica } else { kind };
     let suffix = if is_pooled { POOLER_SUFFIX } else { "" };
     let endpoint = catalog.endpoint_id(branch.branch_id, kind) + suffix;

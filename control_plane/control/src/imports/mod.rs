@@ -461,6 +461,11 @@ async fn plan_for_server(
         ))
     };
     let mut warnings = blocking::run(check).await?.map_err(refused)?;
+    if survey.settings.get("password_encryption").is_some_and(|method| method == "md5") {
+        let advice = "the source keeps passwords as MD5, with which no role can log in to a \
+                      branch: set them again with password_encryption = scram-sha-256";
+        warnings.push(advice.into());
+    }
     let has_lasting_slot = server.follow && (survey.limits_slots || server.lasting_slot);
     if server.follow && !has_lasting_slot {
         warnings.push(

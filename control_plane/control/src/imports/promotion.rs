@@ -54,8 +54,8 @@ pub struct Promoted {
     pub lsn: Lsn,
     /// If not, it has only been allowed to connect to other servers.
     pub was_followed: bool,
-    /// When the source wrote the shutdown checkpoint at which its WAL ends, by its own clock. Absent
-    /// if that was not checked.
+    /// When the source wrote the shutdown checkpoint at which its WAL ends, by its own clock.
+    /// Absent if that was not checked.
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub stopped_at: Option<Timestamp>,
@@ -127,8 +127,8 @@ async fn switch(
     branch_reconciler::complete(state, id).await.map(|()| (end.lsn, advice))
 }
 
-/// Fails unless the source does not answer, and the log ends in its shutdown checkpoint. Returns the
-/// time of that.
+/// Fails unless the source does not answer, and the log ends in its shutdown checkpoint. Returns
+/// the time of that.
 async fn check_stopped(
     state: &SharedState,
     catalog: &Catalog,
