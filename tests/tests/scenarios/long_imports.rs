@@ -26,9 +26,11 @@ fn stop_and_compare(cluster: &Cluster, source: &Source, standby: &Source) {
     standby.stop("fast");
 
     eventually("Varve has all WAL", || cluster.varve(&["lsn", "prod:main"]) == end);
-    eventually("it is applied", || {
-        cluster.json(&["import", "--project", "prod"])["progress"]["lag_bytes"] == 0
-    });
+    // A debug build may be minutes behind.
+    let lag = || cluster.json(&["import", "--project", "prod"])["progress"]["lag_bytes"].as_u64();
+    while let before @ (None | Some(1..)) = lag() {
+        eventually("more is applied", || lag() != before);
+    }
     let data = standby.path("data");
     compare_with_files(cluster, "prod:main", end.parse().expect("an LSN"), Path::new(&data), true);
 }
