@@ -77,6 +77,8 @@ pub struct Follower<'a> {
     host: RefCell<Option<Address>>,
     /// See [`wire::import::Progress::has_seen_end`].
     has_seen_end: Cell<bool>,
+    /// See [`wire::import::Progress::is_streaming`].
+    is_streaming: Cell<bool>,
 }
 
 /// Runs a follower. Returns only if it is no longer the writer of its timeline.
@@ -96,6 +98,7 @@ pub async fn live(config: &Config, follow: &Follow, board: &Board) -> anyhow::Re
         slot: Mutex::default(),
         host: RefCell::default(),
         has_seen_end: Cell::new(false),
+        is_streaming: Cell::new(false),
     };
     board.update(|status| status.state = State::Running);
     tokio::select! {
@@ -177,6 +180,7 @@ impl Follower<'_> {
     /// Notes that the source's WAL continues ours.
     fn note_sound(&self) {
         self.troubles.borrow_mut().remove(&Work::Wal);
+        self.is_streaming.set(true);
     }
 
     /// Connects to the best host of the source, which is to have the slot from now on.
@@ -209,6 +213,7 @@ impl Follower<'_> {
                 Ok(()) => anyhow::anyhow!("the source has stopped, or has left its timeline"),
             };
             reach = Reach::Full;
+            self.is_streaming.set(false);
             // A host that is down now may have what this one lacks.
             sleep(if self.note_trouble(Work::Wal, &error) { FATAL_DELAY } else { RETRY_DELAY })
                 .await;

@@ -48,6 +48,8 @@ impl Follower<'_> {
             if troubles.contains_key(&Work::Wal) { samples.front() } else { samples.get(1) };
         let (copied_bytes, total_bytes) = self.copied.get();
         Progress {
+            generation: self.config.generation.0,
+            is_streaming: self.is_streaming.get(),
             copied_bytes,
             total_bytes,
             lag_bytes: samples

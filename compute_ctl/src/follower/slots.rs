@@ -37,13 +37,15 @@ impl Follower<'_> {
     pub(super) async fn keep_dropping_other_slots(&self) -> Infallible {
         loop {
             sleep(OTHER_SLOTS_INTERVAL).await;
-            let is_sound = !self.troubles.borrow().contains_key(&Work::Wal);
-            let host = self.host.borrow().clone();
-            if let Some(host) = host.filter(|_| is_sound && self.follow.has_lasting_slot) {
-                let mut others = self.follow.source.clone();
-                others.hosts.retain(|other| !host.hosts.contains(other));
+            let place = self.slot.lock().await;
+            let Some((host, own)) = place.as_ref() else { continue };
+            let (mut others, started_at) = (self.follow.source.clone(), own.started_at.clone());
+            others.hosts.retain(|other| !host.hosts.contains(other));
+            drop(place);
+
+            if self.is_streaming.get() && self.follow.has_lasting_slot {
                 // A host that does not answer is tried again.
-                slot::drop_everywhere(&others, &self.follow.slot).await;
+                slot::drop_elsewhere(&others, &self.follow.slot, Some(&started_at)).await;
             }
         }
     }

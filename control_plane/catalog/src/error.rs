@@ -128,8 +128,11 @@ pub enum CatalogError {
          it, or end following with 'varve promote --project {0}'"
     )]
     Followed(String),
-    /// The import of this project has not ended.
-    #[error("the import of '{0}' has not ended: 'varve import --project {0}' shows how far it is")]
+    /// The import of this project is under way, or has failed.
+    #[error(
+        "'{0}' lacks data, because its import is under way or has failed: 'varve import --project \
+         {0}' says which"
+    )]
     Importing(String),
     /// The change is possible only in further projects.
     #[error(

@@ -14,7 +14,7 @@ use types::{Lsn, PgTimelineId, TimelineId};
 use wire::safekeeper::{Ancestor, Boundary};
 
 use crate::branch::{Branch, Stage};
-use crate::import::{Consistent, FORMAT_WITH_IMPORTS, Import, Source};
+use crate::import::{Consistent, FORMAT_WITH_IMPORTS, Import, LOST_BY_FAILOVER, Source};
 use crate::placement::SeenEndpoint;
 use crate::project::Project;
 use crate::roles::EndpointKind;
@@ -147,8 +147,10 @@ impl Catalog {
             return Ok(());
         }
 
-        let short = format!("lost-by-failover-{}", self.pg_timeline_id_last.0 + 1);
-        let name = branch_name::full(main.project(), &short);
+        let name_with =
+            |number| branch_name::full(main.project(), &format!("{LOST_BY_FAILOVER}{number}"));
+        let taken = (1..).take_while(|number| self.branch(&name_with(*number)).is_ok()).count();
+        let name = name_with(taken + 1);
         self.check_new_name(&name)?;
         let branch = self.next_branch(&name, lost.0, main.timeline_id, lost.1, now);
         let (parent_id, password) = (Some(main.branch_id), main.password.clone());

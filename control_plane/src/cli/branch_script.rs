@@ -6,9 +6,10 @@ use catalog::project::BranchScript;
 use catalog::{MAIN, branch_name};
 use clap::Args;
 use control::endpoints::Login;
+use control::postgres::databases::Database;
 
 use crate::cli::branch::path_of;
-use crate::cli::{Options, Session, print, print_json, project_path};
+use crate::cli::{Options, Session, print, print_json, project_path, warn};
 
 /// Options of `varve project script`.
 #[derive(Args)]
@@ -54,7 +55,7 @@ impl Script {
         let Some(file) = &self.file else { return Ok(None) };
         let sql = wire::text_file::read(file)?;
         let database = match self.database.clone() {
-            Some(database) => database,
+            Some(database) => self.check_database(session, &database).map(|()| database)?,
             None if self.name == catalog::DEFAULT_PROJECT => "postgres".into(),
             None => {
                 let path = format!("{}/login", path_of(&branch_name::full(&self.name, MAIN))?);
@@ -62,5 +63,20 @@ impl Script {
             }
         };
         Ok(Some(BranchScript { database, sql }))
+    }
+
+    /// With a wrong name no new branch would start. A script may be set before `main` can be asked,
+    /// such as during an import.
+    fn check_database(&self, session: &Session, name: &str) -> anyhow::Result<()> {
+        let path = format!("{}/databases", path_of(&branch_name::full(&self.name, MAIN))?);
+        match session.block_on(session.api.get::<Vec<Database>>(&path, &[])) {
+            Ok(all) => anyhow::ensure!(
+                all.iter().any(|database| database.name == name),
+                "'main' has no database '{name}': 'varve database list --project {}' shows them",
+                self.name
+            ),
+            Err(error) => warn(format_args!("the database '{name}' cannot be looked up: {error}")),
+        }
+        Ok(())
     }
 }

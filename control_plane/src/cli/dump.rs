@@ -28,7 +28,7 @@ const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
 
 /// Makes the project, and returns once it has the roles and the database of `address`.
 pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Result<()> {
-    let number = session.block_on(survey::major_number(address))?;
+    let number = session.block_on(survey::check_for_dump(address))?;
     let new = NewImport {
         name: project.into(),
         dump: Some(oldest_major_for(session, number)?),

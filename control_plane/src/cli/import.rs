@@ -24,6 +24,8 @@ use crate::cli::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the control plane may be away. The import goes on meanwhile.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a follower may take to start and to reach its source.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the progress is told where there is no terminal for a bar.
 const LINE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -228,12 +230,25 @@ pub fn import_files(
     })
 }
 
+/// Whether the copy has ended, and a follower has found out if it can go on.
+fn is_settled(info: &ImportInfo, waited: Duration) -> bool {
+    let knows = |progress: &Progress| progress.is_streaming || progress.trouble.is_some();
+    match info.state {
+        ImportState::Copying => false,
+        ImportState::Following => {
+            info.progress.as_ref().is_some_and(knows) || waited > FOLLOWER_TIMEOUT
+        }
+        ImportState::Done | ImportState::Failed => true,
+    }
+}
+
 /// Shows the progress of a project's copy until that has ended.
 fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result<ImportInfo> {
     let (path, bar) = (format!("{}/import", project_path(project)?), progress_bar()?);
     let mut info: ImportInfo = session.wait(session.api.get(&path, &[]))?;
     let (mut answered_at, mut told_at, mut told) = (Instant::now(), Instant::now(), None);
-    while info.state == ImportState::Copying && !no_wait {
+    let began_at = Instant::now();
+    while !no_wait && !is_settled(&info, began_at.elapsed()) {
         ensure!(info.source.is_some(), "the import has not ended: repeat its command");
         let progress = info.progress.clone().unwrap_or_default();
         if let Some(trouble) = progress.trouble.filter(|trouble| told.as_ref() != Some(trouble)) {
@@ -274,7 +289,7 @@ pub fn in_words(ImportInfo { project, state, source, progress, .. }: &ImportInfo
     let is_by_command = source.is_none();
     let (source, progress) =
         (source.as_deref().unwrap_or("its files"), progress.clone().unwrap_or_default());
-    let has_reported = Progress { trouble: None, ..progress.clone() } != Progress::default();
+    let has_reported = progress.generation > 0;
     let trouble = progress.trouble.map(|trouble| format!(": {trouble}")).unwrap_or_default();
     match state {
         ImportState::Copying if is_by_command => {

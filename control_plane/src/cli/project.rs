@@ -198,11 +198,14 @@ impl Project {
             Project::Delete { name, now } => delete(&session, &name, now, options)?,
             Project::Recover { name } => {
                 let path = format!("{}/recover", project_path(&name)?);
-                let project = session.wait(session.api.post(&path, &()))?;
-                (
-                    project,
-                    format!("Project '{name}' is back. Connect with: varve psql {name}:{MAIN}"),
-                )
+                let project: ProjectInfo = session.wait(session.api.post(&path, &()))?;
+                let next = match project.state {
+                    ProjectState::Importing => {
+                        format!("Its import is not complete: varve import --project {name}")
+                    }
+                    _ => format!("Connect with: varve psql {name}:{MAIN}"),
+                };
+                (project, format!("Project '{name}' is back. {next}"))
             }
         };
         project.warnings.iter().for_each(warn);

@@ -45,7 +45,13 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
             .as_ref()
             .map_or_else(|| record.id.clone(), |node| format!("{} on {node}", record.id));
         let pid = if process.running { record.pid.to_string() } else { "-".into() };
-        vec![name, state.into(), pid, record.listen_pg.clone(), record.listen_http.clone()]
+        vec![
+            as_typed(&name),
+            state.into(),
+            pid,
+            record.listen_pg.clone(),
+            record.listen_http.clone(),
+        ]
     });
     let processes = processes.chain(status.proxies.iter().map(proxy_row));
     print_table(
@@ -93,9 +99,14 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     }
 
     for notice in &status.notices {
-        print(format_args!("\nNote on {}: {}", notice.process, notice.problem.message))?;
+        print(format_args!("\nNote on {}: {}", as_typed(&notice.process), notice.problem.message))?;
     }
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {problem}")))
+}
+
+/// The name of a process with the colon that its file name cannot have. Commands take both forms.
+fn as_typed(process: &str) -> String {
+    process.replace("%3A", ":")
 }
 
 fn proxy_row(ProxyStatus { node, pid, listen, api, .. }: &ProxyStatus) -> Vec<String> {
@@ -115,7 +126,7 @@ fn print_sleep(endpoints: &[SleepStatus]) -> anyhow::Result<()> {
         print(format_args!("\nAsleep on their nodes: {}. Awake: {}.", asleep.len(), awake.len()))?;
     }
     for one in awake.iter().take(PLAN_LINES_MAX) {
-        print(format_args!("  {}: {}", one.process, one.kept_awake_by.join("; ")))?;
+        print(format_args!("  {}: {}", as_typed(&one.process), one.kept_awake_by.join("; ")))?;
     }
     if awake.len() > PLAN_LINES_MAX {
         print(format_args!("  and {} more: --json lists all", awake.len() - PLAN_LINES_MAX))?;
@@ -150,6 +161,7 @@ fn node_row(status: &NodeStatus) -> Vec<String> {
 
 fn cache_row(ProcessCache { process, node, running, status }: &ProcessCache) -> Vec<String> {
     let size = |bytes| indicatif::HumanBytes(bytes).to_string();
+    let process = as_typed(process);
     let if_running = |text: String| if *running { text } else { "-".into() };
     let hit_rate = (100 * status.hits).checked_div(status.hits + status.misses);
     vec![

@@ -78,9 +78,11 @@ impl Upgrade {
         import_files(&session, name, &scratch.dir.join("new"), true, Some(old))?;
         drop(scratch);
 
-        let end: BranchLsn =
-            session.wait(session.api.get(&format!("{}/lsn", path_of(&branch)?), &[]))?;
-        self.report(&session, options, lsn, end.lsn > lsn)
+        // Of the present time, this is the position of the last commit.
+        let (path, now) = (format!("{}/lsn", path_of(&branch)?), jiff::Timestamp::now());
+        let last =
+            session.block_on(session.api.get::<BranchLsn>(&path, &[("at", now.to_string())]));
+        self.report(&session, options, lsn, !last.is_ok_and(|last| last.lsn <= lsn))
     }
 
     /// Refuses what can be told before the export.
@@ -129,7 +131,7 @@ impl Upgrade {
         session: &Session,
         options: &Options,
         lsn: Lsn,
-        has_later_wal: bool,
+        has_later_commits: bool,
     ) -> anyhow::Result<()> {
         let Upgrade { branch, to, name, .. } = self;
         if options.json {
@@ -137,13 +139,11 @@ impl Upgrade {
                 "project": name,
                 "postgres_version": to,
                 "lsn": lsn,
-                "has_later_wal": has_later_wal,
+                "has_later_commits": has_later_commits,
             }));
         }
-        if has_later_wal {
-            warn(format_args!(
-                "'{branch}' has written WAL since {lsn}. If that has commits, '{name}' lacks them"
-            ));
+        if has_later_commits {
+            warn(format_args!("'{name}' lacks what has been committed on '{branch}' since {lsn}"));
         }
         if let Err(error) = tell_subscriptions(session, name) {
             warn(format_args!(

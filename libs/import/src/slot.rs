@@ -21,6 +21,8 @@ pub struct Slot {
     /// Of letters, digits and underscores.
     name: String,
     is_lasting: bool,
+    /// When its server has started. That tells servers apart, under whatever name they are reached.
+    pub started_at: String,
 }
 
 /// When a slot outlasts its session.
@@ -44,8 +46,16 @@ pub fn how_to_drop(name: &str, slot: &str) -> String {
 
 /// Drops a slot on all hosts of a source. Returns advice for each on which that fails.
 pub async fn drop_everywhere(address: &Address, name: &str) -> Vec<String> {
+    drop_elsewhere(address, name, None).await
+}
+
+/// The same, except on the server that has [started](Slot::started_at) at the time `spared`.
+pub async fn drop_elsewhere(address: &Address, name: &str, spared: Option<&str>) -> Vec<String> {
     let drop = async |host: Address| {
-        let dropping = async { Slot::connect(&host, name, Lasting::Never).await?.remove().await };
+        let dropping = async {
+            let slot = Slot::connect(&host, name, Lasting::Never).await?;
+            if spared == Some(&slot.started_at) { Ok(()) } else { slot.remove().await }
+        };
         Box::pin(dropping).await.err().map(|_| how_to_drop(&host.to_string(), name))
     };
     join_all(address.each_host().map(drop)).await.into_iter().flatten().collect()
@@ -55,11 +65,13 @@ impl Slot {
     /// Connects, and makes no slot yet.
     pub async fn connect(address: &Address, name: &str, lasting: Lasting) -> anyhow::Result<Slot> {
         let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
-        let sql = "SET idle_session_timeout = '1min'; SHOW max_slot_wal_keep_size";
-        let [limit] = row(&mut client, sql).await?;
+        let sql = "SET idle_session_timeout = '1min'; \
+                   SELECT current_setting('max_slot_wal_keep_size'), \
+                   extract(epoch FROM pg_postmaster_start_time())";
+        let [limit, started_at] = row(&mut client, sql).await?;
         let is_lasting =
             lasting == Lasting::Always || (lasting == Lasting::IfLimited && limit != "-1");
-        Ok(Slot { client, name: name.into(), is_lasting })
+        Ok(Slot { client, name: name.into(), is_lasting, started_at })
     }
 
     /// Lets the slot keep the WAL from `lsn` on, or from where it stands if that is later. One that

@@ -49,6 +49,23 @@ WHERE collprovider <> 'd' AND oid IN (SELECT unnest(indcollation::oid[]) FROM pg
 UNION ALL
 SELECT 'c', unnest(ARRAY[datcollate, datctype]), '', '', false FROM pg_database";
 
+const MD5_ROLES: &str = "\
+SELECT string_agg(quote_ident(rolname), ', ' ORDER BY rolname)
+FROM pg_authid WHERE rolcanlogin AND rolpassword LIKE 'md5%'";
+
+/// The tables and sequences that `pg_dump` would fail on, and whether row security is the reason.
+/// Of an extension's tables it mostly reads nothing.
+const UNREADABLE: &str = "\
+SELECT c.oid::regclass, row_security_active(c.oid)
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't' AND c.oid >= 16384
+  AND nspname <> 'information_schema'
+  AND NOT EXISTS (SELECT FROM pg_depend
+                  WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+  AND (NOT has_table_privilege(c.oid, 'SELECT') OR NOT has_schema_privilege(n.oid, 'USAGE')
+       OR (relkind = 'r' AND row_security_active(c.oid)))
+ORDER BY 2 LIMIT 1";
+
 /// What a source is like.
 #[derive(Debug)]
 pub struct Survey {
@@ -68,6 +85,8 @@ pub struct Survey {
     pub settings: Settings,
     /// What its data needs.
     pub needs: Needs,
+    /// What will not work, or will not come along.
+    pub warnings: Vec<String>,
 }
 
 /// Fails with the reason, and with what to do, if no host could import this source.
@@ -108,16 +127,10 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
     let identity = connection::identify(&mut replication).await?;
     let kept = all.iter().filter(is_kept).map(|[name, value, ..]| (name.clone(), value.clone()));
     let mut settings = Settings::from_iter(kept);
-    // Few roles may read this view, and no other has the settings that applications have made up.
-    let may_read = "SELECT has_table_privilege('pg_file_settings', 'SELECT') \
-                    AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')";
-    if row(&mut client, may_read).await? == ["t"] {
-        let sql =
-            "SELECT lower(name), setting FROM pg_file_settings WHERE applied AND name ~ '[.]'";
-        for [name, value] in rows(&mut client, sql).await? {
-            settings.entry(name).or_insert(value);
-        }
-    }
+    let warnings = [
+        add_custom_settings(&mut settings, &mut client).await?,
+        check_passwords(&mut client).await?,
+    ];
 
     let mut needs = Needs::of(&settings);
     let [is_intel] = row(&mut client, "SELECT version() ~ ' on (x86_64|amd64|i.86)'").await?;
@@ -137,12 +150,60 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
         superuser,
         settings,
         needs,
+        warnings: warnings.into_iter().flatten().collect(),
     })
 }
 
-/// The number of a source's major, which any role may ask for.
-pub async fn major_number(address: &Address) -> anyhow::Result<u32> {
+/// Adds the settings that applications have made up, or returns a warning. Only one view has them,
+/// and few roles may read that.
+async fn add_custom_settings(
+    settings: &mut Settings,
+    client: &mut Client,
+) -> anyhow::Result<Option<String>> {
+    let may_read = "SELECT has_table_privilege('pg_file_settings', 'SELECT') \
+                    AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')";
+    if row(client, may_read).await? != ["t"] {
+        let warning = "the role may not read pg_file_settings. If postgresql.conf has settings of \
+                       your own, such as app.tenant, set them with 'varve config set'";
+        return Ok(Some(warning.into()));
+    }
+
+    let sql = "SELECT lower(name), setting FROM pg_file_settings WHERE applied AND name ~ '[.]'";
+    for [name, value] in rows(client, sql).await? {
+        settings.entry(name).or_insert(value);
+    }
+    Ok(None)
+}
+
+/// Returns a warning if roles have MD5 passwords, as far as our role can tell.
+async fn check_passwords(client: &mut Client) -> anyhow::Result<Option<String>> {
+    let sql = "SELECT has_table_privilege('pg_authid', 'SELECT'), \
+               current_setting('password_encryption')";
+    let [may_read, method] = row(client, sql).await?;
+    let [roles] = match (may_read.as_str(), method.as_str()) {
+        ("t", _) => row(client, MD5_ROLES).await?,
+        (_, "md5") => ["the source's roles".into()],
+        _ => return Ok(None),
+    };
+    Ok((!roles.is_empty()).then(|| {
+        format!(
+            "the passwords of {roles} are kept as MD5, with which no role can log in to a branch: \
+             set them again with password_encryption = scram-sha-256"
+        )
+    }))
+}
+
+/// Fails if `pg_dump` could not read all rows. Returns the number of the source's major.
+pub async fn check_for_dump(address: &Address) -> anyhow::Result<u32> {
     let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
+    if let Some([table, has_row_security]) = rows(&mut client, UNREADABLE).await?.pop() {
+        let (user, role) = (&address.user, address.user.replace('"', "\"\""));
+        let remedy = match has_row_security.as_str() {
+            "t" => format!("ALTER ROLE \"{role}\" BYPASSRLS"),
+            _ => format!("GRANT pg_read_all_data TO \"{role}\""),
+        };
+        return Err(anyhow!("'{user}' may not read all of {table}. On the source: {remedy}"));
+    }
     let [version] = row(&mut client, "SHOW server_version_num").await?;
     Ok(version.parse::<u32>()? / 10_000)
 }

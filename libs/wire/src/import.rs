@@ -145,6 +145,10 @@ pub enum Finding {
 /// How far a follower has come. Body of `PUT /v1/timelines/{id}/follower`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
+    /// That of the follower, which rises whenever the planner starts one.
+    pub generation: u32,
+    /// The follower is connected, and has found that the source's WAL continues ours.
+    pub is_streaming: bool,
     /// Of the base backup.
     pub copied_bytes: u64,
     /// The size that the source expects it to have.

@@ -44,6 +44,10 @@ problem_codes! {
         SourceLost = "source-lost":
             "the source's WAL does not continue what was imported. Existing branches stay",
             "name a server that continues that WAL, or import it as a new project";
+        LostByFailover = "lost-by-failover":
+            "the source has failed over to a standby that lacked some WAL, which a branch keeps. \
+             This is listed among the notices, and not among the problems",
+            "save the rows that you need, and delete that branch";
         CollationDiffers = "collation-differs":
             "this host has another version of a collation than the one that imported indexes were \
              built with",

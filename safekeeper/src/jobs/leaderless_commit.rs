@@ -87,9 +87,10 @@ pub async fn learn_commit_lsn(peers: &Peers, timeline: &Timeline) -> bool {
     // A stopped timeline has nothing to learn.
     if timeline.step(Event::Peers(states.clone())).is_ok() && timeline.commit_lsn() > own.commit_lsn
     {
-        tracing::info!(
+        // A leader that is busy may also announce its commits this late.
+        tracing::debug!(
             timeline = %timeline.id,
-            "committed up to {} without a leader",
+            "the other members show that WAL is committed up to {}",
             timeline.commit_lsn()
         );
     }

@@ -166,15 +166,29 @@ fn a_source_that_has_run_unseen_is_not_taken_over_and_a_failed_promotion_costs_n
 fn no_slot_stays_on_a_host_that_the_follower_has_left() {
     let primary = Source::new(LIMITED);
     let (standby, cluster) = (Source::standby_of(&primary.admin()), Cluster::start(&[]));
-    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port, standby.port);
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{1},localhost:{1}", primary.port, standby.port);
     let url = format!("postgresql://mover:{PASSWORD}@{hosts}/app");
-    cluster.varve(&["import", &url, "--project", "prod", "--follow"]);
+    let import = ["import", &url, "--project", "prod", "--follow"];
+    standby.sql("ALTER SYSTEM SET log_statement = 'all'");
+    standby.sql("SELECT pg_reload_conf()");
+
+    // The same command again changes nothing.
+    let [first, second] = [(); 2].map(|()| cluster.json(&import)["progress"].clone());
+    assert!(first["is_streaming"] == true && first["generation"] == second["generation"]);
 
     primary.stop("fast");
     standby.await_answer(IS_STREAMING, "1");
+    let drops = || {
+        let log = fs::read_to_string(standby.path("log")).unwrap();
+        log.lines().filter(|line| line.contains("pg_drop_repl") && !line.contains("create")).count()
+    };
+    let before = drops();
     primary.start();
     standby.await_answer(SLOTS, "1");
     primary.await_answer(SLOTS, "0");
+    // Its other name does not make the standby a host that was left.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    assert_eq!(drops(), before);
 }
 
 /// Hazard H-I4.
@@ -237,10 +251,8 @@ fn main_goes_through_two_failovers_and_a_branch_keeps_what_was_lost() {
     cluster.varve(&["import", &url, "--project", "again"]);
     assert_eq!(cluster.sql("again:main", ROWS), "1,2,3,4");
 
-    let branches = cluster.varve(&["branch", "list", "--project", "prod"]);
-    let lost =
-        branches.split_whitespace().find(|word| word.starts_with("lost-by")).expect(&branches);
-    assert_eq!(cluster.sql(&format!("prod:{lost}"), ROWS), "-1,1,2");
+    assert_eq!(cluster.sql("prod:lost-by-failover-1", ROWS), "-1,1,2");
+    assert!(cluster.json(&["status"])["notices"].to_string().contains("prod:lost-by-failover-1"));
 
     let timeline = "SELECT timeline_id > 65536 FROM pg_control_checkpoint()";
     assert_eq!(cluster.sql("prod:third", timeline), "t");
@@ -286,6 +298,8 @@ fn a_source_that_was_restored_from_a_snapshot_is_not_followed_on() {
     });
     cluster.await_problem("has other WAL");
     assert_eq!(cluster.rows_of_new("prod:after"), "1,2");
+    let (_, refusal) = cluster.refused(&["import", &source.url(), "--project", "prod"]);
+    assert!(refusal.contains("has other WAL"), "{refusal}");
     source.await_answer(SLOTS, "0");
 
     source.stop("fast");

@@ -119,11 +119,18 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
         &["--wal-segsize=64"],
         "timezone = 'Asia/Tokyo'\npassword_encryption = md5",
     );
-    source.sql("CREATE ROLE reader LOGIN PASSWORD 'r' IN ROLE pg_read_all_data");
+    source.sql("CREATE ROLE reader LOGIN PASSWORD 'r'; ALTER TABLE t ENABLE ROW LEVEL SECURITY");
+    source.sql("CREATE SEQUENCE counter");
     source.sql("DROP DATABASE postgres");
     let cluster = Cluster::start(&[]);
 
     let dump = ["import", &source.url_of("reader", "app"), "--project", "dumped", "--dump"];
+    for remedy in ["GRANT pg_read_all_data TO \"reader\"", "ALTER ROLE \"reader\" BYPASSRLS"] {
+        let refusal = cluster.command(&dump).env("PGPASSWORD", "r").output().unwrap().stderr;
+        assert!(String::from_utf8_lossy(&refusal).contains(remedy), "{remedy}");
+        assert!(!cluster.varve(&["project", "list"]).contains("dumped"));
+        source.sql(remedy);
+    }
     assert!(cluster.command(&dump).env("PGPASSWORD", "r").status().unwrap().success());
     assert_eq!(cluster.sql("dumped:main", &format!("SET ROLE reader; {ROWS}")), "1");
 
@@ -160,7 +167,8 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
 #[test]
 fn an_import_fails_if_a_databases_files_are_copied_meanwhile() {
     let (source, cluster) = (Source::new(""), Cluster::start(&[]));
-    let arguments = ["import", &source.url(), "--project", "prod", "--max-rate", "1MB"];
+    source.sql("SET password_encryption = md5; CREATE ROLE old LOGIN PASSWORD 'o'");
+    let arguments = ["import", &source.admin(), "--project", "prod", "--max-rate", "1MB"];
     let importing = cluster.command(&arguments).stderr(Stdio::piped()).spawn().unwrap();
     source.await_answer("SELECT backup_streamed > 0 FROM pg_stat_progress_basebackup", "t");
     assert!(cluster.varve(&["project", "list"]).contains("importing"));
@@ -169,9 +177,10 @@ fn an_import_fails_if_a_databases_files_are_copied_meanwhile() {
     let output = importing.wait_with_output().unwrap();
     let refusal = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && refusal.contains("during the base backup"), "{refusal}");
+    assert!(refusal.contains("the passwords of old are kept as MD5"), "{refusal}");
     cluster.refused(&["branch", "create", "prod:early"]);
     source.await_answer(SLOTS, "0");
-    source.await_answer("SELECT count(*) FROM pg_stat_progress_basebackup", "0");
+    source.await_answer("SELECT count(*) FROM pg_stat_replication", "0");
 }
 
 /// Hazards H-I7 and H-I15.
@@ -246,6 +255,8 @@ fn a_branch_script_hides_old_values_in_statistics_and_in_the_past() {
          CREATE TABLE spread (a int) PARTITION BY LIST (a);
          CREATE FOREIGN TABLE far PARTITION OF spread DEFAULT SERVER s",
     );
+    // As on data that another cluster has masked and exported.
+    source.sql("INSERT INTO pg_shdescription SELECT generate_series(1, 20), 1, 'other marks'");
     source.sql("BEGIN; INSERT INTO people VALUES ('late secret'); PREPARE TRANSACTION 'p'");
     let cluster = source.follow();
     let script = source.path("mask.sql");
@@ -255,9 +266,11 @@ fn a_branch_script_hides_old_values_in_statistics_and_in_the_past() {
     };
 
     set_script("UPDATE people SET mail = 'x'; SELECT 1 / 0");
+    let typo = cluster.refused(&["project", "script", "prod", &script, "--database", "ap"]).1;
+    assert!(typo.contains("has no database 'ap'"), "{typo}");
     let start = cluster.json(&["branch", "create", "prod:test"])["start_lsn"].clone();
     let (_, refusal) = cluster.refused(&["psql", "prod:test", "--", "-c", SEEN]);
-    assert!(refusal.contains("division by zero"), "{refusal}");
+    assert!(refusal.lines().next().unwrap().contains("division by zero"), "{refusal}");
 
     set_script("BEGIN; UPDATE people SET mail = mail || '!'; UPDATE people SET mail = 'x'");
     assert_eq!(cluster.sql("prod:test", SEEN), "0");

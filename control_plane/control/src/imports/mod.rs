@@ -7,6 +7,7 @@
 
 pub mod checks;
 pub mod promotion;
+mod repetition;
 pub mod script;
 
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use catalog::branch::Branch;
 use catalog::import::{Import, Source};
 use catalog::project::{DatabaseSystem, Project};
 use import::address::Address;
-use import::{connection, survey};
+use import::survey;
 use jiff::Timestamp;
 use node::shared::blocking::{self, internal};
 use node::shared::state::SharedState;
@@ -209,10 +210,15 @@ pub fn describe(
     let (import, main) = find(catalog, project)?;
     let lag = followed::lag_of(state, main).unwrap_or_default();
     let report = state.followers.lock().get(&main.timeline_id).cloned();
+    // A follower that is being replaced may still report.
+    let report = report.filter(|(progress, _)| {
+        main.placement.node_id.is_some() && progress.generation >= main.generation.0
+    });
     let progress = report.map(|(progress, heard_at)| match heard_at.elapsed().as_secs() {
         ..3 => progress,
         _ => Progress {
             lag_millis: lag.as_millis() as u64,
+            is_streaming: false,
             has_seen_end: false,
             trouble: Some("the follower does not report".into()),
             ..progress
@@ -293,7 +299,7 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     if let Ok((import @ Import { source: Some(source), .. }, _)) = find(&catalog, &name)
         && let Some(server) = &new.server
     {
-        return change_address(state, &name, (import, source), server).await;
+        return repetition::repeat(state, &name, (import, source), server).await;
     }
     if find(&catalog, &name).is_ok() {
         let message =
@@ -335,56 +341,6 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
         describe(state, catalog, &name)
     };
     Ok(ImportInfo { warnings, ..state.catalog.update(add).await? })
-}
-
-/// Gives a project that follows the same database system another address or password.
-async fn change_address(
-    state: &SharedState,
-    name: &str,
-    (import, source): (&Import, &Source),
-    server: &Server,
-) -> Result<ImportInfo, ApiError> {
-    let (address, system_id) =
-        (address_of(server)?, state.catalog.get().await?.system(name).system_id);
-    let host = Box::pin(connection::choose(&address, system_id)).await.map_err(refused)?;
-    if host.identity.system_id != system_id {
-        return Err(refused(format!(
-            "'{name}' follows another database system: choose another name"
-        )));
-    }
-
-    let old_hosts = state.node.address_of(source).map(|old| old.hosts).unwrap_or_default();
-    if import.consistent.is_none() && host.is_standby && old_hosts != address.hosts {
-        return Err(refused(
-            "a copy cannot go on from another standby, which may be behind the files that are \
-             stored: name the primary",
-        ));
-    }
-
-    let mut warnings = Vec::new();
-    // It is not dropped, since the new address may be another name of the same server.
-    if source.has_lasting_slot && old_hosts.iter().any(|old| !address.hosts.contains(old)) {
-        let how = import::slot::how_to_drop(&source.name, &source.slot);
-        warnings.push(format!("if the old address leads to another server: {how}"));
-    }
-    if server.follow && !import.follows {
-        warnings.push(format!("'{name}' was begun without --follow, and will not follow"));
-    }
-    let insists = server.lasting_slot && import.follows;
-    let source = Source {
-        name: address.to_string(),
-        encrypted_address: state.node.encrypt_address(&address).map_err(refused)?,
-        rate: server.rate.or(source.rate),
-        has_lasting_slot: source.has_lasting_slot || insists,
-        insists_on_slot: source.insists_on_slot || insists,
-        ..source.clone()
-    };
-    let change = |catalog: &mut Catalog| {
-        catalog.change_source(name, source.clone(), true)?;
-        catalog.main_of(name).inspect(|main| _ = state.followers.lock().remove(&main.timeline_id));
-        describe(state, catalog, name)
-    };
-    Ok(ImportInfo { warnings, ..state.catalog.update(change).await? })
 }
 
 fn address_of(server: &Server) -> Result<Address, ApiError> {
@@ -461,11 +417,7 @@ async fn plan_for_server(
         ))
     };
     let mut warnings = blocking::run(check).await?.map_err(refused)?;
-    if survey.settings.get("password_encryption").is_some_and(|method| method == "md5") {
-        let advice = "the source keeps passwords as MD5, with which no role can log in to a \
-                      branch: set them again with password_encryption = scram-sha-256";
-        warnings.push(advice.into());
-    }
+    warnings.extend(survey.warnings);
     let has_lasting_slot = server.follow && (survey.limits_slots || server.lasting_slot);
     if server.follow && !has_lasting_slot {
         warnings.push(

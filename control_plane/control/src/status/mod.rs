@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use catalog::branch::{Branch, Stage};
+use catalog::import::LOST_BY_FAILOVER;
 use catalog::roles::{CONTROL_PLANE, EndpointKind, pageserver_id, safekeeper_id};
 use catalog::{Catalog, MAIN, branch_name};
 use consensus::Member;
@@ -252,6 +253,7 @@ async fn collect_with(
     let (MachineStatus { processes, caches, proxies, sleep, problems, notices }, storage) =
         tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
+    let mut notices = Findings(notices);
 
     let nodes = state.node.decide(|view, history, _| check_nodes(view, history, &mut findings));
     let plan = plan::describe(&state.node, &mut findings);
@@ -283,7 +285,7 @@ async fn collect_with(
         }
 
         check_timelines(&timelines, &mut findings);
-        check_followers(catalog, &mut findings);
+        check_followers(catalog, &mut findings, &mut notices);
         check_lags(state, catalog, &timelines, &mut findings);
     }
 
@@ -305,7 +307,7 @@ async fn collect_with(
         problems: findings.in_words(&branches),
         problem_details: findings.0,
         outage_details,
-        notices,
+        notices: notices.0,
         nodes,
         plan,
         processes,
@@ -560,13 +562,21 @@ fn check_missing_wal(
 }
 
 /// A follower that runs reports its own problems.
-fn check_followers(catalog: &Catalog, findings: &mut Findings) {
+fn check_followers(catalog: &Catalog, findings: &mut Findings, notices: &mut Findings) {
     for project in catalog.projects.all().filter(|project| project.deleted_at.is_none()) {
-        if let Some(import) = &project.import
-            && let Some(main) = catalog.main_of(&project.name)
-            && let Some(reason) = imports::why_not_run(import, main)
-        {
-            let process = EndpointKind::Primary.process_id(&main.name);
+        let Some(import) = &project.import else { continue };
+        let Some(main) = catalog.main_of(&project.name) else { continue };
+        let process = EndpointKind::Primary.process_id(&main.name);
+
+        let is_lost = |branch: &&Branch| branch.short_name().starts_with(LOST_BY_FAILOVER);
+        for Branch { name, .. } in catalog.live_branches_of(&project.name).filter(is_lost) {
+            let message = format!(
+                "the source has lost WAL in a failover, and the branch '{name}' keeps it. Save \
+                 the rows that you need, and delete that branch"
+            );
+            notices.add(&process, ProblemCode::LostByFailover, name, message);
+        }
+        if let Some(reason) = imports::why_not_run(import, main) {
             let message = format!("the source is not followed, because {reason}");
             findings.add(&process, ProblemCode::SourceTrouble, "", message);
         }

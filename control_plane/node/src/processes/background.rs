@@ -101,6 +101,15 @@ pub fn start_failure(log: &Path) -> String {
     tail
 }
 
+/// The last lines of the log of a role that has exited. If it has said why, that comes first.
+pub fn exit_reason(log: &Path) -> String {
+    const EXITING: &str = " is exiting: ";
+    let tail = log_tail(log);
+    let Some((_, reason)) = tail.rsplit_once(EXITING) else { return tail };
+    let earlier = Vec::from_iter(tail.lines().take_while(|line| !line.contains(EXITING)));
+    format!("{reason}\nBefore that, its log has:\n{}", earlier.join("\n"))
+}
+
 /// The last lines of a log, for an error message. Read errors are ignored, since the message is
 /// useful without these lines.
 pub fn log_tail(log: &Path) -> String {
@@ -134,6 +143,14 @@ mod tests {
         std::fs::write(&log, format!("WARN waiting error={sentence}\nERROR another reason"))
             .unwrap();
         assert!(start_failure(log.path()).ends_with("another reason"));
+    }
+
+    #[test]
+    fn the_reason_for_an_exit_comes_first_and_once() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let text = "LOG ready\nERROR the compute is exiting: no\nERROR compute is exiting: no\n";
+        std::fs::write(&log, text).unwrap();
+        assert_eq!(exit_reason(log.path()), "no\nBefore that, its log has:\nLOG ready");
     }
 
     #[test]

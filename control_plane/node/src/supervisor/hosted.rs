@@ -26,7 +26,7 @@ use types::{EXIT_FENCED, Generation};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
-use crate::processes::background::log_tail;
+use crate::processes::background::exit_reason;
 use crate::shared::blocking::internal;
 use crate::shared::gate::Gate;
 use crate::shared::state::SharedState;
@@ -357,8 +357,8 @@ impl Hosted {
             Err(_) => readiness.await?,
         };
         if !is_ready {
-            let log = log_tail(&state.cluster.process_log(id));
-            let message = format!("{} ended while it started:\n{log}", self.in_words());
+            let reason = exit_reason(&state.cluster.process_log(id));
+            let message = format!("{} ended while it started: {reason}", self.in_words());
             return Err(ApiError::unavailable(ErrorCode::EndpointStartFailed, message));
         }
         Ok(branch.clone())
