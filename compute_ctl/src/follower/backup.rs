@@ -52,6 +52,10 @@ impl Follower<'_> {
         source.prefers_standby &= !needs_primary;
         let host = connection::choose(&source, wanted.system_id).await?;
         ensure!(
+            source.hosts.len() == 1 || host.identity.timeline >= wanted.pg_timeline_id,
+            "the only hosts that answer are on an earlier timeline"
+        );
+        ensure!(
             !(needs_primary && host.is_standby),
             "of several hosts only the primary can go on with a copy, and it does not answer"
         );

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use import::Fatal;
 use import::address::Address;
-use import::connection::{self, Host, NoConnection, is_missing_file};
+use import::connection::{self, Host, NoConnection, Purpose, is_missing_file};
 use import::overlap::Reach;
 use import::slot::Slot;
 use tokio::sync::Mutex;
@@ -43,6 +43,8 @@ use crate::proposer::{self, Leader};
 /// The delay after a failure, and after one that will not pass.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const FATAL_DELAY: Duration = Duration::from_secs(30);
+/// How often a source that has stopped is called.
+const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Parts of files that are read ahead of the pageserver.
 const PARTS_AHEAD: usize = 8;
 
@@ -136,6 +138,7 @@ impl Follower<'_> {
             never = streaming => never,
             never = self.keep_moving_slot(&leader) => match never {},
             never = self.keep_dropping_other_slots() => match never {},
+            never = self.keep_watching_stopped_host() => match never {},
             never = copying => never,
         }
     }
@@ -186,6 +189,7 @@ impl Follower<'_> {
     /// Connects to the best host of the source, which is to have the slot from now on.
     async fn choose_host(&self) -> anyhow::Result<Host> {
         let host = connection::choose(&self.follow.source, self.backup.get().system_id).await?;
+        self.has_seen_end.set(false);
         // An old primary may answer while the present one restarts.
         anyhow::ensure!(
             self.follow.source.hosts.len() == 1
@@ -217,6 +221,22 @@ impl Follower<'_> {
             // A host that is down now may have what this one lacks.
             sleep(if self.note_trouble(Work::Wal, &error) { FATAL_DELAY } else { RETRY_DELAY })
                 .await;
+        }
+    }
+
+    /// A source that runs again may have commits after the end that was seen (hazard H-I9). The
+    /// search for a host would miss a short run, since it pauses, and waits for all hosts.
+    async fn keep_watching_stopped_host(&self) -> Infallible {
+        loop {
+            sleep(WATCH_INTERVAL).await;
+            let host = self.host.borrow().clone();
+            if let Some(host) = host.filter(|_| self.has_seen_end.get() && !self.is_streaming.get())
+                && connection::connect(&host, Purpose::Sql(&host.database))
+                    .await
+                    .map_or_else(|none| none.is_open, |_| true)
+            {
+                self.has_seen_end.set(false);
+            }
         }
     }
 

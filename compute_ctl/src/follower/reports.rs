@@ -83,11 +83,12 @@ impl Follower<'_> {
             problems.clear(other, "");
             match &progress.trouble {
                 Some(trouble) => {
-                    _ = problems.set(
-                        code,
-                        "",
-                        format!("{} is not followed: {trouble}. {advice}", self.follow.source),
-                    )
+                    let state = match progress.is_streaming && !progress.has_failed {
+                        true => "is followed, but",
+                        false => "is not followed:",
+                    };
+                    let source = &self.follow.source;
+                    problems.set(code, "", format!("{source} {state} {trouble}. {advice}"));
                 }
                 None => problems.clear(code, ""),
             }

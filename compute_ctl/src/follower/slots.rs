@@ -37,16 +37,18 @@ impl Follower<'_> {
     pub(super) async fn keep_dropping_other_slots(&self) -> Infallible {
         loop {
             sleep(OTHER_SLOTS_INTERVAL).await;
-            let place = self.slot.lock().await;
-            let Some((host, own)) = place.as_ref() else { continue };
-            let (mut others, started_at) = (self.follow.source.clone(), own.started_at.clone());
+            if !self.is_streaming.get() || !self.follow.has_lasting_slot {
+                continue;
+            }
+
+            let mut place = self.slot.lock().await;
+            let Some((host, own)) = place.as_mut() else { continue };
+            let Ok(started_at) = own.server_started_at().await else { continue };
+            let mut others = self.follow.source.clone();
             others.hosts.retain(|other| !host.hosts.contains(other));
             drop(place);
-
-            if self.is_streaming.get() && self.follow.has_lasting_slot {
-                // A host that does not answer is tried again.
-                slot::drop_elsewhere(&others, &self.follow.slot, Some(&started_at)).await;
-            }
+            // A host that does not answer is tried again.
+            slot::drop_elsewhere(&others, &self.follow.slot, Some(&started_at)).await;
         }
     }
 

@@ -117,7 +117,6 @@ impl Receiver {
 pub async fn follow(follower: &Follower<'_>, leader: &Leader, reach: Reach) -> anyhow::Result<()> {
     let (config, backup) = (follower.config, follower.backup.get());
     let Host { client, identity: theirs, .. } = follower.choose_host().await?;
-    follower.has_seen_end.set(false);
     let end = leader.end_lsn();
     let ours = Identity {
         system_id: backup.system_id,

@@ -44,9 +44,9 @@ pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
     let look = format!("SELECT FROM pg_shdescription WHERE description = '{mark}'");
     if own.query(&look).await?.is_empty() {
         compute.board.update(|status| status.reason = Some("its branch script is running".into()));
-        change_data(script, started, &mut own)
-            .await
-            .context("the branch does not start, because its project's branch script has failed")?;
+        change_data(script, started, &mut own).await.context(
+            "the branch does not start until 'varve project script' corrects its script",
+        )?;
         // A comment on nothing, so that no statement replaces it. Data that another cluster has
         // exported may have one of this number.
         let number = script.mark;

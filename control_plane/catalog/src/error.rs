@@ -131,7 +131,7 @@ pub enum CatalogError {
     /// The import of this project is under way, or has failed.
     #[error(
         "'{0}' lacks data, because its import is under way or has failed: 'varve import --project \
-         {0}' says which"
+         {0}' tells more"
     )]
     Importing(String),
     /// The change is possible only in further projects.

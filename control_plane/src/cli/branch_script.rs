@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::Context as _;
 use catalog::project::BranchScript;
 use catalog::{MAIN, branch_name};
 use clap::Args;
@@ -53,7 +54,8 @@ impl Script {
 
     fn read(&self, session: &Session) -> anyhow::Result<Option<BranchScript>> {
         let Some(file) = &self.file else { return Ok(None) };
-        let sql = wire::text_file::read(file)?;
+        let sql = wire::text_file::read(file)
+            .with_context(|| format!("cannot read {}", file.display()))?;
         let database = match self.database.clone() {
             Some(database) => self.check_database(session, &database).map(|()| database)?,
             None if self.name == catalog::DEFAULT_PROJECT => "postgres".into(),

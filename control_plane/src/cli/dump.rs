@@ -117,10 +117,9 @@ fn copy_database(session: &Session, branch: &str, mut dumper: Command) -> anyhow
     let arguments = ["-v", "ON_ERROR_STOP=1", "-f", "-", "-c", compute_ctl::ANALYZE_ALL];
     let restored = psql::run_input(session, branch, output, &arguments);
     let dumped = child.wait()?;
+    // If psql gives up first, pg_dump ends by a signal.
+    ensure!(dumped.code().is_none_or(|code| code == 0), "pg_dump has failed, and has said why");
     ensure!(restored?, "Postgres has refused a part of the dump");
-    ensure!(
-        dumped.success(),
-        "pg_dump has failed. If it lacks a permission, grant pg_read_all_data to its role"
-    );
+    ensure!(dumped.success(), "pg_dump was killed");
     Ok(())
 }

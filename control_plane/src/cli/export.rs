@@ -16,7 +16,9 @@ use types::Lsn;
 use wire::auth::Scope;
 
 use crate::cli::branch::path_of;
-use crate::cli::{Options, Session, endpoint, path_among, print, print_json, storage, temporary};
+use crate::cli::{
+    Options, Session, endpoint, path_among, print, print_json, storage, temporary, warn,
+};
 
 /// Options of `varve export`.
 #[derive(Args)]
@@ -96,5 +98,17 @@ pub fn export(
         // If it stays, the next export says so.
         let _ = fs::remove_dir_all(&target);
     }
+    if outcome.is_ok() && has_unlogged_tables(place) {
+        warn("unlogged tables come along empty. To keep the rows of one: ALTER TABLE … SET LOGGED");
+    }
     outcome
+}
+
+/// Whether there is an init fork below `dir`.
+fn has_unlogged_tables(dir: &Path) -> bool {
+    fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| {
+        entry.file_name().as_encoded_bytes().ends_with(b"_init")
+            || (entry.file_type().is_ok_and(|kind| kind.is_dir())
+                && has_unlogged_tables(&entry.path()))
+    })
 }

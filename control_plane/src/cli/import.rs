@@ -136,6 +136,10 @@ impl Import {
             ImportState::Copying => {
                 format!("'varve import --project {project}' waits for the end.")
             }
+            ImportState::Following if info.progress.is_some_and(|own| own.trouble.is_some()) => {
+                "Varve keeps trying. To give it another address or password, repeat the import."
+                    .into()
+            }
             ImportState::Following => {
                 format!("A copy to work on: varve branch create test --project {project}")
             }
@@ -246,10 +250,10 @@ fn is_settled(info: &ImportInfo, waited: Duration) -> bool {
 fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result<ImportInfo> {
     let (path, bar) = (format!("{}/import", project_path(project)?), progress_bar()?);
     let mut info: ImportInfo = session.wait(session.api.get(&path, &[]))?;
-    let (mut answered_at, mut told_at, mut told) = (Instant::now(), Instant::now(), None);
-    let began_at = Instant::now();
+    let (began_at, mut told) = (Instant::now(), None);
+    let (mut answered_at, mut line_at) = (began_at, began_at + LINE_INTERVAL / 10);
     while !no_wait && !is_settled(&info, began_at.elapsed()) {
-        ensure!(info.source.is_some(), "the import has not ended: repeat its command");
+        ensure!(info.source.is_some(), "{}", in_words(&info));
         let progress = info.progress.clone().unwrap_or_default();
         if let Some(trouble) = progress.trouble.filter(|trouble| told.as_ref() != Some(trouble)) {
             bar.suspend(|| {
@@ -261,9 +265,9 @@ fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result
         bar.set_length(progress.total_bytes);
         bar.set_position(progress.copied_bytes);
         let says_nothing = bar.is_hidden() || progress.copied_bytes >= progress.total_bytes;
-        if says_nothing && told_at.elapsed() > LINE_INTERVAL {
+        if says_nothing && Instant::now() > line_at {
             bar.suspend(|| warn(in_words(&info)));
-            told_at = Instant::now();
+            line_at = Instant::now() + LINE_INTERVAL;
         }
 
         std::thread::sleep(POLL_INTERVAL);
@@ -277,7 +281,7 @@ fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result
     }
     bar.finish_and_clear();
     let advice = match info.consistent_lsn {
-        Some(_) => "Its branches stay".into(),
+        Some(_) => "Its branches stay, and 'varve status' says what to do".into(),
         None => format!("'varve project delete {project} --now' removes it"),
     };
     ensure!(info.state != ImportState::Failed, "{} {advice}", in_words(&info));
@@ -293,7 +297,13 @@ pub fn in_words(ImportInfo { project, state, source, progress, .. }: &ImportInfo
     let trouble = progress.trouble.map(|trouble| format!(": {trouble}")).unwrap_or_default();
     match state {
         ImportState::Copying if is_by_command => {
-            format!("The import of '{project}' has not ended. If its command has, repeat that.")
+            format!(
+                "Project '{project}' is not complete. If the 'varve import' that fills it has \
+                 failed, repeat that command, or run 'varve project delete {project} --now'."
+            )
+        }
+        ImportState::Copying if progress.total_bytes == 0 => {
+            format!("Project '{project}' waits for the base backup of {source}{trouble}.")
         }
         ImportState::Copying if progress.copied_bytes >= progress.total_bytes.max(1) => {
             let left = BinaryBytes(progress.lag_bytes);
@@ -360,8 +370,11 @@ impl Promote {
                 "The branch 'main' of '{project}' may connect to other servers."
             ));
         }
-        if let Some(time) = promoted.stopped_at {
-            print(format_args!("The source has stopped at {time}, and all up to then is here."))?;
+        if let Some((time, lsn)) = promoted.stopped_at.zip(promoted.checkpoint_lsn) {
+            print(format_args!(
+                "The source has stopped at {time}, and all up to then is here. It has not run \
+                 since if pg_controldata there shows its latest checkpoint at {lsn}."
+            ))?;
         }
         print(format_args!(
             "The branch 'main' of '{project}' can be written, from {} on.\nThe rows of unlogged \

@@ -101,7 +101,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     for notice in &status.notices {
         print(format_args!("\nNote on {}: {}", as_typed(&notice.process), notice.problem.message))?;
     }
-    status.problems.iter().try_for_each(|problem| print(format_args!("\n! {problem}")))
+    status.problems.iter().try_for_each(|problem| print(format_args!("\n! {}", as_typed(problem))))
 }
 
 /// The name of a process with the colon that its file name cannot have. Commands take both forms.

@@ -143,7 +143,7 @@ impl Upgrade {
             }));
         }
         if has_later_commits {
-            warn(format_args!("'{name}' lacks what has been committed on '{branch}' since {lsn}"));
+            warn(format_args!("'{name}' lacks whatever was committed on '{branch}' after {lsn}"));
         }
         if let Err(error) = tell_subscriptions(session, name) {
             warn(format_args!(
@@ -173,7 +173,9 @@ impl Scratch {
         command.arg("-b").arg(self.old_postgres.join("bin")).arg("--socketdir").arg(&self.dir);
         warn("running pg_upgrade");
         // It checks all first.
-        run(command).map_err(|error| error.context(self.findings()))?;
+        run(command).map_err(|error| {
+            anyhow::anyhow!("nothing was upgraded, because {error:#}{}", self.findings())
+        })?;
 
         warn("analyzing");
         let mut start = self.command(&self.new_postgres, "pg_ctl");
@@ -271,7 +273,10 @@ impl Scratch {
         let texts = files
             .filter(|file| file.extension() == Some("txt".as_ref()))
             .flat_map(fs::read_to_string);
-        format!("nothing was upgraded\n{}", last_lines(&String::from_iter(texts))).trim().into()
+        match last_lines(&String::from_iter(texts)) {
+            lines if lines.is_empty() => lines,
+            lines => format!("\nThat file is deleted, and had:\n{lines}"),
+        }
     }
 
     fn clear(&self) {

@@ -21,8 +21,6 @@ pub struct Slot {
     /// Of letters, digits and underscores.
     name: String,
     is_lasting: bool,
-    /// When its server has started. That tells servers apart, under whatever name they are reached.
-    pub started_at: String,
 }
 
 /// When a slot outlasts its session.
@@ -49,12 +47,16 @@ pub async fn drop_everywhere(address: &Address, name: &str) -> Vec<String> {
     drop_elsewhere(address, name, None).await
 }
 
-/// The same, except on the server that has [started](Slot::started_at) at the time `spared`.
+/// The same, except on the server that has [started](Slot::server_started_at) at the time `spared`.
 pub async fn drop_elsewhere(address: &Address, name: &str, spared: Option<&str>) -> Vec<String> {
     let drop = async |host: Address| {
         let dropping = async {
-            let slot = Slot::connect(&host, name, Lasting::Never).await?;
-            if spared == Some(&slot.started_at) { Ok(()) } else { slot.remove().await }
+            let mut slot = Slot::connect(&host, name, Lasting::Never).await?;
+            if spared == Some(&slot.server_started_at().await?) {
+                Ok(())
+            } else {
+                slot.remove().await
+            }
         };
         Box::pin(dropping).await.err().map(|_| how_to_drop(&host.to_string(), name))
     };
@@ -65,13 +67,11 @@ impl Slot {
     /// Connects, and makes no slot yet.
     pub async fn connect(address: &Address, name: &str, lasting: Lasting) -> anyhow::Result<Slot> {
         let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
-        let sql = "SET idle_session_timeout = '1min'; \
-                   SELECT current_setting('max_slot_wal_keep_size'), \
-                   extract(epoch FROM pg_postmaster_start_time())";
-        let [limit, started_at] = row(&mut client, sql).await?;
+        let sql = "SET idle_session_timeout = '1min'; SHOW max_slot_wal_keep_size";
+        let [limit] = row(&mut client, sql).await?;
         let is_lasting =
             lasting == Lasting::Always || (lasting == Lasting::IfLimited && limit != "-1");
-        Ok(Slot { client, name: name.into(), is_lasting, started_at })
+        Ok(Slot { client, name: name.into(), is_lasting })
     }
 
     /// Lets the slot keep the WAL from `lsn` on, or from where it stands if that is later. One that
@@ -92,6 +92,12 @@ impl Slot {
              SELECT pg_replication_slot_advance(slot_name, '{lsn}') {own} AND restart_lsn < '{lsn}'"
         );
         rows::<0>(&mut self.client, &sql).await.map(drop)
+    }
+
+    /// When its server has started. That tells servers apart, under whatever name they are reached.
+    pub async fn server_started_at(&mut self) -> anyhow::Result<String> {
+        let sql = "SELECT extract(epoch FROM pg_postmaster_start_time())";
+        row(&mut self.client, sql).await.map(|[time]| time)
     }
 
     /// Whether it outlasts its session.

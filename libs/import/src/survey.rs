@@ -56,7 +56,7 @@ FROM pg_authid WHERE rolcanlogin AND rolpassword LIKE 'md5%'";
 /// The tables and sequences that `pg_dump` would fail on, and whether row security is the reason.
 /// Of an extension's tables it mostly reads nothing.
 const UNREADABLE: &str = "\
-SELECT c.oid::regclass, row_security_active(c.oid)
+SELECT DISTINCT ON (2) c.oid::regclass, relkind = 'r' AND row_security_active(c.oid)
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't' AND c.oid >= 16384
   AND nspname <> 'information_schema'
@@ -64,7 +64,11 @@ WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't' AND c.oid >= 16384
                   WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
   AND (NOT has_table_privilege(c.oid, 'SELECT') OR NOT has_schema_privilege(n.oid, 'USAGE')
        OR (relkind = 'r' AND row_security_active(c.oid)))
-ORDER BY 2 LIMIT 1";
+ORDER BY 2";
+/// Fails if a large object cannot be read. It tries one of each kind.
+const READ_LARGE_OBJECTS: &str = "\
+SELECT count(lo_get(oid, 0, 0))
+FROM (SELECT min(oid) AS oid FROM pg_largeobject_metadata GROUP BY lomowner, lomacl::text) kinds";
 
 /// What a source is like.
 #[derive(Debug)]
@@ -111,6 +115,11 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
     ensure!(
         value("wal_level") != "minimal" && value("max_wal_senders").parse::<u32>()? >= 2,
         "the source needs wal_level = replica or logical, and max_wal_senders of 2 or more"
+    );
+    let [slots] = row(&mut client, "SELECT count(*) FROM pg_replication_slots").await?;
+    ensure!(
+        slots != value("max_replication_slots"),
+        "the source has no free replication slot: drop one, or raise max_replication_slots"
     );
     let custom = "SELECT rm_name FROM pg_get_wal_resource_managers() WHERE NOT rm_builtin";
     if let Some([name]) = rows(&mut client, custom).await?.pop() {
@@ -196,14 +205,22 @@ async fn check_passwords(client: &mut Client) -> anyhow::Result<Option<String>> 
 /// Fails if `pg_dump` could not read all rows. Returns the number of the source's major.
 pub async fn check_for_dump(address: &Address) -> anyhow::Result<u32> {
     let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
-    if let Some([table, has_row_security]) = rows(&mut client, UNREADABLE).await?.pop() {
-        let (user, role) = (&address.user, address.user.replace('"', "\"\""));
-        let remedy = match has_row_security.as_str() {
-            "t" => format!("ALTER ROLE \"{role}\" BYPASSRLS"),
-            _ => format!("GRANT pg_read_all_data TO \"{role}\""),
-        };
-        return Err(anyhow!("'{user}' may not read all of {table}. On the source: {remedy}"));
+    let (user, role) = (&address.user, address.user.replace('"', "\"\""));
+    let mut lacks = Vec::new();
+    for [table, has_row_security] in rows(&mut client, UNREADABLE).await? {
+        lacks.push(match has_row_security.as_str() {
+            "t" => format!("all rows of {table}. On the source: ALTER ROLE \"{role}\" BYPASSRLS"),
+            _ => format!(
+                "{table}. It needs SELECT on all tables and sequences. From PostgreSQL 14 on, a \
+                 role with INHERIT gets that by: GRANT pg_read_all_data TO \"{role}\""
+            ),
+        });
     }
+    if let Err(error) = rows::<1>(&mut client, READ_LARGE_OBJECTS).await {
+        lacks.push(format!("all large objects ({error}): grant it the roles that own them"));
+    }
+    ensure!(lacks.is_empty(), "'{user}' may not read {}", lacks.join("\nIt may not read "));
+
     let [version] = row(&mut client, "SHOW server_version_num").await?;
     Ok(version.parse::<u32>()? / 10_000)
 }

@@ -49,7 +49,9 @@ fn a_branch_is_upgraded_into_a_new_project_and_stays_as_it_is() {
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
     cluster.sql("main", "BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'p'");
-    assert!(cluster.refused(&upgrade).1.contains("prepared transactions"));
+    cluster.sql("main", "CREATE UNLOGGED TABLE fleeting ()");
+    let (_, refusal) = cluster.refused(&upgrade);
+    assert!(refusal.contains("prepared transactions") && refusal.contains("unlogged"), "{refusal}");
     cluster.sql("main", "COMMIT PREPARED 'p'");
 
     let script = cluster.dir.join("../mask.sql").display().to_string();

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use harness::source::{PASSWORD, ROWS, SLOTS, Source};
 use harness::{Cluster, eventually, metric};
@@ -117,7 +118,9 @@ fn the_source_never_waits_for_varve_and_is_taken_over_only_when_it_has_stopped()
     source.await_answer(IS_STREAMING, "1");
     source.stop("fast");
     let promoted = cluster.json(&promote);
-    assert!(promoted["stopped_at"].is_string(), "{promoted}");
+    let control = harness::postgres_tool("pg_controldata", &[&source.path("data")]);
+    let line = control.lines().find(|line| line.starts_with("Latest checkpoint location")).unwrap();
+    assert_eq!(promoted["checkpoint_lsn"].as_str(), line.split_whitespace().last());
     assert!(promoted["warnings"].to_string().contains("pg_drop_replication_slot"), "{promoted}");
     assert_eq!(cluster.sql("prod:main", &format!("INSERT INTO t VALUES (5); {ROWS}")), "1,2,3,4,5");
 }
@@ -161,6 +164,24 @@ fn a_source_that_has_run_unseen_is_not_taken_over_and_a_failed_promotion_costs_n
     assert_eq!(source.sql(SLOTS), "1");
 }
 
+/// Hazard H-I9.
+#[test]
+fn a_host_that_never_answers_does_not_hide_that_the_source_has_run_again() {
+    let (source, cluster) = (Source::new(LIMITED), Cluster::start(&[]));
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let hosts = format!("127.0.0.1:{},{}", source.port, silent.local_addr().unwrap());
+    let url = format!("postgresql://mover:{PASSWORD}@{hosts}/app");
+    cluster.varve(&["import", &url, "--project", "prod", "--follow"]);
+
+    source.stop("fast");
+    std::thread::sleep(Duration::from_secs(2));
+    source.start();
+    source.sql("INSERT INTO t VALUES (2); SELECT pg_sleep(1)");
+    source.stop("fast");
+    let (_, refusal) = cluster.refused(&["promote", "--project", "prod"]);
+    assert!(refusal.contains("has not seen it stop cleanly"), "{refusal}");
+}
+
 /// Hazard H-I4.
 #[test]
 fn no_slot_stays_on_a_host_that_the_follower_has_left() {
@@ -175,6 +196,8 @@ fn no_slot_stays_on_a_host_that_the_follower_has_left() {
     // The same command again changes nothing.
     let [first, second] = [(); 2].map(|()| cluster.json(&import)["progress"].clone());
     assert!(first["is_streaming"] == true && first["generation"] == second["generation"]);
+    let (_, refusal) = cluster.refused(&["import", &format!("{url}le"), "--project", "prod"]);
+    assert!(refusal.contains("apple"), "{refusal}");
 
     primary.stop("fast");
     standby.await_answer(IS_STREAMING, "1");
@@ -187,7 +210,7 @@ fn no_slot_stays_on_a_host_that_the_follower_has_left() {
     standby.await_answer(SLOTS, "1");
     primary.await_answer(SLOTS, "0");
     // Its other name does not make the standby a host that was left.
-    std::thread::sleep(std::time::Duration::from_secs(1));
+    std::thread::sleep(Duration::from_secs(1));
     assert_eq!(drops(), before);
 }
 
@@ -239,6 +262,8 @@ fn main_goes_through_two_failovers_and_a_branch_keeps_what_was_lost() {
 
     // The old primary is back, and comes first in the URL.
     first.start();
+    let (_, refusal) = cluster.refused(&["import", &first.url(), "--project", "prod"]);
+    assert!(refusal.contains("name the present primary"), "{refusal}");
     third.await_answer(ROWS, "1,2,3");
     second.stop("fast");
     third.sql("SELECT pg_promote()");

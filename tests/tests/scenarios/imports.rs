@@ -30,6 +30,8 @@ fn what_this_host_lacks_is_named_before_anything_is_copied() {
     assert!(refusal(&source.url_of("reader:r", "app")).contains("--dump"));
     names_all(refusal(&source.url()));
     assert_eq!(source.sql(SLOTS), "0");
+    source.sql("SELECT pg_create_physical_replication_slot('s' || generate_series(1, 10))");
+    assert!(refusal(&source.url()).contains("no free replication slot"));
 
     assert!(refusal(&source.path("data")).contains("may be running"));
     source.stop("fast");
@@ -120,17 +122,21 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
         "timezone = 'Asia/Tokyo'\npassword_encryption = md5",
     );
     source.sql("CREATE ROLE reader LOGIN PASSWORD 'r'; ALTER TABLE t ENABLE ROW LEVEL SECURITY");
-    source.sql("CREATE SEQUENCE counter");
+    source.sql("CREATE SEQUENCE counter; SELECT lo_create(4242)");
     source.sql("DROP DATABASE postgres");
     let cluster = Cluster::start(&[]);
 
     let dump = ["import", &source.url_of("reader", "app"), "--project", "dumped", "--dump"];
-    for remedy in ["GRANT pg_read_all_data TO \"reader\"", "ALTER ROLE \"reader\" BYPASSRLS"] {
-        let refusal = cluster.command(&dump).env("PGPASSWORD", "r").output().unwrap().stderr;
-        assert!(String::from_utf8_lossy(&refusal).contains(remedy), "{remedy}");
-        assert!(!cluster.varve(&["project", "list"]).contains("dumped"));
-        source.sql(remedy);
+    let refusal = cluster.command(&dump).env("PGPASSWORD", "r").output().unwrap().stderr;
+    let refusal = String::from_utf8_lossy(&refusal);
+    for lack in ["GRANT pg_read_all_data", "BYPASSRLS", "large object 4242"] {
+        assert!(refusal.contains(lack), "{refusal}");
     }
+    assert!(!cluster.varve(&["project", "list"]).contains("dumped"));
+    source.sql(
+        "GRANT pg_read_all_data TO reader; ALTER ROLE reader BYPASSRLS;
+         GRANT SELECT ON LARGE OBJECT 4242 TO reader",
+    );
     assert!(cluster.command(&dump).env("PGPASSWORD", "r").status().unwrap().success());
     assert_eq!(cluster.sql("dumped:main", &format!("SET ROLE reader; {ROWS}")), "1");
 

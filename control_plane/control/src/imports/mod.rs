@@ -303,7 +303,7 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     }
     if find(&catalog, &name).is_ok() {
         let message =
-            format!("'{name}' is imported already: 'varve import --project {name}' tells more");
+            format!("'{name}' is imported already: choose another name, or delete that project");
         return Err(ApiError::conflict(ErrorCode::ProjectExists, message));
     }
     if let Some(old) = &new.upgrades {

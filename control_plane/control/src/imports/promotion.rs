@@ -59,6 +59,10 @@ pub struct Promoted {
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub stopped_at: Option<Timestamp>,
+    /// Where the checkpoint of that stop is. `pg_controldata` on the source shows another one if
+    /// the source has run since.
+    #[schema(value_type = Option<String>)]
+    pub checkpoint_lsn: Option<Lsn>,
     /// What is left to do.
     pub warnings: Vec<String>,
 }
@@ -80,12 +84,14 @@ pub async fn promote(
     let catalog = state.catalog.get().await?;
     let (import, main) = find(&catalog, project)?;
     catalog.check_imported(main)?;
+    catalog.check_restored(project)?;
     let Some(source) = &import.source else {
         let warnings = set_connect_out(state, &main.name, ConnectOut { allowed: true }).await?;
         return Ok(Promoted {
             lsn: main.start_lsn,
             was_followed: false,
             stopped_at: None,
+            checkpoint_lsn: None,
             warnings,
         });
     };
@@ -102,9 +108,10 @@ pub async fn promote(
     let switched = switch(state, main, source).await;
     drop(changing);
     let mut warnings = paused.start_as(state, &main.name).await;
-    let (lsn, advice) = switched?;
+    let (Boundary { lsn, prev_record_lsn }, advice) = switched?;
     warnings.extend(advice);
-    Ok(Promoted { lsn, was_followed: true, stopped_at, warnings })
+    let checkpoint_lsn = stopped_at.map(|_| prev_record_lsn);
+    Ok(Promoted { lsn, was_followed: true, stopped_at, checkpoint_lsn, warnings })
 }
 
 /// Returns where the new timeline begins, and how to drop the slots that have stayed.
@@ -112,7 +119,7 @@ async fn switch(
     state: &SharedState,
     main: &Branch,
     source: &Source,
-) -> Result<(Lsn, Vec<String>), ApiError> {
+) -> Result<(Boundary, Vec<String>), ApiError> {
     let main = fence::depose_computes(state, main).await?;
     let (id, (_, end)) =
         (TimelineId(rand::random()), history::branch_point(state, &main, None).await?);
@@ -124,7 +131,7 @@ async fn switch(
         Ok(())
     };
     state.catalog.update(promote).await?;
-    branch_reconciler::complete(state, id).await.map(|()| (end.lsn, advice))
+    branch_reconciler::complete(state, id).await.map(|()| (end, advice))
 }
 
 /// Fails unless the source does not answer, and the log ends in its shutdown checkpoint. Returns
@@ -143,11 +150,15 @@ async fn check_stopped(
     if let Some(Progress { has_failed: true, trouble: Some(reason), .. }) = progress() {
         return ahead(&format!("following has ended, because {reason}"));
     }
-    if connection::connect(address, Purpose::Replication)
-        .await
-        .map_or_else(|none| none.is_alive, |_| true)
-    {
-        return ahead("the source is running: stop it first, with 'pg_ctl stop -m fast'");
+    let if_running = async |host: Address| {
+        let answer = connection::connect(&host, Purpose::Replication).await;
+        answer.map_or_else(|none| none.is_alive, |_| true).then_some(host)
+    };
+    let running = futures::future::join_all(address.each_host().map(if_running)).await;
+    if let Some(host) = running.into_iter().flatten().next() {
+        return ahead(&format!(
+            "the source is running at {host}: stop it first, with 'pg_ctl stop -m fast'"
+        ));
     }
 
     let deadline = Instant::now() + LAST_WAL_TIMEOUT;

@@ -2,7 +2,7 @@
 
 use catalog::Catalog;
 use catalog::import::{Import, Source};
-use import::connection;
+use import::connection::{self, Purpose};
 use node::shared::state::SharedState;
 use wire::http::ApiError;
 
@@ -24,6 +24,17 @@ pub async fn repeat(
             "'{name}' follows another database system: choose another name"
         )));
     }
+
+    // An address that is stored ends the follower that works now.
+    let main = catalog.main_of(name);
+    if let Some(main) = main.filter(|main| host.identity.timeline < main.pg_timeline_id) {
+        return Err(refused(format!(
+            "{} is on the timeline {}, and '{name}' on {} already: name the present primary",
+            host.address, host.identity.timeline, main.pg_timeline_id
+        )));
+    }
+    // The slot is moved over SQL.
+    connection::connect(&host.address, Purpose::Sql(&address.database)).await.map_err(refused)?;
 
     let old_address = state.node.address_of(old).ok();
     let old_hosts = old_address.as_ref().map_or(&[][..], |old| &old.hosts);

@@ -571,8 +571,8 @@ fn check_followers(catalog: &Catalog, findings: &mut Findings, notices: &mut Fin
         let is_lost = |branch: &&Branch| branch.short_name().starts_with(LOST_BY_FAILOVER);
         for Branch { name, .. } in catalog.live_branches_of(&project.name).filter(is_lost) {
             let message = format!(
-                "the source has lost WAL in a failover, and the branch '{name}' keeps it. Save \
-                 the rows that you need, and delete that branch"
+                "the source has lost WAL in a failover, and the branch '{name}' keeps it. If \
+                 it has rows that you need, save them. Then delete that branch"
             );
             notices.add(&process, ProblemCode::LostByFailover, name, message);
         }
