@@ -13,11 +13,14 @@ use std::process::ExitCode;
 use catalog::roles;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
+/// See `build.rs`.
+const VERSION: &str = env!("VARVE_VERSION");
+
 /// Postgres with branches, time travel and storage without end, on your own machines.
 #[derive(Parser)]
 #[command(
     name = "varve",
-    version,
+    version = VERSION,
     max_term_width = 120,
     after_help = "Wherever a command takes a BRANCH, --branch BRANCH says the same."
 )]
@@ -149,6 +152,12 @@ enum Command {
         /// The role.
         role: roles::Role,
     },
+    /// Write a manual page for each command into a directory.
+    #[command(hide = true)]
+    Man {
+        /// The directory.
+        directory: std::path::PathBuf,
+    },
     /// Print a generated page of the manual.
     #[command(hide = true)]
     Reference {
@@ -211,6 +220,7 @@ fn parse_arguments() -> Arguments {
 
 fn main() -> ExitCode {
     share_arenas();
+    node::version::set(VERSION);
     let Arguments { options, command } = parse_arguments();
     if options.api().is_some() && command.needs_host() {
         let message = "this command needs one of the cluster's hosts: run it there, without --api \
@@ -227,6 +237,9 @@ fn main() -> ExitCode {
         Command::Console(console) => console.run(&options),
         Command::Openapi { role } => cli::role::openapi(role).and_then(cli::print),
         Command::Reference { page } => cli::print(page.render(&Arguments::command())),
+        Command::Man { directory } => {
+            clap_mangen::generate_to(Arguments::command(), directory).map_err(Into::into)
+        }
         Command::Completion { shell } => completion(shell),
         Command::History(history) => history.run(&options),
         Command::Config(config) => config.run(&options),

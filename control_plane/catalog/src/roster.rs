@@ -87,6 +87,9 @@ pub struct NodeEntry {
     pub roles: BTreeSet<NodeRole>,
     /// What its owner wants of it.
     pub state: NodeState,
+    /// It is drained only until its next start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained_for_restart: bool,
     /// SHA-256 of the ticket in its configuration file.
     pub ticket_hash: String,
     /// Its key for TLS; absent until its first start.
@@ -129,6 +132,13 @@ impl NodeEntry {
             address: addresses::with_port(&self.address, self.port),
             key: self.key.clone().filter(|_| self.port != 0)?,
         })
+    }
+
+    /// Undoes [`Roster::drain_for_restart`].
+    pub fn end_drain_for_restart(&mut self) {
+        if std::mem::take(&mut self.is_drained_for_restart) && self.state == NodeState::Drained {
+            self.state = NodeState::Active;
+        }
     }
 
     /// Whether it is to be a member of the quorum.
@@ -389,6 +399,7 @@ impl Roster {
             zone,
             roles,
             state: NodeState::Active,
+            is_drained_for_restart: false,
             ticket_hash,
             key: None,
             has_fuse: false,
@@ -402,6 +413,46 @@ impl Roster {
         self.nodes.push(node.clone());
         self.nodes.sort_by_key(|node| node.node_id);
         Ok(node)
+    }
+
+    /// As [`Roster::add`], and safe to repeat: a node that has this ticket already stays as it is,
+    /// and goes on running (hazard H-V16).
+    pub fn join(&mut self, new: &NewNode) -> anyhow::Result<()> {
+        let Ok(old) = self.named(&new.name) else {
+            return self.add(&NewNode { replace: false, ..new.clone() }).map(drop);
+        };
+        if old.ticket_hash == new.ticket_hash {
+            return Ok(());
+        }
+
+        ensure!(
+            new.replace,
+            "the cluster has another node '{}', at {}. If this is the wrong cluster, choose \
+             another prefix in the bucket. If that node is gone, --replace takes its place",
+            old.name,
+            old.address
+        );
+        self.add(new).map(drop)
+    }
+
+    /// The nodes `PREFIX-N` whose N is `count` or more, the highest first.
+    pub fn numbered_from(&self, prefix: &str, count: u32) -> Vec<String> {
+        let numbered = |node: &NodeEntry| {
+            let number = node.name.strip_prefix(prefix)?.strip_prefix('-')?.parse::<u32>().ok()?;
+            (number >= count).then(|| (number, node.name.clone()))
+        };
+        let all = BTreeSet::from_iter(self.nodes.iter().filter_map(numbered));
+        all.into_iter().rev().map(|(_, name)| name).collect()
+    }
+
+    /// Drains a node until its next start. One that is drained or leaving already stays so.
+    pub fn drain_for_restart(&mut self, name: &str) -> anyhow::Result<NodeId> {
+        let NodeEntry { node_id, state, .. } = *self.named(name)?;
+        if state == NodeState::Active {
+            self.set_state(name, NodeState::Drained)?;
+            self.node_mut(node_id)?.is_drained_for_restart = true;
+        }
+        Ok(node_id)
     }
 
     /// Refuses a host or zone that already has a member of the quorum.
@@ -455,7 +506,8 @@ impl Roster {
             );
         }
 
-        self.node_mut(node.node_id)?.state = state;
+        let entry = self.node_mut(node.node_id)?;
+        (entry.state, entry.is_drained_for_restart) = (state, false);
         // A node that never started has nothing that could leave.
         self.nodes.retain(|node| node.version.is_some() || node.state != NodeState::Leaving);
         Ok(node.node_id)
@@ -485,6 +537,61 @@ mod tests {
         roster.add(&in_zone("c")).unwrap();
         assert!(roster.add(&in_zone("d")).unwrap_err().to_string().contains("in the zone 'rack'"));
         roster.add(&NewNode { roles: [NodeRole::Compute].into(), ..in_zone("d") }).unwrap();
+    }
+
+    /// Hazard H-V16.
+    #[test]
+    fn joining_again_changes_nothing_and_shuts_out_nobody() {
+        let mut roster = roster_of(3);
+        let before = roster.clone();
+        for replace in [false, true] {
+            roster.join(&NewNode { replace, ..new_node("n2", "host2") }).unwrap();
+            assert_eq!(roster, before);
+        }
+
+        let other = NewNode { ticket_hash: "other".into(), ..new_node("n2", "elsewhere") };
+        assert!(roster.join(&other).unwrap_err().to_string().contains("at host2"));
+        assert_eq!(roster, before);
+        roster.join(&NewNode { replace: true, ..other }).unwrap();
+        assert_eq!(roster.node(NodeId(2)).unwrap().address, "elsewhere");
+
+        roster.join(&NewNode { replace: true, ..new_node("n4", "host4") }).unwrap();
+        assert_eq!(roster.nodes.len(), 4);
+    }
+
+    #[test]
+    fn a_start_ends_only_the_drain_that_was_for_it() {
+        let state_after = |change: fn(&mut Roster) -> anyhow::Result<NodeId>| {
+            let mut roster = roster_of(4);
+            change(&mut roster).unwrap();
+            roster.nodes[0].end_drain_for_restart();
+            roster.nodes[0].state
+        };
+        assert_eq!(state_after(|roster| roster.drain_for_restart("n1")), NodeState::Active);
+
+        let earlier = state_after(|roster| {
+            roster.set_state("n1", NodeState::Drained)?;
+            roster.drain_for_restart("n1")
+        });
+        let later = state_after(|roster| {
+            roster.drain_for_restart("n1")?;
+            roster.set_state("n1", NodeState::Drained)
+        });
+        let leaving = state_after(|roster| {
+            roster.set_state("n1", NodeState::Leaving)?;
+            roster.drain_for_restart("n1")
+        });
+        assert_eq!([earlier, later], [NodeState::Drained; 2]);
+        assert_eq!(leaving, NodeState::Leaving);
+    }
+
+    #[test]
+    fn shrinking_names_only_the_pods_of_one_set() {
+        let mut roster = roster_of(0);
+        for name in ["db-0", "db-2", "db-10", "db-3", "db-x-4", "db5", "other-db-6"] {
+            roster.add(&new_node(name, name)).unwrap();
+        }
+        assert_eq!(roster.numbered_from("db", 2), ["db-10", "db-3", "db-2"]);
     }
 
     #[test]

@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::safekeepers::membership;
-use crate::{audit, executor, gateway, server, usage};
+use crate::{audit, executor, gateway, monitoring, server, usage};
 
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -168,6 +168,9 @@ async fn start_tasks(
     tasks.spawn(public::run(state.clone()));
     tasks.spawn(proxy_process::supervise(state.clone()));
     tasks.spawn(gateway::run(state.clone()));
+    if let Some(address) = state.cluster.settings.monitoring_address {
+        tasks.spawn(monitoring::run(state.clone(), address.to_string()));
+    }
     tasks.spawn(audit::run(state.clone()));
     tasks.spawn(executor::run(state.clone()));
     tasks.spawn(membership::keep_filling_gaps_across_cuts(state.clone()));

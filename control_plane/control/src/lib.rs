@@ -37,4 +37,5 @@ pub mod executor;
 
 pub mod agent;
 mod gateway;
+mod monitoring;
 pub mod server;

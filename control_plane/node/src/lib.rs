@@ -5,6 +5,7 @@
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod directory;
+pub mod version;
 
 pub mod processes;
 

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Options of `varve down`.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct Down {
     /// Stop only these, as 'varve status' names them, for example to work on a safekeeper's disk:
     /// 'varve up' starts them again [default: all]

@@ -30,28 +30,38 @@ pub struct Init {
     data_checksums: bool,
 }
 
+/// Makes a cluster without nodes. Returns its roster and its password, which `key` encrypts.
+pub async fn create(
+    url: &str,
+    key: PasswordKey,
+    history_seconds: Option<u64>,
+    data_checksums: bool,
+) -> anyhow::Result<(Roster, String)> {
+    let history_seconds = history_seconds.unwrap_or(HISTORY_SECONDS_DEFAULT);
+    let mut roster = Roster::new(TenantId(rand::random()), String::new(), history_seconds);
+    roster.data_checksums = data_checksums;
+    let password = password::generate();
+    key.store(&password, &mut roster)?;
+
+    let bucket = bucket::open(url).await?;
+    bucket::probe(&*bucket).await?;
+    RosterStore::create(&*bucket, &roster).await?;
+    if let Some(folder) = url.strip_prefix("file://") {
+        std::fs::set_permissions(
+            Path::new(folder).join(roster.tenant_id.to_string()),
+            std::fs::Permissions::from_mode(0o750),
+        )?;
+    }
+    Ok((roster, password))
+}
+
 impl Init {
     /// Makes a cluster without nodes, and prints its password. The store gets that only in
     /// encrypted form.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let url = object_store_url(&self.object_store)?;
-        let (password, key) = (password::generate(), PasswordKey::generate());
-        let history_seconds = self.history.unwrap_or(HISTORY_SECONDS_DEFAULT);
-        let mut roster = Roster::new(TenantId(rand::random()), String::new(), history_seconds);
-        roster.data_checksums = self.data_checksums;
-        key.store(&password, &mut roster)?;
-
-        block_on(async {
-            let bucket = bucket::open(&url).await?;
-            bucket::probe(&*bucket).await?;
-            RosterStore::create(&*bucket, &roster).await
-        })?;
-        if let Some(folder) = url.strip_prefix("file://") {
-            std::fs::set_permissions(
-                Path::new(folder).join(roster.tenant_id.to_string()),
-                std::fs::Permissions::from_mode(0o750),
-            )?;
-        }
+        let key = PasswordKey::generate();
+        let (roster, password) = block_on(create(&url, key, self.history, self.data_checksums))?;
 
         if options.json {
             return print_json(&json!({

@@ -21,6 +21,7 @@ pub mod export;
 pub mod history;
 pub mod import;
 pub mod init;
+mod join;
 pub mod key;
 pub mod logs;
 mod moment;

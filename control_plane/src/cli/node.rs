@@ -13,7 +13,7 @@ use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::roster::{NewNode, NodeRole, NodeState};
 use catalog::roster::{NodeEntry, Roster};
 use catalog::store::catalog_store::CatalogStore;
-use catalog::store::roster_store::RosterStore;
+use catalog::store::roster_store::{self, RosterStore};
 use clap::{Args, Subcommand, ValueEnum as _};
 use control::status::nodes::NodeInfo;
 use indicatif::ProgressBar;
@@ -21,12 +21,12 @@ use node::directory::cluster::{Cluster, object_store_url};
 use node::directory::config::ticket_hash;
 use node::processes::Processes;
 use node::processes::api_client::ApiClient;
-use serde::Serialize;
 use types::NodeId;
 
+use crate::cli::join::{Join, NodeFile};
 use crate::cli::{
-    DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, waiting, warn,
-    word,
+    DEFAULT_DIR, Options, block_on, duration, exit_with, print, print_json, print_table, role,
+    waiting, warn, word,
 };
 
 /// Longest that a command waits for the nodes to do what it has asked. They continue after the
@@ -50,13 +50,18 @@ enum Change {
     /// Add a node, and print the file for its host. --dir is its folder there [default:
     /// /var/lib/varve/NAME]
     Add(Add),
+    /// Make this host a node unless it is one, and write the node's file into --dir.
+    ///
+    /// It can be repeated before each start, as Kubernetes does, and disturbs no node that runs. A
+    /// node that was removed joins anew, and its folder is emptied first.
+    Join(Join),
     /// List all nodes. 'varve status' shows their health.
     List(Store),
     /// Move endpoints and pageservers away from a node, before work on its host. Its safekeeper
     /// stays a member.
     ///
     /// Each move ends the sessions of its endpoint, and empties its unlogged tables.
-    Drain(Named),
+    Drain(Drain),
     /// Let a drained node take endpoints and pageservers again.
     Resume(Named),
     /// Move pageservers and endpoints, one at a time, until all nodes run about the same number.
@@ -65,6 +70,33 @@ enum Change {
     Rebalance(Store),
     /// Go on without a node, dead or alive. Its keys and tokens are invalid afterwards.
     Remove(Named),
+    /// Remove the nodes PREFIX-N whose N is COUNT or more, one after the other.
+    ///
+    /// Those are the pods that a StatefulSet loses when it is scaled down to COUNT. It is no error
+    /// if there are none, or if the object store has no cluster yet.
+    Shrink(Shrink),
+}
+
+#[derive(Args)]
+struct Drain {
+    #[command(flatten)]
+    node: Named,
+    /// The node's next start resumes it, unless it was drained already.
+    #[arg(long)]
+    until_restart: bool,
+    /// Give up waiting after this time, if that is less than 5 minutes. The drain goes on.
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+    timeout: Option<u64>,
+}
+
+#[derive(Args)]
+struct Shrink {
+    /// The nodes' names without the hyphen and the number at their end.
+    prefix: String,
+    /// How many of them stay. They are numbered from 0.
+    count: u32,
+    #[command(flatten)]
+    store: Store,
 }
 
 /// Names a cluster of nodes.
@@ -107,15 +139,6 @@ struct Add {
     /// It keeps that node's folder, zone and roles unless it is given others.
     #[arg(long)]
     replace: bool,
-}
-
-/// What `varve node add` prints.
-#[derive(Serialize)]
-struct NodeFile {
-    name: String,
-    object_store: String,
-    dir: PathBuf,
-    ticket: String,
 }
 
 impl Store {
@@ -241,7 +264,9 @@ impl Node {
             None => return role::run_node(&self.config.unwrap_or_default()),
             Some(Change::Add(add)) => block_on(add.run(options)),
             Some(Change::List(store)) => block_on(list(&store, options)),
-            Some(Change::Drain(node)) => block_on(node.set(NodeState::Drained, options)),
+            Some(Change::Join(join)) => block_on(join.run(options)),
+            Some(Change::Drain(drain)) => block_on(drain.run(options)),
+            Some(Change::Shrink(shrink)) => block_on(shrink.run(options)),
             Some(Change::Resume(node)) => block_on(node.set(NodeState::Active, options)),
             Some(Change::Rebalance(store)) => block_on(rebalance(&store, options)),
             Some(Change::Remove(node)) => block_on(node.set(NodeState::Leaving, options)),
@@ -355,46 +380,107 @@ async fn list(store: &Store, options: &Options) -> anyhow::Result<()> {
     )
 }
 
-impl Named {
-    /// Records the node's desired state in the roster, and waits until it is reached.
-    async fn set(self, state: NodeState, options: &Options) -> anyhow::Result<()> {
-        let name = &self.name;
-        let store = self.store.open(options).await?;
-        let catalog = CatalogStore::unread(store.bucket().clone(), store.get().tenant_id, None);
-        let before = primaries(&catalog).await;
-        let id = store.update(|roster| roster.set_state(name, state)).await?;
+impl Drain {
+    async fn run(self, options: &Options) -> anyhow::Result<()> {
+        let name = &self.node.name;
+        let draining = async {
+            if !self.until_restart {
+                return self.node.set(NodeState::Drained, options).await;
+            }
+            let store = self.node.store.open(options).await?;
+            let moved = change(&store, options, |roster| roster.drain_for_restart(name)).await?;
+            report(&store, name, &moved, "is drained: it can be restarted", options)
+        };
 
+        let Some(seconds) = self.timeout else { return draining.await };
+        let outcome = tokio::time::timeout(Duration::from_secs(seconds), draining).await;
+        outcome.ok().with_context(|| {
+            format!("'{name}' is not drained after {seconds} s: 'varve status' shows what is left")
+        })?
+    }
+}
+
+impl Shrink {
+    async fn run(self, options: &Options) -> anyhow::Result<()> {
+        let mut has_cluster = true;
+        if let Some(given) = &self.store.object_store {
+            let bucket = bucket::open(&object_store_url(given)?).await?;
+            has_cluster = roster_store::find_tenant(&*bucket).await?.is_some();
+        }
+
+        let mut removed = Vec::new();
+        if has_cluster {
+            let store = self.store.open(options).await?;
+            removed = store.get().numbered_from(&self.prefix, self.count);
+            for name in &removed {
+                warn(format_args!("removing '{name}'"));
+                change(&store, options, |roster| roster.set_state(name, NodeState::Leaving))
+                    .await?;
+            }
+        }
+        if options.json {
+            return print_json(&serde_json::json!({ "removed": removed }));
+        }
+        print(format_args!("There is no node '{}-N' from N = {} on.", self.prefix, self.count))
+    }
+}
+
+impl Named {
+    async fn set(&self, state: NodeState, options: &Options) -> anyhow::Result<()> {
+        let store = self.store.open(options).await?;
+        let moved = change(&store, options, |roster| roster.set_state(&self.name, state)).await?;
         let outcome = match state {
             NodeState::Active => "takes endpoints and pageservers again",
             NodeState::Drained => {
-                await_nodes(options, async || {
-                    Ok(work_left(&store, &catalog, id)
-                        .await?
-                        .map(|work| format!("{work} has not left '{name}' yet")))
-                })
-                .await?;
                 "is drained: its host can be stopped. 'varve node resume' undoes that"
             }
-            NodeState::Leaving => {
-                let left = format!("'{name}' has not handed over its work and its vote yet");
-                await_nodes(options, async || {
-                    Ok(store.refresh().await?.node(id).map(|_| left.clone()))
-                })
-                .await?;
-                "is removed: its folder can be deleted"
-            }
+            NodeState::Leaving => "is removed: its folder can be deleted",
         };
-
-        let moved = warn_of_moves(before, primaries(&catalog).await);
-        if options.json {
-            return print_json(&serde_json::json!({
-                "name": name,
-                "moved": moved,
-                "node": store.get().node(id).map(NodeInfo::of),
-            }));
-        }
-        print(format_args!("The node '{name}' {outcome}."))
+        report(&store, &self.name, &moved, outcome, options)
     }
+}
+
+/// Records a node's desired state in the roster, and waits until it is reached. Returns the
+/// branches whose endpoints have moved.
+async fn change(
+    store: &RosterStore,
+    options: &Options,
+    set_state: impl Fn(&mut Roster) -> anyhow::Result<NodeId>,
+) -> anyhow::Result<Vec<String>> {
+    let catalog = CatalogStore::unread(store.bucket().clone(), store.get().tenant_id, None);
+    let before = primaries(&catalog).await;
+    let id = store.update(set_state).await?;
+
+    match store.get().node(id).map(|node| (node.state, &node.name)) {
+        Some((NodeState::Drained, name)) => {
+            let in_words = |work| format!("{work} has not left '{name}' yet");
+            await_nodes(options, async || Ok(work_left(store, &catalog, id).await?.map(in_words)))
+                .await?;
+        }
+        Some((NodeState::Leaving, name)) => {
+            let left = format!("'{name}' has not handed over its work and its vote yet");
+            await_nodes(options, async || {
+                Ok(store.refresh().await?.node(id).map(|_| left.clone()))
+            })
+            .await?;
+        }
+        Some((NodeState::Active, _)) | None => {}
+    }
+    Ok(warn_of_moves(before, primaries(&catalog).await))
+}
+
+fn report(
+    store: &RosterStore,
+    name: &str,
+    moved: &[String],
+    outcome: &str,
+    options: &Options,
+) -> anyhow::Result<()> {
+    if options.json {
+        let node = store.get().named(name).ok().map(NodeInfo::of);
+        return print_json(&serde_json::json!({ "name": name, "moved": moved, "node": node }));
+    }
+    print(format_args!("The node '{name}' {outcome}."))
 }
 
 /// Names a process that is still on the node `id`, or is moving between nodes.

@@ -16,15 +16,19 @@ use control::status::ClusterStatus;
 use control::status::machine_status::MachineStatus;
 use futures::StreamExt as _;
 use indicatif::ProgressBar;
-use node::directory::cluster::{Cluster, HISTORY_KEY, MOVING_FILE, NewCluster, history_in};
+use node::directory::cluster::{
+    Cluster, HISTORY_KEY, MOVING_FILE, NewCluster, history_in, object_store_url,
+};
 use node::directory::networks::ListenAddress;
 use node::directory::postgres;
 use node::processes::{Process, Processes, control_plane_process};
 use node::supervisor::process_start;
 use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
 use types::{Major, TenantId};
 use wire::problems::ProblemCode;
 
+use crate::cli::down::Down;
 use crate::cli::restore::{self, RestoredBranch};
 use crate::cli::{Options, Session, confirm, duration, print, print_json, waiting, warn};
 
@@ -77,6 +81,9 @@ pub struct Up {
     /// With --restore: do not watch the store first for signs that the old cluster still runs
     #[arg(long, requires = "restore")]
     force: bool,
+    /// Stay until SIGTERM or SIGINT, and then stop the cluster, as a container's command must
+    #[arg(long)]
+    foreground: bool,
 }
 
 fn parse_address(text: &str) -> anyhow::Result<String> {
@@ -104,9 +111,27 @@ pub struct Ready {
 }
 
 impl Up {
+    /// Starts the cluster, and with `--foreground` also stops it.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        if !self.foreground {
+            return self.start_and_print(options);
+        }
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        // A signal that comes during the start is kept.
+        let (mut terminate, mut interrupt) = runtime.block_on(async {
+            anyhow::Ok((signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?))
+        })?;
+        self.start_and_print(options)?;
+        runtime.block_on(async {
+            tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+        });
+        Down::default().run(options)
+    }
+
     /// Returns once `main` accepts connections, and every other endpoint that ran before was
     /// started or failed to start.
-    pub fn run(mut self, options: &Options) -> anyhow::Result<()> {
+    fn start_and_print(mut self, options: &Options) -> anyhow::Result<()> {
         let restored = self
             .restore
             .map(|tenant| restore::run(options, self.new_cluster(), tenant, self.force))
@@ -262,8 +287,10 @@ impl Up {
 
         let mut cluster = Cluster::open_as_edited(dir)?;
         cluster.check_local()?;
-        if self.object_store.is_some() {
-            let present = &cluster.settings.object_store;
+        // A container is started again with the same command.
+        let present = &cluster.settings.object_store;
+        let is_other = |given: &String| !object_store_url(given).is_ok_and(|url| url == *present);
+        if self.object_store.as_ref().is_some_and(is_other) {
             bail!(
                 "the cluster in {} exists and keeps its data in {present}: leave --object-store \
                  out, or name another --dir for a new cluster. 'varve store move' moves its data",

@@ -16,8 +16,8 @@ fn run_shows_the_main_job_and_names_what_an_old_postgres_lacks() {
     let checkout = tempfile::tempdir().expect("a directory");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let copy = checkout.path();
-    std::fs::create_dir_all(copy.join("target/release")).expect("a directory");
-    symlink(harness::varve_binary(), copy.join("target/release/varve")).expect("a link");
+    std::fs::create_dir_all(copy.join("target/quick")).expect("a directory");
+    symlink(harness::varve_binary(), copy.join("target/quick/varve")).expect("a link");
     symlink("/bin/true", copy.join("cargo")).expect("a link");
     for name in ["run", "vendor"] {
         symlink(root.join(name), copy.join(name)).expect("a link");

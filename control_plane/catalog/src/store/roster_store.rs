@@ -149,11 +149,13 @@ impl RosterStore {
             found => return found.map_err(Into::into).and_then(|_| bail!(EXISTS)),
         }
 
-        bucket.put_if_absent(&key(roster.tenant_id, roster.version), encode(roster).into()).await?;
-        ensure!(
-            bucket::put_once(bucket, TENANT_KEY, roster.tenant_id.to_string().into()).await?,
-            EXISTS
-        );
+        let key = key(roster.tenant_id, roster.version);
+        bucket.put_if_absent(&key, encode(roster).into()).await?;
+        if !bucket::put_once(bucket, TENANT_KEY, roster.tenant_id.to_string().into()).await? {
+            // Another command was faster. If this fails, the object is never read.
+            let _ = bucket.delete(&key).await;
+            bail!(EXISTS);
+        }
         Ok(())
     }
 

@@ -53,17 +53,18 @@ pub fn proxy_hosts(roster: &Roster) -> impl Iterator<Item = &String> {
 /// The hosts and the port of the cluster's proxies. A standalone node that listens on all its
 /// addresses names the one that was `called`.
 pub fn address(state: &SharedState, has_domain: bool, called: Option<&str>) -> (Vec<String>, u16) {
-    let own = state.node.public_side.borrow().addresses.last().cloned();
-    match own.filter(|_| state.node.is_standalone()) {
+    let side = state.node.public_side.borrow().clone();
+    let (hosts, port) = match side.addresses.last().filter(|_| state.node.is_standalone()) {
         Some(own) if own.is_unspecified() => {
             (vec![called.map_or_else(host_name, String::from)], own.port)
         }
-        Some(own) => (vec![own.host], own.port),
+        Some(own) => (vec![own.host.clone()], own.port),
         None => {
             let hosts = proxy_hosts(&state.node.roster.get()).cloned().collect();
             (hosts, if has_domain { POSTGRES_PORT } else { PROXY_PORT })
         }
-    }
+    };
+    (side.public_host.map_or(hosts, |host| vec![host]), port)
 }
 
 /// The way to an endpoint of `branch`, for a caller who knows this node as the host `called`.

@@ -126,7 +126,12 @@ fn hosts_of(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Option<
         };
     }
 
-    let hosts = Vec::from_iter(proxy_hosts(&view.roster).map(|host| with_port(host, port)));
+    // A load balancer cannot know the ports of the other endpoints.
+    let public_host = state.node.public_side.borrow().public_host.clone();
+    let hosts = match public_host.filter(|_| port == catalog::addresses::POSTGRES_PORT) {
+        Some(host) => vec![with_port(&host, port)],
+        None => Vec::from_iter(proxy_hosts(&view.roster).map(|host| with_port(host, port))),
+    };
     view.is_serving(branch, kind).then(|| hosts.join(","))
 }
 

@@ -216,6 +216,8 @@ impl Cluster {
             tls_cert_file: None,
             tls_key_file: None,
             load_balancers: vec![],
+            public_host: None,
+            monitoring_address: None,
             further_postgres_dirs: vec![],
             pageserver,
             configuration,

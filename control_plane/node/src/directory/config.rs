@@ -1,5 +1,6 @@
 //! `node.toml`: all that a host is told. `varve node add` prints it.
 
+use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use types::Major;
 use wire::text_file::{self, Toml};
 
 use crate::directory::cluster::HISTORY_KEY;
-use crate::directory::networks::Network;
+use crate::directory::networks::{Host, Network};
 use crate::directory::password::PasswordKey;
 use crate::directory::settings::Configuration;
 use crate::directory::{config_file, postgres};
@@ -57,6 +58,10 @@ pub struct NodeConfig {
     /// Connections to the proxy from these addresses begin with a header of the PROXY protocol.
     #[serde(default)]
     pub load_balancers: Vec<Network>,
+    /// The name under which clients reach the proxies, such as that of a load balancer.
+    pub public_host: Option<Host>,
+    /// Where the node answers `/metrics`, `/healthz` and `/readyz` to everybody.
+    pub monitoring_address: Option<SocketAddr>,
     /// Installations of other majors, in places where Varve does not look by itself.
     #[serde(default)]
     pub further_postgres_dirs: Vec<PathBuf>,

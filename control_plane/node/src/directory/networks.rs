@@ -20,6 +20,19 @@ impl TryFrom<String> for Network {
     }
 }
 
+/// A host's name or IP address, without a port.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Host(pub String);
+
+impl TryFrom<String> for Host {
+    type Error = anyhow::Error;
+
+    fn try_from(text: String) -> anyhow::Result<Host> {
+        check_host(&text).map(Host)
+    }
+}
+
 /// Where the proxy listens: `HOST` or `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]

@@ -5,6 +5,7 @@
 //! `varve up`, `varve endpoint restart` and `varve history`.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use wire::nodes::Node;
 use wire::text_file::{Toml, good_copy};
 
 use crate::directory::advice::Deployment;
-use crate::directory::networks::{ListenAddress, Network};
+use crate::directory::networks::{Host, ListenAddress, Network};
 use crate::directory::{config_file, postgres};
 
 /// `cluster.toml`, below the cluster's directory.
@@ -104,6 +105,13 @@ pub struct Settings {
     /// Connections to the proxy from these addresses begin with a header of the PROXY protocol.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub load_balancers: Vec<Network>,
+    /// The name under which clients reach the proxies, such as that of a load balancer. Connection
+    /// strings and the node's own certificates have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_host: Option<Host>,
+    /// Where the node answers `/metrics`, `/healthz` and `/readyz` to everybody.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub monitoring_address: Option<SocketAddr>,
     /// Where the pageserver listens.
     pub pageserver: Node,
     /// What the cluster's owner adds to the configuration of the roles.

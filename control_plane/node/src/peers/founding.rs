@@ -95,7 +95,7 @@ impl Facts {
         entry.key = Some(self.key.clone());
         entry.safekeepers = Some(self.safekeepers.clone());
         entry.has_fuse = self.has_fuse;
-        entry.version = Some(env!("CARGO_PKG_VERSION").into());
+        entry.version = Some(crate::version::get().into());
 
         if !entry.token_keys.range(oldest..).any(|(_, key)| *key == self.token_key) {
             entry.token_keys.insert(generation, self.token_key.clone());
@@ -135,6 +135,7 @@ fn first_roster(cluster: &Cluster) -> Roster {
         ticket_hash: String::new(),
         key: None,
         has_fuse: false,
+        is_drained_for_restart: false,
         encodes_names: true,
         version: None,
         token_keys: old_key

@@ -90,10 +90,11 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     if has_store {
         let has_fuse = has_fuse(&cluster)?;
         let key = Some(node.relay.public_key().clone());
-        let version = Some(env!("CARGO_PKG_VERSION").to_owned());
+        let version = Some(crate::version::get().to_owned());
         let register = |entry: &mut NodeEntry| {
             (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
             entry.encodes_names = true;
+            entry.end_drain_for_restart();
             entry.dir = config.dir.to_str().map(Into::into);
         };
         node.roster.update(|roster| node.own_entry(roster).map(register)).await?;
@@ -332,6 +333,8 @@ fn prepare_dir(
         tls_cert_file: config.tls_cert_file.as_deref().map(std::path::absolute).transpose()?,
         tls_key_file: config.tls_key_file.as_deref().map(std::path::absolute).transpose()?,
         load_balancers: config.load_balancers.clone(),
+        public_host: config.public_host.clone(),
+        monitoring_address: config.monitoring_address,
         further_postgres_dirs: config.further_postgres_dirs.clone(),
         pageserver: node.loopback.route_to_pageserver(),
         configuration: config.configuration.clone(),

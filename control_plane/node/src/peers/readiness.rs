@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::MAIN;
+use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::roster::SAFEKEEPERS_MIN;
 use consensus::Standing;
+use planner::observed::view::View;
 use tokio::time::sleep;
 use wire::problems::{Problem, ProblemCode};
 
-use crate::shared::node::Node;
 use crate::shared::state::SharedState;
 
 /// The intervals between checks, while the node is not ready and while it is.
@@ -25,7 +26,7 @@ pub async fn run(state: Arc<SharedState>) {
     let node = &state.node;
     let (mut was_ready, mut said) = (false, None);
     loop {
-        let lack = check(&state, node).await.err();
+        let lack = check(&state).await.err();
         node.report(|report| report.is_ready = lack.is_none() && !report.is_stopping);
         match &lack {
             Some(lack) => {
@@ -50,10 +51,34 @@ pub async fn run(state: Arc<SharedState>) {
     }
 }
 
-/// Fails with the first thing that the node lacks.
-async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
-    let view = node.view();
-    let require = |holds: bool, lack: &str| if holds { Ok(()) } else { Err(lack.to_owned()) };
+fn require(holds: bool, lack: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(lack.to_owned()) }
+}
+
+/// Fails with the first thing that the node lacks, or if it cannot lead clients to `main`.
+async fn check(state: &SharedState) -> Result<(), String> {
+    let view = state.node.view();
+    let main = check_host(state, &view).await?;
+    let should_serve = main.placement(EndpointKind::Primary).should_run;
+    let lack = if view.own().reaches_store {
+        "the endpoint of 'main' accepts no connections"
+    } else {
+        "it cannot lead clients to 'main' until it can use the object store again"
+    };
+    require(!should_serve || view.is_serving(main, EndpointKind::Primary), lack)?;
+    check_safekeeper(state, &view, main).await
+}
+
+/// Fails with the first thing that the node itself lacks. This is for load balancers, which must
+/// not drop all nodes because one endpoint is down (hazard H-V16).
+pub async fn check_without_endpoints(state: &SharedState) -> Result<(), String> {
+    let view = state.node.view();
+    let main = check_host(state, &view).await?;
+    check_safekeeper(state, &view, main).await
+}
+
+/// Returns the branch `main`.
+async fn check_host<'a>(state: &SharedState, view: &'a View) -> Result<&'a Branch, String> {
     require(!view.own().is_stopping, "it is stopping")?;
     require(
         view.has_majority(),
@@ -80,13 +105,6 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
     )?;
 
     let main = catalog.branch(MAIN).map_err(|error| error.to_string())?;
-    let should_serve = main.placement(EndpointKind::Primary).should_run;
-    let lack = if view.own().reaches_store {
-        "the endpoint of 'main' accepts no connections"
-    } else {
-        "it cannot lead clients to 'main' until it can use the object store again"
-    };
-    require(!should_serve || view.is_serving(main, EndpointKind::Primary), lack)?;
     // The port of another branch keeps no client from `main`, and no role from its work.
     let is_of_branch = |address: &str| {
         let port = address.rsplit(':').next().and_then(|port| port.parse().ok());
@@ -95,17 +113,19 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
     let is_needed = |problem: &Problem| {
         problem.code == ProblemCode::PortTaken && !is_of_branch(&problem.subject)
     };
-    require(!node.problems.list().iter().any(is_needed), "another program has one of its ports")?;
+    let is_taken = state.node.problems.list().iter().any(is_needed);
+    require(!is_taken, "another program has one of its ports").map(|()| main)
+}
 
-    let Some(entry) = view.roster.node(node.id()).filter(|entry| entry.should_vote()) else {
-        return Ok(());
-    };
+async fn check_safekeeper(state: &SharedState, view: &View, main: &Branch) -> Result<(), String> {
+    let entry = view.roster.node(view.own_id).filter(|entry| entry.should_vote());
+    let Some((entry, catalog)) = entry.zip(view.catalog.as_ref()) else { return Ok(()) };
 
     let own = entry.safekeeper_ids();
     let voting =
         catalog.quorum.members.iter().map(|member| member.node_id).find(|id| own.contains(id));
     let safekeeper =
-        state.storage.safekeeper(voting.unwrap_or(node.id())).map_err(|error| error.message)?;
+        state.storage.safekeeper(voting.unwrap_or(view.own_id)).map_err(|error| error.message)?;
     let member = safekeeper.member().await.map_err(|_| "its safekeeper does not answer")?;
     require(
         catalog.quorum.members.contains(&member),
@@ -115,7 +135,9 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
         .timeline(main.timeline_id)
         .await
         .is_ok_and(|timeline| timeline.standing == Standing::InStep);
-    require(is_in_step || !should_serve, "its safekeeper is catching up with 'main'")
+    // Only a primary brings a safekeeper in step.
+    let has_primary = view.is_serving(main, EndpointKind::Primary);
+    require(is_in_step || !has_primary, "its safekeeper is catching up with 'main'")
 }
 
 /// Tells systemd, if that has started the node with `Type=notify`.

@@ -116,6 +116,7 @@ fn names(state: &SharedState, side: &PublicSide) -> BTreeSet<String> {
     let listening = side.addresses.iter().filter(|own| !own.is_unspecified());
     let mut names = BTreeSet::from_iter(listening.map(|own| own.host.clone()));
     names.extend([state.node.entry.address.clone(), host_name(), "localhost".into()]);
+    names.extend(side.public_host.clone());
     names.insert(format!("*.{}", wire::proxy::LOCAL_DOMAIN));
     names.extend(side.domain.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));
 

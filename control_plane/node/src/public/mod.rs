@@ -55,6 +55,7 @@ pub async fn refresh(state: &SharedState) {
         domain: catalog.and_then(|catalog| catalog.service.domain.clone()),
         certificate: state.node.public_side.borrow().certificate.clone(),
         load_balancers: settings.load_balancers.iter().map(|network| network.0).collect(),
+        public_host: settings.public_host.clone().map(|host| host.0),
     };
     // Clients need not wait for the object store, which a new certificate may need.
     let mut is_new = publish(state, &side);

@@ -17,6 +17,8 @@ pub struct PublicSide {
     pub certificate: Option<Certificate>,
     /// As in the node's settings.
     pub load_balancers: Vec<IpNet>,
+    /// As in the node's settings.
+    pub public_host: Option<String>,
 }
 
 impl PublicSide {
