@@ -1,4 +1,4 @@
-//! One port for all endpoints of all projects. `docs/rfcs/0011-proxy.md` has the design.
+//! One port for all endpoints of all projects. `docs/internals/rfcs/0011-proxy.md` has the design.
 //!
 //! ```text
 //! client ─ TLS ─► any proxy (edge) ─ TLS ─► the proxy beside the endpoint (home) ─► Postgres

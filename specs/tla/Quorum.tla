@@ -143,7 +143,7 @@ Commit(c) ==
   /\ UNCHANGED <<node, compute, decided, floor, led>>
 
 -----------------------------------------------------------------------------
-\* Changing the members (docs/rfcs/0002-membership.md)
+\* Changing the members (docs/internals/rfcs/0002-membership.md)
 
 Begin ==
   /\ Old # New /\ decided = 1

@@ -2,7 +2,7 @@
 //! segments in a directory.
 //!
 //! The WAL must be written with `wal_consistency_checking=all` and `full_page_writes=off`;
-//! docs/redo-coverage.md shows how to get some.
+//! docs/internals/redo-coverage.md shows how to get some.
 
 use std::path::{Path, PathBuf};
 

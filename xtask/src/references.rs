@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 /// The page that explains every hazard which the code cites.
-const HAZARDS: &str = "docs/hazards.md";
+const HAZARDS: &str = "docs/internals/hazards.md";
 
 /// The project's documents and sources, as paths from its root with their texts.
 pub type Files = [(String, String)];
@@ -187,7 +187,8 @@ mod tests {
                 code,
                 (
                     "a/README.md",
-                    "[x](../docs/hazards.md#h-d3), [y](x.rs), [z](https://x.org)\n```\n[q](r)\n```"
+                    "[x](../docs/internals/hazards.md#h-d3), [y](x.rs), [z](https://x.org)\n\
+                     ```\n[q](r)\n```"
                 )
             ])
             .is_empty()

@@ -2,7 +2,8 @@
 //! has to stay on the local disk.
 //!
 //! The two differ in what WAL leaves out: hint bits, command ids, bytes in the free space of the
-//! page. `docs/rfcs/0009-local-disk.md` explains why a comparison is exact whenever it is made.
+//! page. `docs/internals/rfcs/0009-local-disk.md` explains why a comparison is exact whenever it is
+//! made.
 //!
 //! ```text
 //! differences  difference ... | CRC-32C of all before u32

@@ -1,5 +1,5 @@
 //! A compute without Postgres: it takes a base backup of a server elsewhere, and appends that
-//! server's WAL to its timeline. `docs/rfcs/0012-import.md` has the design.
+//! server's WAL to its timeline. `docs/internals/rfcs/0012-import.md` has the design.
 //!
 //! Its loops run beside each other, and each tries again by itself: the slots, the WAL, the base
 //! backup, and the reports.

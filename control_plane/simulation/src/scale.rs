@@ -81,7 +81,8 @@ fn view_after_loss(catalog: Arc<Catalog>) -> View {
     view
 }
 
-/// Hazard H-V8. With `--nocapture` this prints the figures of `docs/rfcs/0010-projects.md`.
+/// Hazard H-V8. With `--nocapture` this prints the figures of
+/// `docs/internals/rfcs/0010-projects.md`.
 #[test]
 fn the_thousand_endpoints_of_a_lost_host_move_evenly_in_one_put() {
     let began = Instant::now();

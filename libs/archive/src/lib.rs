@@ -1,6 +1,6 @@
 //! WAL in the object store: Postgres's segments, compressed with zstd
-//! (`docs/rfcs/0003-wal-archive.md`). Which WAL is archived, when, and for how long, is decided by
-//! the callers.
+//! (`docs/internals/rfcs/0003-wal-archive.md`). Which WAL is archived, when, and for how long, is
+//! decided by the callers.
 //!
 //! ```text
 //! TENANT/wal/TIMELINE/

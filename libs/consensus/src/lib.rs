@@ -38,8 +38,8 @@
 //! # Disks that return to an earlier state
 //! A disk may return to an earlier state, with a snapshot of its machine or from a backup, and
 //! forget promises and commits. Usually the object store can tell
-//! (`docs/rfcs/0005-registration.md`), and such a disk counts as another member. What remains
-//! uncertain shows in a member's [`Standing`]:
+//! (`docs/internals/rfcs/0005-registration.md`), and such a disk counts as another member. What
+//! remains uncertain shows in a member's [`Standing`]:
 //! - [`InStep`](Standing::InStep): since its process started, it has had everything committed. A
 //!   majority of such members elects a leader by itself.
 //! - [`Listed`](Standing::Listed): it may lack the last minute. Then the elected log must hold what

@@ -1,5 +1,5 @@
 //! Who belongs to the quorum, and how it changes: by a joint configuration, in which both the old
-//! and the new members decide (`docs/rfcs/0002-membership.md`).
+//! and the new members decide (`docs/internals/rfcs/0002-membership.md`).
 
 use serde::{Deserialize, Serialize};
 use types::{Generation, Incarnation, Lsn, NodeId, Term};

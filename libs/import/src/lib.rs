@@ -1,5 +1,5 @@
 //! Reads a stock Postgres for an import: a running server, which is called the *source*, or the
-//! files of a stopped one. `docs/rfcs/0012-import.md` has the design.
+//! files of a stopped one. `docs/internals/rfcs/0012-import.md` has the design.
 //!
 //! Nothing here changes the source, except for one replication slot. Where the data goes is the
 //! business of `compute_ctl`.

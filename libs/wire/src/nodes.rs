@@ -8,7 +8,7 @@
 //! listen_http = "10.0.0.1:7676"
 //! ```
 //! The file does not say which of them have a vote: the quorum's configuration does
-//! (`docs/rfcs/0002-membership.md`). An outdated file costs time, never data.
+//! (`docs/internals/rfcs/0002-membership.md`). An outdated file costs time, never data.
 
 use std::io::Result;
 use std::path::{Path, PathBuf};

@@ -5,7 +5,7 @@
 //! sizes of files, small files, counters. It does everything that Postgres's recovery does, except
 //! changing pages: a record is kept beside each page that it changes, and [`page()`] applies it
 //! when the page is read. Whatever recovery changes without naming a page in the record becomes a
-//! change of our own here. `docs/recovery.md` lists these effects.
+//! change of our own here. `docs/internals/recovery.md` lists these effects.
 //!
 //! No IO, no clock. What was stored before is seen through a [`View`]. State between records is
 //! [`ClusterState`], which is itself among the versions: after a crash, or on a branch, it is

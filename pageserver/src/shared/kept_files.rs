@@ -3,7 +3,7 @@
 //! - *Replication slots.* Postgres has its slots in files, not in WAL. A compute sends all of these
 //!   files as one piece whenever one of them changes, and Postgres continues only once they are
 //!   stored (hazards H-P5, H-D12). The pageserver reads them only to learn which WAL they need.
-//!   `docs/rfcs/0004-replication-slots.md` has the reasons.
+//!   `docs/internals/rfcs/0004-replication-slots.md` has the reasons.
 //! - *The working set*: the blocks that it has used last. Only a scrub reads it here.
 //!
 //! ```text

@@ -1,5 +1,5 @@
 //! Brings committed WAL to the object store, and deletes local segments that are there
-//! (`docs/rfcs/0003-wal-archive.md`).
+//! (`docs/internals/rfcs/0003-wal-archive.md`).
 //!
 //! This module decides what is due; `archive_steps` does it. The archive itself shows what is
 //! archived, so after a crash it is checked again, except for timelines that had come to rest. Each

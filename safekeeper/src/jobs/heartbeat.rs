@@ -1,6 +1,6 @@
 //! Renews the safekeeper's registration every minute, for as long as it runs
-//! (`docs/rfcs/0005-registration.md`): with a new number if the disk has changed, and otherwise by
-//! confirming that its number is still the newest.
+//! (`docs/internals/rfcs/0005-registration.md`): with a new number if the disk has changed, and
+//! otherwise by confirming that its number is still the newest.
 //!
 //! If another process has registered a newer number, another copy of this disk is in use, and the
 //! safekeeper exits. `storage::registration` explains how numbers are registered.

@@ -1,5 +1,5 @@
-//! Applies a change of a timeline's quorum (`docs/rfcs/0002-membership.md`). A new member first
-//! copies the timeline from another member, the donor.
+//! Applies a change of a timeline's quorum (`docs/internals/rfcs/0002-membership.md`). A new member
+//! first copies the timeline from another member, the donor.
 //!
 //! The new member copies only committed WAL. If it held the uncommitted end of a log, it would seem
 //! to have acknowledged that WAL. A leader sends the rest.

@@ -1,4 +1,4 @@
-//! Proves that this disk is in its newest state (`docs/rfcs/0005-registration.md`).
+//! Proves that this disk is in its newest state (`docs/internals/rfcs/0005-registration.md`).
 //!
 //! A disk that was restored from a copy has forgotten promises and commits, and cannot tell: all
 //! its files look as they should. So the object store keeps a counter. At each start, and after

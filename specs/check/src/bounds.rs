@@ -60,8 +60,8 @@ impl Bounds {
     };
 }
 
-/// Rules that can be taken away. Each text says what happens then; `docs/hazards.md` explains the
-/// hazards.
+/// Rules that can be taken away. Each text says what happens then; `docs/internals/hazards.md`
+/// explains the hazards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
     /// H-D2: a wiped disk keeps its vote.

@@ -21,7 +21,7 @@ fn walk(path: PathBuf, all: &mut Vec<PathBuf>) {
     all.push(path);
 }
 
-/// Everything that `docs/formats.md` calls harmless to lose, in groups.
+/// Everything that `docs/internals/formats.md` calls harmless to lose, in groups.
 fn harmless(cluster: &Cluster) -> Vec<PathBuf> {
     let local = ["varve-compute", "postgres.pid", "data", "wal", "tmp", "run", "cache", ""];
     let local = ["endpoint-main", "replica-main"]

@@ -1,5 +1,5 @@
-//! Safekeepers whose disks returned to an earlier state (`docs/rfcs/0005-registration.md`), also
-//! while the object store is unreachable.
+//! Safekeepers whose disks returned to an earlier state
+//! (`docs/internals/rfcs/0005-registration.md`), also while the object store is unreachable.
 
 use std::path::Path;
 

@@ -33,7 +33,7 @@
 //! - A local file that has vanished ends the connection too, and only Postgres may delete through
 //!   the mount (hazard H-D45).
 //! - The local files are a cache. A page leaves it only if the pageserver can give it back as
-//!   Postgres has written it (`docs/rfcs/0009-local-disk.md`).
+//!   Postgres has written it (`docs/internals/rfcs/0009-local-disk.md`).
 //!
 //! # After a crash
 //! Everything local is worthless: the next start mounts afresh, in an empty directory, and takes a

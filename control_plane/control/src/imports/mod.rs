@@ -1,5 +1,5 @@
 //! Makes projects from a running Postgres or from its files, and records what their importers find.
-//! `docs/rfcs/0012-import.md` has the design.
+//! `docs/internals/rfcs/0012-import.md` has the design.
 //!
 //! # Crash story
 //! Each step is one change of the catalog (`catalog::import`). An importer repeats a finding until

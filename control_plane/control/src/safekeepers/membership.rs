@@ -1,4 +1,4 @@
-//! Changes of the WAL quorum's members (`docs/rfcs/0002-membership.md`).
+//! Changes of the WAL quorum's members (`docs/internals/rfcs/0002-membership.md`).
 //!
 //! The catalog decides: first a joint quorum, then, once every branch can do without the old
 //! members, the settled one. A crash at any point is harmless: the planner goes on from the

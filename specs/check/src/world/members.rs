@@ -1,5 +1,5 @@
 //! Changes of the quorum's members, as the control plane makes them
-//! (`docs/rfcs/0002-membership.md`).
+//! (`docs/internals/rfcs/0002-membership.md`).
 
 use consensus::{Configuration, Event, Member, Reply, Report, Standing, check_handover};
 use types::{Lsn, Term};
