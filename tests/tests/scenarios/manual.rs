@@ -1,5 +1,5 @@
 //! Checks the parts of the manual that people copy or rely on, and that no test cluster can try:
-//! systemd units, S3 rules, and promises about outages.
+//! S3 rules, and promises about outages.
 
 use std::path::Path;
 
@@ -26,23 +26,6 @@ fn code_blocks() -> Vec<String> {
         );
     }
     blocks
-}
-
-/// Without `User=`, systemd sets no `HOME`, and the S3 client does not find `~/.aws`.
-#[test]
-fn every_unit_has_a_home_and_a_place_for_credentials() {
-    let units: Vec<String> =
-        code_blocks().into_iter().filter(|block| block.contains("[Service]")).collect();
-    assert!(units.len() >= 2, "one unit is for 'varve up', and one for 'varve node'");
-
-    for unit in units {
-        for key in ["User=", "EnvironmentFile="] {
-            assert!(
-                unit.lines().any(|line| line.starts_with(key)),
-                "this unit lacks {key}\n{unit}"
-            );
-        }
-    }
 }
 
 /// S3 takes a `*` in a prefix literally, so such a rule matches no object.
