@@ -88,7 +88,7 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     let node = Node::new(entry.clone(), listen, store, Relay::new(open_identity(dir)?));
     let cluster = prepare_dir(config, dir, &node, &roster)?;
     if has_store {
-        let has_fuse = has_fuse(&cluster)?;
+        let has_fuse = entry.is(NodeRole::Compute) && has_fuse(&cluster)?;
         let key = Some(node.relay.public_key().clone());
         let version = Some(crate::version::get().to_owned());
         let register = |entry: &mut NodeEntry| {
