@@ -123,7 +123,11 @@ fn proxy_row(ProxyStatus { node, pid, listen, api, .. }: &ProxyStatus) -> Vec<St
 fn print_sleep(endpoints: &[SleepStatus]) -> anyhow::Result<()> {
     let (asleep, awake): (Vec<_>, Vec<_>) = endpoints.iter().partition(|one| one.asleep);
     if !endpoints.is_empty() {
-        print(format_args!("\nAsleep on their nodes: {}. Awake: {}.", asleep.len(), awake.len()))?;
+        print(format_args!(
+            "\nEndpoints that may sleep: {} asleep, {} awake.",
+            asleep.len(),
+            awake.len()
+        ))?;
     }
     for one in awake.iter().take(PLAN_LINES_MAX) {
         print(format_args!("  {}: {}", as_typed(&one.process), one.kept_awake_by.join("; ")))?;

@@ -8,10 +8,8 @@ use std::process::Command;
 use harness::Cluster;
 
 #[test]
-fn run_shows_the_main_job_and_names_what_an_old_postgres_lacks() {
+fn run_shows_the_main_job_and_passes_commands_on() {
     let cluster = Cluster::start(&[]);
-    let major =
-        cluster.sql("main", "SHOW server_version_num").parse::<u32>().expect("a number") / 10_000;
 
     let checkout = tempfile::tempdir().expect("a directory");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -36,5 +34,5 @@ fn run_shows_the_main_job_and_names_what_an_old_postgres_lacks() {
     for line in ["main: apple\n", "dev:  apple, pear, quince\n", "then: apple, pear\n"] {
         assert!(printed.contains(line), "{printed}");
     }
-    assert_eq!(printed.contains("vendor/postgres/build 18"), major < 17, "{printed}");
+    assert_eq!(run.args(["psql", "dev", "-XAtc", "SELECT 7"]).output().unwrap().stdout, b"7\n");
 }
