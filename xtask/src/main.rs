@@ -3,6 +3,7 @@
 mod circles;
 mod deps;
 mod layers;
+mod package;
 mod redo_check;
 mod references;
 mod scratch;
@@ -72,6 +73,13 @@ enum Task {
         #[arg(allow_hyphen_values = true)]
         options: Vec<String>,
     },
+    /// Make a Debian package and a tar file in target/package; needs dpkg-dev.
+    Package(package::Args),
+    /// Install, upgrade and remove the packages in a fresh Debian under systemd, and build and run
+    /// the container image; needs root and micromamba.
+    TryPackage(package::TrialArgs),
+    /// Install, upgrade and scale the Helm chart on a real API server; needs root and micromamba.
+    Kubernetes,
     /// Run the tests that take too long for CI; needs the variables that ./test sets.
     Long {
         /// Only the tests with one of these words in their names.
@@ -308,6 +316,10 @@ fn main() -> ExitCode {
         }
         Task::Soak { options } => run_release("soak", &options),
         Task::Hosts { options } => run_release("hosts", &options),
+        Task::Package(arguments) => package::make(&root(), &arguments).map(drop),
+        Task::TryPackage(arguments) => package::try_out(&root(), &arguments),
+        Task::Kubernetes => install("vendor/kubernetes/install", &[])
+            .and_then(|programs| run_release("kubernetes", &[programs])),
         Task::Long { names } => long(&names),
         Task::Neon { clients } => try_neon_clients(&clients),
     };
