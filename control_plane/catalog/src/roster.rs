@@ -427,12 +427,23 @@ impl Roster {
 
         ensure!(
             new.replace,
-            "the cluster has another node '{}', at {}. If this is the wrong cluster, choose \
-             another prefix in the bucket. If that node is gone, --replace takes its place",
+            "the cluster has a node '{}' at {}, with another address or other roles, or made by \
+             'varve node add'. If this is the wrong cluster, choose another prefix in the bucket. \
+             If that node is gone, --replace takes its place",
             old.name,
             old.address
         );
         self.add(new).map(drop)
+    }
+
+    /// A safekeeper's node that shows this to be the cluster of another installation: there are
+    /// some, and none is named like `name`, but for the number at its end.
+    pub fn of_other_installation(&self, name: &str) -> Option<&NodeEntry> {
+        let stem =
+            |name: &str| name.trim_end_matches(|letter: char| letter.is_ascii_digit()).to_owned();
+        let mut voting = self.nodes.iter().filter(|node| node.should_vote());
+        let has_sibling = voting.clone().any(|node| stem(&node.name) == stem(name));
+        voting.next().filter(|_| !has_sibling)
     }
 
     /// The nodes `PREFIX-N` whose N is `count` or more, the highest first.
@@ -592,6 +603,8 @@ mod tests {
             roster.add(&new_node(name, name)).unwrap();
         }
         assert_eq!(roster.numbered_from("db", 2), ["db-10", "db-3", "db-2"]);
+        assert!(roster.of_other_installation("db-11").is_none());
+        assert!(roster.of_other_installation("third-db-0").is_some());
     }
 
     #[test]

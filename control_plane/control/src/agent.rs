@@ -154,6 +154,11 @@ async fn start_tasks(
         tasks.spawn(signing_keys::keep_password_key(state.clone()));
         tasks.spawn(probes::report_disks(state.clone()));
         tasks.spawn(readiness::run(state.clone()));
+        let node = node.clone();
+        tasks.spawn(async move {
+            joining::end_drain_for_restart(&node).await;
+            std::future::pending().await
+        });
     }
 
     tasks.spawn(following::keep_viewing(state.clone()));

@@ -7,7 +7,8 @@
 //! # Crash story
 //! Each step follows from the folder and the roster, so the command is repeated after a crash. The
 //! key of the password is on disk before a cluster is made with it. The folder of a removed node is
-//! emptied before the node is added again, and loses its copy of the roster last.
+//! emptied before the node is added again. Its copy of the roster and the node's file go last,
+//! since they tell the next attempt to go on.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,24 +16,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use bucket::Bucket;
 use catalog::roles::CONTROL_PLANE;
 use catalog::roster::{NewNode, NodeRole, Roster};
 use catalog::store::roster_store::{self, COPY_FILE, RosterStore};
 use clap::{Args, ValueEnum as _};
 use node::directory::cluster::object_store_url;
-use node::directory::config::ticket_hash;
+use node::directory::config::{NodeConfig, ticket_hash};
 use node::directory::password::{KEY_FILE, PasswordKey};
 use node::directory::private_files::{sync_dir, write_private};
 use node::directory::settings;
+use node::peers::joining;
 use node::processes::Processes;
 use serde::Serialize;
+use wire::text_file::Toml;
 
 use crate::cli::{Options, init, print, print_json, warn, word};
 
 /// The node's file, in its folder.
 const NODE_FILE: &str = "node.toml";
+/// That file's first line, which shows that this command has had the folder to itself.
+const HEADING: &str = "# Made anew by 'varve node join'.\n";
 /// A node that has run before waits no longer for the object store (hazard H-N13).
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the store is asked whether another host has made the cluster.
@@ -58,14 +63,15 @@ pub struct Join {
     /// A file with further keys for the node's file.
     #[arg(long, value_name = "FILE")]
     settings: Option<PathBuf>,
-    /// Make the cluster if the object store has none [default: wait for it]
+    /// Make the cluster if the object store has none. An existing one must then have a safekeeper
+    /// whose name differs only in its number [default: wait for a cluster]
     #[arg(long)]
     create: bool,
     /// Give a cluster that is made now checksums in its pages.
     #[arg(long, requires = "create")]
     data_checksums: bool,
     /// Take the place of a node with this name that has another address or other roles, or that
-    /// 'varve node add' has made.
+    /// 'varve node add' has made. That node must not be running.
     #[arg(long)]
     replace: bool,
 }
@@ -86,36 +92,68 @@ pub struct NodeFile {
 impl Join {
     /// Returns once the roster has the node, and its folder has its file.
     pub async fn run(self, options: &Options) -> anyhow::Result<()> {
-        let dir = std::path::absolute(&options.dir)?;
-        let read = |file: &PathBuf| {
-            wire::text_file::read(file).with_context(|| format!("cannot read {}", file.display()))
-        };
-        let further_keys = self.settings.as_ref().map(read).transpose()?.unwrap_or_default();
+        let (dir, url) =
+            (std::path::absolute(&options.dir)?, object_store_url(&self.object_store)?);
+        let (name, (new, ticket)) = (&self.name, self.node(&dir));
+        let own =
+            NodeFile { name: name.clone(), object_store: url.clone(), dir: dir.clone(), ticket };
+        let text = self.checked_text(&own)?;
         fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
-        ensure!(
-            !settings::exist(&dir) || settings::read(&dir)?.node.as_ref() == Some(&self.name),
-            "{} belongs to another node or cluster: give this node a folder of its own",
-            dir.display()
-        );
+        check_folder(&dir, name, &url)?;
 
-        let (object_store, (new, ticket)) =
-            (object_store_url(&self.object_store)?, self.node(&dir));
-        let bucket = bucket::open(&object_store).await?;
-        match roster_store::read_copy(&dir)? {
-            Some(copy) => join_again(bucket, copy, &new, &dir).await?,
-            None => {
-                let store = self.find_cluster(bucket, &object_store, &dir).await?;
-                store.announcing().update(|roster| roster.join(&new)).await?;
-            }
+        let bucket = bucket::open(&url).await?;
+        let store = match roster_store::read_copy(&dir)? {
+            Some(copy) => find_cluster_again(bucket, copy, &new, &own).await?,
+            None => Some(self.find_cluster(bucket, &url, &dir).await?),
+        };
+        if let Some(store) = store {
+            self.check_other_nodes(&store.get(), &new, &own).await?;
+            store.announcing().update(|roster| roster.join(&new)).await?;
         }
 
-        let (name, path) = (&self.name, dir.join(NODE_FILE));
-        let own = toml::to_string(&NodeFile { name: name.clone(), object_store, dir, ticket })?;
-        write_private(&path, &format!("# Made anew by 'varve node join'.\n{own}{further_keys}"))?;
+        let path = dir.join(NODE_FILE);
+        write_private(&path, &text)?;
         if options.json {
             return print_json(&serde_json::json!({ "name": name, "config_file": path }));
         }
         print(format_args!("'{name}' is a node. Run it: varve node --config {}", path.display()))
+    }
+
+    /// The node's file. A mistake is an error here, since the node would go on with its last good
+    /// file, and a rollout would seem to have worked.
+    fn checked_text(&self, own: &NodeFile) -> anyhow::Result<String> {
+        let mut text = format!("{HEADING}{}", toml::to_string(own)?);
+        let Some(file) = &self.settings else { return Ok(text) };
+        let keys = wire::text_file::read(file);
+        text += &keys.with_context(|| format!("cannot read {}", file.display()))?;
+
+        let toml = Toml { file: own.dir.join(NODE_FILE), text };
+        NodeConfig::parse(&toml).with_context(|| format!("{} has a mistake", file.display()))?;
+        Ok(toml.text)
+    }
+
+    /// Fails if joining would harm another installation that uses the same object store.
+    async fn check_other_nodes(
+        &self,
+        roster: &Roster,
+        new: &NewNode,
+        own: &NodeFile,
+    ) -> anyhow::Result<()> {
+        match roster.named(&new.name) {
+            Ok(old) if self.replace && old.ticket_hash != new.ticket_hash => {
+                joining::check_gone(&own.object_store, roster, old, &own.dir).await
+            }
+            Err(_) if self.create => {
+                let Some(other) = roster.of_other_installation(&new.name) else { return Ok(()) };
+                bail!(
+                    "{} has the cluster of other nodes, such as '{}': choose another prefix, or \
+                     leave out --create to join them",
+                    own.object_store,
+                    other.name
+                )
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The node as the roster is to have it, and its ticket.
@@ -172,31 +210,79 @@ impl Join {
     }
 }
 
-/// For a folder in which the node has run, and which has this `copy` of the roster. No other
-/// cluster is made or joined with it, whatever the store's address says now.
-async fn join_again(
+/// Whether this command has written the file of the node `name` into `dir`.
+fn has_own_file(dir: &Path, name: &str) -> bool {
+    let beginning = format!("{HEADING}name = \"{name}\"\n");
+    fs::read_to_string(dir.join(NODE_FILE)).is_ok_and(|text| text.starts_with(&beginning))
+}
+
+/// Fails if `dir` has anything that is not this node's, since it may be emptied one day.
+fn check_folder(dir: &Path, name: &str, url: &str) -> anyhow::Result<()> {
+    let is_own = if settings::exist(dir) {
+        settings::read(dir)?.node.as_deref() == Some(name)
+    } else {
+        // An attempt that has crashed may have left the beginnings of these files.
+        let is_expected = |entry: fs::DirEntry| {
+            let name = entry.file_name();
+            ["lost+found", "password.", "node."]
+                .iter()
+                .any(|own| name.to_string_lossy().contains(own))
+        };
+        has_own_file(dir, name)
+            || (!dir.join(NODE_FILE).exists() && fs::read_dir(dir)?.flatten().all(is_expected))
+    };
+    ensure!(
+        is_own,
+        "{} belongs to another node, or has other files: give this node a folder of its own",
+        dir.display()
+    );
+
+    let store = url.strip_prefix("file://").map(Path::new);
+    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.into());
+    ensure!(
+        !store.is_some_and(|store| store.starts_with(dir) || real(store).starts_with(real(dir))),
+        "the object store must not be inside of the node's folder {}",
+        dir.display()
+    );
+    Ok(())
+}
+
+/// The roster for a folder in which the node has run, and which has this `copy` of it. No other
+/// cluster is made or joined with that folder, whatever the store's address says now. Returns
+/// nothing if the store is away, and the node can start without it.
+async fn find_cluster_again(
     bucket: Arc<dyn Bucket>,
     copy: Roster,
     new: &NewNode,
-    dir: &Path,
-) -> anyhow::Result<()> {
+    NodeFile { dir, object_store, .. }: &NodeFile,
+) -> anyhow::Result<Option<RosterStore>> {
     let was_member = copy.named(&new.name).is_ok_and(|own| own.ticket_hash == new.ticket_hash);
-    let store = RosterStore::resume(bucket.clone(), copy, None).announcing();
+    let last_store = settings::read(dir).map_or(object_store.clone(), |last| last.object_store);
+    let store = RosterStore::resume(bucket.clone(), copy, None);
     let found = bucket::within(&*bucket, STORE_TIMEOUT, store.refresh()).await;
     match found.map_err(anyhow::Error::from).flatten() {
-        Ok(roster) if roster.named(&new.name).is_err() => empty_folder(dir)?,
-        Ok(_) => {}
+        Ok(roster) if roster.named(&new.name).is_err() => {
+            empty_folder(dir, &new.name).map(|()| Some(store))
+        }
+        Ok(_) => Ok(Some(store)),
+        Err(error) if last_store != *object_store => {
+            Err(error.context(format!("this node belongs to the cluster in {last_store}")))
+        }
         Err(error) if was_member => {
             warn(format_args!("continuing with the last known list of nodes: {error:#}"));
-            return Ok(());
+            Ok(None)
         }
-        Err(error) => return Err(error),
+        Err(error) => Err(error),
     }
-    store.update(|roster| roster.join(new)).await
 }
 
 /// Deletes what a node has left that was removed. The others have taken over all that it had.
-fn empty_folder(dir: &Path) -> anyhow::Result<()> {
+fn empty_folder(dir: &Path, name: &str) -> anyhow::Result<()> {
+    ensure!(
+        has_own_file(dir, name),
+        "the node in {} was removed: delete that folder",
+        dir.display()
+    );
     ensure!(
         !Processes::new(dir).is_running(CONTROL_PLANE),
         "the node in {} was removed, and has not ended yet: try again",
@@ -207,7 +293,7 @@ fn empty_folder(dir: &Path) -> anyhow::Result<()> {
 
     let mut entries = fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
     entries.retain(|entry| entry.file_name() != "lost+found");
-    entries.sort_by_key(|entry| entry.file_name() == COPY_FILE);
+    entries.sort_by_key(|entry| (entry.file_name() == NODE_FILE, entry.file_name() == COPY_FILE));
     for entry in entries {
         let path = entry.path();
         let is_dir = entry.file_type()?.is_dir();

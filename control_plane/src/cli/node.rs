@@ -8,12 +8,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use catalog::addresses::with_port;
 use catalog::branch::Branch;
 use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::roster::{NewNode, NodeRole, NodeState};
 use catalog::roster::{NodeEntry, Roster};
 use catalog::store::catalog_store::CatalogStore;
-use catalog::store::roster_store::{self, RosterStore};
+use catalog::store::roster_store::RosterStore;
 use clap::{Args, Subcommand, ValueEnum as _};
 use control::status::nodes::NodeInfo;
 use indicatif::ProgressBar;
@@ -32,6 +33,8 @@ use crate::cli::{
 /// Longest that a command waits for the nodes to do what it has asked. They continue after the
 /// command has given up.
 const TIMEOUT: Duration = Duration::from_secs(300);
+/// Longest wait for the answer whether a node is ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Options of `varve node`.
@@ -73,7 +76,7 @@ enum Change {
     /// Remove the nodes PREFIX-N whose N is COUNT or more, one after the other.
     ///
     /// Those are the pods that a StatefulSet loses when it is scaled down to COUNT. It is no error
-    /// if there are none, or if the object store has no cluster yet.
+    /// if there are none.
     Shrink(Shrink),
 }
 
@@ -95,6 +98,10 @@ struct Shrink {
     prefix: String,
     /// How many of them stay. They are numbered from 0.
     count: u32,
+    /// First check that those which stay are ready, at this port of their monitoring_address. A
+    /// rollout must not begin otherwise.
+    #[arg(long, value_name = "PORT")]
+    check_ready: Option<u16>,
     #[command(flatten)]
     store: Store,
 }
@@ -402,27 +409,48 @@ impl Drain {
 
 impl Shrink {
     async fn run(self, options: &Options) -> anyhow::Result<()> {
-        let mut has_cluster = true;
-        if let Some(given) = &self.store.object_store {
-            let bucket = bucket::open(&object_store_url(given)?).await?;
-            has_cluster = roster_store::find_tenant(&*bucket).await?.is_some();
+        let store = self.store.open(options).await?;
+        let roster = store.get();
+        let removed = roster.numbered_from(&self.prefix, self.count);
+        let mut staying = roster.numbered_from(&self.prefix, 0).split_off(removed.len());
+        staying.reverse();
+
+        // Either all can leave, or none does.
+        let mut trial = Roster::clone(&roster);
+        for name in &removed {
+            trial.set_state(name, NodeState::Leaving)?;
+        }
+        if let Some(port) = self.check_ready {
+            for name in &staying {
+                check_ready(roster.named(name)?, port).await?;
+            }
         }
 
-        let mut removed = Vec::new();
-        if has_cluster {
-            let store = self.store.open(options).await?;
-            removed = store.get().numbered_from(&self.prefix, self.count);
-            for name in &removed {
-                warn(format_args!("removing '{name}'"));
-                change(&store, options, |roster| roster.set_state(name, NodeState::Leaving))
-                    .await?;
-            }
+        for name in &removed {
+            warn(format_args!("removing '{name}'"));
+            change(&store, options, |roster| roster.set_state(name, NodeState::Leaving)).await?;
         }
         if options.json {
             return print_json(&serde_json::json!({ "removed": removed }));
         }
-        print(format_args!("There is no node '{}-N' from N = {} on.", self.prefix, self.count))
+        let [removed, staying] = [removed, staying]
+            .map(|all| if all.is_empty() { "none".into() } else { all.join(", ") });
+        print(format_args!("Removed: {removed}. Nodes '{}-N' that stay: {staying}.", self.prefix))
     }
+}
+
+async fn check_ready(NodeEntry { name, address, .. }: &NodeEntry, port: u16) -> anyhow::Result<()> {
+    let client = reqwest::Client::builder().no_proxy().timeout(READY_TIMEOUT).build()?;
+    let asking = async {
+        let answer =
+            client.get(format!("http://{}/readyz", with_port(address, port))).send().await?;
+        let is_ready = answer.status().is_success();
+        anyhow::ensure!(is_ready, "{}", answer.text().await?.trim_end());
+        Ok(())
+    };
+    asking.await.with_context(|| {
+        format!("'{name}' is not ready, and restarting another node could stop all commits")
+    })
 }
 
 impl Named {

@@ -19,9 +19,12 @@ image:
 
 # Whether a new cluster gets checksums in its pages.
 dataChecksums: false
-# Lets the pods take the place of nodes with their names that had other addresses. That is needed
-# once, after the installation has moved to another namespace.
+# Lets the pods take the place of nodes with their names that had other addresses, and that
+# no longer run. That is needed once, after the installation has moved to another namespace.
 replaceNodes: false
+# The Jobs that run before an upgrade or a rollback. Turn them off for a first installation by a
+# tool that would run them even then.
+hooks: true
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 # The name under which clients reach the Service. Its name within Kubernetes if empty.
@@ -56,8 +59,8 @@ storage:
 # Postgres, and the proxies that clients connect to.
 compute:
   replicas: 2
-  # With FUSE an endpoint starts at once, but these pods are privileged. Without it each start copies
-  # the whole database, and no endpoint sleeps.
+  # With FUSE an endpoint starts at once, but these pods are privileged. Without it each start
+  # copies the whole database, and endpoints do not sleep by default.
   fuse: true
   # For the endpoints' caches.
   volume:

@@ -43,6 +43,27 @@ async fn await_readiness(hosts: &Hosts, host: usize) {
     tokio::time::timeout(harness::TIMEOUT, asking).await.expect("the node gets ready");
 }
 
+fn refuse_what_would_do_harm(hosts: &Hosts) {
+    let nodes = hosts.varve(1, &["node", "list"]);
+    let [other, new, file] = [2, 6, 7].map(|host| hosts.dir(host).display().to_string());
+    let refuses = |name: &str, store: &str, options: &[&str], words: &str| {
+        let join = ["node", "join", name, "--object-store", store, "--address", "127.0.0.9"];
+        let refusal = hosts.refused(6, &[&join, options].concat());
+        assert!(refusal.contains(words), "{refusal}");
+    };
+
+    let store = &hosts.object_store;
+    refuses("db-9", store, &["--dir", &other], "belongs to another node");
+    refuses("db-9", store, &["--dir", &format!("{other}/..")], "has other files");
+    refuses("db-9", &format!("{new}/bucket"), &["--create"], "inside of the node's folder");
+    refuses("other-0", store, &["--create"], "the cluster of other nodes");
+    refuses("db-0", store, &[], "--replace");
+    refuses("db-0", store, &["--replace"], "is running elsewhere");
+    fs::write(&file, "cache_mb = 900").expect("a file");
+    refuses("db-9", store, &["--settings", &file], "cache_mb");
+    assert_eq!(hosts.varve(1, &["node", "list"]), nodes);
+}
+
 /// Hazard H-V16.
 #[test]
 fn nodes_join_in_any_order_and_as_often_as_they_start() {
@@ -55,7 +76,6 @@ fn nodes_join_in_any_order_and_as_often_as_they_start() {
             all.into_iter().find(|node| node["name"] == name).unwrap_or_default()
         };
 
-        hosts.varve(0, &["node", "shrink", "db", "3", "--object-store", &hosts.object_store]);
         let options = |host| if host <= 3 { &["--create"][..] } else { &[] };
         let joining = [4, 1, 2, 3].map(|host| join(&hosts, host, options(host)).spawn().unwrap());
         assert!(joining.map(|mut child| child.wait().unwrap().success()) == [true; 4]);
@@ -63,7 +83,7 @@ fn nodes_join_in_any_order_and_as_often_as_they_start() {
             fs::read_dir(tenant.path().join("roster")).is_ok_and(|mut all| all.next().is_some())
         };
         let tenants = fs::read_dir(&hosts.object_store).unwrap().flatten().filter(has_roster);
-        assert_eq!(tenants.count(), 1);
+        let [tenant] = Vec::from_iter(tenants.map(|tenant| tenant.path())).try_into().unwrap();
 
         // No node can run the endpoint of main.
         (1..=3).for_each(|host| boot(&mut hosts, host));
@@ -79,24 +99,32 @@ fn nodes_join_in_any_order_and_as_often_as_they_start() {
 
         hosts.varve(2, &["node", "drain", "db-1", "--until-restart"]);
         assert!(hosts.end(2, libc::SIGTERM).success());
+        // It starts while the list of nodes cannot be read.
+        let (roster, away) = (tenant.join("roster"), hosts.dir(0).with_extension("roster"));
+        fs::rename(&roster, &away).unwrap();
         succeeds(join(&hosts, 2, &["--create", "--replace"]));
         boot(&mut hosts, 2);
+        eventually("it starts", || hosts.log(2).contains("the last known list of nodes"));
+        fs::rename(&away, &roster).unwrap();
         eventually("the drain has ended", || node(&hosts, "db-1")["state"] == "active");
 
-        // A mistyped store makes no second cluster, and the folder of another node stays whole.
+        // A mistyped store makes no second cluster.
         let store = hosts.object_store.clone();
         hosts.object_store += "-typo";
-        succeeds(join(&hosts, 2, &["--create"]));
+        assert!(!join(&hosts, 2, &["--create"]).status().unwrap().success());
         assert!(!fs::exists(format!("{}/cluster", hosts.object_store)).unwrap());
         hosts.object_store = store;
-        let foreign = join(&hosts, 5, &["--dir", &hosts.dir(2).display().to_string()]).output();
-        assert!(String::from_utf8_lossy(&foreign.unwrap().stderr).contains("belongs to another"));
+        refuse_what_would_do_harm(&hosts);
 
         succeeds(join(&hosts, 5, &[]));
         boot(&mut hosts, 5);
         await_readiness(&hosts, 5).await;
         let before = node(&hosts, "db-4");
-        hosts.varve(1, &["node", "shrink", "db", "4"]);
+        hosts.refused(1, &["node", "shrink", "db", "2"]);
+        assert_eq!(node(&hosts, "db-4"), before);
+        let refusal = hosts.refused(1, &["node", "shrink", "db", "4", "--check-ready", "1"]);
+        assert!(refusal.contains("is not ready"), "{refusal}");
+        hosts.varve(1, &["node", "shrink", "db", "4", "--check-ready", "7429"]);
         hosts.await_end(5);
         assert!(node(&hosts, "db-4").is_null() && !node(&hosts, "db-3").is_null());
 

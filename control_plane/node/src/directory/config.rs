@@ -107,7 +107,8 @@ impl NodeConfig {
         NodeConfig::parse(&Toml::read(file)?).map(drop)
     }
 
-    fn parse(toml: &Toml) -> anyhow::Result<NodeConfig> {
+    /// The configuration in this text, or its first mistake.
+    pub fn parse(toml: &Toml) -> anyhow::Result<NodeConfig> {
         let config: NodeConfig = config_file::parse(toml)?;
         if config.configuration.pageserver.contains_key(HISTORY_KEY) {
             let reason =

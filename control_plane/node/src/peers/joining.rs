@@ -89,6 +89,9 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     let cluster = prepare_dir(config, dir, &node, &roster)?;
     if has_store {
         let has_fuse = entry.is(NodeRole::Compute) && has_fuse(&cluster)?;
+        if entry.is(NodeRole::Compute) && !has_fuse && cluster.settings.hydrate != "eager" {
+            tracing::warn!("this node cannot use FUSE: 'varve doctor' says why, and what it costs");
+        }
         let key = Some(node.relay.public_key().clone());
         let version = Some(crate::version::get().to_owned());
         let register = |entry: &mut NodeEntry| {
@@ -102,6 +105,28 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
 
     *node.password_key.lock() = config.password_key.as_deref().and_then(PasswordKey::from_hex);
     Ok(Joined { node, cluster, listener: Some(listener), numbers: Some((numbers, verdict)) })
+}
+
+/// Ends a drain that was for this start, if [`join`] could not because the object store was away.
+pub async fn end_drain_for_restart(node: &Node) {
+    let is_drained =
+        || node.roster.get().node(node.id()).is_some_and(|own| own.is_drained_for_restart);
+    let end = |roster: &mut Roster| node.own_entry(roster).map(NodeEntry::end_drain_for_restart);
+    // The outage is a problem of its own.
+    while is_drained() && node.roster.update(end).await.is_err() {
+        sleep(STORE_TIMEOUT).await;
+    }
+}
+
+/// Fails if the node of `entry` is running anywhere. That takes up to [`WATCH_TIME`].
+pub async fn check_gone(
+    object_store: &str,
+    roster: &Roster,
+    entry: &NodeEntry,
+    dir: &Path,
+) -> anyhow::Result<()> {
+    let numbers = Registration::of_node(object_store, roster.tenant_id, entry.node_id, dir);
+    await_silence(&numbers, &entry.name).await
 }
 
 /// Opens the port for other nodes.

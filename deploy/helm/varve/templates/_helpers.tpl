@@ -2,7 +2,9 @@
 {{- define "varve.name" -}}
 {{- $name := .Release.Name -}}
 {{- if not (contains "varve" $name) }}{{ $name = printf "%s-varve" $name }}{{ end -}}
-{{- if gt (len $name) 44 }}{{ fail "the release's name is too long for the names of its pods" }}{{ end -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,43}$" $name) -}}
+{{- fail "begin the release's name with a letter, and use at most 38 letters, digits and hyphens" -}}
+{{- end -}}
 {{- $name -}}
 {{- end }}
 
@@ -47,7 +49,7 @@ tls_cert_file = "/etc/varve/tls/tls.crt"
 tls_key_file = "/etc/varve/tls/tls.key"
 {{- end }}
 {{- end }}
-{{ (last .).settings }}
+{{ (last .).settings | default "" }}
 {{- end }}
 
 {{/* What all pods have. None of them talks to Kubernetes. */}}
@@ -119,6 +121,7 @@ volumeMounts:
   - { name: data, mountPath: /var/lib/varve }
   - { name: settings, mountPath: /etc/varve/settings, readOnly: true }
   - { name: tmp, mountPath: /tmp }
+  - { name: tmp, mountPath: /var/tmp }
   - { name: shm, mountPath: /dev/shm }
   {{- if last . }}
   - { name: tls, mountPath: /etc/varve/tls, readOnly: true }

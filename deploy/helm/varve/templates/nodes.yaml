@@ -35,7 +35,7 @@ metadata:
 spec:
   replicas: {{ $set.replicas }}
   serviceName: {{ $name }}-nodes
-  # No pod is ready before a majority runs (hazard H-N21).
+  # No pod is ready before a majority runs.
   podManagementPolicy: Parallel
   minReadySeconds: 5
   selector:
@@ -73,8 +73,8 @@ spec:
                   app.kubernetes.io/component: {{ $part }}
       {{- end }}
       topologySpreadConstraints:
+        # These are no demands, since a cluster may have no zones, or few machines.
         {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
-        # A cluster may have no zones.
         - topologyKey: {{ . }}
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway

@@ -119,24 +119,22 @@ impl Pod<'_> {
             Vec::from_iter(items(&spec[key]).iter().map(|spec| self.container(spec, &volumes)))
         };
         self.report("Pending", false);
-        for container in containers("initContainers") {
-            while self.wish() == Wish::Run && !self.supervise(&container) {
-                sleep(BACKOFF);
+        let (first, main) = (containers("initContainers"), containers("containers"));
+        if spec["restartPolicy"] == "Never" {
+            let ends = first.iter().chain(&main).all(|container| self.supervise(container));
+            self.report(if ends { "Succeeded" } else { "Failed" }, false);
+            while self.wish() == Wish::Run {
+                sleep(POLL_INTERVAL);
             }
         }
 
-        let containers = containers("containers");
-        if spec["restartPolicy"] == "Never" {
-            let ends = std::thread::scope(|scope| {
-                let all = containers.iter().map(|one| scope.spawn(|| self.supervise(one)));
-                Vec::from_iter(all).into_iter().all(|thread| thread.join().expect("no panic"))
-            });
-            self.report(if ends { "Succeeded" } else { "Failed" }, false);
+        for container in &first {
+            while self.wish() == Wish::Run && !self.supervise(container) {
+                sleep(BACKOFF);
+            }
         }
         while self.wish() == Wish::Run {
-            if spec["restartPolicy"] != "Never" {
-                self.supervise(&containers[0]);
-            }
+            self.supervise(&main[0]);
             sleep(if self.wish() == Wish::Run { BACKOFF } else { Duration::ZERO });
         }
 

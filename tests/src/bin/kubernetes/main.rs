@@ -32,6 +32,8 @@ use crate::release::Release;
 
 /// Delay between two transactions of one client. All pods share this machine's cores.
 const CLIENT_DELAY: Duration = Duration::from_millis(20);
+/// Longest time without a commit while a majority runs. A lost quorum would take longer.
+const STALL_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Parser)]
 struct Arguments {
@@ -84,10 +86,12 @@ fn with_fuse(release: &Release) {
     let url = release.varve(&["connection-string"]).replace(&release.host(), "127.0.0.1");
     let ledger =
         runtime.block_on(Ledger::start_persistent(std::slice::from_ref(&url), 2, CLIENT_DELAY));
-    let under_load = |name: &str, change: &dyn Fn()| {
-        release.step_under_load(name, &ledger, change);
+    let with_outage = |name: &str, change: &dyn Fn()| {
+        let outage = release.step_under_load(name, &ledger, change);
         runtime.block_on(ledger.progress(50));
+        outage
     };
+    let under_load = |name: &str, change: &dyn Fn()| assert!(with_outage(name, change) < STALL_MAX);
 
     let nodes = release.nodes();
     under_load("replace all pods, one after the other", &|| {
@@ -108,11 +112,11 @@ fn with_fuse(release: &Release) {
     assert_eq!(release.nodes(), nodes);
 
     under_load("evict a pod, and lose its volume", &|| evict_and_lose_volume(release));
-    under_load("kill all pods at once", &|| {
+    with_outage("kill all pods at once", &|| {
         release.kubectl(&["delete", "pods", "--all", "--force"]);
         release.await_pods();
     });
-    under_load("uninstall, and install again", &|| {
+    with_outage("uninstall, and install again", &|| {
         release.helm(&["uninstall", "db", "--cascade", "foreground"]);
         release.install(&[]);
     });
@@ -166,6 +170,7 @@ fn evict_and_lose_volume(release: &Release) {
     release.kubectl(&["delete", "pvc", "data-db-varve-storage-1", "--wait=false"]);
     assert!(evict("db-varve-storage-1"));
     assert!(!evict("db-varve-storage-2"), "the budget allows one");
+    release.await_refused_upgrade();
     release.await_pods();
     release.await_members(3, 5);
 }

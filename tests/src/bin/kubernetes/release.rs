@@ -72,6 +72,15 @@ impl Release<'_> {
         self.await_pods();
     }
 
+    /// Waits until a storage pod is not ready. An upgrade must fail then.
+    pub fn await_refused_upgrade(&self) {
+        let is_pending = |pod: &Value| pod["status"]["conditions"][0]["status"] == "False";
+        await_that("a pod is not ready", || self.pods().iter().any(is_pending));
+        let upgrade = ["-n", self.namespace, "upgrade", "db", CHART, "--reuse-values"];
+        let refusal = self.kubelet.api.output("helm", &upgrade).stderr;
+        assert!(String::from_utf8_lossy(&refusal).contains("pre-upgrade hooks failed"));
+    }
+
     /// Runs a command that must succeed in a pod, as the manual says.
     pub fn varve(&self, arguments: &[&str]) -> String {
         let mut command =
@@ -140,8 +149,8 @@ impl Release<'_> {
         println!("{name}: {} s", started.elapsed().as_secs());
     }
 
-    /// The same, and the longest time in which the `ledger` had no commit.
-    pub fn step_under_load(&self, name: &str, ledger: &Ledger, change: &dyn Fn()) {
+    /// The same, and the longest time in which the `ledger` had no commit. Returns that time.
+    pub fn step_under_load(&self, name: &str, ledger: &Ledger, change: &dyn Fn()) -> Duration {
         /// Ends the watch, also after a panic.
         struct Done<'a>(&'a AtomicBool);
         impl Drop for Done<'_> {
@@ -161,12 +170,14 @@ impl Release<'_> {
                 }
             }
             println!("  at most {:.1} s without a commit", longest.as_secs_f64());
+            longest
         };
         std::thread::scope(|scope| {
-            let _done = Done(&is_done);
-            scope.spawn(watch);
+            let (done, watching) = (Done(&is_done), scope.spawn(watch));
             self.step(name, change);
-        });
+            drop(done);
+            watching.join().expect("no panic")
+        })
     }
 }
 
