@@ -378,8 +378,8 @@ fn remarks(name: Option<&str>) -> String {
     let kept =
         name.map(|name| format!(" What it had before is the branch '{name}'.")).unwrap_or_default();
     format!(
-        "{kept}\nIt has no replication slots, its subscriptions are disabled, and ALTER SYSTEM is \
-         as of the last clean stop before then."
+        "{kept}\nIts replication slots are gone, and its subscriptions are disabled. If you use \
+         ALTER SYSTEM, check its settings."
     )
 }
 

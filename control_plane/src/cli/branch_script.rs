@@ -1,5 +1,6 @@
 //! `varve project script`
 
+use std::io::Read as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -12,13 +13,16 @@ use control::postgres::databases::Database;
 use crate::cli::branch::path_of;
 use crate::cli::{Options, Session, print, print_json, project_path, warn};
 
+/// More than a script may have, so that one which is cut off here is refused.
+const INPUT_BYTES_MAX: u64 = 1 << 20;
+
 /// Options of `varve project script`.
 #[derive(Args)]
 pub struct Script {
     /// The project.
     name: String,
-    /// A file with the statements, which the project's owner runs as one transaction [default:
-    /// print them]
+    /// A file with the statements, which the project's owner runs as one transaction; '-' for
+    /// standard input [default: print them]
     file: Option<PathBuf>,
     /// The database in which they run [default: the one that 'varve psql' opens]
     #[arg(long, requires = "file")]
@@ -54,8 +58,11 @@ impl Script {
 
     fn read(&self, session: &Session) -> anyhow::Result<Option<BranchScript>> {
         let Some(file) = &self.file else { return Ok(None) };
-        let sql = wire::text_file::read(file)
-            .with_context(|| format!("cannot read {}", file.display()))?;
+        let sql = match file.to_str() {
+            Some("-") => std::io::read_to_string(std::io::stdin().take(INPUT_BYTES_MAX))?,
+            _ => wire::text_file::read(file)
+                .with_context(|| format!("cannot read {}", file.display()))?,
+        };
         let database = match self.database.clone() {
             Some(database) => self.check_database(session, &database).map(|()| database)?,
             None if self.name == catalog::DEFAULT_PROJECT => "postgres".into(),

@@ -296,6 +296,14 @@ fn check_projects(cluster: &Cluster) -> Outcome {
     Outcome::Note(format!("this host cannot give a further project {}", lacking.join("; ")))
 }
 
+/// What the cluster lacks if it cannot use FUSE, and what to do about that.
+pub fn lack_of_fuse(cluster: &Cluster) -> Option<String> {
+    match check_fuse(cluster) {
+        Outcome::Ok(_) => None,
+        Outcome::Note(message) | Outcome::Trouble(message) => Some(format!("FUSE: {message}")),
+    }
+}
+
 fn check_fuse(cluster: &Cluster) -> Outcome {
     if cluster.settings.hydrate == "eager" {
         return Outcome::Ok("not needed: computes fetch all pages before they start".into());

@@ -30,7 +30,7 @@ use wire::problems::ProblemCode;
 
 use crate::cli::down::Down;
 use crate::cli::restore::{self, RestoredBranch};
-use crate::cli::{Options, Session, confirm, duration, print, print_json, waiting, warn};
+use crate::cli::{Options, Session, confirm, doctor, duration, print, print_json, waiting, warn};
 
 /// Endpoints that start at the same time.
 const PARALLEL: usize = 8;
@@ -153,7 +153,12 @@ impl Up {
         }
 
         print(format_args!("Varve is up in {}.", ready.dir.display()))?;
-        print(format_args!("  Postgres  {}", ready.connection_string.unwrap_or_default()))?;
+        let postgres = match ready.connection_string {
+            // This goes into a log, which must not have the password.
+            _ if self.foreground => "'varve connection-string main --proxy' says how".into(),
+            string => string.unwrap_or_default(),
+        };
+        print(format_args!("  Postgres  {postgres}"))?;
         print(format_args!("  API       {}", ready.api))?;
         if let Some(ListenAddress { host, port }) = &ready.listen {
             let [proxy, api] = [*port, port + 1].map(|port| with_port(host, port));
@@ -166,7 +171,11 @@ impl Up {
 
     /// Starts the cluster, and prints only warnings.
     pub fn start(&self, options: &Options) -> anyhow::Result<Ready> {
+        let is_new = !Cluster::exists(&options.dir);
         let cluster = self.apply_listen(self.open_or_create(options)?)?;
+        if is_new || self.foreground {
+            doctor::lack_of_fuse(&cluster).inspect(|lack| warn(lack));
+        }
 
         let spinner = ProgressBar::new_spinner();
         spinner.enable_steady_tick(Duration::from_millis(100));

@@ -180,7 +180,13 @@ async fn ask_computes(
     // So may one that is being stopped, which has no gate any more.
     let gates = state.node.gates.lock();
     let should_answer = |id: &String| gates.get(id).is_some_and(|gate| !gate.is_closed());
-    reports.retain(|(id, report)| report.is_ok() || should_answer(id));
+    // One that has just started registers itself before it listens.
+    let is_new = |id: &String| {
+        let started_at = processes.iter().find(|one| one.record.id == *id)?.record.started_at?;
+        Some(jiff::Timestamp::now().duration_since(started_at).abs().as_secs() < 3)
+    };
+    reports
+        .retain(|(id, report)| report.is_ok() || (should_answer(id) && is_new(id) != Some(true)));
     reports
 }
 
