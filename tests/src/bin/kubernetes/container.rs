@@ -37,13 +37,15 @@ pub fn make_etc(etc: &Path) {
     let passwd = users.map(|(name, id)| format!("{name}:x:{id}:{id}::/tmp:/bin/sh\n"));
     let group = users.map(|(name, id)| format!("{name}:x:{id}:\n"));
 
-    for folder in ["varve/settings", "varve/tls"] {
+    for folder in ["varve/settings", "varve/tls", "ssl/certs"] {
         fs::create_dir_all(etc.join(folder)).expect("a directory");
     }
     let files = [("passwd", passwd.concat()), ("group", group.concat()), ("hosts", String::new())];
     for (name, content) in files {
         fs::write(etc.join(name), content).expect("a file");
     }
+    let authorities = "ssl/certs/ca-certificates.crt";
+    fs::copy(Path::new("/etc").join(authorities), etc.join(authorities)).expect("a file");
     let copied =
         Command::new("cp").args(["-a", "/etc/alternatives", "/etc/ld.so.cache"]).arg(etc).status();
     assert!(copied.expect("cp runs").success());

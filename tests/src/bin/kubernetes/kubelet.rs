@@ -256,8 +256,11 @@ impl Pod<'_> {
 
     fn warn(&self, warning: &str) {
         let warning = format!("{}: {warning}", self.name);
-        println!("  {warning}");
-        self.kubelet.warnings.lock().expect("no panic").push(warning);
+        let mut warnings = self.kubelet.warnings.lock().expect("no panic");
+        if !warnings.contains(&warning) {
+            println!("  {warning}");
+            warnings.push(warning);
+        }
     }
 
     fn make_volumes(&self) -> BTreeMap<String, PathBuf> {
