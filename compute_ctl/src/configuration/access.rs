@@ -38,7 +38,7 @@ impl Socket {
     /// Options of compute_ctl's own connections: nothing that `ALTER SYSTEM` or `ALTER ROLE` says
     /// may end them or stand in their way.
     pub fn options(&self) -> String {
-        parameters::session_options(self.major)
+        parameters::session_options(self.major, true)
     }
 }
 
@@ -212,7 +212,7 @@ pub async fn find_role(socket: &Socket, superuser: &str) -> Result<Option<String
                 // Another role has the name that the first superuser once had.
                 tracing::info!("'{role}' is not a superuser");
             }
-            Err(WireError::Server { code, message }) if LOCKED_OUT.contains(&code.as_str()) => {
+            Err(WireError::Server { code, message, .. }) if LOCKED_OUT.contains(&code.as_str()) => {
                 tracing::info!("'{role}' cannot connect: {message}");
             }
             Err(error) => return Err(error),

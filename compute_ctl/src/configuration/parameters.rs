@@ -274,8 +274,10 @@ pub fn is_for_every_run(name: &str, major: Major) -> bool {
 
 /// The `options` of Varve's own connections. They outrank what `ALTER SYSTEM`, `ALTER DATABASE` and
 /// `ALTER ROLE` say.
-pub fn session_options(major: Major) -> String {
+pub fn session_options(major: Major, is_superuser: bool) -> String {
     let options = of(major).filter_map(|parameter| match parameter.handling {
+        // Postgres refuses the login of any other role that sets it.
+        _ if parameter.name == "event_triggers" && !is_superuser => None,
         OwnSessions(value) => Some(format!("-c {}={value}", parameter.name)),
         _ => None,
     });

@@ -250,7 +250,7 @@ impl Standby {
                 self.end_if_committed();
             }
             // No other connection would get this WAL either. No commit in it has been acknowledged.
-            Err(WireError::Server { code, message }) if code == UNDEFINED_FILE => {
+            Err(WireError::Server { code, message, .. }) if code == UNDEFINED_FILE => {
                 self.end_stream(Err(ProposerError::Postgres(format!(
                     "a file of pg_wal was deleted: {message}"
                 ))));

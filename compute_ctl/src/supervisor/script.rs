@@ -7,14 +7,15 @@
 //! # After a crash
 //! The mark is written last. Without it, the next start runs the whole script again.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use tokio::task::spawn_blocking;
-use wire::client::{Answer, Client};
+use wire::client::Client;
+use wire::frame::WireError;
 
 use super::compute::Compute;
 use super::start::Started;
 use crate::Script;
-use crate::configuration::access;
+use crate::configuration::{access, parameters};
 use crate::postgres::owner::replace_file;
 
 const PREPARED: &str = "\
@@ -79,7 +80,9 @@ async fn change_data(script: &Script, started: &Started, own: &mut Client) -> an
         access::connect_to_database(socket, role, database, "").await?.query(statement).await?;
     }
 
-    let options = socket.options();
+    let superusers = own.query("SELECT rolname FROM pg_roles WHERE rolsuper").await?;
+    let is_superuser = superusers.contains(&vec![Some(script.role.clone())]);
+    let options = parameters::session_options(socket.major, is_superuser);
     let parameters = [
         ("user", script.role.as_str()),
         ("database", &script.database),
@@ -88,14 +91,26 @@ async fn change_data(script: &Script, started: &Started, own: &mut Client) -> an
         ("options", &options),
     ];
     let mut client = Client::connect(&socket.address, &parameters, "").await?;
-    // It may leave its transaction open.
-    for sql in [&script.sql, "COMMIT"] {
-        client.send(sql).await?;
-        while !matches!(client.answer().await?, Answer::Ready) {}
+    let mut completed = 0;
+    if let Err(error) = client.run_script(&script.sql, &mut completed).await {
+        let line = line_of(&error, &script.sql, completed);
+        bail!("{}{error}", line.map(|line| format!("line {line}: ")).unwrap_or_default());
     }
+    // It may have left its transaction open.
+    client.query("COMMIT").await?;
 
     let mut own = access::connect_to_database(socket, role, &script.database, "").await?;
     own.query(FORGET_STATISTICS).await?;
     own.query(ANALYZE_ALL).await?;
     Ok(())
+}
+
+/// The line of `script` that has caused `error`, after this many statements were `completed`.
+/// Postgres gives a position only for the errors that it finds before it runs a statement.
+fn line_of(error: &WireError, script: &str, completed: usize) -> Option<usize> {
+    if let WireError::Server { position: Some(position), .. } = error {
+        let before = script.trim_end().chars().take(position.saturating_sub(1));
+        return Some(1 + before.filter(|letter| *letter == '\n').count());
+    }
+    pgformat::sql::statements(script).get(completed).map(|statement| statement.line)
 }

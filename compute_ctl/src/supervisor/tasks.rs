@@ -42,7 +42,7 @@ pub async fn run(postgres: &Postgres, task: &Task) -> Result<Vec<Row>, ApiError>
         }
     };
     outcome.map_err(|error| match error.downcast_ref() {
-        Some(WireError::Server { code, message }) if code == access::NO_SUCH_DATABASE => {
+        Some(WireError::Server { code, message, .. }) if code == access::NO_SUCH_DATABASE => {
             ApiError::not_found(ErrorCode::DatabaseNotFound, message)
         }
         Some(WireError::Server { message, .. }) => {

@@ -24,7 +24,8 @@ pub struct Script {
     /// A file with the statements, which the project's owner runs as one transaction; '-' for
     /// standard input [default: print them]
     file: Option<PathBuf>,
-    /// The database in which they run [default: the one that 'varve psql' opens]
+    /// The database in which they run [default: that of the present script, or the one that
+    /// 'varve psql' opens]
     #[arg(long, requires = "file")]
     database: Option<String>,
     /// Run nothing on new branches. The past of masked branches is then no longer masked.
@@ -38,7 +39,7 @@ impl Script {
         let (name, is_change) = (&self.name, self.file.is_some() || self.remove);
         let path = format!("{}/branch-script", project_path(name)?);
         let script: Option<BranchScript> = if is_change {
-            session.wait(session.api.put(&path, &self.read(session)?))?
+            session.wait(session.api.put(&path, &self.read(session, &path)?))?
         } else {
             session.wait(session.api.get(&path, &[]))?
         };
@@ -56,14 +57,16 @@ impl Script {
         }
     }
 
-    fn read(&self, session: &Session) -> anyhow::Result<Option<BranchScript>> {
+    fn read(&self, session: &Session, path: &str) -> anyhow::Result<Option<BranchScript>> {
         let Some(file) = &self.file else { return Ok(None) };
         let sql = match file.to_str() {
             Some("-") => std::io::read_to_string(std::io::stdin().take(INPUT_BYTES_MAX))?,
             _ => wire::text_file::read(file)
                 .with_context(|| format!("cannot read {}", file.display()))?,
         };
-        let database = match self.database.clone() {
+        let present: Option<BranchScript> = session.wait(session.api.get(path, &[]))?;
+        let database = match self.database.clone().or(present.map(|script| script.database)) {
+            Some(database) if self.database.is_none() => database,
             Some(database) => self.check_database(session, &database).map(|()| database)?,
             None if self.name == catalog::DEFAULT_PROJECT => "postgres".into(),
             None => {

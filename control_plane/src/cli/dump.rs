@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, ensure};
 use catalog::{MAIN, branch_name};
 use control::imports::{ImportInfo, NewImport, Restored};
-use control::projects::ProjectInfo;
+use control::projects::{ProjectInfo, ProjectState};
 use import::address::Address;
 use import::survey;
 use node::directory::settings::postgres_for;
@@ -28,6 +28,15 @@ const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
 
 /// Makes the project, and returns once it has the roles and the database of `address`.
 pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Result<()> {
+    // The name comes first, so that nobody grants rights on the source in vain.
+    let path = project_path(project)?;
+    if let Ok(ProjectInfo { state, .. }) = session.block_on(session.api.get(&path, &[])) {
+        ensure!(
+            state == ProjectState::Importing,
+            "the project '{project}' exists: choose another name, or delete it with --now"
+        );
+    }
+
     let number = session.block_on(survey::check_for_dump(address))?;
     let new = NewImport {
         name: project.into(),
@@ -36,7 +45,6 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
     };
     session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
 
-    let path = project_path(project)?;
     let made: ProjectInfo = session.wait(session.api.get(&path, &[]))?;
     let bin = postgres_for(&session.cluster()?.settings, made.postgres_version)?.join("bin");
     let main = branch_name::full(project, MAIN);

@@ -41,7 +41,12 @@ pub fn with_branch<T>(
     created.warning.iter().for_each(warn);
 
     let renewing = keep_renewing(session.api.clone(), format!("{path}/renew"));
-    let outcome = work(&name, created);
+    let outcome = work(&name, created).map_err(|error| {
+        if !format!("{error:#}").contains(&name) {
+            return error;
+        }
+        error.context(format!("'{parent}' is read through a temporary branch, which has failed"))
+    });
     drop(renewing);
     // The first token may have run out by now.
     let session = Session::connect(options)?;

@@ -18,6 +18,7 @@ pub mod records;
 pub mod relmap;
 pub mod segment;
 pub mod slot;
+pub mod sql;
 pub mod wal;
 
 pub use cursor::{Cursor, Short};

@@ -201,6 +201,24 @@ impl Client {
         }
     }
 
+    /// Runs any number of statements as one simple query, and ignores their rows. Each statement
+    /// that succeeds adds 1 to `completed`.
+    pub async fn run_script(
+        &mut self,
+        script: &str,
+        completed: &mut usize,
+    ) -> Result<(), WireError> {
+        self.send(script).await?;
+        loop {
+            match self.expect().await?.tag {
+                b'C' => *completed += 1,
+                b'Z' => return Ok(()),
+                b'W' | b'G' => return Err(WireError::protocol("the query started a copy")),
+                _ => {}
+            }
+        }
+    }
+
     /// Sends a command whose answers the caller reads one by one.
     pub async fn send(&mut self, command: &str) -> Result<(), WireError> {
         self.send_query(command);
@@ -292,18 +310,20 @@ async fn expect<R: AsyncRead + Unpin>(reader: &mut MessageReader<R>) -> Result<M
 fn server_error(mut body: Bytes) -> WireError {
     let mut code = String::new();
     let mut message = String::from("an error without a message");
+    let mut position = None;
 
     while body.first().is_some_and(|field| *field != 0) {
         let field = body.get_u8();
         match take_string(&mut body) {
             Ok(value) if field == b'C' => code = value,
             Ok(value) if field == b'M' => message = value,
+            Ok(value) if field == b'P' => position = value.parse().ok(),
             Ok(_) => {}
             Err(error) => return error,
         }
     }
 
-    WireError::Server { code, message }
+    WireError::Server { code, message, position }
 }
 
 fn decode_row(mut body: Bytes) -> Result<Row, WireError> {

@@ -39,6 +39,8 @@ pub enum WireError {
         code: String,
         /// The primary message.
         message: String,
+        /// The character of the query at which the error is, counted from 1.
+        position: Option<usize>,
     },
     /// The token is missing, damaged, expired or for something else.
     #[error("authentication: {0}")]

@@ -139,6 +139,8 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
     );
     assert!(cluster.command(&dump).env("PGPASSWORD", "r").status().unwrap().success());
     assert_eq!(cluster.sql("dumped:main", &format!("SET ROLE reader; {ROWS}")), "1");
+    let again = ["import", &source.url_of("mover:wrong", "app"), "--project", "dumped", "--dump"];
+    assert!(cluster.refused(&again).1.contains("'dumped' exists"));
 
     let backup = source.path("backup");
     as_postgres(
@@ -298,4 +300,35 @@ fn a_branch_script_hides_old_values_in_statistics_and_in_the_past() {
         cluster.varve(&["export", branch, &cluster.dir.join(&export).display().to_string()]);
         assert_eq!(!cluster.files_with(&export, "late secret").is_empty(), is_found, "{branch}");
     }
+}
+
+/// Hazard H-I10.
+#[test]
+fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    cluster.varve(&["database", "create", "app", "--project", "shop"]);
+    let psql = |branch, sql| cluster.varve(&["psql", branch, "--", "-d", "app", "-XAtqc", sql]);
+    psql("shop:main", "CREATE TABLE t AS SELECT 1 AS a");
+    let file = cluster.dir.with_file_name("mask.sql").display().to_string();
+    let set_script = |sql: &str, options: &[&str]| {
+        fs::write(&file, sql).unwrap();
+        cluster.varve(&[&["project", "script", "shop", &file], options].concat());
+    };
+    let failure = || cluster.refused(&["psql", "shop:test", "--", "-c", "SELECT"]).1;
+
+    set_script("SELECT ';';\n\nUPDATE t\nSET a = a / 0", &["--database", "app"]);
+    cluster.varve(&["branch", "create", "shop:test"]);
+    assert!(failure().contains("line 3: division by zero"));
+    let export = cluster.dir.with_file_name("export").display().to_string();
+    let (_, refusal) = cluster.refused(&["export", "shop:test", &export]);
+    assert!(refusal.contains("'shop:test' is read through a temporary branch"), "{refusal}");
+    let status = cluster.varve(&["status", "--project", "shop"]);
+    let mentions = status.split("\n! ").filter(|problem| problem.contains("division by zero"));
+    assert_eq!(mentions.count(), 1, "{status}");
+
+    set_script("SELECT 'é';\nUPDATE t\nSET a = b", &[]);
+    eventually("the new script is tried", || failure().contains("line 3: column \"b\""));
+    set_script("UPDATE t SET a = 2", &[]);
+    assert_eq!(psql("shop:test", "TABLE t"), "2");
 }

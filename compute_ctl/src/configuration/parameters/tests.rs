@@ -78,9 +78,9 @@ fn no_setting_is_classified_twice() {
 /// H-P42
 #[test]
 fn a_stop_waits_for_the_proposer_whatever_the_user_has_set() {
-    assert!(session_options(V19).contains("-c wal_sender_shutdown_timeout=-1"));
+    assert!(session_options(V19, true).contains("-c wal_sender_shutdown_timeout=-1"));
     assert!(
-        !session_options(V18).contains("wal_sender_shutdown_timeout"),
+        !session_options(V18, true).contains("wal_sender_shutdown_timeout"),
         "18 would refuse the connection"
     );
 }

@@ -4,6 +4,7 @@
 use catalog::Catalog;
 use catalog::project::BranchScript;
 use node::shared::state::SharedState;
+use pgformat::sql::{self, Statement};
 use wire::http::ApiError;
 
 use super::checks::require_format;
@@ -35,8 +36,52 @@ fn check(BranchScript { database, sql }: &BranchScript) -> Result<(), ApiError> 
         "a branch script is text, and this has a zero byte".into()
     } else if sql.len() + database.len() > SCRIPT_BYTES_MAX {
         format!("a branch script may have {} KiB: let it call functions", SCRIPT_BYTES_MAX >> 10)
+    } else if let Some(reason) = sql::statements(sql).iter().find_map(why_it_cannot_run) {
+        reason
     } else {
         return Ok(());
     };
     Err(invalid(reason))
+}
+
+/// Names the usual mistakes now, since they would keep every new branch from starting.
+fn why_it_cannot_run(statement: &Statement) -> Option<String> {
+    if let Some(line) = statement.psql_command_line {
+        return Some(format!(
+            "line {line} has a command of psql, and a branch script is plain SQL"
+        ));
+    }
+    let (line, words) =
+        (statement.line, Vec::from_iter(statement.words.iter().map(String::as_str)));
+    let command = match words[..] {
+        ["COPY", _, ..] if words.windows(2).any(|pair| pair == ["FROM", "STDIN"]) => {
+            return Some(format!("line {line} copies from standard input: use INSERT"));
+        }
+        ["VACUUM", ..] => &words[..1],
+        ["CREATE" | "DROP", "DATABASE" | "TABLESPACE", ..] | ["ALTER", "SYSTEM", ..] => &words[..2],
+        ["CREATE" | "DROP" | "REINDEX", _, "CONCURRENTLY", ..] => &words[..3],
+        ["CREATE", "UNIQUE", "INDEX", "CONCURRENTLY", ..] => &words[..4],
+        _ => return None,
+    };
+    Some(format!(
+        "a branch script is one transaction, in which the {} of line {line} cannot run",
+        command.join(" ")
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_can_never_run_is_refused_with_its_line() {
+        let check =
+            |sql| check(&BranchScript { database: "d".into(), sql: format!("TABLE t;\n{sql}") });
+        for sql in ["\\set a 1", "vacuum", "COPY t (a) FROM stdin", "DROP INDEX CONCURRENTLY i"] {
+            assert!(check(sql).unwrap_err().message.contains("line 2"), "{sql}");
+        }
+        for sql in ["SELECT '\\d; VACUUM'", "REFRESH MATERIALIZED VIEW CONCURRENTLY v"] {
+            assert!(check(sql).is_ok(), "{sql}");
+        }
+    }
 }

@@ -191,6 +191,7 @@ async fn ask_computes(
 }
 
 fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Findings) {
+    let own = state.problems.list();
     for process in processes {
         let id = &process.record.id;
         let is_compute = process.record.role == Role::Compute;
@@ -218,7 +219,12 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
             continue;
         }
 
-        match restarts::problem(process.running, &state.processes.failures(id), Timestamp::now()) {
+        // The problem of a start that fails has the reason already.
+        let mut failures = state.processes.failures(id);
+        if own.iter().any(|one| one.code == ProblemCode::StartFailed && one.subject == *id) {
+            failures.iter_mut().for_each(|failure| failure.last_words.clear());
+        }
+        match restarts::problem(process.running, &failures, Timestamp::now()) {
             Some(message) => findings.add(id, ProblemCode::ProcessEnded, "", message),
             None if !process.running && !is_compute => {
                 findings.add(
