@@ -106,6 +106,20 @@ impl Source {
         as_postgres("pg_ctl", &["-D", &self.path("data"), "-w", "-t", "30", "-m", mode, "stop"]);
     }
 
+    /// Sends a signal to its postmaster.
+    pub fn signal(&self, signal: i32) {
+        let file = fs::read_to_string(self.path("data/postmaster.pid")).expect("it runs");
+        send(file.lines().next().expect("a line"), signal);
+    }
+
+    /// Sends a signal to its process of this `backend_type`.
+    pub fn signal_process(&self, kind: &str, signal: i32) {
+        send(
+            &self.sql(&format!("SELECT pid FROM pg_stat_activity WHERE backend_type = '{kind}'")),
+            signal,
+        );
+    }
+
     /// Its URL for a `login`, which is a role and perhaps its password.
     pub fn url_of(&self, login: &str, database: &str) -> String {
         format!("postgresql://{login}@127.0.0.1:{}/{database}", self.port)
@@ -139,6 +153,11 @@ impl Source {
     }
 }
 
+fn send(pid: &str, signal: i32) {
+    // SAFETY: a plain system call on a process of this test's server.
+    assert_eq!(unsafe { libc::kill(pid.parse().expect("a process id"), signal) }, 0);
+}
+
 impl Drop for Source {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -147,6 +166,12 @@ impl Drop for Source {
             eprintln!("--- source\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));
         }
         if Path::new(&self.path("data/postmaster.pid")).exists() {
+            // A test that has failed may have left it frozen.
+            let file = fs::read_to_string(self.path("data/postmaster.pid")).unwrap_or_default();
+            if let Some(pid) = file.lines().next().and_then(|pid| pid.parse().ok()) {
+                // SAFETY: as in `send`.
+                unsafe { libc::kill(pid, libc::SIGCONT) };
+            }
             self.stop("immediate");
         }
     }

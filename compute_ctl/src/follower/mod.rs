@@ -20,6 +20,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::future::pending;
+use std::ops::Range;
 use std::time::Duration;
 
 use import::Fatal;
@@ -67,6 +68,9 @@ pub struct Follower<'a> {
     /// Where the source's WAL has ended at some times, oldest first. The first is the newest that
     /// is applied.
     samples: RefCell<VecDeque<(Lsn, Instant)>>,
+    /// The beginning of a record whose rest has not come. A source may keep that rest unflushed
+    /// for many seconds, if its transaction stays open.
+    incomplete: RefCell<Range<Lsn>>,
     /// How much of the base backup has come, and how large that is.
     copied: Cell<(u64, u64)>,
     /// How many files the pageserver has, and how many backups have begun since that has grown.
@@ -94,6 +98,7 @@ pub async fn live(config: &Config, follow: &Follow, board: &Board) -> anyhow::Re
         backup: Cell::new(follow.backup),
         consistent_lsn: Cell::new(follow.consistent_lsn),
         samples: RefCell::new([(Lsn::INVALID, Instant::now())].into()),
+        incomplete: RefCell::new(Lsn::INVALID..Lsn::INVALID),
         copied: Cell::default(),
         attempts: Cell::default(),
         troubles: RefCell::default(),

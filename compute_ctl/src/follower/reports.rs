@@ -36,6 +36,11 @@ impl Follower<'_> {
     }
 
     fn progress(&self, applied_lsn: Lsn) -> Progress {
+        // A part of a record cannot be applied, and is no lag.
+        let incomplete = self.incomplete.borrow();
+        let applied_lsn =
+            if applied_lsn == incomplete.start { incomplete.end } else { applied_lsn };
+
         let mut samples = self.samples.borrow_mut();
         while samples.get(1).is_some_and(|(lsn, _)| *lsn <= applied_lsn) {
             samples.pop_front();
@@ -52,6 +57,7 @@ impl Follower<'_> {
             is_streaming: self.is_streaming.get(),
             copied_bytes,
             total_bytes,
+            applied_lsn: Some(applied_lsn).filter(|lsn| lsn.is_valid()),
             lag_bytes: samples
                 .back()
                 .and_then(|(lsn, _)| lsn.checked_sub(applied_lsn))

@@ -213,6 +213,10 @@ async fn receive(
             fed = records.feed(at, wal, follower.consistent_lsn.get());
         }
 
+        if fed.is_ok() {
+            follower.incomplete.replace(records.incomplete());
+        }
+
         let whole = records.take();
         let is_sound = fed.is_ok() && overlap.is_done() && (whole.is_some() || receiver.is_at_end);
         follower.has_seen_end.set(is_sound && receiver.is_at_end);

@@ -1,6 +1,8 @@
 //! Cuts a source's WAL into whole, checked records, and stops before those after which the pages
 //! could not be told any more (hazard H-I8). No IO.
 
+use std::ops::Range;
+
 use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use pgformat::control::Settings;
@@ -102,6 +104,11 @@ impl Records {
             .into());
         }
         Ok(())
+    }
+
+    /// From the end of the last whole record to the end of what has come.
+    pub fn incomplete(&self) -> Range<Lsn> {
+        self.end..Lsn(self.start.0 + self.held.len() as u64)
     }
 
     /// The whole records that have come since the last call, and where they start.

@@ -153,6 +153,10 @@ pub struct Progress {
     pub copied_bytes: u64,
     /// The size that the source expects it to have.
     pub total_bytes: u64,
+    /// All records that end at or before this position are applied here.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub applied_lsn: Option<Lsn>,
     /// How much WAL the source had at the last contact that is not applied here.
     pub lag_bytes: u64,
     /// For how long not all WAL of the source is known to be applied here.

@@ -1,11 +1,11 @@
 //! Varve follows a stock Postgres, which comes to no harm by that.
 
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use harness::source::{PASSWORD, ROWS, SLOTS, Source};
-use harness::{Cluster, eventually, metric};
+use harness::{Cluster, eventually, metric, postgres_dir};
 
 const LIMITED: &str = "max_slot_wal_keep_size = 1GB\nwal_keep_size = 256MB";
 const IS_STREAMING: &str = "\
@@ -90,11 +90,8 @@ fn the_source_never_waits_for_varve_and_is_taken_over_only_when_it_has_stopped()
 
     source.stop("immediate");
     assert!(cluster.refused(&promote).1.contains("has not seen it stop cleanly"));
-    let late = cluster.output(&["branch", "create", "prod:late"]);
-    assert!(
-        String::from_utf8_lossy(&late.stderr).contains("has been behind its source"),
-        "{late:?}"
-    );
+    let late = cluster.json(&["branch", "create", "prod:late"]);
+    assert!(late["warning"].to_string().contains(" its source"), "{late}");
     let now = jiff::Timestamp::now().to_string();
     let (_, refusal) = cluster.refused(&["branch", "create", "prod:never", "--at", &now]);
     assert!(refusal.contains("is not known yet"), "{refusal}");
@@ -237,6 +234,88 @@ fn the_slot_does_not_fill_the_sources_disk_and_goes_with_its_project() {
     cluster.await_problem("no longer has the WAL");
     assert_eq!(cluster.rows_of_new("prod:after"), "1");
     source.await_answer(SLOTS, "0");
+}
+
+/// Hazard H-I4.
+#[test]
+fn a_deletion_that_has_crashed_before_it_dropped_the_slot_can_be_repeated() {
+    let source = Source::new(LIMITED);
+    let cluster = source.follow();
+    let delete = ["project", "delete", "prod", "--now"];
+
+    source.signal(libc::SIGSTOP);
+    let mut deleting = cluster.command(&delete).spawn().unwrap();
+    eventually("the project is closed", || cluster.varve(&["project", "list"]).contains("deleted"));
+    cluster.crash("control-plane");
+    deleting.kill().and_then(|()| deleting.wait()).unwrap();
+    source.signal(libc::SIGCONT);
+    assert_eq!(source.sql(SLOTS), "1");
+
+    cluster.varve(&["up"]);
+    cluster.varve(&delete);
+    assert_eq!(source.sql(SLOTS), "0");
+    assert!(!cluster.varve(&["project", "list"]).contains("prod"));
+}
+
+/// Hazard H-I14. Postgres flushes the whole pages of an open transaction, and keeps the rest.
+#[test]
+fn wal_that_ends_in_the_middle_of_a_record_is_no_lag() {
+    let source =
+        Source::new("autovacuum = off\nwal_writer_flush_after = 0\nwal_writer_delay = 10ms");
+    let cluster = source.follow();
+    // It would flush the rest with a record of its own.
+    source.signal_process("background writer", libc::SIGSTOP);
+
+    let open = "BEGIN; SELECT pg_switch_wal(); SELECT pg_logical_emit_message(true, 'long', repeat('x', 30000))";
+    let mut psql = Command::new(postgres_dir().join("bin/psql"));
+    psql.args([&source.admin(), "-XAtqc", open, "-c", "SELECT pg_sleep(120)"]);
+    let mut psql = psql.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let is_torn = "SELECT (flushed - '0/0') % 8192 = 0 AND pg_current_wal_insert_lsn() - flushed
+        BETWEEN 100 AND 8192 FROM pg_current_wal_flush_lsn() flushed";
+    source.await_answer(is_torn, "t");
+
+    let made = cluster.json(&["branch", "create", "prod:test"]);
+    let progress = cluster.json(&["status"])["imports"][0]["progress"].clone();
+    let was_torn = source.sql(is_torn);
+    source.signal_process("background writer", libc::SIGCONT);
+    psql.kill().and_then(|()| psql.wait()).unwrap();
+    assert_eq!(was_torn, "t");
+    assert!(made["warning"].is_null(), "{made}");
+    assert!(progress["lag_millis"] == 0 && progress["lag_bytes"] == 0, "{progress}");
+}
+
+/// Hazard H-I5. The follower cannot compare that segment with the source's then.
+#[test]
+fn following_goes_on_if_the_last_segment_is_damaged_in_the_archive() {
+    let source = Source::with_options(&["--wal-segsize=1"], LIMITED);
+    let cluster = Cluster::start(&[]);
+    cluster.configure("safekeeper", "wal_keep_bytes = 0");
+    cluster.varve(&["import", &source.url(), "--project", "prod", "--follow"]);
+    source.sql("INSERT INTO t VALUES (2)");
+    let last = source.sql("SELECT pg_walfile_name(pg_switch_wal())");
+    assert_eq!(cluster.rows_of_new("prod:before"), "1,2");
+    cluster.varve(&["endpoint", "stop", "prod:main"]);
+
+    let copies = || {
+        let mut find = Command::new("find");
+        let found = find.arg(&cluster.dir).args(["-name", &format!("{last}*")]).output().unwrap();
+        Vec::from_iter(String::from_utf8(found.stdout).unwrap().lines().map(String::from))
+    };
+    // The pageserver uploads what it has, so that the safekeepers may delete it.
+    cluster.restart_cold();
+    eventually("only the archive has the segment", || {
+        copies().iter().all(|path| path.contains("/objects/"))
+    });
+    assert!(!copies().is_empty());
+    for path in copies() {
+        fs::write(&path, vec![7; fs::read(&path).unwrap().len()]).unwrap();
+    }
+
+    source.sql("INSERT INTO t VALUES (3)");
+    cluster.varve(&["endpoint", "start", "prod:main"]);
+    source.await_answer(IS_STREAMING, "1");
+    assert_eq!(cluster.rows_of_new("prod:after"), "1,2,3");
+    assert!(cluster.varve(&["logs", "prod:main"]).contains("is not compared"));
 }
 
 /// Hazards H-I5 and H-I13.

@@ -11,6 +11,7 @@ use node::shared::state::SharedState;
 use tokio::time::{sleep, timeout};
 use types::Lsn;
 use wire::http::{ApiError, ErrorCode};
+use wire::import::Progress;
 
 use crate::branches::branch_reconciler;
 use crate::branches::history::Moment;
@@ -46,9 +47,11 @@ pub async fn catch_up(
     let branch = state.catalog.get().await?.live_branch(&branch.name)?.clone();
     let Err(reason) = outcome else { return Ok((branch, None)) };
 
-    let age = lag_of(state, &branch)
-        .map_or("an unknown time".into(), |lag| format!("{} s", lag.as_secs()));
-    let message = format!("'{}' has been behind its source for {age}: {reason:#}", branch.name);
+    let name = &branch.name;
+    let message = match lag_of(state, &branch).map(|lag| lag.as_secs()) {
+        Some(lag @ 1..) => format!("'{name}' has been behind its source for {lag} s: {reason:#}"),
+        _ => format!("'{name}' may lack the last commits of its source: {reason:#}"),
+    };
     if let Some(Moment::Time(time)) = at {
         // A later commit proves that nothing before that time is missing.
         let (id, pageserver) = (branch.timeline_id, state.pageserver_of(branch.timeline_id).await?);
@@ -86,11 +89,13 @@ async fn await_source(state: &SharedState, branch: &Branch) -> anyhow::Result<()
 
     loop {
         let branch = state.catalog.get().await?.live_branch(&branch.name)?.clone();
-        let has_failed =
-            state.followers.lock().get(&branch.timeline_id).is_some_and(|(own, _)| own.has_failed);
+        let report = state.followers.lock().get(&branch.timeline_id).map(|(own, _)| own.clone());
+        let Progress { has_failed, applied_lsn, .. } = report.unwrap_or_default();
         anyhow::ensure!(!has_failed, "following has ended, and 'varve status' says why");
+        // Only the follower knows whether the source's WAL ends in the middle of a record.
         if branch.pg_timeline_id == theirs.timeline
-            && end_of(state, &branch).await? >= theirs.flush_lsn
+            && (applied_lsn >= Some(theirs.flush_lsn)
+                || end_of(state, &branch).await? >= theirs.flush_lsn)
         {
             return Ok(());
         }

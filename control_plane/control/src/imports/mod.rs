@@ -11,7 +11,7 @@ mod repetition;
 pub mod script;
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use catalog::Catalog;
 use catalog::branch::Branch;
@@ -29,7 +29,7 @@ use wire::import::{Finding, Progress};
 use wire::safekeeper::{Ancestor, Boundary};
 
 use self::checks::require_format;
-use crate::branches::{branch_reconciler, followed, history};
+use crate::branches::{branch_reconciler, history};
 use crate::projects::{self, NewProject};
 
 /// The superuser that each branch of an imported project gets.
@@ -207,17 +207,26 @@ pub fn describe(
     catalog: &Catalog,
     project: &str,
 ) -> Result<ImportInfo, ApiError> {
-    let (import, main) = find(catalog, project)?;
-    let lag = followed::lag_of(state, main).unwrap_or_default();
+    let (_, main) = find(catalog, project)?;
     let report = state.followers.lock().get(&main.timeline_id).cloned();
+    summarize(catalog, project, report.map(|(progress, heard_at)| (progress, heard_at.elapsed())))
+}
+
+/// The same, from the last `report` of a follower and its age.
+fn summarize(
+    catalog: &Catalog,
+    project: &str,
+    report: Option<(Progress, Duration)>,
+) -> Result<ImportInfo, ApiError> {
+    let (import, main) = find(catalog, project)?;
     // A follower that is being replaced may still report.
     let report = report.filter(|(progress, _)| {
         main.placement.node_id.is_some() && progress.generation >= main.generation.0
     });
-    let progress = report.map(|(progress, heard_at)| match heard_at.elapsed().as_secs() {
+    let progress = report.map(|(progress, age)| match age.as_secs() {
         ..3 => progress,
         _ => Progress {
-            lag_millis: lag.as_millis() as u64,
+            lag_millis: progress.lag_millis.saturating_add(age.as_millis() as u64),
             is_streaming: false,
             has_seen_end: false,
             trouble: Some("the follower does not report".into()),
@@ -526,4 +535,31 @@ async fn exact_boundary(
         return Err(refused(format!("the source names {lsn}, where no record of its WAL ends")));
     }
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::testing::{add_import, catalog};
+    use types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn the_failure_of_a_follower_that_is_being_replaced_is_not_that_of_the_import() {
+        let (mut catalog, id) = (catalog(), TimelineId([9; 16]));
+        add_import(&mut catalog, "prod", id, true).unwrap();
+        let shown = |node_id, generation| {
+            let mut catalog = catalog.clone();
+            catalog.branches.change(id, |main| {
+                (main.placement.node_id, main.placement.should_run) = (node_id, true);
+                main.generation = Generation(generation);
+            });
+            let failure = Progress { generation: 4, has_failed: true, ..Progress::default() };
+            summarize(&catalog, "prod", Some((failure, Duration::ZERO))).unwrap().state
+        };
+
+        assert_eq!(shown(Some(NodeId(1)), 4), ImportState::Failed);
+        assert_eq!(shown(None, 4), ImportState::Copying);
+        assert_eq!(shown(Some(NodeId(1)), 5), ImportState::Copying);
+    }
 }
