@@ -131,7 +131,7 @@ enum Command {
     Ca(cli::service::Ca),
     /// Show or set the domain below which each endpoint has a host name.
     Domain(cli::service::Domain),
-    /// Exchange the keys that sign tokens.
+    /// Exchange the keys that sign tokens, or replace a lost key of generated passwords.
     #[command(subcommand)]
     Key(cli::key::Key),
     /// List and change the members of the WAL quorum, or recover after most of them were lost.
@@ -237,9 +237,7 @@ fn main() -> ExitCode {
         Command::Console(console) => console.run(&options),
         Command::Openapi { role } => cli::role::openapi(role).and_then(cli::print),
         Command::Reference { page } => cli::print(page.render(&Arguments::command())),
-        Command::Man { directory } => {
-            clap_mangen::generate_to(Arguments::command(), directory).map_err(Into::into)
-        }
+        Command::Man { directory } => cli::man::write_pages(Arguments::command(), &directory),
         Command::Completion { shell } => completion(shell),
         Command::History(history) => history.run(&options),
         Command::Config(config) => config.run(&options),

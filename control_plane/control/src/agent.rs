@@ -69,7 +69,7 @@ pub async fn run_member(
 
 /// Runs a node until `shutdown`, or until it is removed from the cluster.
 async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> {
-    let Joined { node, cluster, listener, numbers } = joined;
+    let Joined { node, cluster, listener, numbers, unrecorded_start } = joined;
     let node = Arc::new(node);
     prepare_keys(&cluster, &node).await?;
     let state = Arc::new(SharedState::new(cluster, node.clone()));
@@ -78,6 +78,13 @@ async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> 
     let heartbeats = Threads::start("heartbeats", 1)?;
     let relay = Threads::start("relay", if node.is_standalone() { 1 } else { cores })?;
     let mut tasks = start_tasks(&state, listener, &heartbeats.handle, &relay.handle).await?;
+    if let Some(start) = unrecorded_start {
+        let node = node.clone();
+        tasks.spawn(async move {
+            start.record_later(&node).await;
+            std::future::pending().await
+        });
+    }
 
     let closing = CancellationToken::new();
     let living = async {
@@ -123,8 +130,12 @@ async fn prepare_keys(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     tokens::accept_keys(cluster, &node.roster.get().token_keys())?;
     tokens::renew(cluster)?;
 
+    // A restore stores the password with the founder's new key only once that node runs.
+    let is_founder = node.entry.safekeepers.is_some();
+    let stored = PasswordKey::read(&cluster.dir);
+    let stored = stored.filter(|key| is_founder || key.fits(&node.roster.get()));
     let mut password_key = node.password_key.lock();
-    *password_key = password_key.or_else(|| PasswordKey::read(&cluster.dir));
+    *password_key = password_key.or(stored);
     Ok(())
 }
 
@@ -151,19 +162,14 @@ async fn start_tasks(
         let services = reports::services(node.clone(), heartbeats.clone());
         tasks.spawn_on(node.relay.clone().accept_peers(listener, services), relay);
         tasks.spawn_on(reports::keep_asking(node.clone()), heartbeats);
-        tasks.spawn(signing_keys::keep_password_key(state.clone()));
         tasks.spawn(probes::report_disks(state.clone()));
         tasks.spawn(readiness::run(state.clone()));
-        let node = node.clone();
-        tasks.spawn(async move {
-            joining::end_drain_for_restart(&node).await;
-            std::future::pending().await
-        });
     }
 
     tasks.spawn(following::keep_viewing(state.clone()));
     tasks.spawn(following::keep_reading(state.clone()));
     tasks.spawn(signing_keys::run(state.clone()));
+    tasks.spawn(signing_keys::keep_password_key(state.clone()));
     tasks.spawn(tokens::keep_renewing(state.clone()));
     tasks.spawn(supervision::supervise(state.clone()));
     tasks.spawn(pages::run(state.clone()));

@@ -40,7 +40,7 @@ const NODE_FILE: &str = "node.toml";
 const HEADING: &str = "# Made anew by 'varve node join'.\n";
 /// A node that has run before waits no longer for the object store (hazard H-N13).
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the store is asked whether another host has made the cluster.
+/// How often the store is asked whether another host has made the cluster, or has joined it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of `varve node join`.
@@ -74,6 +74,10 @@ pub struct Join {
     /// 'varve node add' has made. That node must not be running.
     #[arg(long)]
     replace: bool,
+    /// Join as a new node only once the cluster has a node at this address. That keeps the node
+    /// out of another installation's cluster.
+    #[arg(long, value_name = "HOST", value_parser = catalog::addresses::check_host)]
+    after: Option<String>,
 }
 
 /// The keys of a node's file that say which node it is.
@@ -108,6 +112,7 @@ impl Join {
         };
         if let Some(store) = store {
             self.check_other_nodes(&store.get(), &new, &own).await?;
+            self.await_first_node(&store, &url).await?;
             store.announcing().update(|roster| roster.join(&new)).await?;
         }
 
@@ -156,6 +161,27 @@ impl Join {
         }
     }
 
+    /// Waits for the node of `--after`, unless this is that node, or has joined before.
+    async fn await_first_node(&self, store: &RosterStore, url: &str) -> anyhow::Result<()> {
+        let Some(first) = self.after.as_ref().filter(|first| **first != self.address) else {
+            return Ok(());
+        };
+        let may_join = |roster: &Roster| {
+            roster.nodes.iter().any(|node| node.name == self.name || node.address == *first)
+        };
+        if !may_join(&store.get()) {
+            warn(format_args!(
+                "waiting until the cluster in {url} has a node at {first}. If that cluster is \
+                 another installation's, choose another prefix"
+            ));
+        }
+        while !may_join(&store.get()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            store.refresh_if_changed().await?;
+        }
+        Ok(())
+    }
+
     /// The node as the roster is to have it, and its ticket.
     fn node(&self, dir: &Path) -> (NewNode, String) {
         let roles = if self.roles.is_empty() { NodeRole::value_variants() } else { &self.roles };
@@ -202,7 +228,7 @@ impl Join {
         }
 
         let store = RosterStore::find(bucket).await?;
-        if PasswordKey::read(dir).is_some_and(|key| key.decrypt(&store.get()).is_none()) {
+        if PasswordKey::read(dir).is_some_and(|key| !key.fits(&store.get())) {
             fs::remove_file(dir.join(KEY_FILE))?;
             sync_dir(dir)?;
         }

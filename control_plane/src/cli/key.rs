@@ -19,7 +19,9 @@ use serde_json::json;
 use wire::auth::Scope;
 
 use crate::cli::node::{Store, await_nodes, tell_own_node};
-use crate::cli::{Options, Session, block_on, branch, duration, moment, print, print_json, warn};
+use crate::cli::{
+    Options, Session, block_on, branch, duration, moment, password_key, print, print_json, warn,
+};
 
 /// A node that has no new key after this time is taken to be down. It makes one before anything
 /// else when it starts.
@@ -42,6 +44,11 @@ pub enum Key {
     },
     /// Refuse tokens from before the last exchange.
     Retire(Store),
+    /// Make a new key for generated passwords, if no node has the old one any more.
+    ///
+    /// All passwords go on working. Varve can print only those that it generates afterwards.
+    #[command(name = "new-password-key")]
+    NewForPasswords,
 }
 
 impl Key {
@@ -50,6 +57,7 @@ impl Key {
         let (store, rotates, retires) = match self {
             Key::Rotate { keep_old, store } => (store, true, !keep_old),
             Key::Retire(store) => (store, false, true),
+            Key::NewForPasswords => return password_key::replace_lost(options),
         };
 
         let cluster =

@@ -2,6 +2,7 @@
 //! `cargo xtask kubernetes` does the same through the Helm chart.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
 use harness::{Hosts, eventually, in_own_network};
@@ -9,16 +10,31 @@ use serde_json::Value;
 
 /// The command that runs before each start of a host's node.
 fn join(hosts: &Hosts, host: usize, options: &[&str]) -> Command {
+    join_as(hosts, host, host - 1, options)
+}
+
+/// The same for the node `db-NUMBER`.
+fn join_as(hosts: &Hosts, host: usize, number: usize, options: &[&str]) -> Command {
     let (address, settings) = (hosts.address(host), hosts.dir(host).with_extension("settings"));
     let lines = format!("monitoring_address = '{address}:7429'\npublic_host = 'db.test'");
     fs::write(&settings, lines).expect("a file");
 
-    let roles = if host <= 3 { "safekeeper,pageserver,control" } else { "compute,proxy" };
-    let name = format!("db-{}", host - 1);
+    let roles = if number < 3 { "safekeeper,pageserver,control" } else { "compute,proxy" };
+    let name = format!("db-{number}");
     let mut command = hosts.command(host, &["node", "join", &name, "--roles", roles]);
     command.args(["--object-store", &hosts.object_store, "--address", &address]).args(options);
     command.arg("--settings").arg(settings).stdout(Stdio::null());
     command
+}
+
+/// Lets the hosts from `first` on join as three storage nodes and one compute node.
+fn join_at_once(hosts: &Hosts, first: usize, options: &[&str]) {
+    let joining = [3, 2, 1, 0].map(|number| {
+        let mut command = join_as(hosts, first + number, number, options);
+        command.args(["--after", &hosts.address(first)]).args((number < 3).then_some("--create"));
+        command.spawn().expect("varve runs")
+    });
+    assert!(joining.map(|mut child| child.wait().expect("a child").success()) == [true; 4]);
 }
 
 fn boot(hosts: &mut Hosts, host: usize) {
@@ -61,6 +77,13 @@ fn refuse_what_would_do_harm(hosts: &Hosts) {
     refuses("db-0", store, &["--replace"], "is running elsewhere");
     fs::write(&file, "cache_mb = 900").expect("a file");
     refuses("db-9", store, &["--settings", &file], "cache_mb");
+    assert!(hosts.refused(1, &["key", "new-password-key"]).contains("is not lost"));
+
+    let mut stranger = join(hosts, 6, &["--after", "127.0.0.9"]);
+    let mut stranger = stranger.stderr(Stdio::piped()).spawn().expect("varve runs");
+    let said = BufReader::new(stranger.stderr.take().expect("a pipe")).lines().next();
+    stranger.kill().and_then(|()| stranger.wait()).expect("a child");
+    assert!(format!("{said:?}").contains("has a node at 127.0.0.9"), "{said:?}");
     assert_eq!(hosts.varve(1, &["node", "list"]), nodes);
 }
 
@@ -76,9 +99,7 @@ fn nodes_join_in_any_order_and_as_often_as_they_start() {
             all.into_iter().find(|node| node["name"] == name).unwrap_or_default()
         };
 
-        let options = |host| if host <= 3 { &["--create"][..] } else { &[] };
-        let joining = [4, 1, 2, 3].map(|host| join(&hosts, host, options(host)).spawn().unwrap());
-        assert!(joining.map(|mut child| child.wait().unwrap().success()) == [true; 4]);
+        join_at_once(&hosts, 1, &[]);
         let has_roster = |tenant: &fs::DirEntry| {
             fs::read_dir(tenant.path().join("roster")).is_ok_and(|mut all| all.next().is_some())
         };
@@ -97,8 +118,9 @@ fn nodes_join_in_any_order_and_as_often_as_they_start() {
         let url = hosts.varve(4, &["connection-string"]).replace("db.test", &hosts.address(4));
         harness::postgres_tool("psql", &[&url, "-Xwqc", "CREATE TABLE t AS SELECT 7"]);
 
-        hosts.varve(2, &["node", "drain", "db-1", "--until-restart"]);
+        // The node does not live to read the drain.
         assert!(hosts.end(2, libc::SIGTERM).success());
+        hosts.varve(2, &["node", "drain", "db-1", "--until-restart"]);
         // It starts while the list of nodes cannot be read.
         let (roster, away) = (tenant.join("roster"), hosts.dir(0).with_extension("roster"));
         fs::rename(&roster, &away).unwrap();
@@ -133,5 +155,44 @@ fn nodes_join_in_any_order_and_as_often_as_they_start() {
         await_readiness(&hosts, 5).await;
         assert_ne!(node(&hosts, "db-4")["node_id"], before["node_id"]);
         assert_eq!(hosts.varve(5, &["psql", "-XAtc", "TABLE t"]), "7");
+    });
+}
+
+/// Hazard H-V16.
+#[test]
+fn new_hosts_at_other_addresses_replace_all_nodes_and_make_a_new_password_key() {
+    in_own_network(async {
+        let mut hosts = Hosts::without_nodes();
+        join_at_once(&hosts, 1, &[]);
+        (1..=4).for_each(|host| boot(&mut hosts, host));
+        await_readiness(&hosts, 4).await;
+        hosts.varve(4, &["psql", "-Xqc", "CREATE TABLE t AS SELECT 7"]);
+        let old_url = hosts.varve(4, &["connection-string"]);
+        for host in [4, 3, 2, 1] {
+            hosts.signal_node(host, libc::SIGTERM);
+        }
+        (1..=4).for_each(|host| _ = hosts.await_end(host));
+
+        join_at_once(&hosts, 5, &["--replace"]);
+        (5..=8).for_each(|host| boot(&mut hosts, host));
+        eventually("the quorum is made anew", || {
+            hosts.output(5, &["safekeeper", "recover"]).status.success()
+        });
+        await_readiness(&hosts, 8).await;
+
+        let with_password = |name: &str| {
+            let made = hosts.varve(5, &["project", "create", name, "--json"]);
+            let made: Value = serde_json::from_str(&made).unwrap();
+            let url = hosts.varve(8, &["connection-string", &format!("{name}:main")]);
+            url.contains(made["password"].as_str().unwrap())
+        };
+        assert!(!with_password("before"));
+        hosts.varve(6, &["key", "new-password-key"]);
+        eventually("all nodes have the key", || {
+            (5..=8).all(|host| hosts.dir(host).join("password.key").exists())
+        });
+        assert!(with_password("after"));
+        assert!(hosts.varve(8, &["connection-string"]).starts_with("postgresql://postgres@"));
+        assert_eq!(harness::query(&old_url.replace("db.test", &hosts.address(8)), "TABLE t"), "7");
     });
 }

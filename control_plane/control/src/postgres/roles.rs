@@ -221,7 +221,7 @@ pub async fn reveal(state: &SharedState, branch: &Branch, name: &str) -> Result<
     }
     let reason = match *state.node.password_key.lock() {
         Some(_) => "it has none, or SQL has set it. 'varve role reset-password' makes a new one",
-        None => "no node has the key. Put the password_key of 'varve init' into one node's file",
+        None => password::NO_KEY,
     };
     let message = format!("the password of '{name}' is not known: {reason}");
     Err(ApiError::new(StatusCode::PRECONDITION_FAILED, ErrorCode::PasswordUnknown, message))

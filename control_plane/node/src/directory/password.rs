@@ -4,6 +4,7 @@
 //! # Crash story
 //! The key is on disk before anything is encrypted with it. A node that has lost it gets it from
 //! another node. If none has it, Postgres still takes the password, and Varve no longer prints it.
+//! `varve key new-password-key` then makes a key for the passwords that are generated afterwards.
 
 use std::path::Path;
 
@@ -19,6 +20,10 @@ use crate::directory::private_files::{sync_dir, write_private};
 
 /// The key, below a node's directory.
 pub const KEY_FILE: &str = "password.key";
+/// What to do without the key.
+pub const NO_KEY: &str = "no node has the key. Put the password_key of 'varve init' into one \
+    node's file, or a saved password.key into its folder. If the key is lost, run 'varve key \
+    new-password-key'";
 
 /// Letters and digits that cannot be confused with each other. None needs escaping in a connection
 /// string.
@@ -114,9 +119,23 @@ impl PasswordKey {
         Ok(hex::encode([&nonce[..], &sealed].concat()))
     }
 
+    /// Makes this the cluster's key, in place of one that is lost. The password in the roster is
+    /// lost with that one, and an empty password stands for it.
+    pub fn replace_lost(self, roster: &mut Roster) -> anyhow::Result<()> {
+        roster.encrypted_password = Some(self.encrypt("", roster.tenant_id)?);
+        Ok(())
+    }
+
+    /// Whether this is the cluster's key.
+    pub fn fits(self, roster: &Roster) -> bool {
+        let encrypted = roster.encrypted_password.as_ref();
+        encrypted.is_some_and(|encrypted| self.reveal(encrypted, roster.tenant_id).is_some())
+    }
+
     /// The password in a roster, if it was encrypted with this key.
     pub fn decrypt(self, roster: &Roster) -> Option<String> {
-        self.reveal(roster.encrypted_password.as_ref()?, roster.tenant_id)
+        let password = self.reveal(roster.encrypted_password.as_ref()?, roster.tenant_id);
+        password.filter(|password| !password.is_empty())
     }
 
     /// An `encrypted` password, if it was encrypted with this key.
@@ -147,6 +166,11 @@ mod tests {
         assert!(!serde_json::to_string(&roster).unwrap().contains(&password));
         assert_eq!(PasswordKey::from_hex(&key.to_hex()).unwrap().decrypt(&roster), Some(password));
         assert_eq!(PasswordKey::generate().decrypt(&roster), None);
+
+        let next = PasswordKey::generate();
+        assert!(key.fits(&roster) && !next.fits(&roster));
+        next.replace_lost(&mut roster).unwrap();
+        assert!(next.fits(&roster) && !key.fits(&roster) && next.decrypt(&roster).is_none());
 
         roster.encrypted_password = Some("00".into());
         assert_eq!(key.decrypt(&roster), None);

@@ -205,7 +205,7 @@ pub async fn found(cluster: Cluster) -> anyhow::Result<Joined> {
         port => Some(joining::listen(&listen, port).await?),
     };
     let node = Node::new(entry, listen, RosterStore::resume(bucket, roster, Some(dir)), relay);
-    Ok(Joined { node, cluster, listener, numbers: None })
+    Ok(Joined { node, cluster, listener, numbers: None, unrecorded_start: None })
 }
 
 /// The stored roster, if the store answers at once and has a newer one than `known`. This folder

@@ -33,7 +33,7 @@ use crate::directory::password::PasswordKey;
 use crate::directory::private_files::{sync_dir, write_private};
 use crate::directory::settings::{SETTINGS_FILE, Settings, user_ids};
 use crate::directory::{local_dirs, postgres};
-use crate::peers::polling::WATCH_TIME;
+use crate::peers::polling::{SHORT_INTERVAL, WATCH_TIME};
 use crate::shared::node::Node;
 
 /// The node's key for TLS, below its directory.
@@ -56,6 +56,15 @@ pub struct Joined {
     /// Its registration, and the object store's verdict on it. A node that has founded its
     /// cluster has none: its folder may be moved and copied freely.
     pub numbers: Option<(Registration, Verdict)>,
+    /// Present if it has started while the object store was away.
+    pub unrecorded_start: Option<Start>,
+}
+
+/// What a start changes in the node's entry of the roster, beside its key and its version. It also
+/// ends a drain that was for this start.
+pub struct Start {
+    has_fuse: bool,
+    dir: Option<String>,
 }
 
 /// Joins the cluster: finds the node's entry in the roster, makes sure that no copy of the node
@@ -87,34 +96,49 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
 
     let node = Node::new(entry.clone(), listen, store, Relay::new(open_identity(dir)?));
     let cluster = prepare_dir(config, dir, &node, &roster)?;
+    let has_fuse = entry.is(NodeRole::Compute) && has_fuse(&cluster)?;
+    if entry.is(NodeRole::Compute) && !has_fuse && cluster.settings.hydrate != "eager" {
+        tracing::warn!("this node cannot use FUSE: 'varve doctor' says why, and what it costs");
+    }
+    let start = Start { has_fuse, dir: config.dir.to_str().map(Into::into) };
     if has_store {
-        let has_fuse = entry.is(NodeRole::Compute) && has_fuse(&cluster)?;
-        if entry.is(NodeRole::Compute) && !has_fuse && cluster.settings.hydrate != "eager" {
-            tracing::warn!("this node cannot use FUSE: 'varve doctor' says why, and what it costs");
-        }
-        let key = Some(node.relay.public_key().clone());
-        let version = Some(crate::version::get().to_owned());
-        let register = |entry: &mut NodeEntry| {
-            (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
-            entry.encodes_names = true;
-            entry.end_drain_for_restart();
-            entry.dir = config.dir.to_str().map(Into::into);
-        };
-        node.roster.update(|roster| node.own_entry(roster).map(register)).await?;
+        start.record(&node).await?;
     }
 
-    *node.password_key.lock() = config.password_key.as_deref().and_then(PasswordKey::from_hex);
-    Ok(Joined { node, cluster, listener: Some(listener), numbers: Some((numbers, verdict)) })
+    let password_key = config.password_key.as_deref().and_then(PasswordKey::from_hex);
+    if password_key.is_some_and(|key| !key.fits(&roster)) {
+        tracing::warn!("the password_key in this node's file is not the cluster's, and is ignored");
+    } else {
+        *node.password_key.lock() = password_key;
+    }
+    Ok(Joined {
+        node,
+        cluster,
+        listener: Some(listener),
+        numbers: Some((numbers, verdict)),
+        unrecorded_start: (!has_store).then_some(start),
+    })
 }
 
-/// Ends a drain that was for this start, if [`join`] could not because the object store was away.
-pub async fn end_drain_for_restart(node: &Node) {
-    let is_drained =
-        || node.roster.get().node(node.id()).is_some_and(|own| own.is_drained_for_restart);
-    let end = |roster: &mut Roster| node.own_entry(roster).map(NodeEntry::end_drain_for_restart);
-    // The outage is a problem of its own.
-    while is_drained() && node.roster.update(end).await.is_err() {
-        sleep(STORE_TIMEOUT).await;
+impl Start {
+    async fn record(&self, node: &Node) -> anyhow::Result<()> {
+        let change = |entry: &mut NodeEntry| {
+            entry.key = Some(node.relay.public_key().clone());
+            entry.version = Some(crate::version::get().to_owned());
+            (entry.has_fuse, entry.dir) = (self.has_fuse, self.dir.clone());
+            entry.encodes_names = true;
+            entry.end_drain_for_restart();
+        };
+        node.roster.update(|roster| node.own_entry(roster).map(change)).await
+    }
+
+    /// Records it as soon as the object store is back. The node's copy of the roster cannot tell
+    /// whether that is needed: it may be from before a drain.
+    pub async fn record_later(&self, node: &Node) {
+        // The outage is a problem of its own.
+        while self.record(node).await.is_err() {
+            sleep(SHORT_INTERVAL).await;
+        }
     }
 }
 

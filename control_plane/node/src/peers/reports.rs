@@ -126,12 +126,21 @@ struct Contact {
     is_unreachable: bool,
     /// What it has told last.
     told: Reports,
+    /// The key of passwords that it has sent last. That may be newer than this node's roster.
+    offered_key: Option<PasswordKey>,
 }
 
 async fn follow(node: Arc<Node>, id: NodeId, peer: Peer) {
     let deadline = Instant::now() + SILENCE_MAX;
-    let mut contact =
-        Contact { node, id, peer, deadline, is_unreachable: false, told: Reports::new() };
+    let mut contact = Contact {
+        node,
+        id,
+        peer,
+        deadline,
+        is_unreachable: false,
+        told: Reports::new(),
+        offered_key: None,
+    };
     loop {
         let Err(error) = contact.ask().await;
         contact.note_failure(&error);
@@ -204,14 +213,15 @@ impl Contact {
         }
     }
 
-    fn take_in(&self, heartbeat: Heartbeat, told: &mut Reports) {
+    fn take_in(&mut self, heartbeat: Heartbeat, told: &mut Reports) {
         heartbeat.changes.apply(told);
         let offset = heartbeat.clock.saturating_sub(Timestamp::now().as_second());
         self.node.clock_offsets.lock().insert(self.id, offset);
 
         let key = heartbeat.password_key.as_deref().and_then(PasswordKey::from_hex);
-        if key.is_some_and(|key| key.decrypt(&self.node.roster.get()).is_some()) {
-            *self.node.password_key.lock() = key;
+        self.offered_key = key.or(self.offered_key);
+        if let Some(key) = self.offered_key.take_if(|key| key.fits(&self.node.roster.get())) {
+            *self.node.password_key.lock() = Some(key);
         }
     }
 }

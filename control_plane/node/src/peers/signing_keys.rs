@@ -30,6 +30,8 @@ const NEXT_KEY_FILE: &str = "auth.next";
 /// Longest wait for the other nodes to accept a new key. A slower node refuses this node's tokens
 /// until it has read the roster.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the file with the key of generated passwords is compared with the key in memory.
+pub const PASSWORD_KEY_INTERVAL: Duration = Duration::from_secs(2);
 const ERROR_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs [`exchange`] after each change of the roster, and retries after errors.
@@ -106,16 +108,23 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the key of the first superuser's password to this node's disk, once another node has
-/// passed it on.
+/// Keeps the key of generated passwords both in memory and on disk. Another node passes it into
+/// memory, and a user or `varve key new-password-key` puts it on the disk.
 pub async fn keep_password_key(state: Arc<SharedState>) {
+    let (node, dir) = (&state.node, &state.cluster.dir);
+    let mut rosters = node.roster.subscribe();
     loop {
-        let key = *state.node.password_key.lock();
-        if let Some(key) = key.filter(|key| PasswordKey::read(&state.cluster.dir) != Some(*key))
-            && let Err(error) = key.write(&state.cluster.dir)
-        {
-            tracing::warn!("{error:#}");
+        let roster = rosters.borrow_and_update().clone();
+        let (held, stored) = (*node.password_key.lock(), PasswordKey::read(dir));
+        if let Some(key) = held.into_iter().chain(stored).find(|key| key.fits(&roster)) {
+            if held != Some(key) {
+                *node.password_key.lock() = Some(key);
+            } else if stored != held
+                && let Err(error) = key.write(dir)
+            {
+                tracing::warn!("{error:#}");
+            }
         }
-        tokio::time::sleep(SPREAD_TIMEOUT).await;
+        let _ = timeout(PASSWORD_KEY_INTERVAL, rosters.changed()).await;
     }
 }

@@ -152,17 +152,19 @@ impl Node {
     pub fn address_of(&self, source: &Source) -> anyhow::Result<Address> {
         let (key, tenant_id) = (*self.password_key.lock(), self.roster.get().tenant_id);
         let json = key.and_then(|key| key.reveal(&source.encrypted_address, tenant_id));
-        let json = json.context("this node lacks the key to the source's password")?;
+        let json = json.context(
+            "this node lacks the key to the source's password. If that key is lost, repeat 'varve \
+             import' with the source's address",
+        )?;
         // The error would quote it.
         serde_json::from_str(&json).ok().context("the source's address is damaged")
     }
 
     /// A source's address as the catalog keeps it.
     pub fn encrypt_address(&self, address: &Address) -> anyhow::Result<String> {
-        let key = self.password_key.lock().context(
-            "no node has the key with which the source's password is to be encrypted: put the \
-             password_key of 'varve init' into one node's file",
-        )?;
+        let key = self.password_key.lock().with_context(|| {
+            format!("the source's password cannot be encrypted: {}", password::NO_KEY)
+        })?;
         key.encrypt(&serde_json::to_string(address)?, self.roster.get().tenant_id)
     }
 
