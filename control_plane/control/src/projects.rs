@@ -24,8 +24,8 @@ use wire::http::{ApiError, ErrorCode};
 
 use crate::branches::retention_settings::{self, check_seconds};
 use crate::branches::{branch_reconciler, expiry, first_data, followed, from_now};
-use crate::endpoints;
 use crate::endpoints::clients::ClientRules;
+use crate::endpoints::{self, sleep};
 use crate::usage::{self, Usage};
 
 /// How long a deleted project can be recovered.
@@ -244,6 +244,7 @@ pub fn names<'a>(catalog: &'a Catalog, first: &str) -> impl Iterator<Item = &'a 
 
 /// Makes a project. Its storage is made when it is first used.
 pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo, ApiError> {
+    let sleep_after = new.clients.sleep_after_seconds;
     let listed = new.extensions.clone();
     let project = plan_project(state, &*state.catalog.get().await?, new)?;
     let (name, major) = (&project.name, project.system.postgres_version);
@@ -282,7 +283,10 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
     }
 
     let made = describe(state, &*state.catalog.get().await?, name)?;
-    Ok(with_warnings(state, ProjectInfo { password: Some(password), ..made }, listed.as_ref()))
+    let mut made =
+        with_warnings(state, ProjectInfo { password: Some(password), ..made }, listed.as_ref());
+    made.warnings.extend(sleep::why_not(state, sleep_after).await);
+    Ok(made)
 }
 
 /// Adds what will not work in a project whose list of extensions may just have been set.
@@ -465,6 +469,7 @@ pub async fn change(
             "these rules hold at the proxy, and not at the ports of this project's endpoints";
         project.warnings.push(warning.into());
     }
+    project.warnings.extend(sleep::why_not(state, change.clients.sleep_after_seconds).await);
     Ok(project)
 }
 

@@ -14,6 +14,7 @@ use control::api::BranchLsn;
 use control::branches::restore::{Rename, Reset, Restore, Switched};
 use control::branches::retention_settings::Period;
 use control::branches::{Created, Deleted, Expiry, NewBranch, Protection};
+use control::endpoints::Login;
 use control::imports::promotion::ConnectOut;
 use jiff::Timestamp;
 use serde::Serialize;
@@ -290,9 +291,24 @@ fn create(
         text += &format!(". It is deleted {}", expiry_in_words(seconds, time));
     }
     if let Some(password) = new_password {
-        text += &format!(". Its owner's password is {password}");
+        text += &password_in_words(session, name, &password)?;
     }
     print(format_args!("{text}. Connect with: varve psql {name}"))
+}
+
+/// Output that goes to no terminal is often kept in a log. It gets the password only if no other
+/// command could print it.
+fn password_in_words(session: &Session, branch: &str, password: &str) -> anyhow::Result<String> {
+    let path = format!("{}/login", path_of(branch)?);
+    let is_kept = || {
+        let login = session.block_on(session.api.get::<Login>(&path, &[]));
+        login.is_ok_and(|login| login.password.as_deref() == Some(password))
+    };
+    Ok(if !std::io::stdout().is_terminal() && is_kept() {
+        ". Its owner has a new password, which 'varve connection-string' prints".into()
+    } else {
+        format!(". Its owner's password is {password}")
+    })
 }
 
 fn expiry_in_words(seconds: u64, time: Timestamp) -> String {

@@ -8,8 +8,10 @@ use catalog::branch::Branch;
 use catalog::branch_name;
 use catalog::roles::EndpointKind;
 use futures::future::join_all;
+use node::peers::joining;
 use node::processes::api_client::ApiClient;
 use node::public::endpoints;
+use node::shared::blocking;
 use node::shared::state::SharedState;
 use node::supervisor::sleep::rule;
 use planner::host::sleep::PERIOD_MIN;
@@ -52,6 +54,22 @@ pub fn check_seconds(seconds: Option<u64>) -> Result<(), ApiError> {
         return Err(ApiError::bad_request(ErrorCode::DurationInvalid, message));
     }
     Ok(())
+}
+
+/// Why the endpoints of a project stay awake, although it was just told to sleep after `seconds`.
+pub async fn why_not(state: &SharedState, seconds: Option<u64>) -> Option<String> {
+    seconds.filter(|seconds| *seconds > 0)?;
+    let has_fuse = if state.node.is_standalone() {
+        // Its entry in the roster does not say.
+        let (_turn, cluster) =
+            (state.process_lock("fuse").lock_owned().await, state.cluster.clone());
+        blocking::run(move || joining::has_fuse(&cluster)).await.ok()?
+    } else {
+        state.node.roster.get().nodes.iter().any(|node| node.has_fuse)
+    };
+    let reason = "without FUSE its endpoints do not sleep, since each wake would copy the whole \
+                  database. 'varve endpoint set --sleep-after' lets those of one branch sleep anyway";
+    (!has_fuse).then(|| reason.into())
 }
 
 /// Sets when the endpoints of the branch `name` sleep. Running ones go by it at once.
