@@ -1,0 +1,1 @@
+complete --command varve-admin --wraps varve
