@@ -27,7 +27,7 @@ replaceNodes: false
 hooks: true
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
-# The name under which clients reach the Service. Its name within Kubernetes if empty.
+# The name under which clients reach the Service, without a port. Its name in Kubernetes if empty.
 publicHost: ""
 # A Secret of the type kubernetes.io/tls for clients, in place of the cluster's own authority.
 tlsSecret: ""

@@ -91,6 +91,8 @@ spec:
             - $(POD_NAME)
             - --object-store={{ include "varve.bucket" $ }}
             - --address=$(POD_NAME).{{ include "varve.host" (list $ "-nodes") }}
+            # In the cluster of another release, that node is refused, and so all others wait.
+            - --after={{ $name }}-storage-0.{{ include "varve.host" (list $ "-nodes") }}
             - --roles={{ $roles }}
             - --zone=$(POD_ZONE)
             - --settings=/etc/varve/settings/settings.toml
@@ -132,6 +134,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
+            # A node that hangs will not stop cleanly, and the others have taken over its work.
+            terminationGracePeriodSeconds: 10
           lifecycle:
             preStop:
               exec:

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 /// Where `kubectl proxy` offers the API without TLS.
 const PROXY_PORT: u16 = 8001;
 const MACHINES: usize = 6;
-const VOLUMES: usize = 20;
+const VOLUMES: usize = 30;
 const ZONES: usize = 3;
 
 /// A running control plane. Its processes are killed when it is dropped.
@@ -180,4 +180,9 @@ pub fn items(value: &Value) -> &[Value] {
 /// A string that may be missing.
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+/// A number that must be there.
+pub fn number(value: &Value) -> u64 {
+    value.as_u64().expect("a number")
 }

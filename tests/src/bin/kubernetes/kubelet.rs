@@ -3,11 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::os::unix::fs::{PermissionsExt as _, chown};
-use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
@@ -19,9 +17,10 @@ use harness::Namespace;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::api::{Api, items, text};
+use crate::api::{Api, items, number, text};
 use crate::container::{Container, first_process, make_etc};
-use crate::network::{self, Backends};
+use crate::network::{self, Backends, Plug};
+use crate::probes::{Health, Probes};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a container that has ended is started again.
@@ -37,6 +36,8 @@ pub struct Kubelet {
     pub warnings: Mutex<Vec<String>>,
     /// Ends [`Kubelet::run`], and kills all pods.
     pub is_ending: AtomicBool,
+    /// All pods that there ever were.
+    plugs: Mutex<Vec<Plug>>,
     /// The container of each pod that runs, and its first process.
     running: Mutex<BTreeMap<String, (Arc<Container>, i32)>>,
 }
@@ -65,23 +66,30 @@ impl Kubelet {
     /// Runs nothing yet.
     pub fn new(api: Api) -> Kubelet {
         make_etc(&api.dir.join("etc"));
-        let (backends, warnings, is_ending, running) = Default::default();
-        Kubelet { api, backends, warnings, is_ending, running }
+        let (backends, warnings, is_ending, plugs, running) = Default::default();
+        Kubelet { api, backends, warnings, is_ending, plugs, running }
     }
 
     /// Gives each new pod a thread, and a new address.
     pub fn run(&self) {
-        let mut known = Vec::new();
         std::thread::scope(|scope| {
             while !self.is_ending.load(Ordering::Relaxed) {
+                let (mut plugs, mut new) = (self.plugs.lock().expect("no panic"), Vec::new());
                 for object in self.api.list("/api/v1/pods") {
-                    let id = object["metadata"]["uid"].clone();
-                    if object["spec"]["nodeName"].is_string() && !known.contains(&id) {
-                        known.push(id);
-                        let number = known.len();
-                        scope.spawn(move || Pod::new(self, object, number).live());
+                    let is_known =
+                        |plug: &Plug| plug.pod["metadata"]["uid"] == object["metadata"]["uid"];
+                    if object["spec"]["nodeName"].is_string() && !plugs.iter().any(is_known) {
+                        let pod = Pod::new(self, object, plugs.len() + 1);
+                        plugs.push(Plug::new(&pod.object, &pod.address, &pod.network));
+                        new.push(pod);
                     }
                 }
+                if !new.is_empty() {
+                    network::apply_policies(&self.api, &plugs);
+                }
+                drop(plugs);
+
+                new.into_iter().for_each(|pod| _ = scope.spawn(move || pod.live()));
                 network::publish(&self.api, &self.api.dir.join("etc/hosts"), &self.backends);
                 sleep(POLL_INTERVAL);
             }
@@ -93,6 +101,12 @@ impl Kubelet {
         let running = self.running.lock().expect("no panic");
         let (container, pid) = running.get(pod).unwrap_or_else(|| panic!("{pod} does not run"));
         container.exec(*pid, arguments)
+    }
+
+    /// The network of the newest pod with this name, while that pod is there.
+    pub fn network_of(&self, pod: &str) -> Option<Arc<Namespace>> {
+        let plugs = self.plugs.lock().expect("no panic");
+        plugs.iter().rfind(|plug| plug.pod["metadata"]["name"] == pod)?.network.upgrade()
     }
 
     /// The folder that a claim is bound to.
@@ -107,7 +121,6 @@ impl Pod<'_> {
         let (namespace, address) =
             (text(&object["metadata"]["namespace"]), format!("10.74.0.{number}"));
         let network = Arc::new(Namespace::plug_in(&format!("cable{number}"), &address));
-        network::apply_policies(&kubelet.api, namespace, &network);
         let (base, name) =
             (format!("/api/v1/namespaces/{namespace}"), text(&object["metadata"]["name"]).into());
         Pod { kubelet, object, base, name, address, network }
@@ -145,8 +158,8 @@ impl Pod<'_> {
 
     /// Runs a container once, and returns whether it has succeeded.
     fn supervise(&self, container: &Arc<Container>) -> bool {
-        let (mut child, probe) = (container.start(), &container.spec["readinessProbe"]);
-        let (mut is_ready, mut failures) = (None, 0);
+        let (mut child, mut probes) = (container.start(), Probes::new(container, &self.address));
+        let mut is_ready = None;
         let status = loop {
             sleep(POLL_INTERVAL);
             if let Some(status) = child.try_wait().expect("a child") {
@@ -157,23 +170,16 @@ impl Pod<'_> {
             running.insert(self.name.clone(), (container.clone(), pid));
             drop(running);
             if self.wish() != Wish::Run {
-                self.stop(container, &mut child, pid);
-                break child.wait().expect("a child");
+                break self.stop(container, &mut child, pid, &self.object["spec"]);
             }
 
-            if probe.is_object() {
-                failures = if self.passes(container, probe) { 0 } else { failures + 1 };
-                let stays = is_ready == Some(true) && failures < number(&probe["failureThreshold"]);
-                let now = failures == 0 || stays;
-                if is_ready.replace(now) != Some(now) {
-                    self.report("Running", now);
-                }
-                let mut others = ["startupProbe", "livenessProbe"].into_iter();
-                if failures == 0 && !others.all(|key| self.passes(container, &container.spec[key]))
-                {
-                    self.warn("it is ready, and another probe fails");
-                }
-                sleep(Duration::from_secs(number(&probe["periodSeconds"])) - POLL_INTERVAL);
+            let Some(health) = probes.as_mut().map(Probes::poll) else { continue };
+            if is_ready.replace(health == Health::Ready) != Some(health == Health::Ready) {
+                self.report("Running", health == Health::Ready);
+            }
+            if let Health::Dead(key) = health {
+                self.warn(&format!("its {key} has failed"));
+                break self.stop(container, &mut child, pid, &container.spec[key]);
             }
         };
 
@@ -187,44 +193,41 @@ impl Pod<'_> {
         status.success()
     }
 
-    fn stop(&self, container: &Container, child: &mut Child, pid: i32) {
-        let grace = number(&self.object["spec"]["terminationGracePeriodSeconds"]);
+    /// Stops a container within the grace period of `cause`, which is its pod or one of its probes.
+    fn stop(
+        &self,
+        container: &Container,
+        child: &mut Child,
+        pid: i32,
+        cause: &Value,
+    ) -> ExitStatus {
+        const GRACE: &str = "terminationGracePeriodSeconds";
+        let grace = cause[GRACE].as_u64().unwrap_or_else(|| number(&self.object["spec"][GRACE]));
         let deadline = Instant::now() + Duration::from_secs(grace);
         // SAFETY: a plain system call on a process of this test.
         let signal = |signal| unsafe { libc::kill(pid, signal) };
-
-        let hook = items(&container.spec["lifecycle"]["preStop"]["exec"]["command"]);
-        if self.wish() == Wish::Stop && !hook.is_empty() {
-            let mut command = container.exec(pid, &Vec::from_iter(hook.iter().map(text)));
-            container.log_to_file(&mut command);
-            if !command.status().expect("nsenter runs").success() {
-                self.warn("its preStop hook has failed");
+        let await_end = |process: &mut Child| loop {
+            if let Some(status) = process.try_wait().expect("a child") {
+                break status;
             }
-        }
-        if self.wish() == Wish::Stop {
-            signal(libc::SIGTERM);
-        }
-        while child.try_wait().expect("a child").is_none() {
             if self.wish() == Wish::Kill || Instant::now() > deadline {
                 signal(libc::SIGKILL);
             }
             sleep(POLL_INTERVAL);
-        }
-    }
-
-    /// No policy applies to a probe, so it is sent from the pod's own network.
-    fn passes(&self, container: &Container, probe: &Value) -> bool {
-        let get = &probe["httpGet"];
-        let port = items(&container.spec["ports"]).iter().find(|port| port["name"] == get["port"]);
-        let address = format!("{}:{}", self.address, port.expect("a named port")["containerPort"]);
-        let ask = || {
-            let mut stream = TcpStream::connect(&address)?;
-            stream.set_read_timeout(Some(Duration::from_secs(number(&probe["timeoutSeconds"]))))?;
-            write!(stream, "GET {} HTTP/1.1\r\nhost: pod\r\n\r\n", text(&get["path"]))?;
-            let mut answer = [0; 12];
-            stream.read_exact(&mut answer).map(|()| answer == *b"HTTP/1.1 200")
         };
-        self.network.within(ask).unwrap_or(false)
+
+        let hook = items(&container.spec["lifecycle"]["preStop"]["exec"]["command"]);
+        if self.wish() != Wish::Kill && !hook.is_empty() {
+            let mut command = container.exec(pid, &Vec::from_iter(hook.iter().map(text)));
+            container.log_to_file(&mut command);
+            if !await_end(&mut command.spawn().expect("nsenter runs")).success() {
+                self.warn("its preStop hook has failed");
+            }
+        }
+        if self.wish() != Wish::Kill && child.try_wait().expect("a child").is_none() {
+            signal(libc::SIGTERM);
+        }
+        await_end(child)
     }
 
     fn path(&self) -> String {
@@ -290,19 +293,38 @@ impl Pod<'_> {
                     fs::write(dir.join(file), text(content)).expect("a file");
                 }
             }
+            if volume["secret"].is_object() {
+                self.fill_with_secret(&dir, &volume["secret"], group);
+            }
             (name.to_owned(), dir)
         };
         items(&spec["volumes"]).iter().map(make).collect()
     }
 
+    /// The files belong to root. The pod's `group` may read them, whatever their mode is.
+    fn fill_with_secret(&self, dir: &Path, source: &Value, group: Option<u32>) {
+        let mode = number(&source["defaultMode"]) as u32 | group.map_or(0, |_| 0o440);
+        for (name, content) in self.secret(&source["secretName"]) {
+            let file = dir.join(name);
+            fs::write(&file, content).expect("a file");
+            chown(&file, None, group).expect("a group");
+            fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("a mode");
+        }
+    }
+
+    fn secret(&self, name: &Value) -> BTreeMap<String, String> {
+        let secret = self.kubelet.api.get(&format!("{}/secrets/{}", self.base, text(name)));
+        let decode = |(name, value): (&String, &Value)| {
+            let value = STANDARD.decode(text(value)).expect("base64");
+            (name.clone(), String::from_utf8(value).expect("text"))
+        };
+        secret["data"].as_object().expect("keys").iter().map(decode).collect()
+    }
+
     fn container(&self, spec: &Value, volumes: &BTreeMap<String, PathBuf>) -> Arc<Container> {
         let (api, mut environment) = (&self.kubelet.api, BTreeMap::new());
         for source in items(&spec["envFrom"]) {
-            let path = format!("{}/secrets/{}", self.base, text(&source["secretRef"]["name"]));
-            for (name, value) in api.get(&path)["data"].as_object().expect("keys") {
-                let value = STANDARD.decode(text(value)).expect("base64");
-                environment.insert(name.clone(), String::from_utf8(value).expect("text"));
-            }
+            environment.extend(self.secret(&source["secretRef"]["name"]));
         }
         for variable in items(&spec["env"]) {
             // The only other field is a label that Kubernetes does not set before 1.35.
@@ -320,8 +342,4 @@ impl Pod<'_> {
             log: api.dir.join(format!("{}.log", self.name)),
         })
     }
-}
-
-fn number(value: &Value) -> u64 {
-    value.as_u64().expect("a number")
 }

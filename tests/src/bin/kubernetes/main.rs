@@ -8,6 +8,8 @@ mod api;
 mod container;
 mod network;
 
+mod probes;
+
 mod kubelet;
 
 mod release;
@@ -15,7 +17,8 @@ mod release;
 use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -28,7 +31,7 @@ use tokio::runtime::Handle;
 
 use crate::api::{Api, items, text};
 use crate::kubelet::Kubelet;
-use crate::release::Release;
+use crate::release::{Release, await_that};
 
 /// Delay between two transactions of one client. All pods share this machine's cores.
 const CLIENT_DELAY: Duration = Duration::from_millis(20);
@@ -68,7 +71,9 @@ fn main() {
             std::thread::scope(|scope| {
                 let _ending = Ending(&kubelet);
                 scope.spawn(|| kubelet.run());
-                with_fuse(&Release::prepare(&kubelet, &weed, "usual", "privileged"));
+                let [usual, second] = ["usual", "second"]
+                    .map(|namespace| Release::prepare(&kubelet, &weed, namespace, "privileged"));
+                with_fuse(&usual, &second);
                 without_privileges(&Release::prepare(&kubelet, &weed, "strict", "restricted"));
             });
         };
@@ -78,10 +83,11 @@ fn main() {
     println!("ok");
 }
 
-fn with_fuse(release: &Release) {
+fn with_fuse(release: &Release, second: &Release) {
     let runtime = Handle::current();
     release.step("install", || release.install(&[]));
     check_installation(release);
+    check_network_policy(release);
 
     let url = release.varve(&["connection-string"]).replace(&release.host(), "127.0.0.1");
     let ledger =
@@ -112,6 +118,7 @@ fn with_fuse(release: &Release) {
     assert_eq!(release.nodes(), nodes);
 
     under_load("evict a pod, and lose its volume", &|| evict_and_lose_volume(release));
+    under_load("let a node hang", &|| let_hang(release));
     with_outage("kill all pods at once", &|| {
         release.kubectl(&["delete", "pods", "--all", "--force"]);
         release.await_pods();
@@ -122,6 +129,7 @@ fn with_fuse(release: &Release) {
     });
     assert_eq!(release.nodes(), nodes);
     runtime.block_on(ledger.check(&url));
+    release.step("install a second release with the same prefix", || keep_out(release, second));
     release.helm(&["uninstall", "db", "--cascade", "foreground"]);
 }
 
@@ -140,23 +148,83 @@ fn check_installation(release: &Release) {
         let machine = api.get(&format!("/api/v1/nodes/{}", text(&spec["nodeName"])));
         let zone = machine["metadata"]["labels"]["topology.kubernetes.io/zone"].to_string();
         assert!(zones.insert((is_compute, zone)), "{name} shares its zone");
-
-        let address =
-            format!("{}:7432", text(&pod["status"]["podIP"])).parse().expect("an address");
-        assert!(TcpStream::connect_timeout(&address, Duration::from_millis(300)).is_err());
     }
 
     // A client verifies the Service's name.
     release.varve(&["project", "create", "shop"]);
-    let (url, authority) = (release.varve(&["connection-string", "shop:main"]), api.dir.join("ca"));
-    assert!(url.contains(&format!("@{}:7430/", release.host())), "{url}");
+    let authority = api.dir.join("ca");
     std::fs::write(&authority, release.varve(&["ca"])).expect("a file");
+    connect_verifying(release, &release.host(), &authority);
+    assert_eq!(release.json(&["status"])["problems"], json!([]));
+}
+
+/// Connects to the project `shop` through the Service, which must be `host` by this `authority`.
+fn connect_verifying(release: &Release, host: &str, authority: &Path) {
+    let url = release.varve(&["connection-string", "shop:main"]);
+    assert!(url.contains(&format!("@{host}:7430/")), "{url}");
     let options =
         format!("hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={}", authority.display());
     let output =
         tool_with_tls("psql").args([&format!("{url}&{options}"), "-XAtc", "SELECT 7"]).output();
     assert_eq!(output.as_ref().expect("psql runs").stdout, b"7\n", "{output:?}");
-    assert_eq!(release.json(&["status"])["problems"], json!([]));
+}
+
+/// Other pods reach what is for clients and the metrics. Other machines reach only the first.
+fn check_network_policy(release: &Release) {
+    let pods = release.pods();
+    let compute = pods.iter().find(|pod| pod["metadata"]["name"] == "db-varve-compute-0");
+    let address = text(&compute.expect("a pod")["status"]["podIP"]);
+    let open_ports = || {
+        let is_open = |port: &u16| {
+            let address = format!("{address}:{port}").parse().expect("an address");
+            TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()
+        };
+        Vec::from_iter([7429, 7430, 7431, 7432].into_iter().filter(is_open))
+    };
+    assert_eq!(open_ports(), [7430, 7431]);
+
+    let context = json!({ "runAsUser": 10_001, "runAsGroup": 10_001 });
+    let container = json!({ "name": "app", "image": "varve", "args": ["--version"], "securityContext": context });
+    let spec = json!({
+        "containers": [container], "restartPolicy": "Never", "automountServiceAccountToken": false,
+    });
+    let labels =
+        json!({ "app.kubernetes.io/name": "varve", "app.kubernetes.io/instance": "other" });
+    let pod = json!({ "metadata": { "name": "app", "labels": labels }, "spec": spec });
+    let path = format!("/api/v1/namespaces/{}/pods", release.namespace);
+    release.kubelet.api.call(Method::POST, &path, Some(pod)).expect("a pod");
+
+    await_that("the pod has a network", || release.kubelet.network_of("app").is_some());
+    let network = release.kubelet.network_of("app").expect("a network");
+    assert_eq!(network.within(open_ports), [7429, 7430, 7431]);
+    release.kubectl(&["delete", "pod", "app"]);
+}
+
+/// Only the liveness probe ends a node that hangs.
+fn let_hang(release: &Release) {
+    let pod = "db-varve-storage-2";
+    let mut freeze = release.kubelet.exec(pod, &["pkill", "-STOP", "--parent", "1"]);
+    assert!(freeze.status().expect("nsenter runs").success());
+    let warning = format!("{pod}: its livenessProbe has failed");
+    await_that("the probe has failed", || release.take_warnings().contains(&warning));
+    release.await_pods();
+    release.await_members(3, 5);
+}
+
+/// The `second` release has the same name and more pods. None of them gets into the cluster.
+fn keep_out(release: &Release, second: &Release) {
+    let (nodes, api) = (release.nodes(), &release.kubelet.api);
+    second.install_at(release.namespace, "storage.replicas=4,compute.replicas=3");
+    for pod in ["db-varve-storage-3", "db-varve-compute-2"] {
+        await_that("the pod waits", || {
+            let log = std::fs::read_to_string(api.dir.join(format!("{pod}.log")));
+            log.is_ok_and(|log| {
+                log.contains("has a node at db-varve-storage-0.db-varve-nodes.second")
+            })
+        });
+    }
+    second.helm(&["uninstall", "db", "--cascade", "foreground"]);
+    assert_eq!(release.nodes(), nodes);
 }
 
 fn evict_and_lose_volume(release: &Release) {
@@ -177,9 +245,22 @@ fn evict_and_lose_volume(release: &Release) {
 
 /// The namespace admits only pods that meet the strictest Pod Security Standard.
 fn without_privileges(release: &Release) {
-    release.step("install without privileges", || {
-        release.install(&["--set", "compute.fuse=false,compute.replicas=1"]);
-    });
+    let [key, certificate] =
+        ["tls.key", "tls.crt"].map(|name| release.kubelet.api.dir.join(name).display().to_string());
+    let options = "req -x509 -newkey rsa:2048 -nodes -subj /CN=db.test -addext \
+                   subjectAltName=DNS:db.test";
+    let mut openssl = Command::new("openssl");
+    openssl.args(options.split(' ')).args(["-keyout", &key, "-out", &certificate]);
+    assert!(openssl.output().expect("openssl runs").status.success());
+    release.kubectl(&["create", "secret", "tls", "own", "--key", &key, "--cert", &certificate]);
+
+    let values = "compute.fuse=false,compute.replicas=1,tlsSecret=own,publicHost=db.test";
+    assert!(release.is_refused(&format!("{values}:7430")) && !release.is_refused(values));
+    release.step("install without privileges", || release.install(&["--set", values]));
     assert_eq!(release.varve(&["psql", "-XAtc", "SELECT 7"]), "7");
     release.await_members(3, 4);
+
+    let made = release.json(&["project", "create", "shop", "--sleep-after", "1min"]);
+    assert!(made["warnings"].to_string().contains("without FUSE"), "{made}");
+    connect_verifying(release, "db.test", Path::new(&certificate));
 }

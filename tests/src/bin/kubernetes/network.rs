@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use harness::{Namespace, OUTSIDE, run_network_tool};
 use rand::seq::IndexedRandom as _;
@@ -12,8 +12,6 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::api::{Api, items, text};
 
-/// The addresses that pods get.
-const PODS: &str = "10.74.0.1-10.74.0.253";
 /// `/etc/hosts` is overwritten in place with this many bytes, so that no reader finds it empty.
 const HOSTS_BYTES: usize = 4096;
 
@@ -65,20 +63,62 @@ pub async fn forward(port: u16, backends: Backends) {
     }
 }
 
-/// Lets only that into a pod's `network` which the policies of its namespace allow. Each selector
-/// is taken to mean all pods, since there are no others than those of the chart.
-pub fn apply_policies(api: &Api, namespace: &str, network: &Namespace) {
-    let path = format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies");
-    let policies = api.list(&path);
-    if policies.is_empty() {
-        return;
+/// A pod's place in the network.
+pub struct Plug {
+    /// As it was when it was scheduled.
+    pub pod: Value,
+    /// Gone with the pod.
+    pub network: Weak<Namespace>,
+    /// No other pod ever gets it.
+    address: String,
+}
+
+impl Plug {
+    /// For a pod that has not started yet.
+    pub fn new(pod: &Value, address: &str, network: &Arc<Namespace>) -> Plug {
+        Plug { pod: pod.clone(), network: Arc::downgrade(network), address: address.into() }
     }
 
-    let mut rules = "iif lo accept; ct state established accept;".to_owned();
-    for rule in policies.iter().flat_map(|policy| items(&policy["spec"]["ingress"])) {
-        if rule["from"].is_array() {
-            rules += &format!(" ip saddr {PODS}");
+    fn namespace(&self) -> &str {
+        text(&self.pod["metadata"]["namespace"])
+    }
+}
+
+/// Whether `object` has the labels that `selector` asks for.
+fn matches(selector: &Value, object: &Value) -> bool {
+    assert!(selector["matchExpressions"].is_null(), "only matchLabels is known here");
+    let mut wanted = selector["matchLabels"].as_object().into_iter().flatten();
+    wanted.all(|(label, value)| object["metadata"]["labels"][label] == *value)
+}
+
+/// The addresses that a `peer` of a policy in `namespace` stands for.
+fn addresses_of(api: &Api, peer: &Value, namespace: &str, plugs: &[Plug]) -> Vec<String> {
+    if let Some(block) = peer["ipBlock"]["cidr"].as_str() {
+        return vec![block.into()];
+    }
+    let namespaces = api.list("/api/v1/namespaces");
+    let is_in_namespace = |plug: &Plug| match &peer["namespaceSelector"] {
+        Value::Null => plug.namespace() == namespace,
+        selector => namespaces
+            .iter()
+            .any(|one| one["metadata"]["name"] == plug.namespace() && matches(selector, one)),
+    };
+    let is_meant = |plug: &&Plug| is_in_namespace(plug) && matches(&peer["podSelector"], &plug.pod);
+    plugs.iter().filter(is_meant).map(|plug| plug.address.clone()).collect()
+}
+
+/// A policy's rules for incoming connections, in the words of `nft`.
+fn rules_of(api: &Api, policy: &Value, plugs: &[Plug]) -> String {
+    let (namespace, mut rules) = (text(&policy["metadata"]["namespace"]), String::new());
+    for rule in items(&policy["spec"]["ingress"]) {
+        let peers = items(&rule["from"]);
+        let sources = peers.iter().flat_map(|peer| addresses_of(api, peer, namespace, plugs));
+        match Vec::from_iter(sources).join(", ") {
+            _ if peers.is_empty() => {}
+            sources if sources.is_empty() => continue,
+            sources => rules += &format!(" ip saddr {{ {sources} }}"),
         }
+
         let range = |port: &Value| match &port["endPort"] {
             Value::Null => port["port"].to_string(),
             end => format!("{}-{end}", port["port"]),
@@ -89,6 +129,27 @@ pub fn apply_policies(api: &Api, namespace: &str, network: &Namespace) {
         }
         rules += " accept;";
     }
-    let chain = format!("type filter hook input priority 0; policy drop; {rules}");
-    network.run(&["nft", &format!("table inet ingress_rules {{ chain input {{ {chain} }}; }}")]);
+    rules
+}
+
+/// Lets only that into each pod which the policies that select it allow.
+pub fn apply_policies(api: &Api, plugs: &[Plug]) {
+    let policies = api.list("/apis/networking.k8s.io/v1/networkpolicies");
+    let policies = Vec::from_iter(policies.iter().map(|one| (one, rules_of(api, one, plugs))));
+    for plug in plugs {
+        let own = policies.iter().filter(|(policy, _)| {
+            policy["metadata"]["namespace"] == plug.namespace()
+                && matches(&policy["spec"]["podSelector"], &plug.pod)
+        });
+        let rules = Vec::from_iter(own.map(|(_, rules)| rules.as_str()));
+        let Some(network) = plug.network.upgrade().filter(|_| !rules.is_empty()) else { continue };
+
+        let chain = format!(
+            "type filter hook input priority 0; policy drop; iif lo accept; \
+             ct state established accept; {}",
+            rules.concat()
+        );
+        let table = format!("table inet ingress_rules {{ chain input {{ {chain} }}; }}");
+        network.run(&["nft", &format!("flush ruleset; {table}")]);
+    }
 }

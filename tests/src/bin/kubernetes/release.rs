@@ -66,6 +66,20 @@ impl Release<'_> {
         self.await_pods();
     }
 
+    /// Installs it with the `prefix` of another release, and does not wait for its pods.
+    pub fn install_at(&self, prefix: &str, values: &str) {
+        let values = format!("bucket.url=s3://varve/{prefix},bucket.secret=bucket,{values}");
+        self.kubelet
+            .api
+            .run("helm", &["-n", self.namespace, "install", "db", CHART, "--set", &values]);
+    }
+
+    /// Whether the chart refuses these `values`.
+    pub fn is_refused(&self, values: &str) -> bool {
+        let values = format!("bucket.url=s3://varve/any,bucket.secret=bucket,{values}");
+        !self.kubelet.api.output("helm", &["template", CHART, "--set", &values]).status.success()
+    }
+
     /// Changes these `values`, and keeps the others.
     pub fn upgrade(&self, values: &str) {
         self.helm(&["upgrade", "db", CHART, "--reuse-values", "--set", values]);
@@ -181,7 +195,8 @@ impl Release<'_> {
     }
 }
 
-fn await_that(what: &str, mut holds: impl FnMut() -> bool) {
+/// Waits until a condition `holds`.
+pub fn await_that(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         // The controllers need a moment to see a change.
