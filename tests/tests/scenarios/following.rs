@@ -266,7 +266,8 @@ fn wal_that_ends_in_the_middle_of_a_record_is_no_lag() {
     // It would flush the rest with a record of its own.
     source.signal_process("background writer", libc::SIGSTOP);
 
-    let open = "BEGIN; SELECT pg_switch_wal(); SELECT pg_logical_emit_message(true, 'long', repeat('x', 30000))";
+    let open = "BEGIN; SELECT pg_switch_wal();
+        SELECT pg_logical_emit_message(true, 'long', repeat('x', 30000))";
     let mut psql = Command::new(postgres_dir().join("bin/psql"));
     psql.args([&source.admin(), "-XAtqc", open, "-c", "SELECT pg_sleep(120)"]);
     let mut psql = psql.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();

@@ -68,7 +68,7 @@ pub async fn why_not(state: &SharedState, seconds: Option<u64>) -> Option<String
         state.node.roster.get().nodes.iter().any(|node| node.has_fuse)
     };
     let reason = "without FUSE its endpoints do not sleep, since each wake would copy the whole \
-                  database. 'varve endpoint set --sleep-after' lets those of one branch sleep anyway";
+                  database. 'varve endpoint set --sleep-after' lets those of one branch sleep";
     (!has_fuse).then(|| reason.into())
 }
 

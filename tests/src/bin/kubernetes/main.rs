@@ -184,7 +184,9 @@ fn check_network_policy(release: &Release) {
     assert_eq!(open_ports(), [7430, 7431]);
 
     let context = json!({ "runAsUser": 10_001, "runAsGroup": 10_001 });
-    let container = json!({ "name": "app", "image": "varve", "args": ["--version"], "securityContext": context });
+    let container = json!({
+        "name": "app", "image": "varve", "args": ["--version"], "securityContext": context,
+    });
     let spec = json!({
         "containers": [container], "restartPolicy": "Never", "automountServiceAccountToken": false,
     });
