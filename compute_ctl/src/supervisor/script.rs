@@ -18,6 +18,10 @@ use crate::Script;
 use crate::configuration::{access, parameters};
 use crate::postgres::owner::replace_file;
 
+/// The beginning of the error with which a compute exits if its script has failed.
+pub const SCRIPT_FAILED: &str =
+    "the branch does not start until 'varve project script' corrects its script";
+
 const PREPARED: &str = "\
 SELECT database, format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts";
 /// Statistics have samples of the old values, and `ANALYZE` keeps those of an empty table.
@@ -45,9 +49,7 @@ pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
     let look = format!("SELECT FROM pg_shdescription WHERE description = '{mark}'");
     if own.query(&look).await?.is_empty() {
         compute.board.update(|status| status.reason = Some("its branch script is running".into()));
-        change_data(script, started, &mut own).await.context(
-            "the branch does not start until 'varve project script' corrects its script",
-        )?;
+        change_data(script, started, &mut own).await.context(SCRIPT_FAILED)?;
         // A comment on nothing, so that no statement replaces it. Data that another cluster has
         // exported may have one of this number.
         let number = script.mark;
@@ -82,7 +84,8 @@ async fn change_data(script: &Script, started: &Started, own: &mut Client) -> an
 
     let superusers = own.query("SELECT rolname FROM pg_roles WHERE rolsuper").await?;
     let is_superuser = superusers.contains(&vec![Some(script.role.clone())]);
-    let options = parameters::session_options(socket.major, is_superuser);
+    // A policy that hides rows from the script then makes it fail.
+    let options = parameters::session_options(socket.major, is_superuser) + " -c row_security=off";
     let parameters = [
         ("user", script.role.as_str()),
         ("database", &script.database),
@@ -90,14 +93,7 @@ async fn change_data(script: &Script, started: &Started, own: &mut Client) -> an
         ("client_encoding", "UTF8"),
         ("options", &options),
     ];
-    let mut client = Client::connect(&socket.address, &parameters, "").await?;
-    let mut completed = 0;
-    if let Err(error) = client.run_script(&script.sql, &mut completed).await {
-        let line = line_of(&error, &script.sql, completed);
-        bail!("{}{error}", line.map(|line| format!("line {line}: ")).unwrap_or_default());
-    }
-    // It may have left its transaction open.
-    client.query("COMMIT").await?;
+    run_as_owner(Client::connect(&socket.address, &parameters, "").await?, &script.sql).await?;
 
     let mut own = access::connect_to_database(socket, role, &script.database, "").await?;
     own.query(FORGET_STATISTICS).await?;
@@ -105,12 +101,25 @@ async fn change_data(script: &Script, started: &Started, own: &mut Client) -> an
     Ok(())
 }
 
-/// The line of `script` that has caused `error`, after this many statements were `completed`.
-/// Postgres gives a position only for the errors that it finds before it runs a statement.
-fn line_of(error: &WireError, script: &str, completed: usize) -> Option<usize> {
-    if let WireError::Server { position: Some(position), .. } = error {
-        let before = script.trim_end().chars().take(position.saturating_sub(1));
-        return Some(1 + before.filter(|letter| *letter == '\n').count());
-    }
-    pgformat::sql::statements(script).get(completed).map(|statement| statement.line)
+/// Runs `script` and commits. An error says where it has come from.
+async fn run_as_owner(mut client: Client, script: &str) -> anyhow::Result<()> {
+    let statements = pgformat::sql::statements(script);
+    // The script may leave its transaction open. A single statement is sent as it is, since only
+    // then can a procedure commit in between.
+    let commit = if statements.len() > 1 { "\n;COMMIT" } else { "" };
+    let mut completed = 0;
+    let Err(error) = client.run_script(&format!("{script}{commit}"), &mut completed).await else {
+        return Ok(());
+    };
+
+    // Postgres gives a position only for the errors that it finds before it runs a statement.
+    let line = match error {
+        WireError::Server { position: Some(position), .. } => {
+            let before = script.trim_end().chars().take(position.saturating_sub(1));
+            Some(1 + before.filter(|letter| *letter == '\n').count())
+        }
+        _ => statements.get(completed).map(|statement| statement.line),
+    };
+    let place = line.map_or_else(|| "at its commit".into(), |line| format!("line {line}"));
+    bail!("{place}: {error}")
 }

@@ -1,7 +1,6 @@
 //! `varve project script`
 
-use std::io::Read as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use catalog::project::BranchScript;
@@ -9,12 +8,10 @@ use catalog::{MAIN, branch_name};
 use clap::Args;
 use control::endpoints::Login;
 use control::postgres::databases::Database;
+use wire::text_file;
 
 use crate::cli::branch::path_of;
 use crate::cli::{Options, Session, print, print_json, project_path, warn};
-
-/// More than a script may have, so that one which is cut off here is refused.
-const INPUT_BYTES_MAX: u64 = 1 << 20;
 
 /// Options of `varve project script`.
 #[derive(Args)]
@@ -36,20 +33,25 @@ pub struct Script {
 impl Script {
     /// Runs the subcommand.
     pub fn run(self, session: &Session, options: &Options) -> anyhow::Result<()> {
-        let (name, is_change) = (&self.name, self.file.is_some() || self.remove);
+        let (name, is_change) = (&self.name, self.file.is_some());
         let path = format!("{}/branch-script", project_path(name)?);
-        let script: Option<BranchScript> = if is_change {
-            session.wait(session.api.put(&path, &self.read(session, &path)?))?
-        } else {
-            session.wait(session.api.get(&path, &[]))?
-        };
+        if self.remove {
+            session.wait(session.api.delete(&path))?;
+        }
+        let mut script: Option<BranchScript> = session.wait(session.api.get(&path, &[]))?;
+        if let Some(file) = &self.file {
+            let new =
+                BranchScript { sql: read(file)?, database: self.choose_database(session, script)? };
+            script = session.wait(session.api.put(&path, &new))?;
+        }
 
         match script {
             _ if options.json => print_json(&script),
             None => print(format_args!("Project '{name}' has no branch script.")),
             Some(BranchScript { database, .. }) if is_change => print(format_args!(
-                "New branches of '{name}' run it in the database '{database}'. Those that exist \
-                 stay as they are until they are reset."
+                "New branches of '{name}' run it in the database '{database}'. So do those that \
+                 were to run the earlier script, and have not started. The others stay as they \
+                 are until they are reset."
             )),
             Some(BranchScript { database, sql }) => {
                 print(format_args!("-- In the database '{database}'\n{}", sql.trim_end()))
@@ -57,24 +59,20 @@ impl Script {
         }
     }
 
-    fn read(&self, session: &Session, path: &str) -> anyhow::Result<Option<BranchScript>> {
-        let Some(file) = &self.file else { return Ok(None) };
-        let sql = match file.to_str() {
-            Some("-") => std::io::read_to_string(std::io::stdin().take(INPUT_BYTES_MAX))?,
-            _ => wire::text_file::read(file)
-                .with_context(|| format!("cannot read {}", file.display()))?,
-        };
-        let present: Option<BranchScript> = session.wait(session.api.get(path, &[]))?;
-        let database = match self.database.clone().or(present.map(|script| script.database)) {
-            Some(database) if self.database.is_none() => database,
-            Some(database) => self.check_database(session, &database).map(|()| database)?,
-            None if self.name == catalog::DEFAULT_PROJECT => "postgres".into(),
-            None => {
+    fn choose_database(
+        &self,
+        session: &Session,
+        present: Option<BranchScript>,
+    ) -> anyhow::Result<String> {
+        Ok(match (&self.database, present) {
+            (Some(given), _) => self.check_database(session, given).map(|()| given.clone())?,
+            (None, Some(present)) => present.database,
+            (None, None) if self.name == catalog::DEFAULT_PROJECT => "postgres".into(),
+            (None, None) => {
                 let path = format!("{}/login", path_of(&branch_name::full(&self.name, MAIN))?);
                 session.wait(session.api.get::<Login>(&path, &[]))?.database
             }
-        };
-        Ok(Some(BranchScript { database, sql }))
+        })
     }
 
     /// With a wrong name no new branch would start. A script may be set before `main` can be asked,
@@ -90,5 +88,12 @@ impl Script {
             Err(error) => warn(format_args!("the database '{name}' cannot be looked up: {error}")),
         }
         Ok(())
+    }
+}
+
+fn read(file: &Path) -> anyhow::Result<String> {
+    match file.to_str() {
+        Some("-") => text_file::read_from(std::io::stdin()).context("cannot read standard input"),
+        _ => text_file::read(file).with_context(|| format!("cannot read {}", file.display())),
     }
 }

@@ -8,8 +8,17 @@ pub struct Statement {
     pub line: usize,
     /// Its keywords and unquoted names outside of parentheses, in capitals.
     pub words: Vec<String>,
-    /// The line of its first backslash outside of quotes and comments, which only psql understands.
-    pub psql_command_line: Option<usize>,
+    /// The first thing in it that Postgres cannot parse, with its line.
+    pub flaw: Option<(usize, Flaw)>,
+}
+
+/// What makes a text no SQL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// A backslash command or a variable, which only psql understands.
+    OfPsql,
+    /// A quote or a comment that does not end.
+    Unclosed,
 }
 
 /// The statements of `script`, without empty ones.
@@ -17,9 +26,14 @@ pub fn statements(script: &str) -> Vec<Statement> {
     let (mut all, mut current) = (Vec::new(), None::<Statement>);
     // A semicolon ends nothing within parentheses, or within the BEGIN ATOMIC of a function.
     let (mut parentheses, mut blocks) = (0_usize, 0_usize);
-    let (mut rest, mut line) = (script, 1);
+    let (mut rest, mut line, mut previous) = (script, 1, "");
 
-    while let Some((token, after)) = next_token(rest) {
+    while !rest.is_empty() {
+        let Some((token, after)) = token_len(rest).map(|len| rest.split_at(len)) else {
+            let statement = current.get_or_insert(Statement { line, ..Statement::default() });
+            statement.flaw.get_or_insert((line, Flaw::Unclosed));
+            break;
+        };
         let is_blank =
             token.trim().is_empty() || token.starts_with("--") || token.starts_with("/*");
         if token == ";" && parentheses + blocks == 0 {
@@ -29,7 +43,11 @@ pub fn statements(script: &str) -> Vec<Statement> {
             match token {
                 "(" => parentheses += 1,
                 ")" => parentheses = parentheses.saturating_sub(1),
-                "\\" => _ = statement.psql_command_line.get_or_insert(line),
+                "\\" => _ = statement.flaw.get_or_insert((line, Flaw::OfPsql)),
+                // Elsewhere a colon may belong to a cast, an array slice or a JSON object.
+                ":" if matches!(previous, "=" | "<" | ">" | "|" | "(" | ",") => {
+                    statement.flaw.get_or_insert((line, Flaw::OfPsql));
+                }
                 _ if parentheses == 0 && token.chars().all(is_in_name) => {
                     let word = token.to_ascii_uppercase();
                     match (statement.words.last().map(String::as_str), word.as_str()) {
@@ -42,6 +60,7 @@ pub fn statements(script: &str) -> Vec<Statement> {
                 }
                 _ => {}
             }
+            previous = token;
         }
         (rest, line) = (after, line + token.matches('\n').count());
     }
@@ -53,21 +72,20 @@ fn is_in_name(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_' || letter == '$' || !letter.is_ascii()
 }
 
-/// Splits off a name, a quoted text, a comment, or else one character. A quote or a comment that is
-/// not closed goes to the end.
-fn next_token(text: &str) -> Option<(&str, &str)> {
-    let len = match text.as_bytes() {
-        [] => return None,
-        [b'-', b'-', ..] => text.find(['\n', '\r']),
+/// The length of the name, quoted text, comment, or else character with which `text` begins. `None`
+/// if a quote or a comment is not closed.
+fn token_len(text: &str) -> Option<usize> {
+    let up_to = |end: Option<usize>| Some(end.unwrap_or(text.len()));
+    match text.as_bytes() {
+        [b'-', b'-', ..] => up_to(text.find(['\n', '\r'])),
         [b'/', b'*', ..] => comment_len(text.as_bytes()),
         [b'e' | b'E', b'\'', ..] => escaped_string_len(text.as_bytes()),
         // A doubled quote counts as two texts in a row.
         [b'\'' | b'"', ..] => text[1..].find(&text[..1]).map(|end| end + 2),
         [b'$', ..] => dollar_quoted_len(text),
-        _ if text.starts_with(is_in_name) => text.find(|letter| !is_in_name(letter)),
+        _ if text.starts_with(is_in_name) => up_to(text.find(|letter| !is_in_name(letter))),
         _ => Some(1),
-    };
-    Some(text.split_at(len.unwrap_or(text.len())))
+    }
 }
 
 fn comment_len(text: &[u8]) -> Option<usize> {
@@ -94,7 +112,8 @@ fn escaped_string_len(text: &[u8]) -> Option<usize> {
 }
 
 fn dollar_quoted_len(text: &str) -> Option<usize> {
-    let tag_len = text[1..].find(|letter| letter == '$' || !is_in_name(letter))?;
+    let tag_len = text[1..].find(|letter| letter == '$' || !is_in_name(letter));
+    let tag_len = tag_len.unwrap_or(text.len() - 1);
     if !text[1 + tag_len..].starts_with('$') {
         // A parameter, such as $1.
         return Some(1 + tag_len);
@@ -122,7 +141,7 @@ mod tests {
             beginnings,
             [(2, "UPDATE"), (3, "DO"), (4, "CREATE"), (5, "CREATE"), (6, "VACUUM")]
         );
-        assert_eq!(Vec::from_iter(found.iter().filter_map(|one| one.psql_command_line)), [7]);
+        assert_eq!(Vec::from_iter(found.iter().filter_map(|one| one.flaw)), [(7, Flaw::OfPsql)]);
 
         for (end, _) in script.char_indices() {
             assert!(statements(&script[..end]).len() <= found.len());

@@ -17,8 +17,13 @@ const LINE_BYTES_MAX: usize = 120;
 
 /// The text of a file or a pipe, without a byte order mark. An error does not name the file.
 pub fn read(file: &Path) -> Result<String> {
+    read_from(std::fs::File::open(file)?)
+}
+
+/// The same for any `source`, such as standard input.
+pub fn read_from(source: impl std::io::Read) -> Result<String> {
     let mut bytes = Vec::new();
-    std::fs::File::open(file)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    source.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > BYTES_MAX {
         return Err(Error::new(
             ErrorKind::FileTooLarge,
@@ -65,6 +70,8 @@ pub struct Toml {
     pub file: PathBuf,
     /// Its content, which may have mistakes.
     pub text: String,
+    /// How many lines of `text` a program has put before those of the file.
+    pub added_lines: usize,
 }
 
 impl Toml {
@@ -73,7 +80,7 @@ impl Toml {
         let text = read(file).map_err(|error| {
             Error::new(error.kind(), format!("cannot read {}: {error}", file.display()))
         })?;
-        Ok(Toml { file: file.to_owned(), text })
+        Ok(Toml { file: file.to_owned(), text, added_lines: 0 })
     }
 
     /// The value that the file describes.
@@ -111,7 +118,9 @@ impl Toml {
     /// A mistake in the line that has the byte at `offset`, or in the file as a whole.
     pub fn mistake(&self, offset: Option<usize>, reason: impl Display) -> Error {
         let line = offset
-            .map(|offset| format!(", line {}", line_at(self.text.as_bytes(), offset)))
+            .map(|offset| line_at(self.text.as_bytes(), offset))
+            .filter(|line| *line > self.added_lines)
+            .map(|line| format!(", line {}", line - self.added_lines))
             .unwrap_or_default();
         Error::new(ErrorKind::InvalidData, format!("{}{line}: {reason}", self.file.display()))
     }
@@ -164,7 +173,7 @@ mod tests {
     use super::*;
 
     fn mistake_in(text: &str) -> String {
-        Toml { file: "f".into(), text: text.into() }
+        Toml { file: "f".into(), text: text.into(), added_lines: 0 }
             .parse::<std::collections::BTreeMap<String, u32>>()
             .unwrap_err()
             .to_string()

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use harness::source::{ROWS, SLOTS, Source};
-use harness::{Cluster, as_postgres, disk_bytes, eventually, postgres_user};
+use harness::{Cluster, as_postgres, disk_bytes, eventually, postgres_dir, postgres_user};
 
 /// Hazards H-I11, H-I17 and H-I19.
 #[test]
@@ -309,7 +309,13 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
     cluster.varve(&["project", "create", "shop"]);
     cluster.varve(&["database", "create", "app", "--project", "shop"]);
     let psql = |branch, sql| cluster.varve(&["psql", branch, "--", "-d", "app", "-XAtqc", sql]);
-    psql("shop:main", "CREATE TABLE t AS SELECT 1 AS a");
+    psql(
+        "shop:main",
+        "CREATE TABLE t AS SELECT 'secret' AS a;
+         ALTER TABLE t ADD UNIQUE (a) INITIALLY DEFERRED;
+         CREATE TABLE hidden (a int);
+         ALTER TABLE hidden ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+    );
     let file = cluster.dir.with_file_name("mask.sql").display().to_string();
     let set_script = |sql: &str, options: &[&str]| {
         fs::write(&file, sql).unwrap();
@@ -317,18 +323,32 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
     };
     let failure = || cluster.refused(&["psql", "shop:test", "--", "-c", "SELECT"]).1;
 
-    set_script("SELECT ';';\n\nUPDATE t\nSET a = a / 0", &["--database", "app"]);
+    set_script("SELECT ';';\n\nUPDATE t\nSET a = a::int", &["--database", "app"]);
     cluster.varve(&["branch", "create", "shop:test"]);
-    assert!(failure().contains("line 3: division by zero"));
+    assert!(failure().contains("line 3: invalid input syntax"));
+    let way = cluster.way("shop:test").plain().0;
+    let mut client = Command::new(postgres_dir().join("bin/psql"));
+    let told = String::from_utf8(client.args([&way, "-Xwc", ""]).output().unwrap().stderr).unwrap();
+    assert!(told.contains("corrects its script") && !told.contains("\"secret"), "{told}");
     let export = cluster.dir.with_file_name("export").display().to_string();
     let (_, refusal) = cluster.refused(&["export", "shop:test", &export]);
     assert!(refusal.contains("'shop:test' is read through a temporary branch"), "{refusal}");
     let status = cluster.varve(&["status", "--project", "shop"]);
-    let mentions = status.split("\n! ").filter(|problem| problem.contains("division by zero"));
+    let mentions = status.split("\n! ").filter(|problem| problem.contains("invalid input"));
     assert_eq!(mentions.count(), 1, "{status}");
 
-    set_script("SELECT 'é';\nUPDATE t\nSET a = b", &[]);
-    eventually("the new script is tried", || failure().contains("line 3: column \"b\""));
-    set_script("UPDATE t SET a = 2", &[]);
-    assert_eq!(psql("shop:test", "TABLE t"), "2");
+    for (sql, error) in [
+        ("SELECT 'é';\nUPDATE t\nSET a = b", "line 3: column \"b\""),
+        ("INSERT INTO t TABLE t;\nSELECT", "at its commit: duplicate key"),
+        ("UPDATE hidden SET a = 0", "line 1: query would be affected by row-level security"),
+    ] {
+        set_script(sql, &[]);
+        eventually(error, || failure().contains(error));
+    }
+    set_script("UPDATE t SET a = 'masked'", &[]);
+    assert_eq!(psql("shop:test", "TABLE t"), "masked");
+
+    cluster.varve(&["project", "script", "shop", "--remove"]);
+    cluster.varve(&["branch", "create", "shop:whole"]);
+    assert_eq!(psql("shop:whole", "TABLE t"), "secret");
 }

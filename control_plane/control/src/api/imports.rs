@@ -1,11 +1,12 @@
 //! Routes that import projects, end following, and keep branches from harming their source.
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use catalog::project::BranchScript;
 use catalog::{Catalog, branch_name};
 use jiff::Timestamp;
 use types::TimelineId;
-use wire::http::{Admin, Authenticated, ErrorBody, Json, Path};
+use wire::http::{Admin, ApiError, Authenticated, ErrorBody, Json, Path};
 use wire::import::{Finding, Progress};
 use wire::safekeeper::Boundary;
 
@@ -86,19 +87,32 @@ pub async fn get_branch_script(
     Ok(Json(catalog.system(&name).branch_script.clone()))
 }
 
-/// Sets that SQL; `null` removes it.
+/// Sets that SQL.
 #[utoipa::path(
     put,
     path = "/v1/projects/{project}/branch-script",
-    request_body = Option<BranchScript>,
-    responses((status = 200, body = Option<BranchScript>), (status = 409, body = ErrorBody))
+    request_body = BranchScript,
+    responses((status = 200, body = BranchScript), (status = 409, body = ErrorBody))
 )]
 pub async fn set_branch_script(
     InProject(name): InProject,
     State(state): Shared,
-    Json(new): Json<Option<BranchScript>>,
-) -> Answer<Option<BranchScript>> {
-    script::set(&state, &name, new.clone()).await.map(|()| Json(new))
+    Json(new): Json<BranchScript>,
+) -> Answer<BranchScript> {
+    script::set(&state, &name, Some(new.clone())).await.map(|()| Json(new))
+}
+
+/// Removes that SQL. The past of masked branches is then no longer masked.
+#[utoipa::path(
+    delete,
+    path = "/v1/projects/{project}/branch-script",
+    responses((status = 204), (status = 404, body = ErrorBody))
+)]
+pub async fn remove_branch_script(
+    InProject(name): InProject,
+    State(state): Shared,
+) -> Result<StatusCode, ApiError> {
+    script::set(&state, &name, None).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// For the command that restores a cluster.

@@ -84,6 +84,7 @@ async fn to_the_end<T: Send + 'static>(
         imports::set_connect_out,
         imports::get_branch_script,
         imports::set_branch_script,
+        imports::remove_branch_script,
         branches::list_branches,
         branches::create_branch,
         branches::delete_branch,
@@ -196,7 +197,9 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/projects/{project}/import/end", post(imports::end_dump))
         .route(
             "/v1/projects/{project}/branch-script",
-            get(imports::get_branch_script).put(imports::set_branch_script),
+            get(imports::get_branch_script)
+                .put(imports::set_branch_script)
+                .delete(imports::remove_branch_script),
         )
         .route("/v1/timelines/{id}/findings", post(imports::record_finding))
         .route("/v1/timelines/{id}/follower", put(imports::note_progress))

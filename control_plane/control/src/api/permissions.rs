@@ -66,7 +66,8 @@ fn need(method: &Method, route: &str) -> Option<Need> {
         | ("POST", "/branches/{name}/sql") => Need::Branch,
 
         ("GET", "/endpoints" | "/space" | "/config" | "/import" | "/branch-script")
-        | ("PUT", "/branches/{name}/protection" | "/branch-script") => Need::Project,
+        | ("PUT", "/branches/{name}/protection")
+        | ("PUT" | "DELETE", "/branch-script") => Need::Project,
         _ => return None,
     })
 }

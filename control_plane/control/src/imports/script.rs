@@ -4,7 +4,7 @@
 use catalog::Catalog;
 use catalog::project::BranchScript;
 use node::shared::state::SharedState;
-use pgformat::sql::{self, Statement};
+use pgformat::sql::{self, Flaw, Statement};
 use wire::http::ApiError;
 
 use super::checks::require_format;
@@ -30,13 +30,14 @@ pub async fn set(
 }
 
 fn check(BranchScript { database, sql }: &BranchScript) -> Result<(), ApiError> {
-    let reason = if sql.trim().is_empty() || database.is_empty() {
+    let statements = sql::statements(sql);
+    let reason = if statements.is_empty() || database.is_empty() {
         "a branch script needs statements and a database".into()
     } else if sql.contains('\0') || database.contains('\0') {
         "a branch script is text, and this has a zero byte".into()
     } else if sql.len() + database.len() > SCRIPT_BYTES_MAX {
         format!("a branch script may have {} KiB: let it call functions", SCRIPT_BYTES_MAX >> 10)
-    } else if let Some(reason) = sql::statements(sql).iter().find_map(why_it_cannot_run) {
+    } else if let Some(reason) = statements.iter().find_map(why_it_cannot_run) {
         reason
     } else {
         return Ok(());
@@ -44,12 +45,16 @@ fn check(BranchScript { database, sql }: &BranchScript) -> Result<(), ApiError> 
     Err(invalid(reason))
 }
 
-/// Names the usual mistakes now, since they would keep every new branch from starting.
+/// Names the usual mistakes now. They would keep every new branch from starting, or from being
+/// masked.
 fn why_it_cannot_run(statement: &Statement) -> Option<String> {
-    if let Some(line) = statement.psql_command_line {
-        return Some(format!(
-            "line {line} has a command of psql, and a branch script is plain SQL"
-        ));
+    if let Some((line, flaw)) = statement.flaw {
+        return Some(match flaw {
+            Flaw::OfPsql => format!(
+                "line {line} has a command or a variable of psql, and a branch script is plain SQL"
+            ),
+            Flaw::Unclosed => format!("line {line} has a quote or a comment that does not end"),
+        });
     }
     let (line, words) =
         (statement.line, Vec::from_iter(statement.words.iter().map(String::as_str)));
@@ -57,6 +62,10 @@ fn why_it_cannot_run(statement: &Statement) -> Option<String> {
         ["COPY", _, ..] if words.windows(2).any(|pair| pair == ["FROM", "STDIN"]) => {
             return Some(format!("line {line} copies from standard input: use INSERT"));
         }
+        ["ROLLBACK" | "ABORT", ..] | ["PREPARE", "TRANSACTION"] if !words.contains(&"TO") => {
+            return Some(format!("line {line} keeps the script's changes from being committed"));
+        }
+        ["REINDEX", "DATABASE" | "SCHEMA" | "SYSTEM", ..] => &words[..2],
         ["VACUUM", ..] => &words[..1],
         ["CREATE" | "DROP", "DATABASE" | "TABLESPACE", ..] | ["ALTER", "SYSTEM", ..] => &words[..2],
         ["CREATE" | "DROP" | "REINDEX", _, "CONCURRENTLY", ..] => &words[..3],
@@ -77,11 +86,25 @@ mod tests {
     fn what_can_never_run_is_refused_with_its_line() {
         let check =
             |sql| check(&BranchScript { database: "d".into(), sql: format!("TABLE t;\n{sql}") });
-        for sql in ["\\set a 1", "vacuum", "COPY t (a) FROM stdin", "DROP INDEX CONCURRENTLY i"] {
+        for sql in [
+            "\\set a 1",
+            "UPDATE t SET a = :'a'",
+            "SELECT 'a",
+            "vacuum",
+            "COPY t (a) FROM stdin",
+            "DROP INDEX CONCURRENTLY i",
+            "ROLLBACK",
+        ] {
             assert!(check(sql).unwrap_err().message.contains("line 2"), "{sql}");
         }
-        for sql in ["SELECT '\\d; VACUUM'", "REFRESH MATERIALIZED VIEW CONCURRENTLY v"] {
+        for sql in [
+            "SELECT '\\d; VACUUM', (a)::int, b[:2] -- it's",
+            "REFRESH MATERIALIZED VIEW CONCURRENTLY v",
+            "ROLLBACK TO s",
+        ] {
             assert!(check(sql).is_ok(), "{sql}");
         }
+        let comment = BranchScript { database: "d".into(), sql: "-- TABLE t".into() };
+        assert!(super::check(&comment).is_err());
     }
 }

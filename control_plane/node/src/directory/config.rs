@@ -99,7 +99,7 @@ impl NodeConfig {
                 format!("all users can read {}: restrict it with chmod 600", file.display())
             })?;
         }
-        Ok((config, Toml { file: file.to_owned(), text }))
+        Ok((config, Toml { file: file.to_owned(), text, added_lines: 0 }))
     }
 
     /// Fails if the file has a mistake.

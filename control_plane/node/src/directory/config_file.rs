@@ -154,7 +154,7 @@ mod tests {
             ("[configuration.compute.settings]\ncache_mib = 64", "above the first [section]"),
             ("[configuration.compute]\nhydrat = 'lazy'", "Did you mean `hydrate`?"),
         ] {
-            let toml = Toml { file: "f".into(), text: text.into() };
+            let toml = Toml { file: "f".into(), text: text.into(), added_lines: 0 };
             let message = parse::<File>(&toml).unwrap_err().to_string();
             assert!(message.starts_with("f, line 2: ") && message.ends_with(said), "{message}");
         }

@@ -106,6 +106,10 @@ pub fn exit_reason(log: &Path) -> String {
     const EXITING: &str = " is exiting: ";
     let tail = log_tail(log);
     let Some((_, reason)) = tail.rsplit_once(EXITING) else { return tail };
+    if reason.starts_with(compute_ctl::SCRIPT_FAILED) {
+        // The log only tells how Postgres was ended afterwards.
+        return reason.into();
+    }
     let earlier = Vec::from_iter(tail.lines().take_while(|line| !line.contains(EXITING)));
     format!("{reason}\nBefore that, its log has:\n{}", earlier.join("\n"))
 }

@@ -7,6 +7,7 @@ use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::{Catalog, branch_name};
+use compute_ctl::SCRIPT_FAILED;
 use planner::host::duties;
 use planner::observed::view::View;
 use ring::digest::{SHA256, digest};
@@ -171,11 +172,15 @@ pub async fn wake(state: &SharedState, id: &str, how: Wake) -> Result<Option<Awa
     }))
 }
 
-/// A `reason` may end with a log, of which only the last line is for a client.
+/// The client has not logged in yet. So it gets no log that follows the `reason`, and not the error
+/// of a branch script, which may quote a row that is not masked (hazard H-I10).
 fn does_not_start(reason: &str) -> Refusal {
-    let mut lines = reason.lines();
-    let parts = Vec::from_iter([lines.next(), lines.next_back()].into_iter().flatten());
-    let message = format!("the endpoint cannot start: {}", parts.join(" "));
+    let reason = if reason.contains(SCRIPT_FAILED) {
+        SCRIPT_FAILED
+    } else {
+        reason.lines().next().unwrap_or_default()
+    };
+    let message = format!("the endpoint cannot start: {reason}");
     Refusal::new(Refusal::NOT_NOW, message).with_hint("'varve status' tells more")
 }
 
