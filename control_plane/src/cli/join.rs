@@ -111,9 +111,17 @@ impl Join {
             None => Some(self.find_cluster(bucket, &url, &dir).await?),
         };
         if let Some(store) = store {
-            self.check_other_nodes(&store.get(), &new, &own).await?;
-            self.await_first_node(&store, &url).await?;
-            store.announcing().update(|roster| roster.join(&new)).await?;
+            self.await_first_node(&store, &new, &url).await?;
+            let checked = store.get();
+            self.check_other_nodes(&checked, &new, &own).await?;
+            let ticket_in =
+                |roster: &Roster| roster.named(name).ok().map(|old| old.ticket_hash.clone());
+            let join = |roster: &mut Roster| {
+                // A node that has taken the name meanwhile has not been checked.
+                let replace = self.replace && ticket_in(roster) == ticket_in(&checked);
+                roster.join(&NewNode { replace, ..new.clone() })
+            };
+            store.announcing().update(join).await?;
         }
 
         let path = dir.join(NODE_FILE);
@@ -129,11 +137,11 @@ impl Join {
     fn checked_text(&self, own: &NodeFile) -> anyhow::Result<String> {
         let mut text = format!("{HEADING}{}", toml::to_string(own)?);
         let Some(file) = &self.settings else { return Ok(text) };
-        let keys = wire::text_file::read(file);
+        let (keys, added_lines) = (wire::text_file::read(file), text.lines().count());
         text += &keys.with_context(|| format!("cannot read {}", file.display()))?;
 
-        let toml = Toml { file: own.dir.join(NODE_FILE), text };
-        NodeConfig::parse(&toml).with_context(|| format!("{} has a mistake", file.display()))?;
+        let toml = Toml { file: file.clone(), text, added_lines };
+        NodeConfig::parse(&toml)?;
         Ok(toml.text)
     }
 
@@ -162,12 +170,20 @@ impl Join {
     }
 
     /// Waits for the node of `--after`, unless this is that node, or has joined before.
-    async fn await_first_node(&self, store: &RosterStore, url: &str) -> anyhow::Result<()> {
+    async fn await_first_node(
+        &self,
+        store: &RosterStore,
+        new: &NewNode,
+        url: &str,
+    ) -> anyhow::Result<()> {
         let Some(first) = self.after.as_ref().filter(|first| **first != self.address) else {
             return Ok(());
         };
         let may_join = |roster: &Roster| {
-            roster.nodes.iter().any(|node| node.name == self.name || node.address == *first)
+            roster
+                .nodes
+                .iter()
+                .any(|node| node.ticket_hash == new.ticket_hash || node.address == *first)
         };
         if !may_join(&store.get()) {
             warn(format_args!(

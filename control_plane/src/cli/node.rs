@@ -102,6 +102,10 @@ struct Shrink {
     /// rollout must not begin otherwise.
     #[arg(long, value_name = "PORT")]
     check_ready: Option<u16>,
+    /// Fail unless the cluster has a node at this address. That protects the nodes of another
+    /// installation, which may have the same names.
+    #[arg(long, value_name = "HOST", value_parser = catalog::addresses::check_host)]
+    only_with: Option<String>,
     #[command(flatten)]
     store: Store,
 }
@@ -396,7 +400,12 @@ impl Drain {
             }
             let store = self.node.store.open(options).await?;
             let moved = change(&store, options, |roster| roster.drain_for_restart(name)).await?;
-            report(&store, name, &moved, "is drained: it can be restarted", options)
+            let outcome = if store.get().named(name).is_ok_and(|own| own.is_drained_for_restart) {
+                "is drained: it can be restarted"
+            } else {
+                "can be restarted. It was drained before, and stays so until 'varve node resume'"
+            };
+            report(&store, name, &moved, outcome, options)
         };
 
         let Some(seconds) = self.timeout else { return draining.await };
@@ -411,9 +420,18 @@ impl Shrink {
     async fn run(self, options: &Options) -> anyhow::Result<()> {
         let store = self.store.open(options).await?;
         let roster = store.get();
+        if let Some(host) = &self.only_with {
+            anyhow::ensure!(
+                roster.nodes.iter().any(|node| node.address == *host),
+                "this cluster has no node at {host}, so it seems to be another installation's"
+            );
+        }
         let removed = roster.numbered_from(&self.prefix, self.count);
         let mut staying = roster.numbered_from(&self.prefix, 0).split_off(removed.len());
         staying.reverse();
+        if removed.is_empty() && staying.is_empty() {
+            warn(format_args!("no node is called '{}-N': check that name", self.prefix));
+        }
 
         // Either all can leave, or none does.
         let mut trial = Roster::clone(&roster);

@@ -17,7 +17,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use bucket::{Bucket, BucketError};
 use catalog::addresses::{NODE_PORT, with_port};
 use catalog::roster::{NodeEntry, NodeRole, Roster};
@@ -150,7 +150,13 @@ pub async fn check_gone(
     dir: &Path,
 ) -> anyhow::Result<()> {
     let numbers = Registration::of_node(object_store, roster.tenant_id, entry.node_id, dir);
-    await_silence(&numbers, &entry.name).await
+    let name = &entry.name;
+    ensure!(
+        !is_running_elsewhere(&numbers, name).await?,
+        "the node '{name}' is running at {}: stop it before you replace it",
+        entry.address
+    );
+    Ok(())
 }
 
 /// Opens the port for other nodes.
@@ -297,7 +303,16 @@ async fn register_start(numbers: &Registration, dir: &Path, name: &str) -> anyho
 
 /// Watches this node's registration for [`WATCH_TIME`], and fails if another copy renews it.
 async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()> {
-    let Some(newest) = numbers.newest_number().await? else { return Ok(()) };
+    ensure!(
+        !is_running_elsewhere(numbers, name).await?,
+        "the node '{name}' is running elsewhere, and this is a copy of it: stop that one first, or \
+         use 'varve node add'"
+    );
+    Ok(())
+}
+
+async fn is_running_elsewhere(numbers: &Registration, name: &str) -> anyhow::Result<bool> {
+    let Some(newest) = numbers.newest_number().await? else { return Ok(false) };
     let timeout = WATCH_TIME.as_secs();
     tracing::warn!(
         "this folder is new, or a copy: checking for {timeout} s whether '{name}' runs elsewhere"
@@ -306,13 +321,10 @@ async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()>
     for _ in 0..timeout {
         sleep(Duration::from_secs(1)).await;
         if numbers.newest_number().await? != Some(newest) {
-            bail!(
-                "the node '{name}' is running elsewhere, and this is a copy of it: stop that one \
-                 first, or use 'varve node add'"
-            );
+            return Ok(true);
         }
     }
-    Ok(())
+    Ok(false)
 }
 
 /// Whether computes can mount their files on this host.

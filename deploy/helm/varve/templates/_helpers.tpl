@@ -25,6 +25,11 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ include "varve.name" $root }}{{ last . }}.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}
 {{- end }}
 
+{{/* The address by which a cluster is known to be this release's. */}}
+{{- define "varve.firstNode" -}}
+{{ include "varve.name" . }}-storage-0.{{ include "varve.host" (list . "-nodes") }}
+{{- end }}
+
 {{- define "varve.bucket" -}}
 {{- if not (hasPrefix "s3://" .Values.bucket.url) -}}
 {{- fail "name the bucket: --set bucket.url=s3://BUCKET/PREFIX" -}}

@@ -35,6 +35,7 @@ spec:
             - {{ $name }}-{{ $part }}
             - {{ (get $.Values $part).replicas | quote }}
             - --object-store={{ include "varve.bucket" $ }}
+            - --only-with={{ include "varve.firstNode" $ }}
             {{- if and (eq $part "storage") (eq $change "upgrade") }}
             # A StatefulSet begins a rollout even if one of its pods is down.
             - --check-ready=7429

@@ -92,7 +92,7 @@ spec:
             - --object-store={{ include "varve.bucket" $ }}
             - --address=$(POD_NAME).{{ include "varve.host" (list $ "-nodes") }}
             # In the cluster of another release, that node is refused, and so all others wait.
-            - --after={{ $name }}-storage-0.{{ include "varve.host" (list $ "-nodes") }}
+            - --after={{ include "varve.firstNode" $ }}
             - --roles={{ $roles }}
             - --zone=$(POD_ZONE)
             - --settings=/etc/varve/settings/settings.toml

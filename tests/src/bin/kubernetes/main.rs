@@ -31,7 +31,7 @@ use tokio::runtime::Handle;
 
 use crate::api::{Api, items, text};
 use crate::kubelet::Kubelet;
-use crate::release::{Release, await_that};
+use crate::release::{CHART, Release, await_that};
 
 /// Delay between two transactions of one client. All pods share this machine's cores.
 const CLIENT_DELAY: Duration = Duration::from_millis(20);
@@ -225,6 +225,10 @@ fn keep_out(release: &Release, second: &Release) {
             })
         });
     }
+    let shrink = ["-n", second.namespace, "upgrade", "db", CHART, "--reuse-values", "--set"];
+    let shrunk =
+        api.output("helm", &[&shrink[..], &["storage.replicas=3,compute.replicas=1"]].concat());
+    assert!(String::from_utf8_lossy(&shrunk.stderr).contains("pre-upgrade hooks failed"));
     second.helm(&["uninstall", "db", "--cascade", "foreground"]);
     assert_eq!(release.nodes(), nodes);
 }

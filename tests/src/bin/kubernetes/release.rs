@@ -11,7 +11,8 @@ use serde_json::Value;
 use crate::api::{items, text};
 use crate::kubelet::Kubelet;
 
-const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm/varve");
+/// The chart's folder.
+pub const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm/varve");
 /// Longest that one change may take.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
