@@ -109,12 +109,12 @@ impl Source {
     /// Sends a signal to its postmaster.
     pub fn signal(&self, signal: i32) {
         let file = fs::read_to_string(self.path("data/postmaster.pid")).expect("it runs");
-        send(file.lines().next().expect("a line"), signal);
+        send_signal(file.lines().next().expect("a line"), signal);
     }
 
     /// Sends a signal to its process of this `backend_type`.
     pub fn signal_process(&self, kind: &str, signal: i32) {
-        send(
+        send_signal(
             &self.sql(&format!("SELECT pid FROM pg_stat_activity WHERE backend_type = '{kind}'")),
             signal,
         );
@@ -153,8 +153,9 @@ impl Source {
     }
 }
 
-fn send(pid: &str, signal: i32) {
-    // SAFETY: a plain system call on a process of this test's server.
+/// Sends a signal to a process of the calling test.
+pub fn send_signal(pid: &str, signal: i32) {
+    // SAFETY: a plain system call on a process that the test has started.
     assert_eq!(unsafe { libc::kill(pid.parse().expect("a process id"), signal) }, 0);
 }
 
@@ -169,7 +170,7 @@ impl Drop for Source {
             // A test that has failed may have left it frozen.
             let file = fs::read_to_string(self.path("data/postmaster.pid")).unwrap_or_default();
             if let Some(pid) = file.lines().next().and_then(|pid| pid.parse().ok()) {
-                // SAFETY: as in `send`.
+                // SAFETY: as in `send_signal`.
                 unsafe { libc::kill(pid, libc::SIGCONT) };
             }
             self.stop("immediate");

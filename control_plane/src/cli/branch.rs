@@ -305,7 +305,7 @@ fn password_in_words(session: &Session, branch: &str, password: &str) -> anyhow:
         login.is_ok_and(|login| login.password.as_deref() == Some(password))
     };
     Ok(if !std::io::stdout().is_terminal() && is_kept() {
-        ". Its owner has a new password, which 'varve connection-string' prints".into()
+        format!(". Its owner has a new password, which 'varve connection-string {branch}' prints")
     } else {
         format!(". Its owner's password is {password}")
     })

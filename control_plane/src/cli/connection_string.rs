@@ -45,10 +45,7 @@ impl ConnectionString {
         } else {
             let way = through_proxy(&session, &branch, kind, self.pooled)?;
             if way.password.is_none() {
-                warn(format_args!(
-                    "no node knows the password of '{0}': write '{0}:PASSWORD@', or set PGPASSWORD",
-                    way.user
-                ));
+                warn_of_unknown_password(&way.user);
             }
             if self.pooled
                 && session.is_made_by_up()
@@ -87,20 +84,32 @@ pub fn through_proxy(
 fn of_own_port(session: &Session, branch: &str, kind: EndpointKind) -> anyhow::Result<String> {
     let url = endpoint::start(session, branch, kind)?.connection_string;
     let url = url.context("the endpoint has no address")?;
-    if without_password(&url) != url && session.block_on(is_password_wrong(&url)) {
-        // `varve role reset-password` may have changed it.
-        let path = format!("{}/login", path_among("branches", branch)?);
-        let login = session.wait(session.api.get::<Login>(&path, &[])).ok();
-        let password = login.and_then(|login| login.password).unwrap_or_default();
-        if !url.contains(&password) {
-            return Ok(without_password(&url).replacen(":@", &format!(":{password}@"), 1));
-        }
+    let has_password = !url.starts_with("postgresql://postgres@");
+    if has_password && !session.block_on(is_password_wrong(&url)) {
+        return Ok(url);
+    }
+
+    // `varve role reset-password` may have changed it.
+    let path = format!("{}/login", path_among("branches", branch)?);
+    let login = session.wait(session.api.get::<Login>(&path, &[])).ok();
+    let password = login.and_then(|login| login.password).unwrap_or_default();
+    if !url.contains(&password) {
+        return Ok(without_password(&url).replacen(":@", &format!(":{password}@"), 1));
+    }
+    if has_password {
         warn(
             "the password that Varve generated has been changed: put the new one after 'postgres:'",
         );
         return Ok(without_password(&url));
     }
+    warn_of_unknown_password("postgres");
     Ok(url)
+}
+
+fn warn_of_unknown_password(user: &str) {
+    warn(format_args!(
+        "no node knows the password of '{user}': write '{user}:PASSWORD@', or set PGPASSWORD"
+    ));
 }
 
 /// Whether the server refuses the password in `url`. Other errors are ignored: the user sees them
@@ -117,7 +126,7 @@ fn without_password(url: &str) -> String {
     let parts =
         url.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.split_once('@')?)));
     let parts = parts
-        .and_then(|(scheme, (login, address))| Some((scheme, login.split_once(':')?.0, address)));
+        .and_then(|(scheme, (login, address))| Some((scheme, login.split(':').next()?, address)));
     parts.map_or_else(
         || url.to_owned(),
         |(scheme, user, address)| format!("{scheme}://{user}:@{address}"),

@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use anyhow::bail;
 use bucket::guard::{self, Guard};
+use catalog::roster::Roster;
+use catalog::store::roster_store;
 use control::status::ClusterStatus;
 use node::directory::advice::Deployment;
 use node::directory::cluster::{Cluster, POSTGRES_USER};
+use node::directory::password::{KEY_FILE, NO_KEY, PasswordKey};
 use node::directory::{local_dirs, mistakes, postgres, settings};
 use node::processes::{CLUSTER, Processes};
 use planner::host::restarts;
@@ -16,6 +19,7 @@ use serde::Serialize;
 use types::DiskSpace;
 use wire::problems::ProblemCode;
 
+use crate::cli::status::as_typed;
 use crate::cli::{DEFAULT_DIR, Options, Session, archive, block_on, print, print_json};
 
 /// With fewer free inodes, Postgres's next data directory may have no room.
@@ -116,6 +120,18 @@ fn check_pooler() -> Outcome {
     }
 }
 
+fn check_password_key(dir: &Path, roster: &Roster) -> Outcome {
+    let file = dir.join(KEY_FILE);
+    if PasswordKey::read(dir).is_some_and(|key| key.fits(roster)) {
+        return Outcome::Ok(format!("their key is in {}", file.display()));
+    }
+    let lack = if file.exists() { "is not this cluster's key" } else { "is missing" };
+    Outcome::Note(format!(
+        "{} {lack}, so Varve can neither print passwords nor import a server: {NO_KEY}",
+        file.display()
+    ))
+}
+
 fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
     // The directory is empty on a node whose roles need no Postgres.
     if !cluster.settings.postgres_dir.as_os_str().is_empty() {
@@ -127,6 +143,9 @@ fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
         report("pooler", check_pooler());
     }
 
+    if let Ok(Some(roster)) = roster_store::read_copy(&cluster.dir) {
+        report("passwords", check_password_key(&cluster.dir, &roster));
+    }
     report("disk", check_disk(&cluster.dir));
     if let Some(folder) = cluster
         .settings
@@ -170,7 +189,7 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
             status
                 .problems
                 .into_iter()
-                .for_each(|problem| report("cluster state", Outcome::Trouble(problem)));
+                .for_each(|problem| report("cluster state", Outcome::Trouble(as_typed(&problem))));
             return;
         }
         Err(error) => error,

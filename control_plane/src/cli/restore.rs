@@ -107,7 +107,7 @@ pub fn run(
     let restored = recover(&session)?;
     let rosters =
         session.block_on(RosterStore::of_tenant(bucket, session.cluster()?.settings.tenant_id))?;
-    if key.decrypt(&rosters.get()).is_none() {
+    if !key.fits(&rosters.get()) {
         set_new_password(&session, options, &rosters, key)?;
     }
 

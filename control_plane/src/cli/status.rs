@@ -105,7 +105,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 /// The name of a process with the colon that its file name cannot have. Commands take both forms.
-fn as_typed(process: &str) -> String {
+pub fn as_typed(process: &str) -> String {
     process.replace("%3A", ":")
 }
 

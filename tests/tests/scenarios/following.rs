@@ -4,8 +4,8 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use harness::source::{PASSWORD, ROWS, SLOTS, Source};
-use harness::{Cluster, eventually, metric, postgres_dir};
+use harness::source::{PASSWORD, ROWS, SLOTS, Source, send_signal};
+use harness::{Cluster, eventually, metric, postgres_dir, query};
 
 const LIMITED: &str = "max_slot_wal_keep_size = 1GB\nwal_keep_size = 256MB";
 const IS_STREAMING: &str = "\
@@ -243,10 +243,12 @@ fn a_deletion_that_has_crashed_before_it_dropped_the_slot_can_be_repeated() {
     let cluster = source.follow();
     let delete = ["project", "delete", "prod", "--now"];
 
+    // The deletion waits ten seconds for it.
+    let pid = cluster.process("control-plane")["pid"].to_string();
     source.signal(libc::SIGSTOP);
     let mut deleting = cluster.command(&delete).spawn().unwrap();
     eventually("the project is closed", || cluster.varve(&["project", "list"]).contains("deleted"));
-    cluster.crash("control-plane");
+    send_signal(&pid, libc::SIGKILL);
     deleting.kill().and_then(|()| deleting.wait()).unwrap();
     source.signal(libc::SIGCONT);
     assert_eq!(source.sql(SLOTS), "1");
@@ -260,8 +262,8 @@ fn a_deletion_that_has_crashed_before_it_dropped_the_slot_can_be_repeated() {
 /// Hazard H-I14. Postgres flushes the whole pages of an open transaction, and keeps the rest.
 #[test]
 fn wal_that_ends_in_the_middle_of_a_record_is_no_lag() {
-    let source =
-        Source::new("autovacuum = off\nwal_writer_flush_after = 0\nwal_writer_delay = 10ms");
+    let settings = "autovacuum = off\nwal_writer_flush_after = 0\nwal_writer_delay = 10ms";
+    let source = Source::with_options(&["--wal-segsize=1"], settings);
     let cluster = source.follow();
     // It would flush the rest with a record of its own.
     source.signal_process("background writer", libc::SIGSTOP);
@@ -277,10 +279,13 @@ fn wal_that_ends_in_the_middle_of_a_record_is_no_lag() {
 
     let made = cluster.json(&["branch", "create", "prod:test"]);
     let progress = cluster.json(&["status"])["imports"][0]["progress"].clone();
+    let flushed = source.sql("SELECT pg_current_wal_flush_lsn()");
+    let at_lsn = cluster.output(&["branch", "create", "prod:exact", "--at", &flushed]);
     let was_torn = source.sql(is_torn);
     source.signal_process("background writer", libc::SIGCONT);
     psql.kill().and_then(|()| psql.wait()).unwrap();
     assert_eq!(was_torn, "t");
+    assert!(at_lsn.status.success(), "{at_lsn:?}");
     assert!(made["warning"].is_null(), "{made}");
     assert!(progress["lag_millis"] == 0 && progress["lag_bytes"] == 0, "{progress}");
 }
@@ -317,6 +322,33 @@ fn following_goes_on_if_the_last_segment_is_damaged_in_the_archive() {
     source.await_answer(IS_STREAMING, "1");
     assert_eq!(cluster.rows_of_new("prod:after"), "1,2,3");
     assert!(cluster.varve(&["logs", "prod:main"]).contains("is not compared"));
+}
+
+#[test]
+fn following_goes_on_with_a_new_password_key_which_a_restore_accepts() {
+    let source = Source::new(LIMITED);
+    let cluster = source.follow();
+    let old_url = cluster.url("main");
+    cluster.varve(&["down"]);
+    fs::remove_file(cluster.dir.join("password.key")).unwrap();
+    cluster.output(&["up"]);
+    cluster.await_problem("new-password-key");
+
+    cluster.varve(&["key", "new-password-key"]);
+    cluster.varve(&["import", &source.url(), "--project", "prod"]);
+    source.sql("INSERT INTO t VALUES (2)");
+    cluster.varve(&["branch", "create", "prod:test"]);
+    assert_eq!(query(&cluster.way("prod:test").plain().0, ROWS), "1,2");
+
+    cluster.varve(&["down"]);
+    let (key, objects) =
+        (fs::read(cluster.dir.join("password.key")), cluster.dir.with_file_name("objects"));
+    fs::rename(cluster.dir.join("objects"), &objects).unwrap();
+    fs::remove_dir_all(&cluster.dir).and_then(|()| fs::create_dir(&cluster.dir)).unwrap();
+    fs::write(cluster.dir.join("password.key"), key.unwrap()).unwrap();
+    cluster.varve(&["up", "--restore", "--force", "--object-store", objects.to_str().unwrap()]);
+    let ((login, _), url) = (old_url.split_once('@').unwrap(), cluster.url("main"));
+    assert_eq!(query(&format!("{login}@{}", url.split_once('@').unwrap().1), "SELECT 7"), "7");
 }
 
 /// Hazards H-I5 and H-I13.

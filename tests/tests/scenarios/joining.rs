@@ -74,9 +74,11 @@ fn refuse_what_would_do_harm(hosts: &Hosts) {
     refuses("db-9", &format!("{new}/bucket"), &["--create"], "inside of the node's folder");
     refuses("other-0", store, &["--create"], "the cluster of other nodes");
     refuses("db-0", store, &[], "--replace");
-    refuses("db-0", store, &["--replace"], "is running elsewhere");
+    refuses("db-0", store, &["--replace"], "stop it before you replace it");
     fs::write(&file, "cache_mb = 900").expect("a file");
-    refuses("db-9", store, &["--settings", &file], "cache_mb");
+    refuses("db-9", store, &["--settings", &file], "n7, line 1: unknown field `cache_mb`");
+    let shrink = ["node", "shrink", "db", "3", "--only-with", "127.0.0.9"];
+    assert!(hosts.refused(1, &shrink).contains("another installation's"));
     assert!(hosts.refused(1, &["key", "new-password-key"]).contains("is not lost"));
 
     let mut stranger = join(hosts, 6, &["--after", "127.0.0.9"]);
@@ -186,6 +188,10 @@ fn new_hosts_at_other_addresses_replace_all_nodes_and_make_a_new_password_key() 
             url.contains(made["password"].as_str().unwrap())
         };
         assert!(!with_password("before"));
+        assert!(
+            String::from_utf8_lossy(&hosts.output(6, &["doctor"]).stdout)
+                .contains("new-password-key")
+        );
         hosts.varve(6, &["key", "new-password-key"]);
         eventually("all nodes have the key", || {
             (5..=8).all(|host| hosts.dir(host).join("password.key").exists())
@@ -193,5 +199,9 @@ fn new_hosts_at_other_addresses_replace_all_nodes_and_make_a_new_password_key() 
         assert!(with_password("after"));
         assert!(hosts.varve(8, &["connection-string"]).starts_with("postgresql://postgres@"));
         assert_eq!(harness::query(&old_url.replace("db.test", &hosts.address(8)), "SELECT 7"), "7");
+
+        hosts.varve(8, &["role", "reset-password", "postgres"]);
+        let url = hosts.varve(8, &["connection-string"]).replace("db.test", &hosts.address(8));
+        assert_eq!(harness::query(&url, "SELECT 8"), "8");
     });
 }

@@ -160,7 +160,7 @@ fn a_branch_with_new_passwords_never_has_those_of_its_parent() {
 
     let start = cluster.json(&["branch", "create", "ci", "--new-passwords"])["start_lsn"].clone();
     let logged = cluster.varve(&["branch", "create", "logged", "--new-passwords"]);
-    assert!(logged.contains("which 'varve connection-string' prints"), "{logged}");
+    assert!(logged.contains("which 'varve connection-string logged' prints"), "{logged}");
     cluster.varve(&["branch", "create", "unstarted", "--from", "ci"]);
     check("unstarted", 1);
     check("ci", 1);

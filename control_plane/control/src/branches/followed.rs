@@ -65,6 +65,23 @@ pub async fn catch_up(
     Ok((branch, at.is_none().then_some(message)))
 }
 
+/// A source may name a position within a record whose rest it has not flushed. That means the end
+/// of the record before, which is where the log of its followed `branch` ends.
+pub async fn within_log(
+    state: &SharedState,
+    branch: &Branch,
+    at: Option<Moment>,
+) -> Option<Moment> {
+    let applied_lsn =
+        state.followers.lock().get(&branch.timeline_id).and_then(|(own, _)| own.applied_lsn);
+    match at {
+        Some(Moment::Lsn(lsn)) if branch.is_followed && Some(lsn) <= applied_lsn => {
+            Some(Moment::Lsn(end_of(state, branch).await.map_or(lsn, |end| end.min(lsn))))
+        }
+        _ => at,
+    }
+}
+
 /// For how long a followed branch has not been known to have all, if its follower has ever
 /// reported.
 pub fn lag_of(state: &SharedState, branch: &Branch) -> Option<Duration> {

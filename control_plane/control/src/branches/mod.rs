@@ -174,6 +174,7 @@ pub async fn create(
     }
 
     let parent = with_storage(state, &from).await?;
+    let moment = followed::within_log(state, &parent, moment).await;
     let (ancestor, start) = history::branch_point(state, &parent, moment).await?;
     endpoint_files::delete_leftovers(state, &name).await?;
     let password = new.new_passwords.then(|| state.node.generate_password());

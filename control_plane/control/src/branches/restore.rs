@@ -142,6 +142,7 @@ async fn replace_timeline(
     let keep_as = keep_as.as_deref();
 
     let (source, staleness) = &followed::catch_up(state, source, at).await?;
+    let at = followed::within_log(state, source, at).await;
     let changing = state.locks.project(branch.project()).await;
     let catalog = state.catalog.get().await?;
     catalog.same_branch(source)?;

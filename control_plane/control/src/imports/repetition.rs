@@ -63,7 +63,13 @@ pub async fn repeat(
 
     let encrypted_address = state.node.encrypt_address(&address).map_err(refused)?;
     let source = Source { name: address.to_string(), encrypted_address, ..source };
+    // Its key was replaced. Only new branches take this password, so none that is in use changes.
+    let is_lost = main.is_some_and(|main| state.node.password_of(main).is_none());
+    let password = is_lost.then(|| state.node.generate_password()).transpose().map_err(refused)?;
     let change = |catalog: &mut Catalog| {
+        if let Some((main, (_, password))) = main.zip(password.clone()) {
+            catalog.change_branch(main, |main| main.password = Some(password))?;
+        }
         catalog.change_source(name, source.clone(), true)?;
         catalog.main_of(name).inspect(|main| _ = state.followers.lock().remove(&main.timeline_id));
         describe(state, catalog, name)

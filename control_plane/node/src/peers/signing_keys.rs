@@ -12,6 +12,7 @@
 //! Each attempt starts from what the files and the roster say. A disk that went back in time makes
 //! a new key, as does a new disk.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use wire::auth::Issuer;
 use wire::problems::ProblemCode;
 
 use crate::directory::cluster::{Cluster, KEY_FILE};
-use crate::directory::password::PasswordKey;
+use crate::directory::password::{self, PasswordKey};
 use crate::directory::private_files::{sync_dir, write_private};
 use crate::shared::node::Node;
 use crate::shared::state::SharedState;
@@ -117,9 +118,11 @@ pub async fn keep_password_key(state: Arc<SharedState>) {
         let roster = rosters.borrow_and_update().clone();
         let (held, stored) = (*node.password_key.lock(), PasswordKey::read(dir));
         if let Some(key) = held.into_iter().chain(stored).find(|key| key.fits(&roster)) {
-            if held != Some(key) {
-                *node.password_key.lock() = Some(key);
-            } else if stored != held
+            *node.password_key.lock() = Some(key);
+            // A user's copy may be readable by others.
+            let file = std::fs::metadata(dir.join(password::KEY_FILE));
+            let is_private = file.is_ok_and(|file| file.mode() & 0o077 == 0);
+            if (stored != Some(key) || !is_private)
                 && let Err(error) = key.write(dir)
             {
                 tracing::warn!("{error:#}");

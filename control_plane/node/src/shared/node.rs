@@ -153,8 +153,9 @@ impl Node {
         let (key, tenant_id) = (*self.password_key.lock(), self.roster.get().tenant_id);
         let json = key.and_then(|key| key.reveal(&source.encrypted_address, tenant_id));
         let json = json.context(
-            "this node lacks the key to the source's password. If that key is lost, repeat 'varve \
-             import' with the source's address",
+            "this node lacks the key to the source's password: put the saved password.key into a \
+             node's folder. If it is lost, run 'varve key new-password-key', and then repeat \
+             'varve import' with the source's address",
         )?;
         // The error would quote it.
         serde_json::from_str(&json).ok().context("the source's address is damaged")
