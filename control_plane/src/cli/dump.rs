@@ -38,15 +38,15 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
     }
 
     let number = session.block_on(survey::check_for_dump(address))?;
-    let new = NewImport {
-        name: project.into(),
-        dump: Some(oldest_major_for(session, number)?),
-        ..NewImport::default()
-    };
-    session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
+    let major = oldest_major_for(session, number)?;
+    let bin = postgres_for(&session.cluster()?.settings, major)?.join("bin");
+    // pg_dumpall would not say why it cannot connect.
+    let mut trial = dumper(&bin.join("psql"), address);
+    let trial = trial.args(["-Xc", ""]).status().context("cannot run psql")?;
+    ensure!(trial.success(), "the programs in {} cannot connect to the source", bin.display());
 
-    let made: ProjectInfo = session.wait(session.api.get(&path, &[]))?;
-    let bin = postgres_for(&session.cluster()?.settings, made.postgres_version)?.join("bin");
+    let new = NewImport { name: project.into(), dump: Some(major), ..NewImport::default() };
+    session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
     let main = branch_name::full(project, MAIN);
     let copy = || {
         warn("copying the roles, without their passwords");

@@ -2,11 +2,15 @@
 
 use std::path::Path;
 
+use anyhow::Context as _;
 use clap::Command;
 use clap_mangen::Man;
 
 /// Writes the page of `command` and those of its subcommands into `directory`.
 pub fn write_pages(command: Command, directory: &Path) -> anyhow::Result<()> {
+    std::fs::create_dir_all(directory)
+        .with_context(|| format!("cannot make {}", directory.display()))?;
+    let source = format!("Varve {}", command.get_version().unwrap_or_default());
     let mut command = command.disable_help_subcommand(true);
     command.build();
 
@@ -15,7 +19,10 @@ pub fn write_pages(command: Command, directory: &Path) -> anyhow::Result<()> {
         pending.extend(command.get_subcommands().filter(|one| !one.is_hide_set()).cloned());
         // The library's own synopsis shows each option as if it had no value.
         let usage = command.render_usage().to_string().replacen("Usage: ", "", 1);
-        Man::new(command.override_usage(usage)).generate_to(directory)?;
+        Man::new(command.override_usage(usage))
+            .source(&source)
+            .manual("Varve")
+            .generate_to(directory)?;
     }
     Ok(())
 }

@@ -259,7 +259,7 @@ fn set(
 
     let ClientRules { allowed_addresses, require_tls, sleep_after_seconds } = &project.clients;
     if let Some(seconds) = sleep_after_seconds.filter(|seconds| *seconds > 0) {
-        text += &format!(" Its endpoints may sleep after {}.", duration::in_words(seconds));
+        text += &format!(" Its --sleep-after is {}.", duration::in_words(seconds));
     }
     if let Some(list) = allowed_addresses.as_ref().filter(|list| !list.is_empty()) {
         text += &format!(" The proxy takes its clients from {}.", list.join(", "));

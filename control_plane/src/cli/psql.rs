@@ -16,7 +16,7 @@ use catalog::store::roster_store;
 use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
 use control::endpoints::Login;
-use control::projects::ProjectInfo;
+use control::projects::{ProjectInfo, ProjectState};
 use node::directory::cluster::Cluster;
 use node::directory::settings::postgres_for;
 use node::peers::joining::NODE_KEY_FILE;
@@ -81,7 +81,11 @@ impl Psql {
 
         let session = Session::open(options)?;
         let branch = options.branch(&self.branch);
-        let mut command = psql_for(&session, branch_name::project(&branch))?;
+        let project = fetch_project(&session, branch_name::project(&branch))?;
+        if let Some(ProjectInfo { name, state: ProjectState::Importing, .. }) = &project {
+            warn(format_args!("'{name}' lacks data: its import is under way, or has failed"));
+        }
+        let mut command = psql_for(&session, project.as_ref());
         command.args(self.arguments);
 
         let Some(at) = self.at else {
@@ -101,30 +105,36 @@ impl Psql {
     }
 }
 
-/// The psql of a project's major if this host has it. The programs beside it, such as `pg_dump`,
-/// come first in its `PATH`.
-fn psql_for(session: &Session, project: &str) -> anyhow::Result<Command> {
-    let Ok(Cluster { settings, .. }) = session.cluster() else { return Ok(Command::new("psql")) };
-    let mut dir = settings.postgres_dir.clone();
-    if project != DEFAULT_PROJECT {
-        let info: ProjectInfo = session.wait(session.api.get(&project_path(project)?, &[]))?;
-        dir = postgres_for(settings, info.postgres_version).unwrap_or(dir);
+/// Asks for a further project, on one of the cluster's hosts.
+fn fetch_project(session: &Session, name: &str) -> anyhow::Result<Option<ProjectInfo>> {
+    if name == DEFAULT_PROJECT || session.cluster().is_err() {
+        return Ok(None);
     }
+    session.wait(session.api.get(&project_path(name)?, &[]))
+}
+
+/// The psql of a further `project`'s major if this host has it, or else that of the first project.
+/// The programs beside it, such as `pg_dump`, come first in its `PATH`.
+fn psql_for(session: &Session, project: Option<&ProjectInfo>) -> Command {
+    let Ok(Cluster { settings, .. }) = session.cluster() else { return Command::new("psql") };
+    let own = project.and_then(|project| postgres_for(settings, project.postgres_version).ok());
+    let dir = own.unwrap_or_else(|| settings.postgres_dir.clone());
     // A node that runs no endpoints may have a client only.
     if dir.as_os_str().is_empty() {
-        return Ok(Command::new("psql"));
+        return Command::new("psql");
     }
 
     let others = std::env::var_os("PATH").unwrap_or_default();
     let path = [dir.join("bin")].into_iter().chain(std::env::split_paths(&others));
     let mut command = Command::new(dir.join("bin/psql"));
     command.envs(std::env::join_paths(path).map(|path| ("PATH", path)));
-    Ok(command)
+    command
 }
 
 /// Runs one statement on a branch as its owner, starting its endpoint if needed. Returns its rows.
 pub fn run_sql(session: &Session, branch: &str, sql: &str) -> anyhow::Result<String> {
-    let mut command = psql_for(session, branch_name::project(branch))?;
+    let mut command =
+        psql_for(session, fetch_project(session, branch_name::project(branch))?.as_ref());
     command.args(["-XqAt", "-v", "ON_ERROR_STOP=1"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let _route = prepare_connection(session, branch, EndpointKind::Primary, &mut command)?;
@@ -145,7 +155,8 @@ pub fn run_input(
     input: impl Into<Stdio>,
     arguments: &[&str],
 ) -> anyhow::Result<bool> {
-    let mut command = psql_for(session, branch_name::project(branch))?;
+    let mut command =
+        psql_for(session, fetch_project(session, branch_name::project(branch))?.as_ref());
     command.args(["-Xq", "-d", "template1"]).args(arguments).stdin(input).stdout(Stdio::null());
     let _route = prepare_connection(session, branch, EndpointKind::Primary, &mut command)?;
     Ok(command.status().context("cannot run psql")?.success())
