@@ -22,6 +22,9 @@ use crate::postgres::owner::replace_file;
 pub const SCRIPT_FAILED: &str =
     "the branch does not start until 'varve project script' corrects its script";
 
+/// An error may quote a value of any size, and the node reads only the end of the log.
+const ERROR_CHARS_MAX: usize = 500;
+
 const PREPARED: &str = "\
 SELECT database, format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts";
 /// Statistics have samples of the old values, and `ANALYZE` keeps those of an empty table.
@@ -109,7 +112,8 @@ async fn run_as_owner(mut client: Client, script: &str) -> anyhow::Result<()> {
     let commit = if statements.len() > 1 { "\n;COMMIT" } else { "" };
     let mut completed = 0;
     let Err(error) = client.run_script(&format!("{script}{commit}"), &mut completed).await else {
-        return Ok(());
+        // The count of statements is not certain.
+        return Ok(client.query("COMMIT").await.map(drop)?);
     };
 
     // Postgres gives a position only for the errors that it finds before it runs a statement.
@@ -121,5 +125,6 @@ async fn run_as_owner(mut client: Client, script: &str) -> anyhow::Result<()> {
         _ => statements.get(completed).map(|statement| statement.line),
     };
     let place = line.map_or_else(|| "at its commit".into(), |line| format!("line {line}"));
-    bail!("{place}: {error}")
+    let error = error.to_string().replace(['\n', '\r'], " ");
+    bail!("{place}: {error:.ERROR_CHARS_MAX$}")
 }

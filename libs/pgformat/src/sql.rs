@@ -27,13 +27,18 @@ pub fn statements(script: &str) -> Vec<Statement> {
     // A semicolon ends nothing within parentheses, or within the BEGIN ATOMIC of a function.
     let (mut parentheses, mut blocks) = (0_usize, 0_usize);
     let (mut rest, mut line, mut previous) = (script, 1, "");
+    let mut is_certain = true;
 
     while !rest.is_empty() {
         let Some((token, after)) = token_len(rest).map(|len| rest.split_at(len)) else {
             let statement = current.get_or_insert(Statement { line, ..Statement::default() });
-            statement.flaw.get_or_insert((line, Flaw::Unclosed));
+            if is_certain {
+                statement.flaw.get_or_insert((line, Flaw::Unclosed));
+            }
             break;
         };
+        // It may go on, if it continues an E'…' or `standard_conforming_strings` is off.
+        is_certain &= !(token.starts_with('\'') && token.ends_with("\\'"));
         let is_blank =
             token.trim().is_empty() || token.starts_with("--") || token.starts_with("/*");
         if token == ";" && parentheses + blocks == 0 {
@@ -43,9 +48,9 @@ pub fn statements(script: &str) -> Vec<Statement> {
             match token {
                 "(" => parentheses += 1,
                 ")" => parentheses = parentheses.saturating_sub(1),
-                "\\" => _ = statement.flaw.get_or_insert((line, Flaw::OfPsql)),
+                "\\" if is_certain => _ = statement.flaw.get_or_insert((line, Flaw::OfPsql)),
                 // Elsewhere a colon may belong to a cast, an array slice or a JSON object.
-                ":" if matches!(previous, "=" | "<" | ">" | "|" | "(" | ",") => {
+                ":" if is_certain && matches!(previous, "=" | "<" | ">" | "|" | "(" | ",") => {
                     statement.flaw.get_or_insert((line, Flaw::OfPsql));
                 }
                 _ if parentheses == 0 && token.chars().all(is_in_name) => {
@@ -129,7 +134,7 @@ mod tests {
     #[test]
     fn only_a_semicolon_outside_of_everything_ends_a_statement() {
         let script = r#"-- one; \set
-            UPDATE "t;""" SET a = 'it''s;\', b = E'\';''\\', c$ = $1;;
+            UPDATE "t;""" SET a = 'it''s;', b = E'\';''\\', c$ = $1;;
             /* two; /* nested; */ \i */ DO $é$ BEGIN $$;
             END $é$; CREATE RULE r AS ON INSERT TO t DO (SELECT 1; SELECT 2);
             CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE WHEN a THEN 1 END;

@@ -323,13 +323,16 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
     };
     let failure = || cluster.refused(&["psql", "shop:test", "--", "-c", "SELECT"]).1;
 
-    set_script("SELECT ';';\n\nUPDATE t\nSET a = a::int", &["--database", "app"]);
+    set_script(
+        "SELECT ';';\n\nUPDATE t\nSET a = repeat(a || chr(10), 2000)::int",
+        &["--database", "app"],
+    );
     cluster.varve(&["branch", "create", "shop:test"]);
     assert!(failure().contains("line 3: invalid input syntax"));
     let way = cluster.way("shop:test").plain().0;
     let mut client = Command::new(postgres_dir().join("bin/psql"));
     let told = String::from_utf8(client.args([&way, "-Xwc", ""]).output().unwrap().stderr).unwrap();
-    assert!(told.contains("corrects its script") && !told.contains("\"secret"), "{told}");
+    assert!(told.contains("its branch script") && !told.contains("secret"), "{told}");
     let export = cluster.dir.with_file_name("export").display().to_string();
     let (_, refusal) = cluster.refused(&["export", "shop:test", &export]);
     assert!(refusal.contains("'shop:test' is read through a temporary branch"), "{refusal}");

@@ -101,6 +101,7 @@ mod tests {
             "SELECT '\\d; VACUUM', (a)::int, b[:2] -- it's",
             "REFRESH MATERIALIZED VIEW CONCURRENTLY v",
             "ROLLBACK TO s",
+            "SELECT E'a'\n'b\\'c'",
         ] {
             assert!(check(sql).is_ok(), "{sql}");
         }

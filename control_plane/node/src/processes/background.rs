@@ -101,15 +101,18 @@ pub fn start_failure(log: &Path) -> String {
     tail
 }
 
-/// The last lines of the log of a role that has exited. If it has said why, that comes first.
+/// Why a role has exited, in the first line, and then the last lines of its log.
 pub fn exit_reason(log: &Path) -> String {
     const EXITING: &str = " is exiting: ";
     let tail = log_tail(log);
-    let Some((_, reason)) = tail.rsplit_once(EXITING) else { return tail };
-    if reason.starts_with(compute_ctl::SCRIPT_FAILED) {
-        // The log only tells how Postgres was ended afterwards.
-        return reason.into();
+    let last = tail.lines().next_back().unwrap_or_default();
+    if let Some(start) = last.find(compute_ctl::SCRIPT_FAILED) {
+        // The other lines only tell how Postgres was ended afterwards.
+        return last[start..].into();
     }
+    let Some((_, reason)) = tail.rsplit_once(EXITING) else {
+        return format!("its log ends with:\n{tail}");
+    };
     let earlier = Vec::from_iter(tail.lines().take_while(|line| !line.contains(EXITING)));
     format!("{reason}\nBefore that, its log has:\n{}", earlier.join("\n"))
 }

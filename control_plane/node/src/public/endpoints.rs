@@ -7,7 +7,6 @@ use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::{Catalog, branch_name};
-use compute_ctl::SCRIPT_FAILED;
 use planner::host::duties;
 use planner::observed::view::View;
 use ring::digest::{SHA256, digest};
@@ -133,7 +132,7 @@ pub async fn start(state: &SharedState, id: &str) -> Result<(), Refusal> {
         Err(CallError::Refused { status, body }) if status.is_client_error() => {
             return Err(Refusal::temporary(body.message));
         }
-        Err(error) => return Err(does_not_start(&error.to_string())),
+        Err(error) => return Err(does_not_start(&branch, &error.to_string())),
     }
 
     let is_placed = |view: &View| {
@@ -155,8 +154,11 @@ pub async fn wake(state: &SharedState, id: &str, how: Wake) -> Result<Option<Awa
         Ok(Entry::Open(record, has_woken)) => (record, has_woken),
         Ok(Entry::Asleep) => return Ok(None),
         Ok(Entry::Gone) => return Err(elsewhere()),
-        Ok(Entry::Failed(reason)) => return Err(does_not_start(&reason)),
-        Err(_) => return Err(does_not_start(&why_slow(state, &gate.endpoint.process_id()).await)),
+        Ok(Entry::Failed(reason)) => return Err(does_not_start(&branch, &reason)),
+        Err(_) => {
+            let reason = why_slow(state, &gate.endpoint.process_id()).await;
+            return Err(does_not_start(&branch, &reason));
+        }
     };
 
     Ok(Some(Awake {
@@ -172,15 +174,13 @@ pub async fn wake(state: &SharedState, id: &str, how: Wake) -> Result<Option<Awa
     }))
 }
 
-/// The client has not logged in yet. So it gets no log that follows the `reason`, and not the error
-/// of a branch script, which may quote a row that is not masked (hazard H-I10).
-fn does_not_start(reason: &str) -> Refusal {
-    let reason = if reason.contains(SCRIPT_FAILED) {
-        SCRIPT_FAILED
-    } else {
-        reason.lines().next().unwrap_or_default()
+/// The client has not logged in yet, so it gets only the first line of the `reason`, and no log.
+/// With a branch script any part of the reason may quote a row that is not masked (hazard H-I10).
+fn does_not_start(branch: &Branch, reason: &str) -> Refusal {
+    let message = match branch.script_mark {
+        Some(_) => "the endpoint cannot start, perhaps because its branch script has failed".into(),
+        None => format!("the endpoint cannot start: {}", reason.lines().next().unwrap_or_default()),
     };
-    let message = format!("the endpoint cannot start: {reason}");
     Refusal::new(Refusal::NOT_NOW, message).with_hint("'varve status' tells more")
 }
 
