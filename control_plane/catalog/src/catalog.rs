@@ -333,6 +333,7 @@ impl Catalog {
             quorum_term: draft.quorum_term,
             stage: Stage::Complete,
             former_ids: vec![],
+            password: draft.password.clone().or_else(|| old.password.clone()),
             resets_passwords: draft.resets_passwords,
             restored_at: Some(draft.created_at),
             schema_only: draft.schema_only,

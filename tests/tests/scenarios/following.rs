@@ -328,6 +328,7 @@ fn following_goes_on_if_the_last_segment_is_damaged_in_the_archive() {
 fn following_goes_on_with_a_new_password_key_which_a_restore_accepts() {
     let source = Source::new(LIMITED);
     let cluster = source.follow();
+    cluster.varve(&["branch", "create", "prod:old"]);
     let old_url = cluster.url("main");
     cluster.varve(&["down"]);
     fs::remove_file(cluster.dir.join("password.key")).unwrap();
@@ -338,7 +339,13 @@ fn following_goes_on_with_a_new_password_key_which_a_restore_accepts() {
     cluster.varve(&["import", &source.url(), "--project", "prod"]);
     source.sql("INSERT INTO t VALUES (2)");
     cluster.varve(&["branch", "create", "prod:test"]);
-    assert_eq!(query(&cluster.way("prod:test").plain().0, ROWS), "1,2");
+    cluster.varve(&["branch", "reset", "prod:old"]);
+    for branch in ["prod:test", "prod:old"] {
+        let url = cluster.way(branch).plain().0;
+        assert_eq!(query(&url, ROWS), "1,2");
+        let kept = "SELECT rolpassword IS NOT NULL FROM pg_authid WHERE rolname = 'mover'";
+        assert_eq!(query(&url, kept), "t");
+    }
 
     cluster.varve(&["down"]);
     let (key, objects) =

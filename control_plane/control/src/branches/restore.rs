@@ -218,8 +218,11 @@ async fn make_draft_on(
             catalog.next_branch(&branch.name, timeline_id, ancestor, start, Timestamp::now());
         draft.hide();
         draft.stage = Stage::Draft;
-        draft.resets_passwords =
-            source.needs_password_reset(branch.password.as_ref(), at.is_some());
+        // A followed `main` gets a new password when its key was lost. Other roles keep theirs.
+        let is_shared = catalog.import_of(branch.project()).is_some()
+            && !(branch.has_own_passwords || source.has_own_passwords);
+        draft.password = if is_shared { source } else { branch }.password.clone();
+        draft.resets_passwords = source.needs_password_reset(draft.password.as_ref(), at.is_some());
         draft.inherit_schema_only(source, at.is_some(), at.and_then(Moment::time));
         draft.script_mark = catalog.script_mark_for_restore(branch, &draft, source);
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;

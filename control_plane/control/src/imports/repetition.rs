@@ -63,7 +63,7 @@ pub async fn repeat(
 
     let encrypted_address = state.node.encrypt_address(&address).map_err(refused)?;
     let source = Source { name: address.to_string(), encrypted_address, ..source };
-    // Its key was replaced. Only new branches take this password, so none that is in use changes.
+    // Its key was replaced. Branches take the new password when they are made or reset.
     let is_lost = main.is_some_and(|main| state.node.password_of(main).is_none());
     let password = is_lost.then(|| state.node.generate_password()).transpose().map_err(refused)?;
     let change = |catalog: &mut Catalog| {
