@@ -114,6 +114,12 @@ impl Join {
             self.await_first_node(&store, &new, &url).await?;
             let checked = store.get();
             self.check_other_nodes(&checked, &new, &own).await?;
+            // Only now, so that a node which is refused keeps its WAL. A restore removes all nodes
+            // without taking over what they have.
+            if checked.named(name).is_err() && dir.join(COPY_FILE).exists() {
+                empty_folder(&dir, name)?;
+            }
+
             let ticket_in =
                 |roster: &Roster| roster.named(name).ok().map(|old| old.ticket_hash.clone());
             let join = |roster: &mut Roster| {
@@ -242,13 +248,7 @@ impl Join {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-
-        let store = RosterStore::find(bucket).await?;
-        if PasswordKey::read(dir).is_some_and(|key| !key.fits(&store.get())) {
-            fs::remove_file(dir.join(KEY_FILE))?;
-            sync_dir(dir)?;
-        }
-        Ok(store)
+        RosterStore::find(bucket).await
     }
 }
 
@@ -265,10 +265,8 @@ fn check_folder(dir: &Path, name: &str, url: &str) -> anyhow::Result<()> {
     } else {
         // An attempt that has crashed may have left the beginnings of these files.
         let is_expected = |entry: fs::DirEntry| {
-            let name = entry.file_name();
-            ["lost+found", "password.", "node."]
-                .iter()
-                .any(|own| name.to_string_lossy().contains(own))
+            let name = entry.file_name().to_string_lossy().into_owned();
+            ["lost+found", KEY_FILE, NODE_FILE].contains(&name.trim_end_matches(".new"))
         };
         has_own_file(dir, name)
             || (!dir.join(NODE_FILE).exists() && fs::read_dir(dir)?.flatten().all(is_expected))
@@ -303,9 +301,6 @@ async fn find_cluster_again(
     let store = RosterStore::resume(bucket.clone(), copy, None);
     let found = bucket::within(&*bucket, STORE_TIMEOUT, store.refresh()).await;
     match found.map_err(anyhow::Error::from).flatten() {
-        Ok(roster) if roster.named(&new.name).is_err() => {
-            empty_folder(dir, &new.name).map(|()| Some(store))
-        }
         Ok(_) => Ok(Some(store)),
         Err(error) if last_store != *object_store => {
             Err(error.context(format!("this node belongs to the cluster in {last_store}")))
@@ -318,7 +313,7 @@ async fn find_cluster_again(
     }
 }
 
-/// Deletes what a node has left that was removed. The others have taken over all that it had.
+/// Deletes what a node has left that was removed. The key stays, since it may be the last copy.
 fn empty_folder(dir: &Path, name: &str) -> anyhow::Result<()> {
     ensure!(
         has_own_file(dir, name),
@@ -334,7 +329,7 @@ fn empty_folder(dir: &Path, name: &str) -> anyhow::Result<()> {
     compute_ctl::unmount_below(dir)?;
 
     let mut entries = fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
-    entries.retain(|entry| entry.file_name() != "lost+found");
+    entries.retain(|entry| entry.file_name() != "lost+found" && entry.file_name() != KEY_FILE);
     entries.sort_by_key(|entry| (entry.file_name() == NODE_FILE, entry.file_name() == COPY_FILE));
     for entry in entries {
         let path = entry.path();

@@ -81,12 +81,20 @@ fn refuse_what_would_do_harm(hosts: &Hosts) {
     assert!(hosts.refused(1, &shrink).contains("another installation's"));
     assert!(hosts.refused(1, &["key", "new-password-key"]).contains("is not lost"));
 
-    let mut stranger = join(hosts, 6, &["--after", "127.0.0.9"]);
+    let saved_key = hosts.dir(6).join("password.key");
+    fs::write(&saved_key, "7".repeat(64)).expect("a file");
+    await_other_installation(hosts, 6);
+    assert!(saved_key.exists());
+    assert_eq!(hosts.varve(1, &["node", "list"]), nodes);
+}
+
+/// Lets a host wait for a first node that this cluster lacks, and ends that command.
+fn await_other_installation(hosts: &Hosts, host: usize) {
+    let mut stranger = join(hosts, host, &["--after", "127.0.0.9"]);
     let mut stranger = stranger.stderr(Stdio::piped()).spawn().expect("varve runs");
     let said = BufReader::new(stranger.stderr.take().expect("a pipe")).lines().next();
     stranger.kill().and_then(|()| stranger.wait()).expect("a child");
     assert!(format!("{said:?}").contains("has a node at 127.0.0.9"), "{said:?}");
-    assert_eq!(hosts.varve(1, &["node", "list"]), nodes);
 }
 
 /// Hazard H-V16.
@@ -152,7 +160,10 @@ fn nodes_join_in_any_order_and_as_often_as_they_start() {
         hosts.await_end(5);
         assert!(node(&hosts, "db-4").is_null() && !node(&hosts, "db-3").is_null());
 
+        await_other_installation(&hosts, 5);
+        assert!(hosts.dir(5).join("node.key").exists());
         succeeds(join(&hosts, 5, &[]));
+        assert!(!hosts.dir(5).join("node.key").exists());
         boot(&mut hosts, 5);
         await_readiness(&hosts, 5).await;
         assert_ne!(node(&hosts, "db-4")["node_id"], before["node_id"]);
