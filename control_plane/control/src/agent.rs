@@ -130,10 +130,9 @@ async fn prepare_keys(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     tokens::accept_keys(cluster, &node.roster.get().token_keys())?;
     tokens::renew(cluster)?;
 
-    // A restore stores the password with the founder's new key only once that node runs.
-    let is_founder = node.entry.safekeepers.is_some();
-    let stored = PasswordKey::read(&cluster.dir);
-    let stored = stored.filter(|key| is_founder || key.fits(&node.roster.get()));
+    // What a wrong key encrypts is lost when the right one is back.
+    let (stored, roster) = (PasswordKey::read(&cluster.dir), node.roster.get());
+    let stored = stored.filter(|key| roster.encrypted_password.is_none() || key.fits(&roster));
     let mut password_key = node.password_key.lock();
     *password_key = password_key.or(stored);
     Ok(())

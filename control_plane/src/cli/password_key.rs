@@ -4,9 +4,10 @@
 //! The key is on this node's disk before the roster names it. Until then all nodes ignore it, and
 //! the command can be repeated. Afterwards this node passes it on to the others.
 
+use std::fs::File;
 use std::thread::sleep;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use catalog::DEFAULT_PROJECT;
 use control::status::ClusterStatus;
 use node::directory::password::PasswordKey;
@@ -22,6 +23,10 @@ const LOSS: &str = "After this, the old key is of no use, even if you find it ag
 pub fn replace_lost(options: &Options) -> anyhow::Result<()> {
     let session = Session::connect(options)?;
     let dir = &session.cluster()?.dir;
+    // A second command would overwrite the key that the first has just made.
+    let lock = File::open(dir)?;
+    lock.try_lock().context("another command is making a new key")?;
+
     let status: ClusterStatus =
         session.wait(session.api.get(&path_in(DEFAULT_PROJECT, "status")?, &[]))?;
     for other in status.nodes.iter().filter(|other| other.node.version.is_some()) {

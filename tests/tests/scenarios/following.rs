@@ -331,9 +331,11 @@ fn following_goes_on_with_a_new_password_key_which_a_restore_accepts() {
     cluster.varve(&["branch", "create", "prod:old"]);
     let old_url = cluster.url("main");
     cluster.varve(&["down"]);
-    fs::remove_file(cluster.dir.join("password.key")).unwrap();
+    fs::write(cluster.dir.join("password.key"), "7".repeat(64)).unwrap();
     cluster.output(&["up"]);
     cluster.await_problem("new-password-key");
+    let (_, refusal) = cluster.refused(&["import", &source.url(), "--project", "prod"]);
+    assert!(refusal.contains("cannot be encrypted"), "{refusal}");
 
     cluster.varve(&["key", "new-password-key"]);
     cluster.varve(&["import", &source.url(), "--project", "prod"]);
