@@ -253,10 +253,15 @@ fn one_machine_grows_into_three_hosts_under_load_and_then_leaves() {
             hosts.status(2)["problems"] == serde_json::json!([])
         });
 
-        hosts.varve(2, &["node", "drain", "first"]);
+        hosts.varve(2, &["node", "drain", "first", "--until-restart"]);
         ledger.progress(20).await;
         hosts.varve(1, &["down"]);
         hosts.commit_through(3).await;
         ledger.check(&hosts.url(2)).await;
+
+        let is_drained = || hosts.varve(2, &["node", "list", "--json"]).contains("\"drained\"");
+        assert!(is_drained());
+        hosts.varve(1, &["up"]);
+        eventually("its start has ended the drain", || !is_drained());
     });
 }

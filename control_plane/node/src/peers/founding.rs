@@ -37,7 +37,7 @@ use wire::port::free_ports;
 use crate::directory::cluster::{Cluster, history_in};
 use crate::directory::password::PasswordKey;
 use crate::directory::private_files::{sync_dir, write_private};
-use crate::peers::joining::{self, Joined};
+use crate::peers::joining::{self, Joined, Start};
 use crate::shared::blocking::internal;
 use crate::shared::node::Node;
 use crate::shared::state::SharedState;
@@ -204,8 +204,10 @@ pub async fn found(cluster: Cluster) -> anyhow::Result<Joined> {
         0 => None,
         port => Some(joining::listen(&listen, port).await?),
     };
+    // `register` is repeated while the node runs, so it cannot end a drain that was for this start.
+    let unrecorded_start = (roster.nodes.len() > 1).then_some(Start { has_fuse, dir: facts.dir });
     let node = Node::new(entry, listen, RosterStore::resume(bucket, roster, Some(dir)), relay);
-    Ok(Joined { node, cluster, listener, numbers: None, unrecorded_start: None })
+    Ok(Joined { node, cluster, listener, numbers: None, unrecorded_start })
 }
 
 /// The stored roster, if the store answers at once and has a newer one than `known`. This folder

@@ -56,15 +56,15 @@ pub struct Joined {
     /// Its registration, and the object store's verdict on it. A node that has founded its
     /// cluster has none: its folder may be moved and copied freely.
     pub numbers: Option<(Registration, Verdict)>,
-    /// Present if it has started while the object store was away.
+    /// Present if it has started without writing to the object store.
     pub unrecorded_start: Option<Start>,
 }
 
 /// What a start changes in the node's entry of the roster, beside its key and its version. It also
 /// ends a drain that was for this start.
 pub struct Start {
-    has_fuse: bool,
-    dir: Option<String>,
+    pub(super) has_fuse: bool,
+    pub(super) dir: Option<String>,
 }
 
 /// Joins the cluster: finds the node's entry in the roster, makes sure that no copy of the node
