@@ -348,6 +348,8 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
         set_script(sql, &[]);
         eventually(error, || failure().contains(error));
     }
+    let (_, refusal) = cluster.refused(&["project", "script", "shop", "--remove"]);
+    assert!(refusal.contains("start or delete 'shop:test'"), "{refusal}");
     set_script("UPDATE t SET a = 'masked'", &[]);
     assert_eq!(psql("shop:test", "TABLE t"), "masked");
 

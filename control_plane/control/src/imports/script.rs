@@ -12,6 +12,8 @@ use crate::projects::invalid;
 
 /// Each node keeps the catalog in memory. A longer script can call functions.
 const SCRIPT_BYTES_MAX: usize = 256 << 10;
+/// How many branches an error names.
+const NAMES_MAX: usize = 20;
 
 /// Gives a project a branch script, or takes it away. Branches that have run one stay as they are.
 pub async fn set(
@@ -23,10 +25,29 @@ pub async fn set(
     let set = |catalog: &mut Catalog| {
         if script.is_some() {
             require_format(state, catalog)?;
+        } else {
+            check_removal(catalog, project)?;
         }
         Ok(catalog.set_branch_script(project, script.clone())?)
     };
     state.catalog.update(set).await
+}
+
+/// A branch that waits for its script would open without it, to clients who were meant to get
+/// masked data (hazard H-I10).
+fn check_removal(catalog: &Catalog, project: &str) -> Result<(), ApiError> {
+    let waiting = catalog.live_branches_of(project).filter(|own| catalog.script_due(own).is_some());
+    let names = Vec::from_iter(waiting.map(|own| format!("'{}'", own.name)));
+    if names.is_empty() {
+        return Ok(());
+    }
+
+    Err(invalid(format!(
+        "without the script, branches that have never started could show data that is not masked. \
+         First start or delete {}{}",
+        names[..names.len().min(NAMES_MAX)].join(", "),
+        if names.len() > NAMES_MAX { " and others" } else { "" }
+    )))
 }
 
 fn check(BranchScript { database, sql }: &BranchScript) -> Result<(), ApiError> {
