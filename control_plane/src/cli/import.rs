@@ -293,7 +293,7 @@ pub fn in_words(ImportInfo { project, state, source, progress, .. }: &ImportInfo
     let is_by_command = source.is_none();
     let (source, progress) =
         (source.as_deref().unwrap_or("its files"), progress.clone().unwrap_or_default());
-    let has_reported = progress.generation > 0;
+    let has_reported = Progress { trouble: None, ..progress.clone() } != Progress::default();
     let trouble = progress.trouble.map(|trouble| format!(": {trouble}")).unwrap_or_default();
     match state {
         ImportState::Copying if is_by_command => {

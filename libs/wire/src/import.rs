@@ -146,8 +146,10 @@ pub enum Finding {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
     /// That of the follower, which rises whenever the planner starts one.
+    #[serde(default)]
     pub generation: u32,
     /// The follower is connected, and has found that the source's WAL continues ours.
+    #[serde(default)]
     pub is_streaming: bool,
     /// Of the base backup.
     pub copied_bytes: u64,

@@ -219,9 +219,9 @@ fn summarize(
     report: Option<(Progress, Duration)>,
 ) -> Result<ImportInfo, ApiError> {
     let (import, main) = find(catalog, project)?;
-    // A follower that is being replaced may still report.
+    // A follower that is being replaced may still report. One of version 0.1.0 names no generation.
     let report = report.filter(|(progress, _)| {
-        main.placement.node_id.is_some() && progress.generation >= main.generation.0
+        main.placement.node_id.is_some() && !(1..main.generation.0).contains(&progress.generation)
     });
     let progress = report.map(|(progress, age)| match age.as_secs() {
         ..3 => progress,
@@ -561,5 +561,20 @@ mod tests {
         assert_eq!(shown(Some(NodeId(1)), 4), ImportState::Failed);
         assert_eq!(shown(None, 4), ImportState::Copying);
         assert_eq!(shown(Some(NodeId(1)), 5), ImportState::Copying);
+    }
+
+    #[test]
+    fn a_follower_of_the_earlier_version_is_heard() {
+        let (mut catalog, id) = (catalog(), TimelineId([9; 16]));
+        add_import(&mut catalog, "prod", id, true).unwrap();
+        catalog.branches.change(id, |main| {
+            (main.placement.node_id, main.placement.should_run) = (Some(NodeId(1)), true);
+            main.generation = Generation(4);
+        });
+
+        let report = r#"{"copied_bytes": 1, "total_bytes": 2, "lag_bytes": 3, "lag_millis": 4,
+            "has_seen_end": false, "trouble": null, "has_failed": false}"#;
+        let report = Some((serde_json::from_str(report).unwrap(), Duration::ZERO));
+        assert_eq!(summarize(&catalog, "prod", report).unwrap().progress.unwrap().lag_bytes, 3);
     }
 }
