@@ -147,17 +147,18 @@ impl Up {
             restore::print_branches(branches)?;
         }
 
-        let ready = Ready { restored, ..self.start(options)? };
+        let mut ready = Ready { restored, ..self.start(options)? };
+        if self.foreground {
+            // The output goes into a log, which must not have the password.
+            ready.connection_string = None;
+        }
         if options.json {
             return print_json(&ready);
         }
 
         print(format_args!("Varve is up in {}.", ready.dir.display()))?;
-        let postgres = match ready.connection_string {
-            // This goes into a log, which must not have the password.
-            _ if self.foreground => "'varve connection-string main --proxy' says how".into(),
-            string => string.unwrap_or_default(),
-        };
+        let advice = "'varve connection-string main --proxy' says how";
+        let postgres = ready.connection_string.as_deref().unwrap_or(advice);
         print(format_args!("  Postgres  {postgres}"))?;
         print(format_args!("  API       {}", ready.api))?;
         if let Some(ListenAddress { host, port }) = &ready.listen {

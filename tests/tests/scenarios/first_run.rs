@@ -1,11 +1,12 @@
 //! The README's `./run`, without its build: the program under test and the Postgres under test take
-//! the place of what it would make.
+//! the place of what it would make. And the command with which a container starts.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use harness::Cluster;
+use harness::source::send_signal;
+use harness::{Cluster, eventually};
 
 #[test]
 fn run_shows_the_main_job_and_passes_commands_on() {
@@ -35,4 +36,23 @@ fn run_shows_the_main_job_and_passes_commands_on() {
         assert!(printed.contains(line), "{printed}");
     }
     assert_eq!(run.args(["psql", "dev", "-XAtc", "SELECT 7"]).output().unwrap().stdout, b"7\n");
+}
+
+#[test]
+fn a_cluster_in_the_foreground_logs_no_password_and_stops_at_a_signal() {
+    let cluster = Cluster::start(&[]);
+    let log = cluster.dir.with_file_name("log");
+    let printed = || std::fs::read_to_string(&log).unwrap();
+
+    for options in [&[][..], &["--json"]] {
+        let mut up = cluster.command(&[&["up", "--foreground"], options].concat());
+        let mut up = up.stdout(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+        eventually("it is up", || !printed().is_empty());
+        assert_eq!(cluster.sql("main", "SELECT 7"), "7");
+
+        send_signal(&up.id().to_string(), libc::SIGTERM);
+        assert!(up.wait().unwrap().success());
+        assert!(!printed().contains("postgresql://"), "{}", printed());
+        cluster.refused(&["branch", "list"]);
+    }
 }
