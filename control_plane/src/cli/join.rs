@@ -19,12 +19,12 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use bucket::Bucket;
 use catalog::roles::CONTROL_PLANE;
-use catalog::roster::{NewNode, NodeRole, Roster};
+use catalog::roster::{NewNode, NodeEntry, NodeRole, Roster};
 use catalog::store::roster_store::{self, COPY_FILE, RosterStore};
 use clap::{Args, ValueEnum as _};
 use node::directory::cluster::object_store_url;
 use node::directory::config::{NodeConfig, ticket_hash};
-use node::directory::password::{KEY_FILE, PasswordKey};
+use node::directory::password::{KEY_FILE, PasswordKey, REPLACED_KEY_FILE};
 use node::directory::private_files::{sync_dir, write_private};
 use node::directory::settings;
 use node::peers::joining;
@@ -38,6 +38,8 @@ use crate::cli::{Options, init, print, print_json, warn, word};
 const NODE_FILE: &str = "node.toml";
 /// That file's first line, which shows that this command has had the folder to itself.
 const HEADING: &str = "# Made anew by 'varve node join'.\n";
+/// What stays when a folder is emptied. A key may be the last copy.
+const KEPT: [&str; 3] = ["lost+found", KEY_FILE, REPLACED_KEY_FILE];
 /// A node that has run before waits no longer for the object store (hazard H-N13).
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the store is asked whether another host has made the cluster, or has joined it.
@@ -106,7 +108,8 @@ impl Join {
         check_folder(&dir, name, &url)?;
 
         let bucket = bucket::open(&url).await?;
-        let store = match roster_store::read_copy(&dir)? {
+        let copy = roster_store::read_copy(&dir)?;
+        let store = match copy.clone() {
             Some(copy) => find_cluster_again(bucket, copy, &new, &own).await?,
             None => Some(self.find_cluster(bucket, &url, &dir).await?),
         };
@@ -114,9 +117,8 @@ impl Join {
             self.await_first_node(&store, &new, &url).await?;
             let checked = store.get();
             self.check_other_nodes(&checked, &new, &own).await?;
-            // Only now, so that a node which is refused keeps its WAL. A restore removes all nodes
-            // without taking over what they have.
-            if checked.named(name).is_err() && dir.join(COPY_FILE).exists() {
+            if let Some(copy) = copy.filter(|_| checked.named(name).is_err()) {
+                check_return(&copy, &checked, &new, &dir)?;
                 empty_folder(&dir, name)?;
             }
 
@@ -266,7 +268,8 @@ fn check_folder(dir: &Path, name: &str, url: &str) -> anyhow::Result<()> {
         // An attempt that has crashed may have left the beginnings of these files.
         let is_expected = |entry: fs::DirEntry| {
             let name = entry.file_name().to_string_lossy().into_owned();
-            ["lost+found", KEY_FILE, NODE_FILE].contains(&name.trim_end_matches(".new"))
+            let name = name.trim_end_matches(".new");
+            name == NODE_FILE || KEPT.contains(&name)
         };
         has_own_file(dir, name)
             || (!dir.join(NODE_FILE).exists() && fs::read_dir(dir)?.flatten().all(is_expected))
@@ -313,7 +316,22 @@ async fn find_cluster_again(
     }
 }
 
-/// Deletes what a node has left that was removed. The key stays, since it may be the last copy.
+/// Fails unless a removed node may empty its folder, which has the `copy` of an earlier `roster`.
+fn check_return(copy: &Roster, roster: &Roster, new: &NewNode, dir: &Path) -> anyhow::Result<()> {
+    let has_stayed = |old: &NodeEntry| {
+        roster.node(old.node_id).is_some_and(|node| node.ticket_hash == old.ticket_hash)
+    };
+    ensure!(
+        copy.nodes.iter().any(has_stayed),
+        "all nodes were replaced, as by 'varve up --restore', so {} may have commits that the \
+         cluster lacks. To join anew, move that folder away or delete it",
+        dir.display()
+    );
+    // A node that would be refused keeps its files.
+    roster.clone().join(new)
+}
+
+/// Deletes what a node has left that was removed.
 fn empty_folder(dir: &Path, name: &str) -> anyhow::Result<()> {
     ensure!(
         has_own_file(dir, name),
@@ -329,7 +347,7 @@ fn empty_folder(dir: &Path, name: &str) -> anyhow::Result<()> {
     compute_ctl::unmount_below(dir)?;
 
     let mut entries = fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
-    entries.retain(|entry| entry.file_name() != "lost+found" && entry.file_name() != KEY_FILE);
+    entries.retain(|entry| KEPT.iter().all(|kept| entry.file_name() != *kept));
     entries.sort_by_key(|entry| (entry.file_name() == NODE_FILE, entry.file_name() == COPY_FILE));
     for entry in entries {
         let path = entry.path();
@@ -339,4 +357,27 @@ fn empty_folder(dir: &Path, name: &str) -> anyhow::Result<()> {
         sync_dir(dir)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::testing::{new_node, roster_of};
+
+    use super::*;
+
+    #[test]
+    fn a_folder_is_not_emptied_after_a_restore_or_for_a_node_that_would_be_refused() {
+        let check = |roster: &Roster| {
+            check_return(&roster_of(4), roster, &new_node("n4", "host4"), Path::new("folder"))
+        };
+        check(&roster_of(3)).unwrap();
+
+        let mut restored = roster_of(1);
+        restored.nodes[0].ticket_hash = "of the restore".into();
+        assert!(check(&restored).unwrap_err().to_string().contains("may have commits"));
+
+        let mut standalone = roster_of(1);
+        standalone.nodes[0].port = 0;
+        assert!(check(&standalone).unwrap_err().to_string().contains("up --address"));
+    }
 }

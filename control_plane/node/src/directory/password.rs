@@ -20,6 +20,8 @@ use crate::directory::private_files::{sync_dir, write_private};
 
 /// The key, below a node's directory.
 pub const KEY_FILE: &str = "password.key";
+/// The key that was there before, if another has taken its place.
+pub const REPLACED_KEY_FILE: &str = "password.key.old";
 /// What to do without the key.
 pub const NO_KEY: &str = "no node has the key. Put the password_key of 'varve init' into one \
     node's file, or a saved password.key into its folder. If the key is lost, run 'varve key \
@@ -78,8 +80,13 @@ impl PasswordKey {
         key.write(dir).map(|()| key)
     }
 
-    /// Makes this the key of the node in `dir`.
+    /// Makes this the key of the node in `dir`. Another key is first copied aside, since it may
+    /// be the last one that opens a backup or another cluster.
     pub fn write(self, dir: &Path) -> anyhow::Result<()> {
+        if let Some(other) = PasswordKey::read(dir).filter(|other| *other != self) {
+            write_private(&dir.join(REPLACED_KEY_FILE), &other.to_hex())?;
+            sync_dir(dir)?;
+        }
         write_private(&dir.join(KEY_FILE), &self.to_hex())?;
         sync_dir(dir)
     }

@@ -111,6 +111,7 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         "restoring",
         MOVING_FILE,
         password::KEY_FILE,
+        password::REPLACED_KEY_FILE,
         roster_store::COPY_FILE,
         "control-plane.log",
         "control-plane.old",
