@@ -140,6 +140,8 @@ impl Upgrade {
                 "postgres_version": to,
                 "lsn": lsn,
                 "has_later_commits": has_later_commits,
+                // Its name in version 0.1.0.
+                "has_later_wal": has_later_commits,
             }));
         }
         if has_later_commits {

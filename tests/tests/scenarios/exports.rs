@@ -66,6 +66,7 @@ fn a_branch_is_upgraded_into_a_new_project_and_stays_as_it_is() {
         upgrading.join().unwrap()
     });
     assert_eq!(upgrading["has_later_commits"], true);
+    assert_eq!(upgrading["has_later_wal"], true);
     let facts = "SELECT current_setting('server_version_num')::int / 10000, count(*) FROM pg_stats \
                  WHERE tablename = 't'";
     assert_eq!(cluster.sql("next:main", facts), "18|1");
