@@ -21,6 +21,8 @@ use crate::postgres::owner::replace_file;
 /// The beginning of the error with which a compute exits if its script has failed.
 pub const SCRIPT_FAILED: &str =
     "the branch does not start until 'varve project script' corrects its script";
+/// Why a compute takes no clients yet. That may last for hours, and is no failure.
+pub const SCRIPT_RUNNING: &str = "its branch script is running";
 
 /// An error may quote a value of any size, and the node reads only the end of the log.
 const ERROR_CHARS_MAX: usize = 500;
@@ -51,7 +53,7 @@ pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
     );
     let look = format!("SELECT FROM pg_shdescription WHERE description = '{mark}'");
     if own.query(&look).await?.is_empty() {
-        compute.board.update(|status| status.reason = Some("its branch script is running".into()));
+        compute.board.update(|status| status.reason = Some(SCRIPT_RUNNING.into()));
         change_data(script, started, &mut own).await.context(SCRIPT_FAILED)?;
         // A comment on nothing, so that no statement replaces it. Data that another cluster has
         // exported may have one of this number.

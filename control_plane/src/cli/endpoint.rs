@@ -3,8 +3,10 @@
 use anyhow::ensure;
 use catalog::roles::EndpointKind;
 use clap::{Args, Subcommand};
+use compute_ctl::SCRIPT_RUNNING;
 use control::endpoints::sleep::SetSleep;
 use control::endpoints::{Endpoint as EndpointRecord, EndpointState};
+use node::processes::api_client::CallError;
 use serde::Serialize;
 use wire::problems::{Problem, ProblemCode};
 
@@ -196,8 +198,16 @@ pub fn start(
     kind: EndpointKind,
 ) -> anyhow::Result<EndpointRecord> {
     let (path, is_replica) = (path_among("endpoints", branch)?, kind == EndpointKind::Replica);
-    let endpoint: EndpointRecord =
-        session.wait(session.api.post(&format!("{path}/start?replica={is_replica}"), &()))?;
+    let path = format!("{path}/start?replica={is_replica}");
+    let endpoint: EndpointRecord = session.wait(async {
+        loop {
+            match session.api.post(&path, &()).await {
+                // Each call waits for about a minute.
+                Err(CallError::Refused { body, .. }) if body.message.ends_with(SCRIPT_RUNNING) => {}
+                outcome => return outcome,
+            }
+        }
+    })?;
     ensure!(
         endpoint.state != EndpointState::Stopped,
         "the endpoint stopped again right after its start: 'varve logs {branch}' shows its log"

@@ -7,6 +7,8 @@ use std::time::Duration;
 use control::status::ClusterStatus;
 use node::processes::api_client::ApiClient;
 
+use crate::cli::status::as_typed;
+
 /// A healthy cluster does nearly everything faster than this.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -33,7 +35,8 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
             // Messages count seconds and bytes, so they differ each time. All safekeepers tend to
             // say the same.
             if reported.insert((found.problem.code, found.problem.subject)) {
-                report(&format!("still waiting. {}: {}", found.process, found.problem.message));
+                let process = as_typed(&found.process);
+                report(&format!("still waiting. {process}: {}", found.problem.message));
             }
         }
     }

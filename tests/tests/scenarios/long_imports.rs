@@ -195,3 +195,19 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     cluster.varve(&upgrade);
     assert_eq!(["main", "next:main"].map(|branch| cluster.sql(branch, ROWS)), ["1"; 2]);
 }
+
+#[test]
+fn a_command_waits_for_a_branch_script_that_takes_longer_than_a_start_may() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    let file = cluster.dir.with_file_name("mask.sql").display().to_string();
+    std::fs::write(&file, "CREATE TABLE t AS SELECT 7 FROM pg_sleep(150)").unwrap();
+    cluster.varve(&["project", "script", "shop", &file]);
+    cluster.varve(&["branch", "create", "shop:test"]);
+
+    let output = cluster.output(&["psql", "shop:test", "-XAtc", "TABLE t"]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.stdout, b"7\n", "{said}");
+    assert!(said.contains("shop:test: its branch script is running"), "{said}");
+    assert!(!said.contains("does not start"), "{said}");
+}

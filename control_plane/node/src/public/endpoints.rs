@@ -178,7 +178,9 @@ pub async fn wake(state: &SharedState, id: &str, how: Wake) -> Result<Option<Awa
 /// With a branch script any part of the reason may quote a row that is not masked (hazard H-I10).
 fn does_not_start(branch: &Branch, reason: &str) -> Refusal {
     let message = match branch.script_mark {
-        Some(_) => "the endpoint cannot start, perhaps because its branch script has failed".into(),
+        Some(_) => {
+            "the endpoint is not ready: its branch script may be running, or have failed".into()
+        }
         None => format!("the endpoint cannot start: {}", reason.lines().next().unwrap_or_default()),
     };
     Refusal::new(Refusal::NOT_NOW, message).with_hint("'varve status' tells more")

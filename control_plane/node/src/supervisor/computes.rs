@@ -310,9 +310,12 @@ pub async fn await_ready(
         }
 
         if Instant::now() > deadline {
-            let log = log_tail(&state.cluster.process_log(&id));
-            let message =
-                format!("the endpoint of '{}' does not start: {reason}\n{log}", branch.name);
+            let message = if reason == compute_ctl::SCRIPT_RUNNING {
+                format!("the endpoint of '{}' is not ready yet: {reason}", branch.name)
+            } else {
+                let log = log_tail(&state.cluster.process_log(&id));
+                format!("the endpoint of '{}' does not start: {reason}\n{log}", branch.name)
+            };
             return Err(ApiError::unavailable(ErrorCode::EndpointStartFailed, message));
         }
         sleep(POLL_INTERVAL).await;

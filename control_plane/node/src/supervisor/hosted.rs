@@ -439,10 +439,13 @@ impl Hosted {
             return pending().await;
         }
 
-        tracing::error!("{id} does not start: {error}");
+        // The compute itself reports a script that takes long.
+        if !error.message.ends_with(compute_ctl::SCRIPT_RUNNING) {
+            tracing::error!("{id} does not start: {error}");
+            let message = format!("{id} does not start, and is being retried: {error}");
+            state.problems.set(ProblemCode::StartFailed, id, message);
+        }
         self.gate.fail(error.message.clone());
-        let message = format!("{id} does not start, and is being retried: {error}");
-        state.problems.set(ProblemCode::StartFailed, id, message);
         self.report(|report| report.failure = Some(error.message.clone()));
     }
 }
