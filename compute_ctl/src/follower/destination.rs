@@ -7,6 +7,7 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::{Bytes, BytesMut};
 use import::Fatal;
 use import::files::CONTROL_FILE;
+use jiff::Timestamp;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -15,7 +16,7 @@ use wire::auth::read_token;
 use wire::http::{ErrorBody, ErrorCode};
 use wire::import::{BackupEnd, FilePart, Finding, NewBackup, Progress, StoredBackup};
 use wire::nodes::Nodes;
-use wire::pageserver::Applied;
+use wire::pageserver::{Applied, History};
 use wire::safekeeper::Boundary;
 use wire::sockets::{Sockets, request};
 
@@ -118,6 +119,13 @@ impl<'a> Destination<'a> {
     pub async fn applied_lsn(&self) -> anyhow::Result<Lsn> {
         let asked = self.pageserver(Method::GET, "position", |call| call.timeout(TIMEOUT / 6));
         Ok(asked.await?.json::<Applied>().await?.lsn)
+    }
+
+    /// The time of the last commit that the pageserver has applied, or else of its first data.
+    pub async fn applied_time(&self) -> Option<Timestamp> {
+        let asked = self.pageserver(Method::GET, "history", |call| call.timeout(TIMEOUT / 30));
+        let history: History = asked.await.ok()?.json().await.ok()?;
+        history.last_commit_time.or(history.oldest_time)?.parse().ok()
     }
 
     /// Waits until the pageserver has applied the WAL up to `lsn`, and has the catalog record that

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 use types::Lsn;
 use wire::import::Progress;
@@ -70,10 +71,27 @@ impl Follower<'_> {
         }
     }
 
+    /// A follower that was started again does not know when its predecessor last had all WAL. Until
+    /// it has caught up itself, its lag is the age of its data (hazard H-I14). `applied_time` keeps
+    /// the pageserver's last answer.
+    async fn count_downtime(&self, progress: &mut Progress, applied_time: &mut Option<Timestamp>) {
+        let has_caught_up = self.samples.borrow()[0].0.is_valid();
+        if has_caught_up || self.follow.consistent_lsn.is_none() || progress.lag_millis == 0 {
+            return;
+        }
+
+        *applied_time = self.destination.applied_time().await.or(*applied_time);
+        let age = applied_time.map_or(0, |time| Timestamp::now().duration_since(time).as_millis());
+        // The source's clock may be ahead.
+        progress.lag_millis = progress.lag_millis.max(age.try_into().unwrap_or(0));
+    }
+
     pub(super) async fn keep_reporting(&self) -> Infallible {
+        let (problems, mut applied_time) = (&self.board.problems, None);
         loop {
-            let (progress, problems) =
-                (self.progress(self.applied_lsn().await), &self.board.problems);
+            let mut progress = self.progress(self.applied_lsn().await);
+            self.count_downtime(&mut progress, &mut applied_time).await;
+
             let (code, other, advice) = if progress.has_failed {
                 let advice = match self.consistent_lsn.get() {
                     Some(_) => {

@@ -331,10 +331,11 @@ async fn hide(
     responses((status = 200, body = History), (status = 404, body = ErrorBody))
 )]
 async fn get_history(
-    _: Admin,
+    Authenticated(claims): Authenticated,
     State(AppState(timelines)): State<AppState>,
     Path(id): Path<TimelineId>,
 ) -> Answer<History> {
+    claims.require_timeline(id)?;
     Ok(Json(point_in_time::history(&timelines.lineage(id).await?, &timelines.context).await?))
 }
 

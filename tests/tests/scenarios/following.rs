@@ -265,6 +265,27 @@ fn a_deletion_that_has_crashed_before_it_dropped_the_slot_can_be_repeated() {
     assert!(!cluster.varve(&["project", "list"]).contains("prod"));
 }
 
+/// Hazard H-I14.
+#[test]
+fn the_lag_includes_the_time_in_which_no_follower_ran() {
+    let source = Source::new(LIMITED);
+    let cluster = source.follow();
+    source.sql("INSERT INTO t VALUES (2)");
+    cluster.varve(&["branch", "create", "prod:before"]);
+    cluster.varve(&["endpoint", "stop", "prod:main"]);
+    source.stop("fast");
+    std::thread::sleep(Duration::from_secs(3));
+
+    let started_at = std::time::Instant::now();
+    cluster.varve(&["endpoint", "start", "prod:main"]);
+    let lag = || cluster.json(&["status"])["imports"][0]["progress"]["lag_millis"].as_u64();
+    eventually("the lag is older than the follower", || {
+        lag().is_some_and(|lag| u128::from(lag) > started_at.elapsed().as_millis() + 1000)
+    });
+    source.start();
+    eventually("it has caught up", || lag() == Some(0));
+}
+
 /// Hazard H-I14. Postgres flushes the whole pages of an open transaction, and keeps the rest.
 #[test]
 fn wal_that_ends_in_the_middle_of_a_record_is_no_lag() {
