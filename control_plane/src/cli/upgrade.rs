@@ -9,6 +9,7 @@ use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, bail, ensure};
 use catalog::project::{NAME_RULE, is_valid_name};
@@ -34,6 +35,9 @@ use crate::cli::{Options, Session, export, print, print_json, project_path, warn
 const HBA: &str = "local all all trust\n";
 /// How many of a program's last lines an error shows.
 const LINES_MAX: usize = 25;
+
+/// See [`deferring_signals`].
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Options of `varve upgrade`.
 #[derive(Args)]
@@ -70,7 +74,7 @@ impl Upgrade {
 
         warn(format_args!("exporting '{}'", self.branch));
         let lsn = export::export(options, &branch, None, &scratch.dir.join("old"))?;
-        scratch.upgrade()?;
+        deferring_signals(|| scratch.upgrade())?;
         warn(format_args!("importing it as '{name}'"));
         let login: Login =
             session.wait(session.api.get(&format!("{}/login", path_of(&branch)?), &[]))?;
@@ -194,7 +198,7 @@ impl Scratch {
                 "not all tables are analyzed: run ANALYZE in the new project. {error:#}"
             ));
         }
-        self.stop("fast")
+        self.stop("new", "fast")
     }
 
     /// Runs `initdb` as it was run for `old`, and returns the first superuser.
@@ -260,9 +264,9 @@ impl Scratch {
         command
     }
 
-    fn stop(&self, mode: &str) -> anyhow::Result<()> {
+    fn stop(&self, data: &str, mode: &str) -> anyhow::Result<()> {
         let mut command = self.command(&self.new_postgres, "pg_ctl");
-        command.args(["stop", "-w", "-t", "3600", "-D", "new", "-m", mode]);
+        command.args(["stop", "-w", "-t", "3600", "-D", data, "-m", mode]);
         run(command).map(drop)
     }
 
@@ -282,9 +286,11 @@ impl Scratch {
     }
 
     fn clear(&self) {
-        if self.dir.join("new/postmaster.pid").exists() {
-            // It may have ended long ago.
-            let _ = self.stop("immediate");
+        for data in ["old", "new"] {
+            if self.dir.join(data).join("postmaster.pid").exists() {
+                // It may have ended long ago.
+                let _ = self.stop(data, "immediate");
+            }
         }
         // If the directory stays, the next step says so.
         let _ = fs::remove_dir_all(&self.dir);
@@ -319,10 +325,29 @@ fn last_lines(text: &str) -> String {
     lines[lines.len().saturating_sub(LINES_MAX)..].join("\n")
 }
 
+/// During `work`, SIGINT and SIGTERM make [`run`] fail once its program has ended. The servers that
+/// `pg_ctl` starts get no Ctrl-C, so this process must live to stop them.
+fn deferring_signals<T>(work: impl FnOnce() -> T) -> T {
+    extern "C" fn note(_: libc::c_int) {
+        IS_INTERRUPTED.store(true, Ordering::Relaxed);
+    }
+    // SAFETY: a handler either was there before, or only stores to an atomic.
+    let set = |signal, handler| (signal, unsafe { libc::signal(signal, handler) });
+
+    let handler = note as *const () as libc::sighandler_t;
+    let earlier = [libc::SIGINT, libc::SIGTERM].map(|signal| set(signal, handler));
+    let outcome = work();
+    for (signal, handler) in earlier {
+        set(signal, handler);
+    }
+    outcome
+}
+
 /// Returns what the program has printed.
 fn run(mut command: Command) -> anyhow::Result<String> {
     let program = Path::new(command.get_program()).display().to_string();
     let output = command.output().with_context(|| format!("cannot run {program}"))?;
+    ensure!(!IS_INTERRUPTED.load(Ordering::Relaxed), "the command was interrupted");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if !output.status.success() {
         bail!("{program} has failed:\n{}", last_lines(&text));

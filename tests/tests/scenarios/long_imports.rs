@@ -1,11 +1,12 @@
 //! Imports that take minutes. `./test long` runs them.
 
 use std::io::{BufRead as _, BufReader};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use harness::source::{PASSWORD, ROWS, SLOTS, Source};
+use harness::source::{PASSWORD, ROWS, SLOTS, Source, send_signal};
 use harness::{
     Cluster, Hosts, OUTSIDE, compare_with_files, eventually, in_own_network, postgres_tool,
 };
@@ -185,6 +186,18 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     assert!(!Path::new(&data).exists());
 
     let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
+    // Ctrl-C, while pg_upgrade runs the old server.
+    let mut upgrading = cluster.command(&upgrade).process_group(0).spawn().unwrap();
+    let (scratch, mut server) = (cluster.dir.join("upgrade-next"), String::new());
+    eventually("the old server runs", || {
+        server = std::fs::read_to_string(scratch.join("old/postmaster.pid")).unwrap_or_default();
+        server.contains("ready")
+    });
+    send_signal(&format!("-{}", upgrading.id()), libc::SIGINT);
+    assert!(!upgrading.wait().unwrap().success() && !scratch.exists());
+    let program = format!("/proc/{}/exe", server.lines().next().unwrap());
+    eventually("that server has ended", || !Path::new(&program).exists());
+
     let mut upgrading = cluster.command(&upgrade).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(upgrading.stderr.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap().contains("analyzing")));
