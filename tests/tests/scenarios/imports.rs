@@ -328,7 +328,12 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
         &["--database", "app"],
     );
     cluster.varve(&["branch", "create", "shop:test"]);
-    assert!(failure().contains("line 3: invalid input syntax"));
+    // The second command comes during an attempt that ends in the same error.
+    for _ in 0..2 {
+        let began = std::time::Instant::now();
+        assert!(failure().contains("line 3: invalid input syntax"));
+        assert!(began.elapsed() < Duration::from_secs(70), "it has waited for its timeout");
+    }
     let way = cluster.way("shop:test").plain().0;
     let mut client = Command::new(postgres_dir().join("bin/psql"));
     let told = String::from_utf8(client.args([&way, "-Xwc", ""]).output().unwrap().stderr).unwrap();

@@ -276,7 +276,7 @@ async fn await_serving(
             None => report
                 .failure
                 .clone()
-                .filter(|failure| Some(failure) != old_failure.as_ref())
+                .filter(|failure| report.is_down || Some(failure) != old_failure.as_ref())
                 .map(Err),
         }
     };
