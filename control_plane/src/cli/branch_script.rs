@@ -39,6 +39,7 @@ impl Script {
             session.wait(session.api.delete(&path))?;
         }
         let mut script: Option<BranchScript> = session.wait(session.api.get(&path, &[]))?;
+        let is_first = script.is_none();
         if let Some(file) = &self.file {
             let new =
                 BranchScript { sql: read(file)?, database: self.choose_database(session, script)? };
@@ -48,6 +49,10 @@ impl Script {
         match script {
             _ if options.json => print_json(&script),
             None => print(format_args!("Project '{name}' has no branch script.")),
+            Some(BranchScript { database, .. }) if is_first => print(format_args!(
+                "New branches of '{name}' run it in the database '{database}'. Those that exist \
+                 are not masked by it until they are reset."
+            )),
             Some(BranchScript { database, .. }) if is_change => print(format_args!(
                 "New branches of '{name}' run it in the database '{database}'. So do those that \
                  were to run the earlier script, and have not started. The others stay as they \

@@ -379,7 +379,8 @@ impl Promote {
         print(format_args!(
             "The branch 'main' of '{project}' can be written, from {} on.\nThe rows of unlogged \
              tables and the source's replication slots have not come along. Run VACUUM once, which \
-             finds the free space in tables.",
+             finds the free space in tables.\nEarlier connection strings lead to its read replica: \
+             'varve connection-string {project}:main' prints the one for writing.",
             promoted.lsn
         ))
     }

@@ -431,7 +431,7 @@ async fn plan_for_server(
     if server.follow && !has_lasting_slot {
         warnings.push(
             "the source has no max_slot_wal_keep_size, so it keeps no WAL for Varve while Varve is \
-             away. After a longer break the import may have to be repeated"
+             away. Even a short break can then make a new import necessary"
                 .into(),
         );
     }

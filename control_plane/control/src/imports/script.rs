@@ -52,8 +52,10 @@ fn check_removal(catalog: &Catalog, project: &str) -> Result<(), ApiError> {
 
 fn check(BranchScript { database, sql }: &BranchScript) -> Result<(), ApiError> {
     let statements = sql::statements(sql);
-    let reason = if statements.is_empty() || database.is_empty() {
-        "a branch script needs statements and a database".into()
+    let reason = if statements.is_empty() {
+        "this branch script has no statements".into()
+    } else if database.is_empty() {
+        "a branch script needs a database".into()
     } else if sql.contains('\0') || database.contains('\0') {
         "a branch script is text, and this has a zero byte".into()
     } else if sql.len() + database.len() > SCRIPT_BYTES_MAX {

@@ -19,13 +19,25 @@ use crate::directory::private_files::{sync_dir, write_private};
 
 /// Where the keys for every compute are.
 const COMPUTE: [&str; 2] = ["configuration", "compute"];
+/// Keys of the top level that people add by hand, and that no section has.
+const ADDED_KEYS: [&str; 8] = [
+    "cache_mib",
+    "further_postgres_dirs",
+    "load_balancers",
+    "max_endpoints",
+    "monitoring_address",
+    "public_host",
+    "tls_cert_file",
+    "tls_key_file",
+];
 
 /// The value that `toml` describes, if the roles would take their keys in it too.
 pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
-    check_place_of_limits(toml)?;
+    check_place_of_keys(toml)?;
     for name in ["cache_mib", "max_endpoints"] {
         check_not_zero(toml, &[name], "is too little: give at least 1, or remove the line")?;
     }
+    check_monitoring_address(toml)?;
     let value = match toml.parse() {
         Ok(value) => value,
         // A key that seems to be missing may be misspelt, and that mistake has a line.
@@ -51,13 +63,11 @@ pub fn check_pageserver_keys(toml: &Toml) -> anyhow::Result<()> {
 }
 
 /// A line that is appended to a file belongs to its last section.
-fn check_place_of_limits(toml: &Toml) -> anyhow::Result<()> {
+fn check_place_of_keys(toml: &Toml) -> anyhow::Result<()> {
     fn misplaced<'a>(table: &'a DeTable, is_section: bool) -> Option<(usize, &'a str)> {
         table.iter().find_map(|(key, value)| match (value.get_ref(), &**key.get_ref()) {
             (DeValue::Table(section), _) => misplaced(section, true),
-            (_, name @ ("cache_mib" | "max_endpoints")) if is_section => {
-                Some((key.span().start, name))
-            }
+            (_, name) if is_section && ADDED_KEYS.contains(&name) => Some((key.span().start, name)),
             _ => None,
         })
     }
@@ -65,6 +75,16 @@ fn check_place_of_limits(toml: &Toml) -> anyhow::Result<()> {
     let Ok(root) = DeTable::parse(&toml.text) else { return Ok(()) };
     let Some((offset, name)) = misplaced(root.get_ref(), false) else { return Ok(()) };
     Err(toml.mistake(Some(offset), format!("{name} belongs above the first [section]")).into())
+}
+
+fn check_monitoring_address(toml: &Toml) -> anyhow::Result<()> {
+    let Some(value) = find(toml, &["monitoring_address"]) else { return Ok(()) };
+    let offset = value.span().start;
+    if std::net::SocketAddr::deserialize(ValueDeserializer::from(value)).is_err() {
+        let reason = "monitoring_address is an IP address with a port, such as '127.0.0.1:7429'";
+        return Err(toml.mistake(Some(offset), reason).into());
+    }
+    Ok(())
 }
 
 /// Fails with this `reason` if the value at `path` is zero.
@@ -152,6 +172,8 @@ mod tests {
             ("[configuration.pageserver]\nhistory_seconds = 0", "give at least 1"),
             ("[configuration.compute]\nshared_buffers = '1GB'", "[configuration.compute.settings]"),
             ("[configuration.compute.settings]\ncache_mib = 64", "above the first [section]"),
+            ("[configuration.compute]\npublic_host = 'db'", "above the first [section]"),
+            ("\nmonitoring_address = 'localhost:7429'", "such as '127.0.0.1:7429'"),
             ("[configuration.compute]\nhydrat = 'lazy'", "Did you mean `hydrate`?"),
         ] {
             let toml = Toml { file: "f".into(), text: text.into(), added_lines: 0 };
