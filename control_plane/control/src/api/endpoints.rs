@@ -78,6 +78,8 @@ pub async fn list_endpoints(
         let id = kind.process_id(&branch.name);
         match sleepers.iter().find(|one| one.process == id) {
             Some(one) if one.asleep => endpoint.state = EndpointState::Asleep,
+            // Its compute is still stopping.
+            Some(_) if endpoint.state == EndpointState::Asleep => {}
             Some(one) => endpoint.kept_awake_by.clone_from(&one.kept_awake_by),
             None => {}
         }
