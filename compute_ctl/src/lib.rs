@@ -55,6 +55,4 @@ pub use postgres::program::{check_isolation, name_user};
 pub use postgres::trusted_extensions::directory as extensions_dir;
 pub use postgres::version::{PostgresVersion, UnfitPostgres, check_postgres};
 pub use supervisor::http::openapi;
-pub use supervisor::{
-    ANALYZE_ALL, EXIT_FENCED, Fenced, SCRIPT_FAILED, SCRIPT_RUNNING, exit_code, run,
-};
+pub use supervisor::{ANALYZE_ALL, EXIT_FENCED, Fenced, exit_code, run};

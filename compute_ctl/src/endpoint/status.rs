@@ -52,6 +52,7 @@ impl Board {
             reason: None,
             term: Term(0),
             needs_all_votes: false,
+            runs_script: false,
             base_lsn: Lsn::INVALID,
             commit_lsn: Lsn::INVALID,
             hydrate: None,
@@ -94,6 +95,9 @@ impl Board {
         status.problems = self.problems.list();
         // Without a quorum, the reason says it all.
         status.problems.extend(self.backpressure.problem().filter(|_| status.reason.is_none()));
+        if status.runs_script {
+            status.reason.get_or_insert_with(|| "its branch script is running".into());
+        }
         status
     }
 

@@ -54,7 +54,7 @@ use crate::postgres::{cgroup, local_dir, program};
 use crate::{Config, follower};
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
-pub use script::{ANALYZE_ALL, SCRIPT_FAILED, SCRIPT_RUNNING};
+pub use script::ANALYZE_ALL;
 
 /// Runs one Postgres until `shutdown` is cancelled, the management API gets a request to stop, or
 /// something fails.

@@ -1,6 +1,7 @@
 //! Tells the parent process how a compute ended. A fenced one must not be started again.
 
 pub use types::EXIT_FENCED;
+use types::EXIT_SCRIPT_FAILED;
 
 use crate::page_client::PageClientError;
 use crate::proposer::ProposerError;
@@ -11,9 +12,20 @@ use crate::proposer::ProposerError;
 #[error("another compute has taken over: {0}")]
 pub struct Fenced(pub String);
 
-/// The exit code that says why a compute ended: [`EXIT_FENCED`], or 1 for every other error.
+/// Postgres has refused the branch script.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ScriptFailed(pub String);
+
+/// The exit code that says why a compute ended. It is 1 if another start may do better.
 pub fn exit_code(error: &anyhow::Error) -> u8 {
-    if error.is::<Fenced>() { EXIT_FENCED } else { 1 }
+    if error.is::<Fenced>() {
+        EXIT_FENCED
+    } else if error.is::<ScriptFailed>() {
+        EXIT_SCRIPT_FAILED
+    } else {
+        1
+    }
 }
 
 /// Converts every error that means a takeover by another compute into [`Fenced`], whichever

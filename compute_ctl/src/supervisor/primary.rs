@@ -250,7 +250,7 @@ async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) -
     }
 
     compute.publish(&started.socket, &started.role, started.local.owner());
-    compute.board.update(|status| status.state = State::Running);
+    compute.board.update(|status| (status.state, status.runs_script) = (State::Running, false));
     tracing::info!(
         listen = compute.config.listen_pg,
         start = compute.board.start_summary(),

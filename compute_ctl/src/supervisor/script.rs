@@ -7,25 +7,22 @@
 //! # After a crash
 //! The mark is written last. Without it, the next start runs the whole script again.
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use tokio::task::spawn_blocking;
 use wire::client::Client;
 use wire::frame::WireError;
 
 use super::compute::Compute;
+use super::outcome::ScriptFailed;
 use super::start::Started;
 use crate::Script;
 use crate::configuration::{access, parameters};
 use crate::postgres::owner::replace_file;
 
-/// The beginning of the error with which a compute exits if its script has failed.
-pub const SCRIPT_FAILED: &str =
-    "the branch does not start until 'varve project script' corrects its script";
-/// Why a compute takes no clients yet. That may last for hours, and is no failure.
-pub const SCRIPT_RUNNING: &str = "its branch script is running";
-
 /// An error may quote a value of any size, and the node reads only the end of the log.
 const ERROR_CHARS_MAX: usize = 500;
+/// How the SQLSTATEs of a deadlock, a shutdown and an I/O error begin.
+const TRANSIENT_ERRORS: [&str; 3] = ["40P01", "57P", "58030"];
 
 const PREPARED: &str = "\
 SELECT database, format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts";
@@ -53,8 +50,8 @@ pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
     );
     let look = format!("SELECT FROM pg_shdescription WHERE description = '{mark}'");
     if own.query(&look).await?.is_empty() {
-        compute.board.update(|status| status.reason = Some(SCRIPT_RUNNING.into()));
-        change_data(script, started, &mut own).await.context(SCRIPT_FAILED)?;
+        compute.board.update(|status| status.runs_script = true);
+        change_data(script, started, &mut own).await.map_err(name_failure)?;
         // A comment on nothing, so that no statement replaces it. Data that another cluster has
         // exported may have one of this number.
         let number = script.mark;
@@ -63,7 +60,6 @@ pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
              INSERT INTO pg_shdescription VALUES ({number}, 1, '{mark}')"
         ))
         .await?;
-        compute.board.update(|status| status.reason = None);
         compute.board.step("script");
     }
     // A replica opens at the last checkpoint.
@@ -127,6 +123,34 @@ async fn run_as_owner(mut client: Client, script: &str) -> anyhow::Result<()> {
         _ => statements.get(completed).map(|statement| statement.line),
     };
     let place = line.map_or_else(|| "at its commit".into(), |line| format!("line {line}"));
-    let error = error.to_string().replace(['\n', '\r'], " ");
-    bail!("{place}: {error:.ERROR_CHARS_MAX$}")
+    Err(error).context(place)
+}
+
+/// Tells an error that the next attempt would have too from one that may pass.
+fn name_failure(error: anyhow::Error) -> anyhow::Error {
+    let text = format!("{error:#}").replace(['\n', '\r'], " ");
+    let text = format!("{text:.ERROR_CHARS_MAX$}");
+    let is_transient = |code: &str| TRANSIENT_ERRORS.iter().any(|start| code.starts_with(start));
+    match error.downcast_ref() {
+        Some(WireError::Server { code, .. }) if !is_transient(code) => ScriptFailed(text).into(),
+        _ => anyhow::anyhow!("its branch script was interrupted: {text}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_that_would_come_again_counts_as_the_scripts() {
+        let counts = |error: WireError| {
+            name_failure(anyhow::Error::from(error).context("line 1")).is::<ScriptFailed>()
+        };
+        let of_server = |code: &str| {
+            counts(WireError::Server { code: code.into(), message: "no".into(), position: None })
+        };
+        assert_eq!(["22012", "3D000", "57014", "58P01"].map(of_server), [true; 4]);
+        assert_eq!(["40P01", "57P01", "58030"].map(of_server), [false; 3]);
+        assert!(!counts(std::io::Error::other("closed").into()));
+    }
 }

@@ -3,11 +3,10 @@
 use anyhow::ensure;
 use catalog::roles::EndpointKind;
 use clap::{Args, Subcommand};
-use compute_ctl::SCRIPT_RUNNING;
 use control::endpoints::sleep::SetSleep;
 use control::endpoints::{Endpoint as EndpointRecord, EndpointState};
-use node::processes::api_client::CallError;
 use serde::Serialize;
+use wire::http::ErrorCode;
 use wire::problems::{Problem, ProblemCode};
 
 use crate::cli::{
@@ -90,8 +89,7 @@ impl Endpoint {
         let path = path_among("endpoints", &options.branch(&name.branch))?;
         let which =
             if name.standby { "standby=true".into() } else { format!("replica={}", name.replica) };
-        let endpoint: EndpointRecord =
-            session.wait(session.api.post(&format!("{path}/{verb}?{which}"), &()))?;
+        let endpoint = change(&session, &path, verb, &which)?;
 
         let problems = problems_of(&session, &path, &endpoint);
         for problem in &problems {
@@ -182,6 +180,9 @@ fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
             Some(node) => format!("starting on {node}"),
             None => word(endpoint.state),
         };
+        if let Some(script) = endpoint.script {
+            state = script.in_words().into();
+        }
         if !endpoint.kept_awake_by.is_empty() {
             state += &format!(" ({})", endpoint.kept_awake_by.join("; "));
         }
@@ -198,19 +199,28 @@ pub fn start(
     kind: EndpointKind,
 ) -> anyhow::Result<EndpointRecord> {
     let (path, is_replica) = (path_among("endpoints", branch)?, kind == EndpointKind::Replica);
-    let path = format!("{path}/start?replica={is_replica}");
-    let endpoint: EndpointRecord = session.wait(async {
-        loop {
-            match session.api.post(&path, &()).await {
-                // Each call waits for about a minute.
-                Err(CallError::Refused { body, .. }) if body.message.ends_with(SCRIPT_RUNNING) => {}
-                outcome => return outcome,
-            }
-        }
-    })?;
+    let endpoint = change(session, &path, "start", &format!("replica={is_replica}"))?;
     ensure!(
         endpoint.state != EndpointState::Stopped,
         "the endpoint stopped again right after its start: 'varve logs {branch}' shows its log"
     );
     Ok(endpoint)
+}
+
+/// Starts, stops or restarts an endpoint at `path`, and waits for as long as its script runs.
+fn change(
+    session: &Session,
+    path: &str,
+    verb: &str,
+    query: &str,
+) -> anyhow::Result<EndpointRecord> {
+    let call = async |verb| session.api.post(&format!("{path}/{verb}?{query}"), &()).await;
+    session.wait(async {
+        let mut outcome = call(verb).await;
+        // Each call waits for about a minute.
+        while outcome.as_ref().is_err_and(|error| error.has_code(ErrorCode::ScriptRunning)) {
+            outcome = call("start").await;
+        }
+        outcome
+    })
 }

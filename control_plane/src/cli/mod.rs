@@ -344,9 +344,7 @@ pub fn exit_with(outcome: anyhow::Result<ExitCode>) -> ExitCode {
 
     warn(format_args!("{error:#}"));
     let call = error.downcast_ref::<CallError>();
-    if let Some(CallError::Refused { body, .. }) = call
-        && body.code == ErrorCode::PathNotFound.as_str()
-    {
+    if call.is_some_and(|error| error.has_code(ErrorCode::PathNotFound)) {
         warn("the cluster seems to run an earlier version than this command: upgrade it first");
     }
 

@@ -31,3 +31,6 @@ pub use value::{Value, Version};
 /// The exit code of a compute whose timeline another compute has taken over. Such a one must not be
 /// started again as it was.
 pub const EXIT_FENCED: u8 = 75;
+/// The exit code of a compute whose branch script Postgres has refused. Another start would end in
+/// the same way.
+pub const EXIT_SCRIPT_FAILED: u8 = 65;

@@ -51,6 +51,9 @@ pub struct Status {
     /// Its election needs the votes of all safekeepers, because some may have lost commits.
     #[serde(default)]
     pub needs_all_votes: bool,
+    /// Its start waits for its branch script, which may take hours.
+    #[serde(default)]
+    pub runs_script: bool,
     /// The LSN at which it started: all WAL before that was written by other computes.
     #[schema(value_type = String)]
     pub base_lsn: Lsn,

@@ -107,6 +107,10 @@ error_codes! {
     DurationInvalid = "duration_invalid",
     /// The endpoint did not start.
     EndpointStartFailed = "endpoint_start_failed",
+    /// The endpoint still runs its branch script. The same request waits again.
+    ScriptRunning = "script_running",
+    /// The endpoint's branch script has failed.
+    ScriptFailed = "script_failed",
     /// The endpoint did not stop in time.
     EndpointStopFailed = "endpoint_stop_failed",
     /// A newer writer has taken over.

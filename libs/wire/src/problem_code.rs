@@ -100,6 +100,10 @@ problem_codes! {
         StartFailed = "start-failed":
             "a process fails to start; Varve keeps retrying",
             "fix the cause that the message names";
+        ScriptFailed = "script-failed":
+            "a [branch script](import.md#masking-personal-data) has failed, so its branch stays \
+             closed",
+            "correct it with `varve project script`, or try again with `varve endpoint start`";
         NoAnswer = "no-answer":
             "a process is running but does not answer",
             "see its log. If it hangs, end it with `kill -9`, and it is started again";

@@ -328,7 +328,7 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
         &["--database", "app"],
     );
     cluster.varve(&["branch", "create", "shop:test"]);
-    // The second command comes during an attempt that ends in the same error.
+    // Each command has the script run once, and nothing else does.
     for _ in 0..2 {
         let began = std::time::Instant::now();
         assert!(failure().contains("line 3: invalid input syntax"));
@@ -337,13 +337,16 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
     let way = cluster.way("shop:test").plain().0;
     let mut client = Command::new(postgres_dir().join("bin/psql"));
     let told = String::from_utf8(client.args([&way, "-Xwc", ""]).output().unwrap().stderr).unwrap();
-    assert!(told.contains("its branch script") && !told.contains("secret"), "{told}");
+    assert!(told.contains("script has failed") && !told.contains("secret"), "{told}");
     let export = cluster.dir.with_file_name("export").display().to_string();
     let (_, refusal) = cluster.refused(&["export", "shop:test", &export]);
     assert!(refusal.contains("'shop:test' is read through a temporary branch"), "{refusal}");
     let status = cluster.varve(&["status", "--project", "shop"]);
     let mentions = status.split("\n! ").filter(|problem| problem.contains("invalid input"));
     assert_eq!(mentions.count(), 1, "{status}");
+    assert!(cluster.varve(&["endpoint", "list", "--project", "shop"]).contains("has failed"));
+    let log = cluster.varve(&["logs", "shop:test", "--lines", "100000"]);
+    assert_eq!(log.matches("the compute is exiting").count(), 2);
 
     for (sql, error) in [
         ("SELECT 'é';\nUPDATE t\nSET a = b", "line 3: column \"b\""),

@@ -218,9 +218,10 @@ fn a_command_waits_for_a_branch_script_that_takes_longer_than_a_start_may() {
     cluster.varve(&["project", "script", "shop", &file]);
     cluster.varve(&["branch", "create", "shop:test"]);
 
-    let output = cluster.output(&["psql", "shop:test", "-XAtc", "TABLE t"]);
+    let output = cluster.output(&["endpoint", "start", "shop:test"]);
     let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.stdout, b"7\n", "{said}");
+    assert!(output.status.success(), "{said}");
+    assert_eq!(cluster.sql("shop:test", "TABLE t"), "7");
     assert!(said.contains("shop:test: its branch script is running"), "{said}");
     assert!(!said.contains("does not start"), "{said}");
 }

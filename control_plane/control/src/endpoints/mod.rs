@@ -16,6 +16,7 @@ use node::shared::blocking::internal;
 use node::shared::node::Operation;
 use node::shared::state::SharedState;
 use node::supervisor::{computes, endpoint_files};
+use planner::observed::report::ScriptState;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use types::Generation;
@@ -68,6 +69,10 @@ pub struct Endpoint {
     /// That node does not answer.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub node_is_down: bool,
+    /// `running` or `failed`, while its branch script keeps it from accepting connections.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub script: Option<ScriptState>,
     /// It sleeps after this time without work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleep_after_seconds: Option<u64>,
@@ -175,6 +180,7 @@ pub fn describe(
         standby: kind == EndpointKind::Replica && branch.has_standby,
         id: catalog.endpoint_id(branch.branch_id, kind),
         state: endpoint_state,
+        script: node.view().script_state(branch),
         sleep_after_seconds: period.map(|period| period.as_secs()),
         kept_awake_by: vec![],
         connection_string,
@@ -221,8 +227,13 @@ pub async fn place_for_client(
     name: &str,
     kind: EndpointKind,
 ) -> Result<Endpoint, ApiError> {
-    placement::check_startable(state.catalog.get().await?.live_branch(name)?, kind)?;
+    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    placement::check_startable(&branch, kind)?;
     if kind == EndpointKind::Replica {
+        // Otherwise each client would have the script run again, even before its login.
+        if let Some(script @ ScriptState::Failed) = state.node.view().script_state(&branch) {
+            return Err(ApiError::unavailable(ErrorCode::ScriptFailed, script.in_words()));
+        }
         write_checkpoint(state, name).await?;
     }
     placement::place_for_client(state, name, kind).await?;
@@ -423,12 +434,12 @@ impl Paused {
         self.locks.clear();
         let mut reasons = Vec::new();
         for (kind, has_stopped_it) in self.were_running.iter().rev() {
-            reasons.extend(
-                start_on(state, name, *kind, *has_stopped_it)
-                    .await
-                    .err()
-                    .map(|error| error.message),
-            );
+            let Err(error) = start_on(state, name, *kind, *has_stopped_it).await else { continue };
+            reasons.push(error.message);
+            // The planner starts the replica once the primary serves.
+            if matches!(error.code, ErrorCode::ScriptRunning | ErrorCode::ScriptFailed) {
+                break;
+            }
         }
         reasons
     }

@@ -19,7 +19,7 @@ use node::shared::state::SharedState;
 use node::supervisor::computes;
 use planner::decisions::placement::{Placer, Subject};
 use planner::observed::history::History;
-use planner::observed::report::EndpointReport;
+use planner::observed::report::{EndpointReport, ScriptState};
 use planner::observed::view::View;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
@@ -264,31 +264,35 @@ async fn await_serving(
         .filter(|report| !report.is_down)
         .and_then(|report| report.failure.clone());
 
+    let failed = |reason| ApiError::unavailable(ErrorCode::EndpointStartFailed, reason);
     let outcome = |view: &View| {
         let now = view.catalog.as_ref()?.same_branch(branch).ok();
         let Some(branch) = now.filter(|branch| branch.placement(kind).should_run) else {
-            return Some(Err(format!("the endpoint of '{name}' was stopped while it started")));
+            let reason = format!("the endpoint of '{name}' was stopped while it started");
+            return Some(Err(failed(reason)));
         };
 
         let report = view.endpoint(branch, kind)?;
-        match report.boot_id {
-            Some(_) => Some(Ok(())),
-            None => report
-                .failure
-                .clone()
-                .filter(|failure| report.is_down || Some(failure) != old_failure.as_ref())
-                .map(Err),
+        if report.boot_id.is_some() {
+            return Some(Ok(()));
         }
+        let failure = report.failure.clone()?;
+        if report.script == Some(ScriptState::Failed) {
+            return Some(Err(ApiError::unavailable(ErrorCode::ScriptFailed, failure)));
+        }
+        (report.is_down || report.failure != old_failure).then(|| Err(failed(failure)))
     };
+    if let Ok(outcome) = tokio::time::timeout_at(deadline, state.node.until(outcome)).await {
+        outcome?;
+        return await_ports(state).await;
+    }
 
-    let outcome =
-        tokio::time::timeout_at(deadline, state.node.until(outcome)).await.unwrap_or_else(|_| {
-            let unknown =
-                || format!("the endpoint of '{name}' does not start: 'varve status' tells why");
-            Err(old_failure.clone().unwrap_or_else(unknown))
-        });
-    outcome.map_err(|reason| ApiError::unavailable(ErrorCode::EndpointStartFailed, reason))?;
-    await_ports(state).await
+    if let Some(script @ ScriptState::Running) = state.node.view().script_state(branch) {
+        let message = format!("the endpoint of '{name}' is not ready yet: {}", script.in_words());
+        return Err(ApiError::unavailable(ErrorCode::ScriptRunning, message));
+    }
+    let unknown = || format!("the endpoint of '{name}' does not start: 'varve status' tells why");
+    Err(failed(old_failure.clone().unwrap_or_else(unknown)))
 }
 
 /// Takes an endpoint from its node, and returns once that node has stopped the endpoint, or cannot.

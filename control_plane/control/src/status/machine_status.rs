@@ -219,9 +219,14 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
             continue;
         }
 
+        let has = |code: ProblemCode| own.iter().any(|one| one.code == code && one.subject == *id);
+        if has(ProblemCode::ScriptFailed) {
+            continue;
+        }
+
         // The problem of a start that fails has the reason already.
         let mut failures = state.processes.failures(id);
-        if own.iter().any(|one| one.code == ProblemCode::StartFailed && one.subject == *id) {
+        if has(ProblemCode::StartFailed) {
             failures.iter_mut().for_each(|failure| failure.last_words.clear());
         }
         match restarts::problem(process.running, &failures, Timestamp::now()) {

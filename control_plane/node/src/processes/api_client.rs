@@ -7,7 +7,7 @@ use catalog::roles::CONTROL_PLANE;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use wire::http::ErrorBody;
+use wire::http::{ErrorBody, ErrorCode};
 use wire::sockets::{self, Sockets};
 
 use crate::directory::cluster::Cluster;
@@ -41,6 +41,11 @@ pub enum CallError {
 }
 
 impl CallError {
+    /// Whether the server refused with `code`.
+    pub fn has_code(&self, code: ErrorCode) -> bool {
+        matches!(self, CallError::Refused { body, .. } if body.code == code.as_str())
+    }
+
     /// Whether the server answered 404.
     pub fn is_not_found(&self) -> bool {
         matches!(self, CallError::Refused { status: StatusCode::NOT_FOUND, .. })

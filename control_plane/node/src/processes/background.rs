@@ -105,11 +105,6 @@ pub fn start_failure(log: &Path) -> String {
 pub fn exit_reason(log: &Path) -> String {
     const EXITING: &str = " is exiting: ";
     let tail = log_tail(log);
-    let last = tail.lines().next_back().unwrap_or_default();
-    if let Some(start) = last.find(compute_ctl::SCRIPT_FAILED) {
-        // The other lines only tell how Postgres was ended afterwards.
-        return last[start..].into();
-    }
     let Some((_, reason)) = tail.rsplit_once(EXITING) else {
         return format!("its log ends with:\n{tail}");
     };

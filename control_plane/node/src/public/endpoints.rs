@@ -132,7 +132,7 @@ pub async fn start(state: &SharedState, id: &str) -> Result<(), Refusal> {
         Err(CallError::Refused { status, body }) if status.is_client_error() => {
             return Err(Refusal::temporary(body.message));
         }
-        Err(error) => return Err(does_not_start(&branch, &error.to_string())),
+        Err(error) => return Err(does_not_start(state, &branch, &error.to_string())),
     }
 
     let is_placed = |view: &View| {
@@ -154,10 +154,10 @@ pub async fn wake(state: &SharedState, id: &str, how: Wake) -> Result<Option<Awa
         Ok(Entry::Open(record, has_woken)) => (record, has_woken),
         Ok(Entry::Asleep) => return Ok(None),
         Ok(Entry::Gone) => return Err(elsewhere()),
-        Ok(Entry::Failed(reason)) => return Err(does_not_start(&branch, &reason)),
+        Ok(Entry::Failed(reason)) => return Err(does_not_start(state, &branch, &reason)),
         Err(_) => {
             let reason = why_slow(state, &gate.endpoint.process_id()).await;
-            return Err(does_not_start(&branch, &reason));
+            return Err(does_not_start(state, &branch, &reason));
         }
     };
 
@@ -176,11 +176,10 @@ pub async fn wake(state: &SharedState, id: &str, how: Wake) -> Result<Option<Awa
 
 /// The client has not logged in yet, so it gets only the first line of the `reason`, and no log.
 /// With a branch script any part of the reason may quote a row that is not masked (hazard H-I10).
-fn does_not_start(branch: &Branch, reason: &str) -> Refusal {
-    let message = match branch.script_mark {
-        Some(_) => {
-            "the endpoint is not ready: its branch script may be running, or have failed".into()
-        }
+fn does_not_start(state: &SharedState, branch: &Branch, reason: &str) -> Refusal {
+    let message = match state.node.view().script_state(branch) {
+        Some(script) => format!("the endpoint is not ready: {}", script.in_words()),
+        None if branch.script_mark.is_some() => "the endpoint cannot start".into(),
         None => format!("the endpoint cannot start: {}", reason.lines().next().unwrap_or_default()),
     };
     Refusal::new(Refusal::NOT_NOW, message).with_hint("'varve status' tells more")

@@ -33,7 +33,7 @@ use crate::supervisor::process_start;
 /// Where the connection strings of a standalone node lead.
 pub const DIRECT_HOST: &str = "127.0.0.1";
 /// Longest that a compute may take to accept connections: it waits for a quorum and for the
-/// pageserver to catch up.
+/// pageserver to catch up. The time of its branch script does not count.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest that a compute may take to stop cleanly before it is killed; nothing committed is lost
 /// by that.
@@ -290,7 +290,7 @@ pub async fn await_ready(
     kind: EndpointKind,
 ) -> Result<bool, ApiError> {
     let id = kind.process_id(&branch.name);
-    let deadline = Instant::now() + START_TIMEOUT;
+    let mut deadline = Instant::now() + START_TIMEOUT;
     let mut reason = String::from("it does not answer");
     let api = ApiClient::new("", &state.cluster, Duration::from_secs(5));
 
@@ -306,16 +306,16 @@ pub async fn await_ready(
             if status.state == compute::State::Running {
                 return Ok(true);
             }
+            if status.runs_script {
+                deadline = Instant::now() + START_TIMEOUT;
+            }
             reason = status.reason.unwrap_or_else(|| "it is not ready".into());
         }
 
         if Instant::now() > deadline {
-            let message = if reason == compute_ctl::SCRIPT_RUNNING {
-                format!("the endpoint of '{}' is not ready yet: {reason}", branch.name)
-            } else {
-                let log = log_tail(&state.cluster.process_log(&id));
-                format!("the endpoint of '{}' does not start: {reason}\n{log}", branch.name)
-            };
+            let log = log_tail(&state.cluster.process_log(&id));
+            let message =
+                format!("the endpoint of '{}' does not start: {reason}\n{log}", branch.name);
             return Err(ApiError::unavailable(ErrorCode::EndpointStartFailed, message));
         }
         sleep(POLL_INTERVAL).await;

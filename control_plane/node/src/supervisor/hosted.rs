@@ -17,12 +17,12 @@ use jiff::Timestamp;
 use planner::host::restarts::{self, Decision, ERROR_DELAY, HEALTHY_UPTIME};
 use planner::host::sleep::offers_placement;
 use planner::host::{duties, health};
-use planner::observed::report::{EndpointReport, Omissions};
+use planner::observed::report::{EndpointReport, Omissions, ScriptState};
 use planner::observed::view::View;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use types::{EXIT_FENCED, Generation};
+use types::{EXIT_FENCED, EXIT_SCRIPT_FAILED, Generation};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
@@ -120,7 +120,7 @@ impl Hosted {
         self.gate.set_starting();
         self.report(|report| {
             (report.boot_id, report.awaits_confirmation) = (None, false);
-            (report.is_asleep, report.offers_placement) = (false, false);
+            (report.is_asleep, report.offers_placement, report.script) = (false, false, None);
         });
         self.state.node.serving.lock().remove(&self.id);
     }
@@ -245,7 +245,7 @@ impl Hosted {
         let is_stopped_by_hand = is_spent || self.state.processes.is_stopped_alone(&self.id);
 
         // With automatic restarts, two computes would depose each other for ever (hazard H-D26).
-        let is_deposed = has_run && self.was_fenced();
+        let is_deposed = has_run && self.has_exited_with(EXIT_FENCED);
         if is_stopped_by_hand || is_deposed {
             self.close();
             self.gate.fail("it was stopped on its host, or another compute has taken over".into());
@@ -256,11 +256,9 @@ impl Hosted {
         }
     }
 
-    fn was_fenced(&self) -> bool {
+    fn has_exited_with(&self, code: u8) -> bool {
         let process = self.state.processes.find(&self.id);
-        process.is_some_and(|process| {
-            !process.running && process.record.exit_code == Some(EXIT_FENCED)
-        })
+        process.is_some_and(|process| !process.running && process.record.exit_code == Some(code))
     }
 
     /// Records how the compute has ended, and says how long to wait before the next attempt.
@@ -338,6 +336,8 @@ impl Hosted {
                 computes::stop(state, id).await?;
             } else if computes::await_ready(state, &branch, kind).await? {
                 return Ok(branch);
+            } else if self.has_exited_with(EXIT_SCRIPT_FAILED) {
+                return Err(self.why_it_ended());
             }
         }
 
@@ -356,12 +356,24 @@ impl Hosted {
             Ok(outcome) => outcome?,
             Err(_) => readiness.await?,
         };
-        if !is_ready {
-            let reason = exit_reason(&state.cluster.process_log(id));
+        if is_ready { Ok(branch.clone()) } else { Err(self.why_it_ended()) }
+    }
+
+    /// The error of a compute that has exited during its start.
+    fn why_it_ended(&self) -> ApiError {
+        let reason = exit_reason(&self.state.cluster.process_log(&self.id));
+        if !self.has_exited_with(EXIT_SCRIPT_FAILED) {
             let message = format!("{} ended while it started: {reason}", self.in_words());
-            return Err(ApiError::unavailable(ErrorCode::EndpointStartFailed, message));
+            return ApiError::unavailable(ErrorCode::EndpointStartFailed, message);
         }
-        Ok(branch.clone())
+
+        // The other lines only tell how Postgres was ended afterwards.
+        let (name, error) = (&self.seen.branch, reason.lines().next().unwrap_or_default());
+        let message = format!(
+            "the branch script has failed on '{name}': {error}. The branch stays closed until \
+             'varve project script' corrects the script, or 'varve endpoint start {name}' succeeds"
+        );
+        ApiError::unavailable(ErrorCode::ScriptFailed, message)
     }
 
     /// Waits in the node's queue of starts, and names a long wait.
@@ -421,12 +433,12 @@ impl Hosted {
         Ok(())
     }
 
-    /// Reports a failed start. Does not return if only a higher generation can help.
+    /// Reports a failed start. Does not return if only a new placement can help.
     async fn note_failed_start(&self, error: &ApiError) {
         let (state, id) = (&*self.state, &self.id);
         let branch =
             self.branch().ok().filter(|branch| computes::is_current(state, branch, self.seen.kind));
-        if let Some(branch) = branch.filter(|_| self.was_fenced()) {
+        if let Some(branch) = branch.filter(|_| self.has_exited_with(EXIT_FENCED)) {
             let newest =
                 state.storage.newest_generation(branch.timeline_id).await.unwrap_or(Generation(0));
             tracing::info!("{id} needs a generation after {newest}");
@@ -439,13 +451,21 @@ impl Hosted {
             return pending().await;
         }
 
-        // The compute itself reports a script that takes long.
-        if !error.message.ends_with(compute_ctl::SCRIPT_RUNNING) {
-            tracing::error!("{id} does not start: {error}");
-            let message = format!("{id} does not start, and is being retried: {error}");
-            state.problems.set(ProblemCode::StartFailed, id, message);
-        }
+        tracing::error!("{id} does not start: {error}");
         self.gate.fail(error.message.clone());
+        if error.code == ErrorCode::ScriptFailed {
+            state.problems.clear_subject(id);
+            state.problems.set(ProblemCode::ScriptFailed, id, &error.message);
+            self.report(|report| {
+                report.failure = Some(error.message.clone());
+                report.script = Some(ScriptState::Failed);
+                (report.is_down, report.is_failing) = (true, false);
+            });
+            return pending().await;
+        }
+
+        let message = format!("{id} does not start, and is being retried: {error}");
+        state.problems.set(ProblemCode::StartFailed, id, message);
         self.report(|report| report.failure = Some(error.message.clone()));
     }
 }

@@ -13,7 +13,7 @@ use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use planner::host::duties;
 use planner::host::health::{ELECTION_TIMEOUT, HUNG, LATE, PROBE_INTERVAL, Silence};
-use planner::observed::report::{EndpointReport, major_suffix};
+use planner::observed::report::{EndpointReport, ScriptState, major_suffix};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use types::Term;
 use wire::client::{ask_for_tls, connect_unix};
@@ -78,6 +78,11 @@ async fn keep_probing(
         } else {
             None
         };
+
+        if status.as_ref().is_some_and(|status| status.runs_script) {
+            // It may have begun to serve since that answer.
+            report(&|own| own.script = own.boot_id.is_none().then_some(ScriptState::Running));
+        }
 
         let is_stuck = |status: &Status| {
             let is_unelected = kind == EndpointKind::Primary && status.term == Term(0);

@@ -198,6 +198,26 @@ impl Health {
     }
 }
 
+/// How its branch script keeps an endpoint from accepting connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ScriptState {
+    /// That may last for hours, and is no failure.
+    Running,
+    /// It would fail on any node, so the endpoint stays down until it gets a new placement.
+    Failed,
+}
+
+impl ScriptState {
+    /// The state for people, as a clause about the endpoint.
+    pub fn in_words(self) -> &'static str {
+        match self {
+            ScriptState::Running => "its branch script is running",
+            ScriptState::Failed => "its branch script has failed",
+        }
+    }
+}
+
 /// An endpoint as its node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -213,6 +233,9 @@ pub struct EndpointReport {
     /// It sleeps, and its node holds its clients for a moment so that it can lose its placement.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub offers_placement: bool,
+    /// Present while its branch script keeps it from serving.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub script: Option<ScriptState>,
     /// Why its last start failed, until one succeeds.
     pub failure: Option<String>,
     /// It fails again and again, or its start makes no progress: another node may do better.

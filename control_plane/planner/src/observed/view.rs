@@ -17,7 +17,7 @@ use catalog::roster::{NodeEntry, NodeRole, NodeState, Roster};
 use types::{NodeId, PageserverId, TimelineId};
 
 use crate::observed::heartbeat::Reports;
-use crate::observed::report::{EndpointReport, PageserverReport, Report, Voters};
+use crate::observed::report::{EndpointReport, PageserverReport, Report, ScriptState, Voters};
 
 /// Stands for the report of an endpoint that serves, and that its node does not list.
 static OMITTED: LazyLock<EndpointReport> =
@@ -398,6 +398,12 @@ impl View {
             None if branch.has_ports() => None,
             None => (report.omissions.up_to? >= placement.placed_at).then(|| &*OMITTED),
         }
+    }
+
+    /// How its script keeps `branch` closed, if it does.
+    pub fn script_state(&self, branch: &Branch) -> Option<ScriptState> {
+        let present = self.catalog.as_ref()?.branches.get(branch.timeline_id)?;
+        self.endpoint(present, EndpointKind::Primary)?.script
     }
 
     /// Whether the node `id` may still have the process of an endpoint that was taken from it.
