@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use base64::Engine as _;
 use catalog::branch::Branch as BranchRecord;
+use catalog::roles::EndpointKind;
 use catalog::{MAIN, branch_name};
 use clap::{ArgGroup, Args, Subcommand};
 use control::api::BranchLsn;
@@ -17,15 +18,18 @@ use control::branches::{Created, Deleted, Expiry, NewBranch, Protection};
 use control::endpoints::Login;
 use control::imports::promotion::ConnectOut;
 use jiff::Timestamp;
-use serde::Serialize;
+use node::processes::api_client::CallError;
+use reqwest::StatusCode;
 use serde_json::json;
+use wire::http::ErrorCode;
 use wire::pageserver::{History, SetHistory};
 
 use crate::cli::diff::Diff;
 use crate::cli::duration::{self, Choice};
 use crate::cli::moment::{self, At, Expires};
 use crate::cli::{
-    Options, Session, confirm, path_among, path_in, print, print_json, print_table, space, warn,
+    Options, Session, confirm, endpoint, path_among, path_in, print, print_json, print_table,
+    space, warn,
 };
 
 /// The end of the questions before a restore and a reset.
@@ -204,7 +208,8 @@ impl Branch {
             Branch::Rename { old, new } => {
                 let done = format!("Branch '{old}' is called '{new}' now.");
                 let path = format!("{}/rename", path_of(&options.branch(&old))?);
-                switch(&session, &path, &Rename { name: new }, &done, options.json)
+                let switched = session.wait(session.api.post(&path, &Rename { name: new }))?;
+                print_switched(&switched, &done, options.json)
             }
             Branch::Delete { name } => delete(&session, &options.branch(&name), options),
         }
@@ -346,13 +351,9 @@ fn restore(
     let understood = if let At::Time(_) = at { at.to_string() } else { moment.clone() };
     let done =
         format!("Branch '{name}' is as it was at {understood}.{}", remarks(keep_as.as_deref()));
-    switch(
-        session,
-        &format!("{path}/restore"),
-        &Restore { at: moment, keep_as },
-        &done,
-        options.json,
-    )
+    let restore = Restore { at: moment, keep_as };
+    let switched = session.wait(session.api.post(&format!("{path}/restore"), &restore))?;
+    finish_switch(session, name, switched, &done, options.json)
 }
 
 fn reset(
@@ -377,7 +378,9 @@ fn reset(
     }
 
     let done = format!("Branch '{name}' is as its parent is now.{}", remarks(keep_as.as_deref()));
-    switch(session, &format!("{}/reset", path_of(name)?), &Reset { keep_as }, &done, options.json)
+    let path = format!("{}/reset", path_of(name)?);
+    let switched = session.wait(session.api.post(&path, &Reset { keep_as }))?;
+    finish_switch(session, name, switched, &done, options.json)
 }
 
 fn is_parent(parent: &BranchRecord, child: &BranchRecord) -> bool {
@@ -399,17 +402,31 @@ fn remarks(name: Option<&str>) -> String {
     )
 }
 
-/// Asks for a restore, a reset or a renaming, and says that it is `done`.
-fn switch(
+/// Waits for the script of a branch that was restored or reset. Its failure is the command's, since
+/// the branch does not open by itself afterwards.
+fn finish_switch(
     session: &Session,
-    path: &str,
-    body: &impl Serialize,
+    name: &str,
+    mut switched: Switched,
     done: &str,
     json: bool,
 ) -> anyhow::Result<()> {
-    let switched: Switched = session.wait(session.api.post(path, body))?;
+    let [running, failed] =
+        [ErrorCode::ScriptRunning, ErrorCode::ScriptFailed].map(ErrorCode::as_str);
+    let of_script = switched.start_error.take_if(|own| own.code == running || own.code == failed);
+    let Some(body) = of_script else { return print_switched(&switched, done, json) };
+
+    switched.warnings.retain(|warning| *warning != body.message);
+    print_switched(&switched, done, json)?;
+    if body.code == failed {
+        bail!(CallError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, body });
+    }
+    endpoint::start(session, name, EndpointKind::Primary).map(drop)
+}
+
+fn print_switched(switched: &Switched, done: &str, json: bool) -> anyhow::Result<()> {
     switched.warnings.iter().for_each(warn);
-    if json { print_json(&switched) } else { print(done) }
+    if json { print_json(switched) } else { print(done) }
 }
 
 fn set(

@@ -34,8 +34,8 @@ pub struct DeleteQuery {
     keep_children: bool,
 }
 
-fn switched(Switched { branch, warnings }: Switched) -> Json<Switched> {
-    Json(Switched { branch: shown(branch), warnings })
+fn switched(switched: Switched) -> Json<Switched> {
+    Json(Switched { branch: shown(switched.branch), ..switched })
 }
 
 /// All branches of the project.

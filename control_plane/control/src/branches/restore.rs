@@ -25,7 +25,7 @@ use node::shared::state::SharedState;
 use node::supervisor::endpoint_files;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
-use wire::http::{ApiError, ErrorCode};
+use wire::http::{ApiError, ErrorBody, ErrorCode};
 use wire::safekeeper::Boundary;
 
 use crate::branches::followed;
@@ -69,9 +69,22 @@ pub struct Switched {
     /// The branch as it is now.
     #[serde(flatten)]
     pub branch: Branch,
-    /// Why endpoints that ran before are not running yet. Their starts are retried, and the change
-    /// has taken effect regardless.
+    /// Why endpoints that ran before are not running yet. The change has taken effect regardless.
     pub warnings: Vec<String>,
+    /// The first of those reasons, with its code. Starts are retried, except after `script_failed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_error: Option<ErrorBody>,
+}
+
+impl Switched {
+    fn new(branch: Branch, start_errors: Vec<ApiError>, warning: Option<String>) -> Switched {
+        let start_error = start_errors.first().map(|error| ErrorBody {
+            code: error.code.as_str().into(),
+            message: error.message.clone(),
+        });
+        let warnings = start_errors.into_iter().map(|error| error.message).chain(warning).collect();
+        Switched { branch, warnings, start_error }
+    }
 }
 
 /// Puts a branch back to a moment of its history.
@@ -163,12 +176,11 @@ async fn replace_timeline(
     let switched = switch(state, branch, draft, keep_as).await;
     drop(changing);
 
-    let mut warnings = paused.start_as(state, &branch.name).await;
-    warnings.extend(staleness.clone());
+    let start_errors = paused.start_as(state, &branch.name).await;
     drop(operation);
     let switched = switched?;
     branch_reconciler::await_done(state, branch).await?;
-    Ok(Switched { branch: switched, warnings })
+    Ok(Switched::new(switched, start_errors, staleness.clone()))
 }
 
 async fn make_draft(
@@ -296,9 +308,8 @@ pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<S
 
     state.problems.clear_subject(name);
     let left = endpoint_files::delete(state, name).await.err();
-    let mut warnings = paused.start_as(state, new_name).await;
-    warnings.extend(left.map(|error| error.message));
-    Ok(Switched { branch, warnings })
+    let start_errors = paused.start_as(state, new_name).await;
+    Ok(Switched::new(branch, start_errors, left.map(|error| error.message)))
 }
 
 #[cfg(test)]

@@ -430,12 +430,12 @@ impl Paused {
 
     /// Starts those that ran, under the name that their branch has now, and waits for them. Returns
     /// why some do not start.
-    pub async fn start_as(mut self, state: &SharedState, name: &str) -> Vec<String> {
+    pub async fn start_as(mut self, state: &SharedState, name: &str) -> Vec<ApiError> {
         self.locks.clear();
         let mut reasons = Vec::new();
         for (kind, has_stopped_it) in self.were_running.iter().rev() {
             let Err(error) = start_on(state, name, *kind, *has_stopped_it).await else { continue };
-            reasons.push(error.message);
+            reasons.push(error.clone());
             // The planner starts the replica once the primary serves.
             if matches!(error.code, ErrorCode::ScriptRunning | ErrorCode::ScriptFailed) {
                 break;

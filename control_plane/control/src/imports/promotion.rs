@@ -107,7 +107,8 @@ pub async fn promote(
     let paused = Paused::stop(state, &main.name).await?;
     let switched = switch(state, main, source).await;
     drop(changing);
-    let mut warnings = paused.start_as(state, &main.name).await;
+    let errors = paused.start_as(state, &main.name).await;
+    let mut warnings = Vec::from_iter(errors.into_iter().map(|error| error.message));
     let (Boundary { lsn, prev_record_lsn }, advice) = switched?;
     warnings.extend(advice);
     let checkpoint_lsn = stopped_at.map(|_| prev_record_lsn);
@@ -251,6 +252,6 @@ pub async fn set_connect_out(
     };
     let outcome = state.catalog.update(set).await;
     drop(changing);
-    let warnings = paused.start_as(state, name).await;
-    outcome.map(|_| warnings)
+    let errors = paused.start_as(state, name).await;
+    outcome.map(|_| errors.into_iter().map(|error| error.message).collect())
 }
