@@ -4,7 +4,11 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use catalog::DEFAULT_PROJECT;
+use catalog::roles::EndpointKind;
+use control::api::PROJECT_PATHS;
 use control::status::ClusterStatus;
+use control::status::findings::ClusterProblem;
 use node::processes::api_client::ApiClient;
 
 use crate::cli::status::as_typed;
@@ -12,7 +16,8 @@ use crate::cli::status::as_typed;
 /// A healthy cluster does nearly everything faster than this.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Waits for `work`. If that takes long, `report` gets each problem of the cluster once.
+/// Waits for `work`. If that takes long, `report` gets each problem once, except those of
+/// projects that the work has nothing to do with.
 pub async fn with_reports<T>(
     api: &ApiClient,
     report: impl Fn(&str),
@@ -25,19 +30,50 @@ pub async fn with_reports<T>(
 }
 
 async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
-    let mut reported = BTreeSet::new();
+    let (mut reported, mut awaited) = (BTreeSet::new(), None);
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
+        let awaited = awaited.get_or_insert_with(|| api.last_path());
         // If the control plane does not answer, the command's own call says so.
         let Ok(status) = api.get::<ClusterStatus>("/v1/status", &[]).await else { continue };
 
-        for found in status.problem_details {
+        for ClusterProblem { process, problem, project } in status.problem_details {
+            if project.is_some_and(|project| !may_wait_for(awaited, &project)) {
+                continue;
+            }
             // Messages count seconds and bytes, so they differ each time. All safekeepers tend to
             // say the same.
-            if reported.insert((found.problem.code, found.problem.subject)) {
-                let process = as_typed(&found.process);
-                report(&format!("still waiting. {process}: {}", found.problem.message));
+            if reported.insert((problem.code, problem.subject, EndpointKind::of_process(&process)))
+            {
+                report(&format!("still waiting. {}: {}", as_typed(&process), problem.message));
             }
         }
+    }
+}
+
+/// Whether a problem of `project` can hold up the call of `path`.
+fn may_wait_for(path: &str, project: &str) -> bool {
+    let route = path.split_once('?').map_or(path, |(route, _)| route);
+    match Vec::from_iter(route.split('/').skip(2))[..] {
+        ["projects", name, ..] => name == project,
+        ["projects" | "imports"] => false,
+        ["status"] => true,
+        [first, ..] if PROJECT_PATHS.contains(&first) => project == DEFAULT_PROJECT,
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_call_about_the_whole_cluster_waits_for_every_project() {
+        let projects = |path| ["default", "shop"].map(|project| may_wait_for(path, project));
+        assert_eq!(projects("/v1/projects/shop/endpoints/a/start?replica=true"), [false, true]);
+        assert_eq!(projects("/v1/projects/shop?now=true"), [false, true]);
+        assert_eq!(projects("/v1/branches?wait=true"), [true, false]);
+        assert_eq!(projects("/v1/imports"), [false, false]);
+        assert_eq!(projects("/v1/safekeepers/1"), [true, true]);
     }
 }

@@ -218,10 +218,21 @@ fn a_command_waits_for_a_branch_script_that_takes_longer_than_a_start_may() {
     cluster.varve(&["project", "script", "shop", &file]);
     cluster.varve(&["branch", "create", "shop:test"]);
 
+    std::fs::write(&file, "SELECT 1 / 0").unwrap();
+    cluster.varve(&["project", "script", "default", &file]);
+    cluster.varve(&["branch", "create", "unrelated"]);
+    cluster.refused(&["endpoint", "start", "unrelated"]);
+
     let output = cluster.output(&["endpoint", "start", "shop:test"]);
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
     assert_eq!(cluster.sql("shop:test", "TABLE t"), "7");
     assert!(said.contains("shop:test: its branch script is running"), "{said}");
-    assert!(!said.contains("does not start"), "{said}");
+    assert!(!said.contains("does not start") && !said.contains("unrelated"), "{said}");
+
+    std::fs::write(&file, "SELECT pg_sleep(80); SELECT 1 / 0").unwrap();
+    cluster.varve(&["project", "script", "shop", &file]);
+    let reset = cluster.output(&["branch", "reset", "shop:test"]);
+    let said = String::from_utf8_lossy(&reset.stderr);
+    assert!(reset.status.code() == Some(4) && said.contains("division by zero"), "{said}");
 }

@@ -148,8 +148,8 @@ async fn to_the_end<T: Send + 'static>(
 )]
 struct ApiDoc;
 
-/// What the paths of [`project_routes`] begin with.
-const PROJECT_PATHS: [&str; 7] =
+/// What the paths within a project begin with.
+pub const PROJECT_PATHS: [&str; 7] =
     ["status", "tree", "branches", "space", "history", "endpoints", "config"];
 
 /// Describes the routes of the first project once more, for any project.

@@ -5,10 +5,20 @@ pub mod store_outage;
 
 use std::collections::BTreeMap;
 
+use catalog::Catalog;
+use catalog::roles::EndpointKind;
 use node::processes::api_client::CallError;
 use serde::{Deserialize, Serialize};
 use wire::compute::WAITING_FOR_QUORUM;
 use wire::problems::{Problem, ProblemCode};
+
+/// The problems whose subject is the name of a branch.
+const ABOUT_A_BRANCH: [ProblemCode; 4] = [
+    ProblemCode::BranchExpired,
+    ProblemCode::BranchIncomplete,
+    ProblemCode::HistoryPending,
+    ProblemCode::LostByFailover,
+];
 
 /// One thing that is wrong, and who says so.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -18,6 +28,26 @@ pub struct ClusterProblem {
     /// What is wrong.
     #[serde(flatten)]
     pub problem: Problem,
+    /// Its project, if it concerns only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+}
+
+impl ClusterProblem {
+    /// The project of the endpoint, the timeline or the branch that the problem is about.
+    fn find_project(&self, catalog: &Catalog) -> Option<String> {
+        let Problem { code, subject, .. } = &self.problem;
+        // On several hosts, " on NODE" follows the process.
+        let of_endpoint =
+            |id: &str| catalog.branches.named(&EndpointKind::of_process(id.split(' ').next()?)?.1);
+        let branch = if ABOUT_A_BRANCH.iter().any(|known| *code == *known) {
+            catalog.branches.named(subject)
+        } else {
+            let of_timeline = || catalog.branches.get(subject.parse().ok()?);
+            of_endpoint(&self.process).or_else(|| of_endpoint(subject)).or_else(of_timeline)
+        };
+        branch.map(|branch| branch.project().into())
+    }
 }
 
 /// Collects problems during one check of the cluster.
@@ -35,14 +65,16 @@ impl Findings {
     ) {
         let problem =
             Problem { code: code.into(), subject: subject.into(), message: message.into() };
-        self.0.push(ClusterProblem { process: process.into(), problem });
+        self.0.push(ClusterProblem { process: process.into(), problem, project: None });
     }
 
     /// Adds what a process reports itself.
     pub fn add_all(&mut self, process: &str, problems: Vec<Problem>) {
-        self.0.extend(
-            problems.into_iter().map(|problem| ClusterProblem { process: process.into(), problem }),
-        );
+        self.0.extend(problems.into_iter().map(|problem| ClusterProblem {
+            process: process.into(),
+            problem,
+            project: None,
+        }));
     }
 
     /// Adds that a running process did not answer in time.
@@ -61,6 +93,11 @@ impl Findings {
         self.add(process, ProblemCode::NoAnswer, "", message);
     }
 
+    /// Fills in the project of each problem.
+    pub fn name_projects(&mut self, catalog: &Catalog) {
+        self.0.iter_mut().for_each(|found| found.project = found.find_project(catalog));
+    }
+
     /// The problems for people: with names of branches instead of timeline ids, and once for all
     /// processes that say the same. `branches` has the names by timeline id.
     ///
@@ -68,7 +105,9 @@ impl Findings {
     pub fn in_words(&self, branches: &BTreeMap<String, &str>) -> Vec<String> {
         let mut texts: Vec<(String, Vec<&str>)> = Vec::new();
         let mut indexes = BTreeMap::new();
-        for ClusterProblem { process, problem } in self.0.iter().filter(|one| !self.repeats(one)) {
+        for ClusterProblem { process, problem, .. } in
+            self.0.iter().filter(|one| !self.repeats(one))
+        {
             let message = &problem.message;
             let text = match branches.get(&problem.subject) {
                 Some(branch) if !message.contains(&format!("'{branch}'")) => {
@@ -114,6 +153,25 @@ impl Findings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_problem_has_the_project_of_its_endpoint_or_timeline_or_branch() {
+        let catalog = catalog::testing::catalog();
+        let timeline = catalog.branch("dev").unwrap().timeline_id.to_string();
+        for (process, code, subject, has_project) in [
+            ("endpoint-dev on n1", ProblemCode::SlotLost, "slot", true),
+            ("n1", ProblemCode::ScriptFailed, "endpoint-dev", true),
+            ("pageserver", ProblemCode::Unreadable, &timeline, true),
+            ("n1", ProblemCode::BranchExpired, "dev", true),
+            ("n1", ProblemCode::NodeCutOff, "dev", false),
+            ("pageserver", ProblemCode::NoAnswer, "", false),
+        ] {
+            let mut findings = Findings::default();
+            findings.add(process, code, subject, "");
+            findings.name_projects(&catalog);
+            assert_eq!(findings.0[0].project, has_project.then(|| "default".into()), "{code:?}");
+        }
+    }
 
     #[test]
     fn people_read_names_and_each_thing_once() {

@@ -1,6 +1,6 @@
 //! One picture of the whole cluster, and everything that is wrong in it.
 
-pub(crate) mod findings;
+pub mod findings;
 pub mod machine_status;
 pub(crate) mod node_metrics;
 pub mod nodes;
@@ -287,6 +287,7 @@ async fn collect_with(
         check_timelines(&timelines, &mut findings);
         check_followers(catalog, &mut findings, &mut notices);
         check_lags(state, catalog, &timelines, &mut findings);
+        findings.name_projects(catalog);
     }
 
     let project = match scope {
@@ -342,7 +343,7 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
         !status.problem_details.first().is_some_and(is_same)
     });
     let problems = status.problem_details.iter().cloned().chain(details).map(
-        |ClusterProblem { process, problem }| {
+        |ClusterProblem { process, problem, .. }| {
             let subject = if problem.subject.is_empty() {
                 process
             } else {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::roles::CONTROL_PLANE;
+use parking_lot::Mutex;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -76,6 +77,8 @@ pub struct ApiClient {
     timeout: Duration,
     /// Gives the token for the next call.
     token: Arc<dyn Fn() -> String + Send + Sync>,
+    /// See [`ApiClient::last_path`].
+    last_path: Arc<Mutex<String>>,
 }
 
 impl ApiClient {
@@ -92,7 +95,14 @@ impl ApiClient {
                 .inspect_err(|error| tracing::error!("{error:#}"))
                 .unwrap_or_default()
         });
-        ApiClient { sockets, remote: None, address: address.into(), timeout, token }
+        ApiClient {
+            sockets,
+            remote: None,
+            address: address.into(),
+            timeout,
+            token,
+            last_path: Arc::default(),
+        }
     }
 
     /// The API of a cluster on other machines, for the holder of an API `key`.
@@ -103,6 +113,7 @@ impl ApiClient {
             remote: Some(Arc::new(remote)),
             timeout,
             token: Arc::new(move || key.clone()),
+            last_path: Arc::default(),
         }
     }
 
@@ -131,7 +142,13 @@ impl ApiClient {
         ApiClient { sockets: self.sockets.clone().keeping_connections(), ..self.clone() }
     }
 
+    /// The path of the newest call by this client or a clone. It tells what a command waits for.
+    pub fn last_path(&self) -> String {
+        self.last_path.lock().clone()
+    }
+
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        path.clone_into(&mut self.last_path.lock());
         sockets::request(method, &self.address, path)
             .timeout(self.timeout)
             .bearer_auth((self.token)())

@@ -51,6 +51,7 @@ pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<Cluster
 
     let outage = ClusterProblem {
         process,
+        project: None,
         problem: Problem { code: ProblemCode::StoreAway.into(), subject: String::new(), message },
     };
     ([vec![outage], others].concat(), merged)
