@@ -9,7 +9,7 @@
 //! it.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -82,7 +82,6 @@ async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow
     directory.small_files.retain(|(path, _)| path != CONTROL_FILE);
 
     let owner = Owner::find(&config.postgres_user)?;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(target)?;
     fs::set_permissions(target, fs::Permissions::from_mode(0o700))?;
     let pages: Arc<dyn PageSource> = client;
     eager::write(target, &directory, &pages, owner).await?;

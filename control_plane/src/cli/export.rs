@@ -4,12 +4,14 @@
 //! A directory that does not exist yet gets its name last. The branch that is made for the export
 //! expires unless this process renews it.
 
-use std::fs;
+use std::fs::{self, File, TryLockError};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use catalog::roles::EndpointKind;
 use clap::Args;
+use compute_ctl::Config;
 use control::api::BranchLsn;
 use control::endpoints::Endpoint;
 use types::Lsn;
@@ -17,7 +19,8 @@ use wire::auth::Scope;
 
 use crate::cli::branch::path_of;
 use crate::cli::{
-    Options, Session, endpoint, path_among, print, print_json, storage, temporary, warn,
+    Options, Session, block_on, endpoint, interrupt, path_among, print, print_json, storage,
+    temporary, warn,
 };
 
 /// Options of `varve export`.
@@ -61,15 +64,13 @@ pub fn export(
     place: &Path,
 ) -> anyhow::Result<Lsn> {
     let target = if place.exists() {
-        let mut entries =
-            fs::read_dir(place).with_context(|| format!("cannot read {}", place.display()))?;
-        ensure!(entries.next().is_none(), "{} is not empty: name a new directory", place.display());
+        check_empty(place)?;
         place.to_owned()
     } else {
         let unfinished = place.with_added_extension("unfinished");
         ensure!(
             !unfinished.exists(),
-            "{} is left of an earlier export: delete it",
+            "{} belongs to another export: delete it if that has ended",
             unfinished.display()
         );
         unfinished
@@ -77,6 +78,7 @@ pub fn export(
 
     let session = Session::open(options)?;
     session.cluster()?;
+    let _signals = interrupt::defer();
     let outcome = temporary::with_branch(&session, options, branch, at, |name, created| {
         endpoint::start(&session, name, EndpointKind::Primary)?;
         session.wait(
@@ -86,22 +88,59 @@ pub fn export(
         let end: BranchLsn =
             session.wait(session.api.get(&format!("{}/lsn", path_of(name)?), &[]))?;
         let (config, _token) = storage::open(&session, name, Scope::Replica)?;
-        session
-            .block_on(compute_ctl::export(&config, end.lsn, &target, place))
+        write(&config, end.lsn, &target, place)
             .with_context(|| format!("cannot export into {}", place.display()))?;
-        fs::rename(&target, place)
-            .or_else(|error| if target == place { Ok(()) } else { Err(error) })?;
-        place.parent().map(wire::durable_file::sync_dir).transpose()?;
         Ok(created.branch.start_lsn)
     });
-    if outcome.is_err() && target != place {
-        // If it stays, the next export says so.
-        let _ = fs::remove_dir_all(&target);
-    }
     if outcome.is_ok() && has_unlogged_tables(place) {
         warn("unlogged tables come along empty. To keep the rows of one: ALTER TABLE … SET LOGGED");
     }
     outcome
+}
+
+/// Fills `target`, and gives it the name `place`. After an error, nothing of the export is left.
+fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(target)?;
+    let _lock = lock_dir(target)?;
+    check_empty(target)?;
+
+    // This has a runtime of its own, whose end waits for the threads that write.
+    let mut outcome =
+        block_on(async { interrupt::wait(compute_ctl::export(config, lsn, target, place)).await? });
+    if outcome.is_ok() && target != place {
+        outcome = fs::rename(target, place).map_err(Into::into);
+    }
+    if outcome.is_err() {
+        empty_dir(target);
+        if target != place {
+            let _ = fs::remove_dir(target);
+        }
+        return outcome;
+    }
+    place.parent().map(wire::durable_file::sync_dir).transpose()?;
+    Ok(())
+}
+
+fn check_empty(dir: &Path) -> anyhow::Result<()> {
+    let mut entries =
+        fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+    ensure!(entries.next().is_none(), "{} is not empty: name a new directory", dir.display());
+    Ok(())
+}
+
+/// Deletes what is in `dir`. If something stays, the next export into it says so.
+pub fn empty_dir(dir: &Path) {
+    for path in fs::read_dir(dir).into_iter().flatten().flatten().map(|one| one.path()) {
+        let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+    }
+}
+
+/// Keeps other exports and upgrades out of `dir`, if its file system can lock a directory.
+pub fn lock_dir(dir: &Path) -> anyhow::Result<File> {
+    let file = File::open(dir)?;
+    let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    ensure!(!is_taken, "another command is writing into {}: wait for its end", dir.display());
+    Ok(file)
 }
 
 /// Whether there is an init fork below `dir`.

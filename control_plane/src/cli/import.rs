@@ -18,7 +18,7 @@ use wire::auth::Scope;
 use wire::import::Progress;
 
 use crate::cli::{
-    Options, Session, dump, print, print_json, project_path, psql, size, storage, warn,
+    Options, Session, dump, interrupt, print, print_json, project_path, psql, size, storage, warn,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -212,19 +212,19 @@ pub fn import_files(
         upgrades: upgraded.map(|(project, _)| project.into()),
         ..NewImport::default()
     };
-    session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
+    let _signals = interrupt::defer();
+    // Only the answer tells whether the project is this command's, and may be deleted again.
+    session.wait_despite_signal(session.api.post::<ImportInfo>("/v1/imports", &new))?;
+    let outcome = copy_files(session, project, folder, needs.bytes);
 
-    let bar = progress_bar()?;
-    bar.set_length(needs.bytes);
-    let (config, _token) =
-        storage::open(session, &branch_name::full(project, MAIN), Scope::Compute)?;
-    let shown = bar.clone();
-    let importing =
-        compute_ctl::import_folder(&config, &cluster.settings.api, folder, move |bytes| {
-            shown.inc(bytes)
-        });
-    let outcome = session.block_on(importing);
-    bar.finish_and_clear();
+    // An upgrade deletes its files now, so its import could never go on.
+    let path = format!("{}?now=true", project_path(project)?);
+    if outcome.is_err()
+        && upgraded.is_some()
+        && session.wait_despite_signal(session.api.delete(&path)).is_ok()
+    {
+        return outcome.context("nothing was upgraded");
+    }
     let delete = format!("'varve project delete {project} --now'");
     outcome.with_context(|| match upgraded {
         Some(_) => format!("the import has not ended: run {delete}, and repeat the upgrade"),
@@ -232,6 +232,24 @@ pub fn import_files(
             "the import has not ended. The same command goes on with it, and {delete} gives it up"
         ),
     })
+}
+
+fn copy_files(
+    session: &Session,
+    project: &str,
+    folder: Arc<Folder>,
+    bytes: u64,
+) -> anyhow::Result<()> {
+    let (config, _token) =
+        storage::open(session, &branch_name::full(project, MAIN), Scope::Compute)?;
+    let bar = progress_bar()?;
+    bar.set_length(bytes);
+
+    let (shown, api) = (bar.clone(), &session.cluster()?.settings.api);
+    let importing = compute_ctl::import_folder(&config, api, folder, move |done| shown.inc(done));
+    let outcome = session.block_on(interrupt::wait(importing));
+    bar.finish_and_clear();
+    outcome?
 }
 
 /// Whether the copy has ended, and a follower has found out if it can go on.

@@ -21,6 +21,7 @@ pub mod export;
 pub mod history;
 pub mod import;
 pub mod init;
+mod interrupt;
 mod join;
 pub mod key;
 pub mod logs;
@@ -276,7 +277,17 @@ impl Session {
     /// Waits for a call of the API. If that takes long, standard error tells what is wrong in the
     /// cluster.
     pub fn wait<T>(&self, call: impl Future<Output = Result<T, CallError>>) -> anyhow::Result<T> {
-        Ok(self.block_on(waiting::with_reports(&self.api, |line| warn(line), call))?)
+        let call = waiting::with_reports(&self.api, |line| warn(line), call);
+        Ok(self.block_on(interrupt::wait(call))??)
+    }
+
+    /// The same for a call that an interrupted command needs in order to clean up.
+    fn wait_despite_signal<T>(
+        &self,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> anyhow::Result<T> {
+        let call = waiting::with_reports(&self.api, |line| warn(line), call);
+        Ok(self.block_on(interrupt::wait_for_cleanup(call))??)
     }
 }
 
@@ -331,10 +342,12 @@ pub fn print_table(header: &[&str], rows: &[Vec<String>]) -> anyhow::Result<()> 
 
 /// Reports an error, and chooses the exit code that `main` documents.
 pub fn exit_with(outcome: anyhow::Result<ExitCode>) -> ExitCode {
-    let error = match outcome {
-        Ok(code) => return code,
-        Err(error) => error,
-    };
+    let code = outcome.unwrap_or_else(|error| report_error(&error));
+    interrupt::end_process();
+    code
+}
+
+fn report_error(error: &anyhow::Error) -> ExitCode {
     if error
         .downcast_ref::<std::io::Error>()
         .is_some_and(|error| error.kind() == ErrorKind::BrokenPipe)

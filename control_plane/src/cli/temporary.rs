@@ -37,7 +37,8 @@ pub fn with_branch<T>(
         ephemeral: true,
         ..NewBranch::default()
     };
-    let created: Created = session.wait(session.api.post(&path_in(project, "branches")?, &new))?;
+    let created: Created =
+        session.wait_despite_signal(session.api.post(&path_in(project, "branches")?, &new))?;
     created.warning.iter().for_each(warn);
 
     let renewing = keep_renewing(session.api.clone(), format!("{path}/renew"));
@@ -49,9 +50,10 @@ pub fn with_branch<T>(
     });
     drop(renewing);
     // The first token may have run out by now.
-    let session = Session::connect(options)?;
-    session.wait(session.api.delete(&format!("{path}?keep_children=true")))?;
-    outcome
+    let deleted = Session::connect(options).and_then(|session| {
+        session.wait_despite_signal(session.api.delete(&format!("{path}?keep_children=true")))
+    });
+    outcome.and_then(|result| deleted.map(|()| result))
 }
 
 /// Renews an ephemeral branch at `path`, until the returned sender is dropped.

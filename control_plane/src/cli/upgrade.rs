@@ -9,7 +9,6 @@ use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, bail, ensure};
 use catalog::project::{NAME_RULE, is_valid_name};
@@ -29,15 +28,12 @@ use types::{Lsn, Major};
 
 use crate::cli::branch::path_of;
 use crate::cli::import::{import_files, tell_subscriptions};
-use crate::cli::{Options, Session, export, print, print_json, project_path, warn};
+use crate::cli::{Options, Session, export, interrupt, print, print_json, project_path, warn};
 
 /// Only the user of the two servers can reach their sockets.
 const HBA: &str = "local all all trust\n";
 /// How many of a program's last lines an error shows.
 const LINES_MAX: usize = 25;
-
-/// See [`deferring_signals`].
-static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Options of `varve upgrade`.
 #[derive(Args)]
@@ -59,6 +55,7 @@ pub struct Upgrade {
 /// The directory with both clusters. It is deleted when this is dropped.
 struct Scratch {
     dir: PathBuf,
+    _lock: fs::File,
     old_postgres: PathBuf,
     new_postgres: PathBuf,
     /// The user and group that run Postgres's programs, if they are not this process's.
@@ -70,17 +67,19 @@ impl Upgrade {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let (session, branch, name) =
             (Session::open(options)?, options.branch(&self.branch), &self.name);
+        // The servers that `pg_ctl` starts get no Ctrl-C, so this process must live to stop them.
+        let signals = interrupt::defer();
         let scratch = self.prepare(&session, &branch)?;
 
         warn(format_args!("exporting '{}'", self.branch));
         let lsn = export::export(options, &branch, None, &scratch.dir.join("old"))?;
-        deferring_signals(|| scratch.upgrade())?;
+        scratch.upgrade()?;
         warn(format_args!("importing it as '{name}'"));
         let login: Login =
             session.wait(session.api.get(&format!("{}/login", path_of(&branch)?), &[]))?;
         let old = (catalog::branch_name::project(&branch), login.database.as_str());
         import_files(&session, name, &scratch.dir.join("new"), true, Some(old))?;
-        drop(scratch);
+        drop((scratch, signals));
 
         // Of the present time, this is the position of the last commit.
         let (path, now) = (format!("{}/lsn", path_of(&branch)?), jiff::Timestamp::now());
@@ -95,9 +94,8 @@ impl Upgrade {
         let major = Major::try_from(self.to).ok().context("--to is a major from 16 to 19")?;
         ensure!(is_valid_name(name), "'{name}' cannot be a project's name: {NAME_RULE}");
         let ask = |project| {
-            anyhow::Ok(
-                session.block_on(session.api.get::<ProjectInfo>(&project_path(project)?, &[])),
-            )
+            let path = project_path(project)?;
+            session.block_on(interrupt::wait(session.api.get::<ProjectInfo>(&path, &[])))
         };
         match ask(name)?.map(|project| project.state) {
             Ok(ProjectState::Importing) => bail!(
@@ -119,14 +117,12 @@ impl Upgrade {
             cluster.set_further_postgres(&new_postgres)?;
         }
 
-        let scratch = Scratch {
-            dir: local_dirs::reachable_by_postgres(cluster, &format!("upgrade-{name}"))?,
-            old_postgres: postgres_for(&cluster.settings, from)?,
-            new_postgres,
-            ids: cluster.postgres_ids()?,
-        };
+        let dir = local_dirs::reachable_by_postgres(cluster, &format!("upgrade-{name}"))?;
+        let (old_postgres, ids) = (postgres_for(&cluster.settings, from)?, cluster.postgres_ids()?);
+        make_private_dir(&dir, ids)?;
+        let scratch =
+            Scratch { _lock: export::lock_dir(&dir)?, dir, old_postgres, new_postgres, ids };
         scratch.clear();
-        make_private_dir(&scratch.dir, scratch.ids)?;
         check_room(session, branch, &scratch.dir).map(|()| scratch)
     }
 
@@ -193,12 +189,12 @@ impl Scratch {
         run(start)?;
         let mut analyze = self.command(&self.new_postgres, "vacuumdb");
         analyze.args(["--all", "--analyze-only", "-U", &superuser, "-h"]).arg(&self.dir);
-        if let Err(error) = run(analyze) {
+        if let (Err(error), None) = (run(analyze), interrupt::signal()) {
             warn(format_args!(
                 "not all tables are analyzed: run ANALYZE in the new project. {error:#}"
             ));
         }
-        self.stop("new", "fast")
+        run(self.stop_command("new", "fast")).map(drop)
     }
 
     /// Runs `initdb` as it was run for `old`, and returns the first superuser.
@@ -264,10 +260,10 @@ impl Scratch {
         command
     }
 
-    fn stop(&self, data: &str, mode: &str) -> anyhow::Result<()> {
+    fn stop_command(&self, data: &str, mode: &str) -> Command {
         let mut command = self.command(&self.new_postgres, "pg_ctl");
         command.args(["stop", "-w", "-t", "3600", "-D", data, "-m", mode]);
-        run(command).map(drop)
+        command
     }
 
     /// The lists that pg_upgrade refers to when it refuses.
@@ -288,18 +284,20 @@ impl Scratch {
     fn clear(&self) {
         for data in ["old", "new"] {
             if self.dir.join(data).join("postmaster.pid").exists() {
-                // It may have ended long ago.
-                let _ = self.stop(data, "immediate");
+                // It may have ended long ago. A second Ctrl-C must not end pg_ctl.
+                let _ = self.stop_command(data, "immediate").process_group(0).output();
             }
         }
-        // If the directory stays, the next step says so.
-        let _ = fs::remove_dir_all(&self.dir);
+        export::empty_dir(&self.dir);
     }
 }
 
 impl Drop for Scratch {
     fn drop(&mut self) {
         self.clear();
+        if let Err(error) = fs::remove_dir_all(&self.dir) {
+            warn(format_args!("{} cannot be deleted: {error}", self.dir.display()));
+        }
     }
 }
 
@@ -325,29 +323,10 @@ fn last_lines(text: &str) -> String {
     lines[lines.len().saturating_sub(LINES_MAX)..].join("\n")
 }
 
-/// During `work`, SIGINT and SIGTERM make [`run`] fail once its program has ended. The servers that
-/// `pg_ctl` starts get no Ctrl-C, so this process must live to stop them.
-fn deferring_signals<T>(work: impl FnOnce() -> T) -> T {
-    extern "C" fn note(_: libc::c_int) {
-        IS_INTERRUPTED.store(true, Ordering::Relaxed);
-    }
-    // SAFETY: a handler either was there before, or only stores to an atomic.
-    let set = |signal, handler| (signal, unsafe { libc::signal(signal, handler) });
-
-    let handler = note as *const () as libc::sighandler_t;
-    let earlier = [libc::SIGINT, libc::SIGTERM].map(|signal| set(signal, handler));
-    let outcome = work();
-    for (signal, handler) in earlier {
-        set(signal, handler);
-    }
-    outcome
-}
-
 /// Returns what the program has printed.
 fn run(mut command: Command) -> anyhow::Result<String> {
     let program = Path::new(command.get_program()).display().to_string();
-    let output = command.output().with_context(|| format!("cannot run {program}"))?;
-    ensure!(!IS_INTERRUPTED.load(Ordering::Relaxed), "the command was interrupted");
+    let output = interrupt::output(&mut command)?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if !output.status.success() {
         bail!("{program} has failed:\n{}", last_lines(&text));

@@ -1,7 +1,7 @@
 //! Imports that take minutes. `./test long` runs them.
 
 use std::io::{BufRead as _, BufReader};
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use harness::source::{PASSWORD, ROWS, SLOTS, Source, send_signal};
 use harness::{
     Cluster, Hosts, OUTSIDE, compare_with_files, eventually, in_own_network, postgres_tool,
 };
+use libc::SIGTERM;
 
 use crate::suites;
 
@@ -177,23 +178,40 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     cluster.sql("main", "CREATE TABLE big AS SELECT generate_series(1, 3000000)");
 
     let (data, unfinished) = (copy.path("data"), copy.path("data.unfinished"));
-    let mut exporting = cluster.command(&["export", "main", &data]).spawn().unwrap();
-    while !Path::new(&unfinished).join("base").exists() {
-        assert!(exporting.try_wait().unwrap().is_none(), "it has ended first");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    exporting.kill().and_then(|()| exporting.wait()).unwrap();
-    assert!(!Path::new(&data).exists());
+    let end_by = |signal, arguments: &[&str], is_time: &dyn Fn() -> bool| {
+        let mut child = cluster.command(arguments).spawn().unwrap();
+        while !is_time() {
+            assert!(child.try_wait().unwrap().is_none(), "it has ended first");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        send_signal(&child.id().to_string(), signal);
+        assert_eq!(child.wait().unwrap().signal(), Some(signal));
+    };
+    let (export, exists) = (["export", "main", &data], |path: &str| Path::new(path).exists());
+    end_by(SIGTERM, &export, &|| exists(&format!("{unfinished}/base")));
+    assert!(!exists(&data) && !exists(&unfinished));
+    assert!(!cluster.varve(&["branch", "list"]).contains("past-"));
+    end_by(libc::SIGKILL, &export, &|| exists(&format!("{unfinished}/base")));
+    assert!(!exists(&data));
+    std::fs::create_dir(&data).unwrap();
+    end_by(SIGTERM, &export, &|| exists(&format!("{data}/base")));
+    assert_eq!(std::fs::read_dir(&data).unwrap().count(), 0);
 
     let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
-    // Ctrl-C, while pg_upgrade runs the old server.
-    let mut upgrading = cluster.command(&upgrade).process_group(0).spawn().unwrap();
     let (scratch, mut server) = (cluster.dir.join("upgrade-next"), String::new());
+    let has_project = || cluster.varve(&["project", "list"]).contains("next");
+    end_by(SIGTERM, &upgrade, &|| scratch.join("old.unfinished/base").exists());
+    assert!(!scratch.exists());
+    end_by(SIGTERM, &upgrade, &|| scratch.join("new.log").exists() && has_project());
+    assert!(!scratch.exists() && !has_project());
+
+    let mut upgrading = cluster.command(&upgrade).spawn().unwrap();
     eventually("the old server runs", || {
         server = std::fs::read_to_string(scratch.join("old/postmaster.pid")).unwrap_or_default();
         server.contains("ready")
     });
-    send_signal(&format!("-{}", upgrading.id()), libc::SIGINT);
+    assert!(cluster.refused(&upgrade).1.contains("another command is writing"));
+    send_signal(&upgrading.id().to_string(), SIGTERM);
     assert!(!upgrading.wait().unwrap().success() && !scratch.exists());
     let program = format!("/proc/{}/exe", server.lines().next().unwrap());
     eventually("that server has ended", || !Path::new(&program).exists());
@@ -203,7 +221,7 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     assert!(lines.any(|line| line.unwrap().contains("analyzing")));
     std::thread::sleep(Duration::from_millis(500));
     upgrading.kill().and_then(|()| upgrading.wait()).unwrap();
-    assert!(!cluster.varve(&["project", "list"]).contains("next"));
+    assert!(!has_project());
 
     cluster.varve(&upgrade);
     assert_eq!(["main", "next:main"].map(|branch| cluster.sql(branch, ROWS)), ["1"; 2]);
