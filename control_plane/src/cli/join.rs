@@ -118,7 +118,7 @@ impl Join {
             let checked = store.get();
             self.check_other_nodes(&checked, &new, &own).await?;
             if let Some(copy) = copy.filter(|_| checked.named(name).is_err()) {
-                check_return(&copy, &checked, &new, &dir)?;
+                check_return(copy, &store, &new, &dir).await?;
                 empty_folder(&dir, name)?;
             }
 
@@ -316,19 +316,29 @@ async fn find_cluster_again(
     }
 }
 
-/// Fails unless a removed node may empty its folder, which has the `copy` of an earlier `roster`.
-fn check_return(copy: &Roster, roster: &Roster, new: &NewNode, dir: &Path) -> anyhow::Result<()> {
+/// Fails unless a removed node may empty its folder, which has this `copy` of a roster.
+async fn check_return(
+    copy: Roster,
+    store: &RosterStore,
+    new: &NewNode,
+    dir: &Path,
+) -> anyhow::Result<()> {
+    // A node that ran until its removal has copied the roster that lacks it.
+    let before = store.last_with(&new.name, copy).await.with_context(|| {
+        format!("cannot tell how this node was removed. To join anew, move {} away", dir.display())
+    })?;
+    let mut roster = Roster::clone(&store.get());
     let has_stayed = |old: &NodeEntry| {
         roster.node(old.node_id).is_some_and(|node| node.ticket_hash == old.ticket_hash)
     };
     ensure!(
-        copy.nodes.iter().any(has_stayed),
+        before.nodes.iter().any(has_stayed),
         "all nodes were replaced, as by 'varve up --restore', so {} may have commits that the \
          cluster lacks. To join anew, move that folder away or delete it",
         dir.display()
     );
     // A node that would be refused keeps its files.
-    roster.clone().join(new)
+    roster.join(new)
 }
 
 /// Deletes what a node has left that was removed.
@@ -365,19 +375,42 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_folder_is_not_emptied_after_a_restore_or_for_a_node_that_would_be_refused() {
-        let check = |roster: &Roster| {
-            check_return(&roster_of(4), roster, &new_node("n4", "host4"), Path::new("folder"))
+    /// Why the node n4 may not empty its folder after `removal`, whether or not it has seen that.
+    async fn refusal(removal: fn(&mut Vec<NodeEntry>)) -> Option<String> {
+        let (dir, before, new) =
+            (tempfile::tempdir().unwrap(), roster_of(4), new_node("n4", "host4"));
+        let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
+        RosterStore::create(&*bucket, &before).await.unwrap();
+        let store = RosterStore::find(bucket).await.unwrap();
+        let mut nodes = before.nodes.clone();
+        removal(&mut nodes);
+        store
+            .update(|roster| Ok(std::mem::replace(&mut roster.nodes, nodes.clone())))
+            .await
+            .unwrap();
+
+        let check = async |copy| {
+            Some(check_return(copy, &store, &new, dir.path()).await.err()?.to_string())
         };
-        check(&roster_of(3)).unwrap();
+        let refusal = check(before).await;
+        assert_eq!(check(Roster::clone(&store.get())).await, refusal);
+        refusal
+    }
 
-        let mut restored = roster_of(1);
-        restored.nodes[0].ticket_hash = "of the restore".into();
-        assert!(check(&restored).unwrap_err().to_string().contains("may have commits"));
+    #[tokio::test]
+    async fn a_folder_is_not_emptied_after_a_restore_or_for_a_node_that_would_be_refused() {
+        assert_eq!(refusal(|nodes| nodes.truncate(3)).await, None);
 
-        let mut standalone = roster_of(1);
-        standalone.nodes[0].port = 0;
-        assert!(check(&standalone).unwrap_err().to_string().contains("up --address"));
+        let restored = refusal(|nodes| {
+            nodes.truncate(1);
+            nodes[0].ticket_hash = "of the restore".into();
+        });
+        assert!(restored.await.unwrap().contains("may have commits"));
+
+        let standalone = refusal(|nodes| {
+            nodes.truncate(1);
+            nodes[0].port = 0;
+        });
+        assert!(standalone.await.unwrap().contains("up --address"));
     }
 }

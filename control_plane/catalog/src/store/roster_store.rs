@@ -233,6 +233,16 @@ impl RosterStore {
         self.refresh().await
     }
 
+    /// The last roster that had the node `name`, of those up to `newest`.
+    pub async fn last_with(&self, name: &str, newest: Roster) -> anyhow::Result<Roster> {
+        let mut roster = newest;
+        while roster.named(name).is_err() {
+            let version = roster.version.checked_sub(1).context("it has never been a node")?;
+            roster = read(&*self.bucket, &key(roster.tenant_id, version)).await?;
+        }
+        Ok(roster)
+    }
+
     async fn reload(&self) -> anyhow::Result<Arc<Roster>> {
         let known = self.get();
         let known_key = key(known.tenant_id, known.version);
