@@ -219,6 +219,10 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub may_inherit_subscriptions: bool,
+    /// Present once a first start that had to change its data is confirmed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore, value_type = Object)]
+    pub first_start: Option<FirstStart>,
     /// It cannot be deleted or reset, and a restore must keep its present state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub protected: bool,
@@ -280,6 +284,18 @@ pub struct Branch {
     pub unknown: serde_json::Map<String, serde_json::Value>,
 }
 
+/// What a recovery must know of a first start. The catalog reaches the object store before the WAL,
+/// so it may outlive the work that it has confirmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FirstStart {
+    /// The timeline that the branch had then.
+    pub pg_timeline_id: PgTimelineId,
+    /// The WAL of its work ends at or before this.
+    pub end_lsn: Lsn,
+    /// [`Branch::resets_passwords`] at that time.
+    pub resets_passwords: bool,
+}
+
 impl Branch {
     /// A branch without a parent, whose endpoints were never started. Its own WAL begins at
     /// `start`.
@@ -318,6 +334,7 @@ impl Branch {
             replica_placement: Placement::default(),
             has_standby: false,
             may_inherit_subscriptions: false,
+            first_start: None,
             protected: false,
             password: None,
             resets_passwords: false,
@@ -506,9 +523,30 @@ impl Branch {
         self.ancestor.is_some() && self.generation == Generation(0) && !self.is_followed
     }
 
-    /// Whether its primary should run, and has not completed the start that writes that checkpoint.
+    /// Whether its primary has not completed the start that writes that checkpoint, and either
+    /// should run or has secrets to remove.
     pub fn is_in_first_start(&self) -> bool {
-        self.may_inherit_subscriptions && self.placement.should_run
+        (self.may_inherit_subscriptions && self.placement.should_run)
+            || self.may_have_parents_secrets()
+    }
+
+    /// Whether its first start has begun, and may not yet have removed the rows or passwords that
+    /// its clients must not get.
+    pub fn may_have_parents_secrets(&self) -> bool {
+        self.may_inherit_subscriptions
+            && (self.script_mark.is_some() || self.schema_only.is_some() || self.resets_passwords)
+    }
+
+    /// Records that its WAL after `end_lsn` is lost. If the first start has written some of that,
+    /// the next start does its work again.
+    pub fn note_lost_wal(&mut self, end_lsn: Lsn) {
+        let is_lost = |first: &mut FirstStart| {
+            first.pg_timeline_id == self.pg_timeline_id && end_lsn < first.end_lsn
+        };
+        if let Some(first) = self.first_start.take_if(is_lost) {
+            self.may_inherit_subscriptions = true;
+            self.resets_passwords |= first.resets_passwords;
+        }
     }
 
     /// Deletes it for users, and frees its name. No endpoint of it may be left.

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use types::{Generation, NodeId, TimelineId};
+use types::{Generation, Lsn, NodeId, TimelineId};
 
 use crate::addresses::{FIRST_BRANCH_PORT, LAST_BRANCH_PORT, POSTGRES_PORT};
-use crate::branch::{Branch, Placement};
+use crate::branch::{Branch, FirstStart, Placement};
 use crate::roles::EndpointKind;
 use crate::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN};
 
@@ -171,10 +171,28 @@ impl Catalog {
     }
 
     /// Records that the primary of this placement has disabled the subscriptions that came with
-    /// its branch, and has replaced the passwords if it was to do that.
-    pub fn confirm_first_start(&mut self, seen: &SeenEndpoint) -> Result<(), CatalogError> {
-        self.same_endpoint(seen)?;
+    /// its branch, and has done all else that a first start does, with WAL up to `end_lsn`. A node
+    /// of an earlier version does not tell that position.
+    pub fn confirm_first_start(
+        &mut self,
+        seen: &SeenEndpoint,
+        end_lsn: Option<Lsn>,
+    ) -> Result<(), CatalogError> {
+        let branch = self.same_endpoint(seen)?;
+        if !branch.may_inherit_subscriptions {
+            return Ok(());
+        }
+        // Whether subscriptions are still inherited shows in the data itself.
+        let has_worked = branch.may_have_parents_secrets() || self.begins_with_source(branch);
+        let Branch { pg_timeline_id, resets_passwords, .. } = *branch;
+        let first_start = end_lsn.filter(|_| has_worked).map(|end_lsn| FirstStart {
+            pg_timeline_id,
+            end_lsn,
+            resets_passwords,
+        });
+
         self.branches.change(seen.timeline_id, |branch| {
+            branch.first_start = first_start;
             (branch.may_inherit_subscriptions, branch.resets_passwords) = (false, false);
         });
         Ok(())
@@ -226,6 +244,25 @@ mod tests {
         assert_eq!(catalog.take_port(|_| true), Ok(7600));
         assert_eq!(catalog.take_port(|port| port != 7602), Ok(7603));
         assert_eq!(catalog.take_port(|_| false), Err(CatalogError::NoPort));
+    }
+
+    #[test]
+    fn a_first_start_is_due_again_only_if_its_own_wal_is_lost() {
+        let mut catalog = catalog();
+        let dev = place(&mut catalog, "dev");
+        catalog.branches.change(dev.timeline_id, |dev| dev.resets_passwords = true);
+        let seen = SeenEndpoint::of(&dev, EndpointKind::Primary);
+        for _ in 0..2 {
+            catalog.confirm_first_start(&seen, Some(Lsn(800))).unwrap();
+        }
+
+        let is_due = |end, resets: u32| {
+            let mut dev = catalog.branch("dev").unwrap().clone();
+            dev.pg_timeline_id.0 += resets;
+            dev.note_lost_wal(Lsn(end));
+            dev.may_have_parents_secrets()
+        };
+        assert_eq!([is_due(792, 0), is_due(800, 0), is_due(792, 1)], [true, false, false]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use catalog::placement::SeenEndpoint;
 use catalog::roster::{NodeState, Roster};
 use catalog::{Catalog, CatalogError};
 use consensus::{Configuration, Member};
-use types::{Generation, NodeId, PageserverId, TimelineId};
+use types::{Generation, Lsn, NodeId, PageserverId, TimelineId};
 
 /// What is to be done now, and what has to wait.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub enum CatalogChange {
     /// Takes an endpoint from its node until a client or a command starts it.
     LetRest(SeenEndpoint),
     /// See [`Catalog::confirm_first_start`].
-    ConfirmFirstStart(SeenEndpoint),
+    ConfirmFirstStart(SeenEndpoint, Option<Lsn>),
     /// Goes from this quorum to a joint one with these successors.
     BeginQuorumChange(Configuration, Vec<Member>),
     /// Goes from this joint quorum back to its old members.
@@ -181,7 +181,7 @@ impl CatalogChange {
             CatalogChange::Release(seen) => catalog.release(seen, true).map(drop),
             CatalogChange::Stop(seen) => catalog.stop_on_purpose(seen),
             CatalogChange::LetRest(seen) => catalog.release(seen, false).map(drop),
-            CatalogChange::ConfirmFirstStart(seen) => catalog.confirm_first_start(seen),
+            CatalogChange::ConfirmFirstStart(seen, lsn) => catalog.confirm_first_start(seen, *lsn),
             CatalogChange::BeginQuorumChange(seen, successors) => {
                 let is_same = catalog.quorum == *seen;
                 return Ok(is_same && catalog.begin_quorum_change(successors.clone()).is_ok());

@@ -368,3 +368,45 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
     cluster.varve(&["branch", "create", "shop:whole"]);
     assert_eq!(psql("shop:whole", "TABLE t"), "secret");
 }
+
+/// Hazard H-I10. The catalog reaches the object store before the WAL does.
+#[test]
+fn a_restore_that_loses_a_first_start_does_not_open_the_parents_data() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 'secret' AS a; CREATE ROLE app PASSWORD 'p'");
+    let [script, copy] =
+        ["mask.sql", "copy"].map(|name| cluster.dir.with_file_name(name).display().to_string());
+    fs::write(&script, "UPDATE t SET a = 'masked'").unwrap();
+    cluster.varve(&["branch", "create", "empty", "--schema-only", "--new-passwords"]);
+    cluster.varve(&["project", "script", "default", &script]);
+    cluster.varve(&["branch", "create", "masked"]);
+    let copy_objects = |pattern: &str| {
+        cluster.varve(&["down"]);
+        let line = format!("mkdir -p {copy} && cp -a --parents {pattern} {copy}");
+        let mut shell = Command::new("sh");
+        assert!(
+            shell
+                .args(["-c", &line])
+                .current_dir(cluster.dir.join("objects"))
+                .status()
+                .unwrap()
+                .success()
+        );
+    };
+    copy_objects("*");
+
+    cluster.varve(&["up"]);
+    for branch in ["empty", "masked"] {
+        cluster.sql(branch, "INSERT INTO t VALUES ('lost')");
+    }
+    cluster.varve(&["endpoint", "stop", "empty"]);
+    copy_objects("*/catalog*");
+
+    let restored = Cluster::start(&["--object-store", &copy, "--restore", "--force"]);
+    assert_eq!(restored.sql("masked", "TABLE t"), "masked");
+    assert_eq!(restored.varve(&["psql", "empty", "--replica", "-XAtc", "TABLE t"]), "");
+    assert_eq!(
+        restored.sql("empty", "SELECT rolpassword FROM pg_authid WHERE rolname = 'app'"),
+        ""
+    );
+}

@@ -93,7 +93,7 @@ pub async fn start(
         let is_here = state.node.view().own().endpoints.contains_key(&kind.process_id(name));
         if !is_here
             || Instant::now() > deadline
-            || computes::await_ready(state, &branch, kind).await?
+            || computes::await_ready(state, &branch, kind).await?.is_some()
         {
             return Ok(());
         }

@@ -111,7 +111,7 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
 
     let planned = plan_quorum(state).await?;
     await_no_endpoints(state).await;
-    let Remains { mut recovered, terms, lost } = recover_all(state, &planned).await?;
+    let Remains { mut recovered, kept, lost } = recover_all(state, &planned).await?;
     let mut new_starts = Vec::new();
     for (branch, at) in lost.into_iter().filter(|(branch, _)| !branch.deleting) {
         tracing::warn!(branch = branch.name, lsn = %at.lsn, "its branch point is lost");
@@ -133,8 +133,11 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
                 return Err(ApiError::conflict(ErrorCode::QuorumChanged, message));
             }
             catalog.quorum = planned.quorum.clone();
-            for (id, term) in &terms {
-                catalog.branches.change(*id, |branch| branch.quorum_term = *term);
+            for (id, term, end_lsn) in &kept {
+                catalog.branches.change(*id, |branch| {
+                    branch.quorum_term = *term;
+                    branch.note_lost_wal(*end_lsn);
+                });
             }
             for (branch, id, ancestor, start) in &new_starts {
                 catalog.begin_again(branch, *id, *ancestor, *start, Timestamp::now())?;
@@ -160,8 +163,8 @@ async fn last_boundary(state: &SharedState, end: Position) -> Result<Boundary, A
 #[derive(Default)]
 struct Remains<'a> {
     recovered: Vec<Recovered>,
-    /// The highest term of each timeline that goes on.
-    terms: Vec<(TimelineId, Term)>,
+    /// Each timeline that goes on, with its highest term and the end of its WAL.
+    kept: Vec<(TimelineId, Term, Lsn)>,
     /// The branches whose branch points are lost, each with the end of what is left of its past.
     lost: Vec<(&'a Branch, Position)>,
 }
@@ -197,7 +200,7 @@ async fn recover_all<'a>(
             Ok((made, term, applied)) => {
                 let lsn = made.commit_lsn;
                 tracing::warn!(branch = branch.name, %lsn, "recovered from what was left");
-                remains.terms.push((timeline_id, term));
+                remains.kept.push((timeline_id, term, made.flush_lsn));
                 // The pageserver lets go of a deleted parent only when it has the pages at all
                 // branch points.
                 if !branch.deleting || applied.is_some() {

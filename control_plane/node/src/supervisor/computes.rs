@@ -15,6 +15,7 @@ use catalog::{Catalog, branch_name};
 use compute_ctl::Notes;
 use tokio::time::{Instant, sleep};
 
+use types::Lsn;
 use wire::auth::Scope;
 use wire::compute;
 use wire::http::{ApiError, ErrorCode};
@@ -283,12 +284,13 @@ fn compute_limits(limits: Limits) -> compute_ctl::Limits {
     }
 }
 
-/// Waits until a compute accepts connections; `false` if its process is gone.
+/// Waits until a compute accepts connections, and returns how far its WAL is committed then.
+/// `None` if its process is gone.
 pub async fn await_ready(
     state: &SharedState,
     branch: &Branch,
     kind: EndpointKind,
-) -> Result<bool, ApiError> {
+) -> Result<Option<Lsn>, ApiError> {
     let id = kind.process_id(&branch.name);
     let mut deadline = Instant::now() + START_TIMEOUT;
     let mut reason = String::from("it does not answer");
@@ -296,7 +298,7 @@ pub async fn await_ready(
 
     loop {
         let Some(process) = state.processes.find(&id).filter(|process| process.running) else {
-            return Ok(false);
+            return Ok(None);
         };
         if let Ok(status) = api
             .at(&process.record.listen_http)
@@ -304,7 +306,7 @@ pub async fn await_ready(
             .await
         {
             if status.state == compute::State::Running {
-                return Ok(true);
+                return Ok(Some(status.commit_lsn));
             }
             if status.runs_script {
                 deadline = Instant::now() + START_TIMEOUT;

@@ -22,7 +22,7 @@ use planner::observed::view::View;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use types::{EXIT_FENCED, EXIT_SCRIPT_FAILED, Generation};
+use types::{EXIT_FENCED, EXIT_SCRIPT_FAILED, Generation, Lsn};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
@@ -295,9 +295,9 @@ impl Hosted {
     /// never accepted connections.
     async fn serve(&self) -> Result<End, ApiError> {
         let (state, id) = (&*self.state, &self.id);
-        let branch = self.start().await?;
+        let (branch, ready_lsn) = self.start().await?;
         if branch.may_inherit_subscriptions && self.seen.kind == EndpointKind::Primary {
-            self.confirm_first_start().await?;
+            self.confirm_first_start(ready_lsn).await?;
         }
 
         tracing::info!("{id} accepts connections");
@@ -324,8 +324,8 @@ impl Hosted {
         }
     }
 
-    /// Returns once a compute for this placement accepts connections.
-    async fn start(&self) -> Result<Branch, ApiError> {
+    /// Returns once a compute for this placement accepts connections, with its commit LSN.
+    async fn start(&self) -> Result<(Branch, Lsn), ApiError> {
         let (state, id, kind) = (&*self.state, &self.id, self.seen.kind);
         let mut branch = self.branch()?;
 
@@ -334,8 +334,8 @@ impl Hosted {
         if state.processes.is_running(id) {
             if !computes::is_current(state, &branch, kind) {
                 computes::stop(state, id).await?;
-            } else if computes::await_ready(state, &branch, kind).await? {
-                return Ok(branch);
+            } else if let Some(lsn) = computes::await_ready(state, &branch, kind).await? {
+                return Ok((branch, lsn));
             } else if self.has_exited_with(EXIT_SCRIPT_FAILED) {
                 return Err(self.why_it_ended());
             }
@@ -352,11 +352,11 @@ impl Hosted {
         let early = timeout(START_TURN, &mut readiness).await;
         drop(turn);
 
-        let is_ready = match early {
+        let ready_lsn = match early {
             Ok(outcome) => outcome?,
             Err(_) => readiness.await?,
         };
-        if is_ready { Ok(branch.clone()) } else { Err(self.why_it_ended()) }
+        Ok((branch.clone(), ready_lsn.ok_or_else(|| self.why_it_ended())?))
     }
 
     /// The error of a compute that has exited during its start.
@@ -411,14 +411,14 @@ impl Hosted {
 
     /// Waits until the catalog knows that the inherited subscriptions are disabled. Until then a
     /// start on another host would also disable those that a client creates.
-    async fn confirm_first_start(&self) -> Result<(), ApiError> {
+    async fn confirm_first_start(&self, lsn: Lsn) -> Result<(), ApiError> {
         let state = &*self.state;
         if Notes::in_dir(state.cluster.process_dir(&self.id)).has_inherited_subscriptions() {
             // A prepared transaction is in the way, and the branch is read-only.
             return Ok(());
         }
 
-        self.report(|report| report.awaits_confirmation = true);
+        self.report(|report| (report.awaits_confirmation, report.ready_lsn) = (true, Some(lsn)));
         let is_confirmed = |view: &View| {
             let branch = view.catalog.as_ref()?.branches.get(self.seen.timeline_id)?;
             let is_ignored = view.controller().is_some_and(|id| !view.reports[&id].has_planner);
@@ -428,7 +428,10 @@ impl Hosted {
 
         // A controller of an earlier version leaves that to the endpoint's node.
         if !state.node.until(is_confirmed).await {
-            state.catalog.update(|catalog| Ok(catalog.confirm_first_start(&self.seen)?)).await?;
+            state
+                .catalog
+                .update(|catalog| Ok(catalog.confirm_first_start(&self.seen, Some(lsn))?))
+                .await?;
         }
         Ok(())
     }

@@ -84,6 +84,12 @@ pub fn plan_endpoint(
             plan.wait(ObstacleKind::Quorum, &id, format!("start {id}"), why_not);
         } else if kind == EndpointKind::Primary || has_checkpoint(view, branch) {
             plan_move(placer, subject, plan);
+        } else if !branch.placement.should_run && !branch.lacks_checkpoint() {
+            let (id, name) = (id_of(subject), &branch.name);
+            let why_not = format!(
+                "its primary has not ended its first start: run 'varve endpoint start {name}'"
+            );
+            plan.wait(ObstacleKind::NoNode, &id, format!("start {id}"), why_not);
         } else if !branch.placement.should_run {
             let what = format!("run the primary of '{}' for a moment", branch.name);
             let work = StorageWork::WriteCheckpoint(branch.name.clone());
@@ -112,9 +118,12 @@ pub fn plan_endpoint(
     {
         return change(&CatalogChange::LetRest, "free the place of", "it sleeps");
     }
-    if branch.may_inherit_subscriptions && report.is_some_and(|report| report.awaits_confirmation) {
+    if branch.may_inherit_subscriptions
+        && let Some(report) = report.filter(|report| report.awaits_confirmation)
+    {
+        let confirm = |seen| CatalogChange::ConfirmFirstStart(seen, report.ready_lsn);
         let why = "the subscriptions that came with its branch are disabled";
-        return change(&CatalogChange::ConfirmFirstStart, "let clients into", why);
+        return change(&confirm, "let clients into", why);
     }
 
     // A restore that failed after its fence, or a store that was restored from a copy.

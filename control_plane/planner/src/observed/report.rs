@@ -9,7 +9,7 @@ use std::sync::Arc;
 use catalog::branch::BranchId;
 use consensus::Member;
 use serde::{Deserialize, Serialize};
-use types::{Generation, Major, NodeId, PageserverId, TimelineId};
+use types::{Generation, Lsn, Major, NodeId, PageserverId, TimelineId};
 
 /// The state of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -249,6 +249,9 @@ pub struct EndpointReport {
     /// It has disabled the subscriptions that came with its branch. Clients are let in once the
     /// catalog says so.
     pub awaits_confirmation: bool,
+    /// While it awaits that: how far its WAL was committed when it was ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ready_lsn: Option<Lsn>,
     /// The extensions that its databases use, of those that some node lacks.
     pub extensions: BTreeSet<String>,
 }
