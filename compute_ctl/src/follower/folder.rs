@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use futures::future::LocalBoxFuture;
+use import::Fatal;
 use import::folder::Folder;
 use import::records::Records;
 use tokio::sync::mpsc;
@@ -31,7 +32,12 @@ pub fn import_folder<'a>(
     folder: Arc<Folder>,
     advance: impl Fn(u64) + Send + 'static,
 ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
-    Box::pin(run(config, Destination::new(config, api), folder, Box::new(advance)))
+    Box::pin(async move {
+        let outcome =
+            run(config, Destination::new(config, api), folder.clone(), Box::new(advance)).await;
+        // A start of Postgres explains other errors too, such as a file that has gone.
+        outcome.map_err(|error| folder.check_unused().err().unwrap_or(error))
+    })
 }
 
 async fn run(
@@ -41,7 +47,7 @@ async fn run(
     advance: Box<dyn Fn(u64) + Send>,
 ) -> anyhow::Result<()> {
     let start = destination.tell(Finding::Start(folder.start)).await?;
-    ensure!(start == folder.start, "the import has begun with other files: delete the project");
+    ensure!(start == folder.start, Fatal("the import has begun with other files".into()));
     let backup = NewBackup {
         start,
         pg_timeline_id: folder.timeline,
@@ -108,6 +114,7 @@ fn read_files(
             }
         }
     }
+    folder.check_unused()?;
     send(Item::End(folder.end_lsn));
     Ok(())
 }

@@ -226,8 +226,10 @@ pub fn import_files(
         return outcome.context("nothing was upgraded");
     }
     let delete = format!("'varve project delete {project} --now'");
+    let is_final = outcome.as_ref().is_err_and(|error| error.is::<import::Fatal>());
     outcome.with_context(|| match upgraded {
         Some(_) => format!("the import has not ended: run {delete}, and repeat the upgrade"),
+        None if is_final => format!("the import cannot go on. Run {delete} before the next one"),
         None => format!(
             "the import has not ended. The same command goes on with it, and {delete} gives it up"
         ),

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
@@ -19,12 +19,13 @@ use types::{Fork, Lsn, PgTimelineId};
 use wire::import::FilePart;
 use wire::safekeeper::{Ancestor, Boundary};
 
-use crate::course;
 use crate::files::{self, CONTROL_FILE};
 use crate::records::{self, MINIMAL};
 use crate::settings::{self, Settings};
+use crate::{Fatal, course};
 
 const CONFIGURATION_FILE: &str = "postgresql.conf";
+const TAR_BLOCK_BYTES: u64 = 512;
 /// How much WAL is read at a time.
 const WAL_BYTES: u64 = 1 << 20;
 /// No configuration file, label or history is longer.
@@ -37,6 +38,15 @@ struct Place {
     file: PathBuf,
     offset: u64,
     len: u64,
+    /// The [`version`] that `file` had when it was listed.
+    version: Version,
+}
+
+type Version = (u64, i64, i64);
+
+/// What changes with each write to a file.
+fn version(metadata: &fs::Metadata) -> Version {
+    (metadata.len(), metadata.mtime(), metadata.mtime_nsec())
 }
 
 /// All files of a source, by their paths below the data directory.
@@ -48,6 +58,7 @@ struct Index {
 
 /// A source that has been checked.
 pub struct Folder {
+    path: PathBuf,
     index: Index,
     /// Its control file.
     pub control: ControlFile,
@@ -79,7 +90,9 @@ impl Index {
             }
 
             if file.is_file() {
-                self.files.insert(path, Place { len: file.metadata()?.len(), file, offset: 0 });
+                let metadata = file.metadata()?;
+                let (len, version) = (metadata.len(), version(&metadata));
+                self.files.insert(path, Place { file, offset: 0, len, version });
             } else if file.is_dir() && path.split('/').count() < DEPTH_MAX {
                 self.add_directory(&file, &format!("{path}/"))?;
             }
@@ -88,17 +101,22 @@ impl Index {
     }
 
     fn add_tar(&mut self, opened: File, file: &Path, prefix: &str) -> anyhow::Result<()> {
+        let metadata = opened.metadata()?;
+        let (version, mut end) = (version(&metadata), 0);
         let mut archive = tar::Archive::new(opened);
         for entry in archive.entries_with_seek()? {
             let entry = entry?;
             let path =
                 format!("{prefix}{}", entry.path()?.to_string_lossy().trim_start_matches("./"));
             ensure!(!entry.header().entry_type().is_gnu_sparse(), "{path} is sparse");
+            let (offset, len) = (entry.raw_file_position(), entry.size());
+            end = offset.saturating_add(len);
             if entry.header().entry_type().is_file() {
-                let (offset, len) = (entry.raw_file_position(), entry.size());
-                self.files.insert(path, Place { file: file.into(), offset, len });
+                self.files.insert(path, Place { file: file.into(), offset, len, version });
             }
         }
+        // Without the block of zeros at its end, whole files may be missing.
+        ensure!(metadata.len().saturating_sub(end) >= TAR_BLOCK_BYTES, "it is cut off");
         Ok(())
     }
 
@@ -133,9 +151,14 @@ impl Index {
     fn read(&self, path: &str, offset: u64, len: u64) -> anyhow::Result<Bytes> {
         let place = self.files.get(path).with_context(|| format!("{path} is missing"))?;
         let mut bytes = vec![0; len.min(place.len.saturating_sub(offset)) as usize];
-        File::open(&place.file)
-            .and_then(|file| file.read_exact_at(&mut bytes, place.offset + offset))
-            .with_context(|| format!("cannot read {path} in {}", place.file.display()))?;
+        let read = File::open(&place.file)
+            .and_then(|file| file.read_exact_at(&mut bytes, place.offset + offset));
+        // Files of different times would show parts of transactions.
+        if place.file.metadata().is_ok_and(|now| version(&now) != place.version) {
+            let file = place.file.display();
+            bail!(Fatal(format!("{file} has changed during the import: keep Postgres stopped")));
+        }
+        read.with_context(|| format!("cannot read {path} in {}", place.file.display()))?;
         Ok(bytes.into())
     }
 
@@ -184,10 +207,28 @@ impl Folder {
         };
         let lsn = records::boundary_before(start_lsn, control.segment_size());
         let start = Boundary { lsn, prev_record_lsn: Lsn::INVALID };
-        let mut folder =
-            Folder { index, control, is_backup: label.is_some(), timeline, start, end_lsn: lsn };
+        let mut folder = Folder {
+            path: path.into(),
+            index,
+            control,
+            is_backup: label.is_some(),
+            timeline,
+            start,
+            end_lsn: lsn,
+        };
         let has_end_record = folder.scan_wal(start_lsn)?;
         folder.check_wal(label.as_deref(), has_end_record).map(|()| folder)
+    }
+
+    /// Fails if Postgres was started in it since it was opened.
+    pub fn check_unused(&self) -> anyhow::Result<()> {
+        if self.path.join("postmaster.pid").exists() {
+            bail!(Fatal(format!(
+                "Postgres was started in {} during the import",
+                self.path.display()
+            )));
+        }
+        self.read(CONTROL_FILE).map(drop)
     }
 
     /// Finds both ends of the WAL. Returns whether it has the end of a backup that began at
@@ -230,6 +271,14 @@ impl Folder {
             lsn => self.end_lsn >= lsn && self.end_lsn > control.check_point_lsn,
         };
 
+        if !is_whole && self.end_lsn == self.start.lsn {
+            bail!(
+                "the WAL that these files need, from {} on, is neither in pg_wal nor in a \
+                 pg_wal.tar beside base.tar. Put it there, or take the backup with \
+                 --wal-method=stream",
+                self.start.lsn
+            );
+        }
         if !is_whole {
             bail!(
                 "pg_wal has the WAL from {} up to {} only, which is not all that these files need. \
@@ -339,5 +388,41 @@ impl Folder {
             let bytes = self.index.read(path, offset, step as u64)?;
             Ok(FilePart { path: path.into(), offset, is_last: offset + step as u64 >= len, bytes })
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_has_changed_since_it_was_listed_is_not_read() {
+        let (dir, mut index) = (tempfile::tempdir().unwrap(), Index::default());
+        let file = File::create(dir.path().join("a")).unwrap();
+        file.write_all_at(b"old", 0)
+            .and_then(|()| file.set_modified(std::time::UNIX_EPOCH))
+            .unwrap();
+        index.add_directory(dir.path(), "").unwrap();
+        assert_eq!(index.read("a", 0, 3).unwrap(), "old");
+
+        file.write_all_at(b"new", 0).unwrap();
+        assert!(index.read("a", 0, 3).unwrap_err().is::<Fatal>());
+    }
+
+    #[test]
+    fn a_tar_file_is_refused_wherever_it_is_cut_off() {
+        let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_ustar());
+        header.set_size(600);
+        for name in ["a", "b"] {
+            archive.append_data(&mut header, name, &[7; 600][..]).unwrap();
+        }
+        let (bytes, file) =
+            (archive.into_inner().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let is_taken = |len: usize| {
+            fs::write(&file, &bytes[..len]).unwrap();
+            Index::default().add_archive(file.path(), "").is_ok()
+        };
+        assert!(is_taken(bytes.len()));
+        assert_eq!((0..=bytes.len() - 1024).step_by(64).find(|len| is_taken(*len)), None);
     }
 }

@@ -145,7 +145,7 @@ impl Backup {
         let last = self.last_lsn();
         if last.bytes_since(ORIGIN) != bodies || last.0 + 1 >= self.start_lsn.0 {
             let message =
-                "the pageserver has lost parts of the backup, or another sender is at work";
+                "another import is sending this backup too, or the pageserver has restarted";
             return Err(ApiError::conflict(ErrorCode::TimelineExists, message));
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, PermissionsExt as _, c
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use harness::source::{ROWS, SLOTS, Source};
+use harness::source::{ROWS, SLOTS, Source, send_signal};
 use harness::{Cluster, as_postgres, disk_bytes, eventually, postgres_dir, postgres_user};
 
 /// Hazards H-I11, H-I17 and H-I19.
@@ -169,6 +169,21 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
     let facts = "SELECT pg_relation_size('t'), current_setting('timezone')";
     assert_eq!(cluster.sql("folder:main", facts), "8192|Asia/Tokyo");
     cluster.refused(&["psql", "folder:main", "-c", "TABLE rotten"]);
+
+    let mut command = cluster.command(&["import", &data, "--project", "disturbed"]);
+    let importing = command.stderr(Stdio::piped()).spawn().unwrap();
+    let pid = importing.id().to_string();
+    eventually("the import has begun", || {
+        send_signal(&pid, libc::SIGCONT);
+        std::thread::sleep(Duration::from_millis(20));
+        send_signal(&pid, libc::SIGSTOP);
+        cluster.varve(&["project", "list"]).contains("disturbed")
+    });
+    source.start();
+    send_signal(&pid, libc::SIGCONT);
+    let output = importing.wait_with_output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && said.contains("cannot go on"), "{said}");
 }
 
 /// Hazard H-I8.
