@@ -95,9 +95,6 @@ impl Board {
         status.problems = self.problems.list();
         // Without a quorum, the reason says it all.
         status.problems.extend(self.backpressure.problem().filter(|_| status.reason.is_none()));
-        if status.runs_script {
-            status.reason.get_or_insert_with(|| "its branch script is running".into());
-        }
         status
     }
 

@@ -52,6 +52,8 @@ pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
     if own.query(&look).await?.is_empty() {
         compute.board.update(|status| status.runs_script = true);
         change_data(script, started, &mut own).await.map_err(name_failure)?;
+        // The script may have ended the other sessions.
+        own = access::connect_for_sql(&started.socket, &started.role, "").await?;
         // A comment on nothing, so that no statement replaces it. Data that another cluster has
         // exported may have one of this number.
         let number = script.mark;

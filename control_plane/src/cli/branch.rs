@@ -417,11 +417,25 @@ fn finish_switch(
     let Some(body) = of_script else { return print_switched(&switched, done, json) };
 
     switched.warnings.retain(|warning| *warning != body.message);
-    print_switched(&switched, done, json)?;
-    if body.code == failed {
-        bail!(CallError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, body });
+    if !json {
+        print_switched(&switched, done, false)?;
     }
-    endpoint::start(session, name, EndpointKind::Primary).map(drop)
+    let outcome = if body.code == failed {
+        Err(CallError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, body }.into())
+    } else {
+        endpoint::start(session, name, EndpointKind::Primary).map(drop)
+    };
+    if json {
+        switched.warnings.iter().for_each(warn);
+        if let Err(error) = &outcome
+            && let Some(CallError::Refused { body, .. }) = error.downcast_ref()
+        {
+            switched.warnings.push(body.message.clone());
+            switched.start_error = Some(body.clone());
+        }
+        print_json(&switched)?;
+    }
+    outcome
 }
 
 fn print_switched(switched: &Switched, done: &str, json: bool) -> anyhow::Result<()> {

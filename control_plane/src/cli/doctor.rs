@@ -9,6 +9,7 @@ use bucket::guard::{self, Guard};
 use catalog::roster::Roster;
 use catalog::store::roster_store;
 use control::status::ClusterStatus;
+use control::status::findings::Findings;
 use node::directory::advice::Deployment;
 use node::directory::cluster::{Cluster, POSTGRES_USER};
 use node::directory::password::{KEY_FILE, NO_KEY, PasswordKey};
@@ -186,10 +187,14 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
                     status.processes.iter().filter(|process| process.running).count()
                 )),
             );
-            status
-                .problems
-                .into_iter()
-                .for_each(|problem| report("cluster state", Outcome::Trouble(as_typed(&problem))));
+            let mut harmless = Findings(status.problem_details);
+            harmless.0.retain(|found| found.problem.code == ProblemCode::ScriptRunning);
+            let harmless = harmless.in_words(&Default::default());
+            for problem in status.problems {
+                let outcome =
+                    if harmless.contains(&problem) { Outcome::Note } else { Outcome::Trouble };
+                report("cluster state", outcome(as_typed(&problem)));
+            }
             return;
         }
         Err(error) => error,

@@ -182,8 +182,7 @@ fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
         };
         if let Some(script) = endpoint.script {
             state = script.in_words().into();
-        }
-        if !endpoint.kept_awake_by.is_empty() {
+        } else if !endpoint.kept_awake_by.is_empty() {
             state += &format!(" ({})", endpoint.kept_awake_by.join("; "));
         }
         let url = endpoint.connection_string.unwrap_or_default();

@@ -23,6 +23,7 @@ use node::directory::networks::ListenAddress;
 use node::directory::postgres;
 use node::processes::{Process, Processes, control_plane_process};
 use node::supervisor::process_start;
+use planner::observed::report::ScriptState;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use types::{Major, TenantId};
@@ -445,8 +446,13 @@ async fn start_endpoints(
         .filter(|endpoint| endpoint.should_run && (endpoint.replica || endpoint.branch != MAIN));
     let starting_others =
         futures::stream::iter(others).for_each_concurrent(PARALLEL, async |endpoint| {
-            if let Err(error) = start(&endpoint.branch, endpoint.replica).await {
-                warn(format_args!("{error}"));
+            let Endpoint { branch, replica, .. } = endpoint;
+            tokio::select! {
+                biased;
+                script = held_by_script(session, endpoint) => {
+                    warn(format_args!("'{branch}' takes no clients: {}", script.in_words()));
+                }
+                outcome = start(branch, *replica) => outcome.err().iter().for_each(warn),
             }
         });
 
@@ -465,4 +471,17 @@ async fn start_endpoints(
         warn(format_args!("{}: {}", found.process, found.problem.message));
     }
     Ok(main)
+}
+
+/// Returns once the branch script of `endpoint` is seen to run, or to have failed.
+async fn held_by_script(session: &Session, endpoint: &Endpoint) -> ScriptState {
+    let mut script = endpoint.script;
+    loop {
+        if let Some(script) = script {
+            return script;
+        }
+        tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+        let all: Vec<Endpoint> = session.api.get("/v1/endpoints", &[]).await.unwrap_or_default();
+        script = all.iter().find(|now| now.branch == endpoint.branch).and_then(|now| now.script);
+    }
 }

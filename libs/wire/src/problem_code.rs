@@ -100,6 +100,9 @@ problem_codes! {
         StartFailed = "start-failed":
             "a process fails to start; Varve keeps retrying",
             "fix the cause that the message names";
+        ScriptRunning = "script-running":
+            "a branch takes no clients while its script runs",
+            "wait, or end the script with `varve endpoint stop`";
         ScriptFailed = "script-failed":
             "a [branch script](import.md#masking-personal-data) has failed, so its branch stays \
              closed",

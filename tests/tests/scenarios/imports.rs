@@ -371,7 +371,8 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
         set_script(sql, &[]);
         eventually(error, || failure().contains(error));
     }
-    let reset = cluster.output(&["branch", "reset", "shop:test"]);
+    let reset = cluster.output(&["branch", "reset", "shop:test", "--json"]);
+    assert!(String::from_utf8_lossy(&reset.stdout).contains("script_failed"));
     let said = String::from_utf8_lossy(&reset.stderr);
     assert_eq!((reset.status.code(), said.matches("line 1").count()), (Some(4), 1), "{said}");
     let (_, refusal) = cluster.refused(&["project", "script", "shop", "--remove"]);

@@ -254,3 +254,49 @@ fn a_command_waits_for_a_branch_script_that_takes_longer_than_a_start_may() {
     let said = String::from_utf8_lossy(&reset.stderr);
     assert!(reset.status.code() == Some(4) && said.contains("division by zero"), "{said}");
 }
+
+#[test]
+fn a_branch_script_holds_up_nothing_but_its_branch() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
+    let file = cluster.dir.with_file_name("mask.sql").display().to_string();
+    let set_script = |sql: &str| {
+        std::fs::write(&file, sql).unwrap();
+        cluster.varve(&["project", "script", "default", &file]);
+    };
+    set_script("SELECT pg_sleep(4); SELECT pg_terminate_backend(pg_backend_pid())");
+    cluster.varve(&["branch", "create", "test"]);
+    cluster.refused(&["endpoint", "start", "test"]);
+    cluster.await_problem("the branch script has failed");
+
+    set_script("SELECT pg_sleep(600)");
+    cluster.await_problem("its branch script is running");
+    let doctor = String::from_utf8(cluster.output(&["doctor"]).stdout).unwrap();
+    assert!(
+        !doctor
+            .lines()
+            .find(|line| line.contains("script is running"))
+            .unwrap()
+            .contains("TROUBLE")
+    );
+    cluster.varve(&["down"]);
+    let said = String::from_utf8(cluster.output(&["up"]).stderr).unwrap();
+    assert!(said.contains("'test' takes no clients"), "{said}");
+
+    // A compute that dies without a quorum leaves logs of different lengths.
+    set_script("DO $$ BEGIN LOOP UPDATE t SET a = 2; PERFORM pg_sleep(0.01); END LOOP; END $$");
+    cluster.await_problem("its branch script is running");
+    cluster.varve(&["down", "safekeeper-2", "safekeeper-3"]);
+    std::thread::sleep(Duration::from_secs(3));
+    cluster.crash("endpoint-test");
+    cluster.varve(&["endpoint", "stop", "test"]);
+    cluster.varve(&["up"]);
+    cluster.varve(&["safekeeper", "add"]);
+    assert!(!cluster.varve(&["endpoint", "list"]).contains("script"));
+
+    set_script(
+        "UPDATE t SET a = a + 1; SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+         WHERE datname = current_database() AND pid <> pg_backend_pid()",
+    );
+    assert_eq!(cluster.sql("test", "TABLE t"), "2");
+}

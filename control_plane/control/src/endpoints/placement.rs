@@ -100,6 +100,12 @@ pub async fn start(
     }
 }
 
+/// Has a primary started, and does not wait for it.
+pub async fn begin_start(state: &SharedState, name: &str) -> Result<(), ApiError> {
+    let _placing = lock(state, name, EndpointKind::Primary).await;
+    retry_if_changed(|| place_if_needed(state, name, EndpointKind::Primary, false)).await.map(drop)
+}
+
 /// Fails if a client of the proxy may not start an endpoint.
 pub fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiError> {
     if branch.placement(kind).should_run || branch.is_startable_by_clients(kind) {

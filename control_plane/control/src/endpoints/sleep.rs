@@ -95,7 +95,8 @@ pub fn of_machine(state: &SharedState) -> Vec<SleepStatus> {
         let asleep = has_stopped && gate.is_closed() && !gate.is_wanted();
         let mut kept_awake_by = if asleep { vec![] } else { gate.kept_awake_by() };
         if !asleep && kept_awake_by.is_empty() {
-            kept_awake_by.push("it was used lately".into());
+            let reason = if has_stopped { "it has not started yet" } else { "it was used lately" };
+            kept_awake_by.push(reason.into());
         }
         SleepStatus { process, asleep, kept_awake_by }
     });

@@ -475,8 +475,11 @@ async fn await_handover(
                 Some((state.locks.try_project(branch.project())?, state.node.begin_operation(id)))
             });
             if running.is_some() && state.catalog.get().await?.same_branch(branch).is_ok() {
-                endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
-                to_stop = (!branch.placement.should_run).then(|| branch.clone());
+                to_stop =
+                    to_stop.or_else(|| (!branch.placement.should_run).then(|| branch.clone()));
+                if let Err(error) = start_leader(state, &catalog, branch).await {
+                    break Err(error);
+                }
             }
         }
 
@@ -487,6 +490,19 @@ async fn await_handover(
         endpoints::stop_again(state, &before).await?;
     }
     outcome
+}
+
+/// Starts a primary for the sake of its election. Its script comes later, and may fail or take
+/// hours.
+async fn start_leader(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+) -> Result<(), ApiError> {
+    match catalog.script_due(branch) {
+        Some(_) => endpoints::placement::begin_start(state, &branch.name).await,
+        None => endpoints::start(state, &branch.name, EndpointKind::Primary).await.map(drop),
+    }
 }
 
 /// Whether a majority of the quorum's successors has a branch's WAL up to where its last child

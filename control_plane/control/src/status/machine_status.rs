@@ -14,6 +14,7 @@ use node::shared::gate::Gate;
 use node::shared::state::SharedState;
 use node::supervisor::computes;
 use planner::host::{duties, restarts};
+use planner::observed::report::ScriptState;
 use serde::{Deserialize, Serialize};
 use types::{EXIT_FENCED, NodeId};
 use wire::cache::ProcessCache;
@@ -281,6 +282,9 @@ fn check_computes(
 
         if let Some(reason) = status.reason {
             findings.add(&id, ProblemCode::Waiting, "", reason);
+        }
+        if status.runs_script {
+            findings.add(&id, ProblemCode::ScriptRunning, "", ScriptState::Running.in_words());
         }
         if let Some(reason) = status.unlogged_emptied {
             let message = format!("its start has emptied all unlogged tables: {reason}");

@@ -101,9 +101,16 @@ pub fn start_failure(log: &Path) -> String {
     tail
 }
 
+/// What comes before the error with which a role ends its log.
+const EXITING: &str = " is exiting: ";
+
+/// The first line of that error, if there is one.
+pub fn last_error(log: &Path) -> Option<String> {
+    Some(log_tail(log).rsplit_once(EXITING)?.1.lines().next()?.into())
+}
+
 /// Why a role has exited, in the first line, and then the last lines of its log.
 pub fn exit_reason(log: &Path) -> String {
-    const EXITING: &str = " is exiting: ";
     let tail = log_tail(log);
     let Some((_, reason)) = tail.rsplit_once(EXITING) else {
         return format!("its log ends with:\n{tail}");

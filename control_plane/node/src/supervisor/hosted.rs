@@ -26,7 +26,7 @@ use types::{EXIT_FENCED, EXIT_SCRIPT_FAILED, Generation, Lsn};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
-use crate::processes::background::exit_reason;
+use crate::processes::background::{exit_reason, last_error};
 use crate::shared::blocking::internal;
 use crate::shared::gate::Gate;
 use crate::shared::state::SharedState;
@@ -36,6 +36,8 @@ use crate::supervisor::{computes, sleep as sleeping, watchdog};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A start that takes longer waits for something else than this host, and lets the next one begin.
 const START_TURN: Duration = Duration::from_secs(5);
+/// After this many computes have died during a branch script, the script counts as failed.
+const SCRIPT_RUNS_MAX: u32 = 3;
 /// How often a sleeper checks whether it should still sleep, and keep its placement.
 const SLEEP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// For how long a placement is offered, and for how long a change may still land after that.
@@ -152,7 +154,7 @@ impl Hosted {
         let mut has_run = is_resumed
             && processes.find(id).is_some()
             && self.branch().is_ok_and(|branch| is_ours(&branch));
-        let mut failures = 0;
+        let (mut failures, mut script_runs) = (0, 0);
         loop {
             if !processes.is_running(id) {
                 self.stay_down_if_meant(has_run).await;
@@ -175,10 +177,16 @@ impl Hosted {
                 failures = 0;
                 continue;
             }
+            script_runs += u32::from(self.has_died_in_script());
             self.close();
 
-            if let Err(error) = &outcome {
-                self.note_failed_start(error).await;
+            match &outcome {
+                Ok(_) => script_runs = 0,
+                // The script may well be the cause, for example by taking all memory.
+                Err(_) if script_runs >= SCRIPT_RUNS_MAX => {
+                    self.note_failed_start(&self.script_error()).await
+                }
+                Err(error) => self.note_failed_start(error).await,
             }
             if processes.is_running(id) {
                 // Its start only takes long.
@@ -254,6 +262,12 @@ impl Hosted {
             });
             pending::<()>().await;
         }
+    }
+
+    fn has_died_in_script(&self) -> bool {
+        let script =
+            self.state.node.view().own().endpoints.get(&self.id).and_then(|own| own.script);
+        script == Some(ScriptState::Running) && !self.state.processes.is_running(&self.id)
     }
 
     fn has_exited_with(&self, code: u8) -> bool {
@@ -361,18 +375,24 @@ impl Hosted {
 
     /// The error of a compute that has exited during its start.
     fn why_it_ended(&self) -> ApiError {
-        let reason = exit_reason(&self.state.cluster.process_log(&self.id));
-        if !self.has_exited_with(EXIT_SCRIPT_FAILED) {
-            let message = format!("{} ended while it started: {reason}", self.in_words());
-            return ApiError::unavailable(ErrorCode::EndpointStartFailed, message);
+        if self.has_exited_with(EXIT_SCRIPT_FAILED) {
+            return self.script_error();
         }
+        let reason = exit_reason(&self.state.cluster.process_log(&self.id));
+        let message = format!("{} ended while it started: {reason}", self.in_words());
+        ApiError::unavailable(ErrorCode::EndpointStartFailed, message)
+    }
 
-        // The other lines only tell how Postgres was ended afterwards.
-        let (name, error) = (&self.seen.branch, reason.lines().next().unwrap_or_default());
-        let message = format!(
-            "the branch script has failed on '{name}': {error}. The branch stays closed until \
-             'varve project script' corrects the script, or 'varve endpoint start {name}' succeeds"
+    fn script_error(&self) -> ApiError {
+        let (name, log) = (&self.seen.branch, self.state.cluster.process_log(&self.id));
+        let error = last_error(&log).unwrap_or_else(|| "its compute was killed".into());
+        let mut message = format!(
+            "the branch script has failed on '{name}': {error}. Correct it with 'varve project \
+             script'"
         );
+        if !self.branch().is_ok_and(|branch| branch.ephemeral) {
+            message += &format!(", or try again with 'varve endpoint start {name}'");
+        }
         ApiError::unavailable(ErrorCode::ScriptFailed, message)
     }
 

@@ -315,8 +315,13 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
     let view = placer.view;
     let is_under_way = |(branch, kind): (&Branch, EndpointKind)| {
         let report = view.endpoint(branch, kind);
-        report
-            .is_none_or(|report| report.boot_id.is_none() && !report.is_down && !report.is_failing)
+        // A script may take hours, and a replica may wait for a primary that nobody starts.
+        let is_held = view.script_state(branch).is_some()
+            || (branch.is_in_first_start() && !branch.placement.should_run);
+        !is_held
+            && report.is_none_or(|report| {
+                report.boot_id.is_none() && !report.is_down && !report.is_failing
+            })
     };
     let is_starting =
         |id| view.pageserver(id).is_none_or(|own| own.history_seconds.is_none() && !own.is_failing);
