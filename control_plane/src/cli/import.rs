@@ -60,6 +60,9 @@ pub struct Import {
 /// Options of `varve promote`.
 #[derive(Args)]
 pub struct Promote {
+    /// The project [default: that of --project]
+    #[arg(value_name = "PROJECT")]
+    name: Option<String>,
     /// Also if the source is running, or has not stopped cleanly. Its later commits are left
     /// behind.
     #[arg(long)]
@@ -369,7 +372,8 @@ pub fn tell_subscriptions(session: &Session, project: &str) -> anyhow::Result<()
 impl Promote {
     /// Returns once `main` can be written.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
-        let (project, session) = (named_project(options)?, Session::open(options)?);
+        let project = self.name.as_deref().map_or_else(|| named_project(options), Ok)?;
+        let session = Session::open(options)?;
         let (path, how) = (
             format!("{}/promote", project_path(project)?),
             promotion::Promote { force: self.force },

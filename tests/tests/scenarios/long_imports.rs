@@ -167,6 +167,11 @@ fn a_promotion_under_load_happens_whole_or_not_at_all_wherever_it_is_killed() {
         assert_eq!(source.sql(SLOTS), "0", "killed after {millis} ms");
         cluster.varve(&["project", "delete", &project, "--now"]);
     }
+
+    cluster.varve(&["import", &source.url(), "--project", "twice", "--follow"]);
+    source.stop("fast");
+    let both = [(); 2].map(|()| cluster.command(&["promote", "twice"]).spawn().unwrap());
+    assert_eq!(both.map(|mut one| one.wait().unwrap().success()), [true; 2]);
 }
 
 /// Hazards H-I12 and H-I20.

@@ -81,11 +81,14 @@ pub async fn promote(
     project: &str,
     Promote { force }: Promote,
 ) -> Result<Promoted, ApiError> {
+    // Before the catalog is read, since another promotion may be under way.
+    let changing = state.locks.project(project).await;
     let catalog = state.catalog.get().await?;
     let (import, main) = find(&catalog, project)?;
     catalog.check_imported(main)?;
     catalog.check_restored(project)?;
     let Some(source) = &import.source else {
+        drop(changing);
         let warnings = set_connect_out(state, &main.name, ConnectOut { allowed: true }).await?;
         return Ok(Promoted {
             lsn: main.start_lsn,
@@ -96,7 +99,6 @@ pub async fn promote(
         });
     };
 
-    let changing = state.locks.project(project).await;
     branch_reconciler::complete(state, main.timeline_id).await?;
     let mut stopped_at = None;
     if !force {
