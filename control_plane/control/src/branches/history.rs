@@ -90,7 +90,7 @@ pub async fn position_at(
         Some(Moment::Time(time)) => {
             let beginning = catalog.branches.lineage(branch).last().unwrap_or(branch).created_at;
             let first = consistent.map(|consistent| consistent.lsn).unwrap_or_default();
-            lsn_at(state, branch, time, beginning).await?.max(first).min(end)
+            lsn_at(state, branch, time, beginning, end).await?.max(first).min(end)
         }
     };
 
@@ -141,9 +141,14 @@ async fn lsn_at(
     branch: &Branch,
     time: Timestamp,
     beginning: Timestamp,
+    end: Lsn,
 ) -> Result<Lsn, ApiError> {
     let pageserver = state.pageserver_of(branch.timeline_id).await?;
     let Err(mut error) = check_time(time, beginning, Timestamp::now()) else {
+        match pageserver.lsn_at(branch.timeline_id, time).await {
+            Err(error) => pageserver.catch_up(error, branch.timeline_id, end).await?,
+            found => return found,
+        }
         return pageserver.lsn_at(branch.timeline_id, time).await;
     };
     if time < beginning

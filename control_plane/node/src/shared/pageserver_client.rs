@@ -1,11 +1,13 @@
 //! What the control plane asks of a pageserver.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use catalog::branch::Branch;
 use catalog::roles::pageserver_id;
 use jiff::Timestamp;
 use serde::de::IgnoredAny;
+use tokio::time::{Instant, sleep, timeout};
 use types::{Lsn, PageserverId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::{
@@ -19,6 +21,10 @@ use crate::processes::api_client::{ApiClient, CallError};
 /// How many timelines one request asks about when checking which are deleted. The pageserver may
 /// have to read a manifest for each.
 const LOOKUP_STEP: usize = 64;
+/// The longest wait for a pageserver that is catching up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
+/// One that applies no WAL for this long is not catching up.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a pageserver reports.
 pub struct PageserverStatus {
@@ -219,11 +225,35 @@ impl PageserverClient {
         };
 
         let path = format!("/v1/timelines/{}", branch.timeline_id);
-        self.api
-            .put::<serde_json::Value>(&path, &body)
-            .await
-            .map(|_| ())
-            .map_err(|error| self.failed(error))
+        let put = || async {
+            self.api
+                .put::<IgnoredAny>(&path, &body)
+                .await
+                .map(drop)
+                .map_err(|error| self.failed(error))
+        };
+        match (put().await, branch.ancestor) {
+            (Err(error), Some(at)) => {
+                self.catch_up(error, at.timeline_id, at.lsn).await?;
+                put().await
+            }
+            (outcome, _) => outcome,
+        }
+    }
+
+    /// For a call that needs the WAL up to `lsn`, and has failed with `error`. Succeeds if the
+    /// pageserver was only behind, as after a bulk write, and has now applied that WAL.
+    pub async fn catch_up(
+        &self,
+        error: ApiError,
+        id: TimelineId,
+        lsn: Lsn,
+    ) -> Result<(), ApiError> {
+        let is_busy = error.code == ErrorCode::Storage
+            && error.status == reqwest::StatusCode::SERVICE_UNAVAILABLE;
+        let applied =
+            || async { Some(timeout(STALL_TIMEOUT, self.applied_wal(id)).await.ok()?.ok()?.lsn) };
+        if is_busy && advances_to(lsn, applied).await { Ok(()) } else { Err(error) }
     }
 
     /// The end of the WAL that the pageserver has applied.
@@ -232,5 +262,42 @@ impl PageserverClient {
             .get(&format!("/v1/timelines/{id}/position"), &[])
             .await
             .map_err(|error| self.failed(error))
+    }
+}
+
+/// Whether `position` is below `goal` at first, and then reaches it without standing still.
+async fn advances_to<F: Future<Output = Option<Lsn>>>(goal: Lsn, position: impl Fn() -> F) -> bool {
+    let began_at = Instant::now();
+    let (mut last, mut moved_at) = (None, began_at);
+    while began_at.elapsed() < CATCH_UP_TIMEOUT && moved_at.elapsed() < STALL_TIMEOUT {
+        let Some(now) = position().await else { return false };
+        if now >= goal {
+            return last.is_some();
+        }
+        if last.replace(now) < Some(now) {
+            moved_at = Instant::now();
+        }
+        sleep(STALL_TIMEOUT / 50).await;
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pageserver_is_awaited_only_while_it_catches_up() {
+        for (goal, stalls_at, expected) in [
+            (60, 999, (true, 60)),
+            (60, 20, (false, 25)),
+            (500, 999, (false, 120)),
+            (0, 0, (false, 0)),
+        ] {
+            let began_at = Instant::now();
+            let seconds = || began_at.elapsed().as_secs();
+            let position = || async { Some(Lsn(seconds().min(stalls_at))) };
+            assert_eq!((advances_to(Lsn(goal), position).await, seconds()), expected);
+        }
     }
 }
