@@ -8,7 +8,7 @@ use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use catalog::roles::EndpointKind;
 use clap::Args;
 use compute_ctl::Config;
@@ -42,6 +42,13 @@ impl Export {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let (branch, place) = (options.branch(&self.branch), std::path::absolute(&self.directory)?);
         let lsn = export(options, &branch, self.at.as_deref(), &place)?;
+        // Relative links would break pg_upgrade and pg_dumpall there.
+        if fs::read_dir(place.join("pg_tblspc"))?.next().is_some() {
+            warn(
+                "the links in pg_tblspc are absolute. If you move or copy the export, point them \
+                 at its own varve_tblspc before you start it",
+            );
+        }
         if options.json {
             return print_json(
                 &serde_json::json!({ "branch": self.branch, "lsn": lsn, "directory": place }),
@@ -70,7 +77,7 @@ pub fn export(
         let unfinished = place.with_added_extension("unfinished");
         ensure!(
             !unfinished.exists(),
-            "{} belongs to another export: delete it if that has ended",
+            "{} belongs to an earlier export: delete it if that has ended",
             unfinished.display()
         );
         unfinished
@@ -124,8 +131,12 @@ fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Resu
 fn check_empty(dir: &Path) -> anyhow::Result<()> {
     let mut entries =
         fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
-    ensure!(entries.next().is_none(), "{} is not empty: name a new directory", dir.display());
-    Ok(())
+    let Some(entry) = entries.next() else { return Ok(()) };
+    bail!(
+        "{} is not empty, since it has {:?}: name a new directory",
+        dir.display(),
+        entry?.file_name()
+    )
 }
 
 /// Deletes what is in `dir`. If something stays, the next export into it says so.

@@ -24,7 +24,8 @@ static SIGNAL: AtomicI32 = AtomicI32::new(0);
 #[must_use]
 pub struct Deferred([(c_int, sighandler_t); 3]);
 
-/// Defers Ctrl-C, `kill` and the loss of the terminal. What was ignored, as under `nohup`, stays so.
+/// Defers Ctrl-C, `kill` and the loss of the terminal. A signal that was ignored, as under
+/// `nohup`, stays so.
 pub fn defer() -> Deferred {
     extern "C" fn note(signal: c_int) {
         SIGNAL.store(signal, Ordering::Relaxed);

@@ -83,7 +83,7 @@ impl Psql {
         let branch = options.branch(&self.branch);
         let project = fetch_project(&session, branch_name::project(&branch))?;
         if let Some(ProjectInfo { name, state: ProjectState::Importing, .. }) = &project {
-            warn(format_args!("'{name}' lacks data: its import is under way, or has failed"));
+            warn(format_args!("the import of '{name}' has not ended"));
         }
         let mut command = psql_for(&session, project.as_ref());
         command.args(self.arguments);

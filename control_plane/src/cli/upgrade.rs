@@ -109,7 +109,12 @@ impl Upgrade {
         ensure!(from < major, "'{branch}' has PostgreSQL {from}: --to must be a later major");
 
         let new_postgres = match &self.postgres_dir {
-            Some(dir) => postgres::check(dir, Some(major))?.dir,
+            Some(dir) => {
+                let found = postgres::check(dir, None)?;
+                let (dir, has) = (dir.display(), found.version.major);
+                ensure!(has == major, "{dir} has PostgreSQL {has}, and --to asks for {major}");
+                found.dir
+            }
             None => postgres_for(&cluster.settings, major)?,
         };
         // The new project's endpoints need that major too.
