@@ -236,7 +236,7 @@ async fn accompany(compute: &Compute, started: &Started, working_set: &mut Worki
 /// New passwords and emptied tables must be committed too: after the report, the control plane
 /// stops asking for them.
 async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) -> anyhow::Error {
-    if let Err(error) = script::run(compute, started).await {
+    if let Err(error) = script::run(compute, leader, started).await {
         return error;
     }
     if let Some(end_lsn) = started.detached_at.max(started.cleared_at)

@@ -9,6 +9,7 @@
 
 use anyhow::Context as _;
 use tokio::task::spawn_blocking;
+use types::Lsn;
 use wire::client::Client;
 use wire::frame::WireError;
 
@@ -18,6 +19,7 @@ use super::start::Started;
 use crate::Script;
 use crate::configuration::{access, parameters};
 use crate::postgres::owner::replace_file;
+use crate::proposer::Leader;
 
 /// An error may quote a value of any size, and the node reads only the end of the log.
 const ERROR_CHARS_MAX: usize = 500;
@@ -39,8 +41,8 @@ DO $$ DECLARE one regclass; BEGIN
     END LOOP;
 END $$";
 
-/// Makes sure that the script has run, and then lets clients in.
-pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
+/// Makes sure that the script has run and that the quorum has its WAL, and then lets clients in.
+pub async fn run(compute: &Compute, leader: &Leader, started: &Started) -> anyhow::Result<()> {
     let Some(script) = &compute.config.script else { return Ok(()) };
     let mut own = access::connect_for_sql(&started.socket, &started.role, "").await?;
 
@@ -66,6 +68,14 @@ pub async fn run(compute: &Compute, started: &Started) -> anyhow::Result<()> {
     }
     // A replica opens at the last checkpoint.
     own.query("CHECKPOINT").await?;
+    // With `synchronous_commit = off`, nothing has waited for the quorum so far.
+    let rows = own.query("SELECT checkpoint_lsn FROM pg_control_checkpoint()").await?;
+    let checkpoint: Lsn =
+        rows.concat().pop().flatten().context("there is no checkpoint")?.parse()?;
+    if leader.commit_lsn().wait_for(|lsn| *lsn > checkpoint).await.is_err() {
+        // The proposer has ended, and that ends the compute.
+        return std::future::pending().await;
+    }
 
     let files = access::configuration(&compute.config.superuser, access::own_login().as_deref());
     let (owner, data) = (started.local.owner(), started.local.data());

@@ -305,3 +305,24 @@ fn a_branch_script_holds_up_nothing_but_its_branch() {
     );
     assert_eq!(cluster.sql("test", "TABLE t"), "2");
 }
+
+/// Hazard H-I10.
+#[test]
+fn a_branch_script_counts_only_once_the_quorum_has_it() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 'secret' AS a");
+    cluster.varve(&["config", "set", "synchronous_commit", "off"]);
+    let file = cluster.dir.with_file_name("mask.sql").display().to_string();
+    std::fs::write(&file, "SELECT pg_sleep(10); UPDATE t SET a = 'masked'").unwrap();
+    cluster.varve(&["project", "script", "default", &file]);
+    cluster.varve(&["branch", "create", "test"]);
+
+    let mut starting = cluster.command(&["endpoint", "start", "test"]).spawn().unwrap();
+    cluster.await_problem("its branch script is running");
+    cluster.varve(&["down", "safekeeper-1", "safekeeper-2", "safekeeper-3"]);
+    std::thread::sleep(Duration::from_secs(15));
+    cluster.crash("endpoint-test");
+    starting.wait().unwrap();
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("test", "TABLE t"), "masked");
+}
