@@ -390,8 +390,9 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
 fn a_restore_that_loses_a_first_start_does_not_open_the_parents_data() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 'secret' AS a; CREATE ROLE app PASSWORD 'p'");
+    let dir = tempfile::tempdir().unwrap();
     let [script, copy] =
-        ["mask.sql", "copy"].map(|name| cluster.dir.with_file_name(name).display().to_string());
+        ["mask.sql", "copy"].map(|name| dir.path().join(name).display().to_string());
     fs::write(&script, "UPDATE t SET a = 'masked'").unwrap();
     cluster.varve(&["branch", "create", "empty", "--schema-only", "--new-passwords"]);
     cluster.varve(&["project", "script", "default", &script]);
@@ -417,6 +418,7 @@ fn a_restore_that_loses_a_first_start_does_not_open_the_parents_data() {
     }
     cluster.varve(&["endpoint", "stop", "empty"]);
     copy_objects("*/catalog*");
+    drop(cluster);
 
     let restored = Cluster::start(&["--object-store", &copy, "--restore", "--force"]);
     assert_eq!(restored.sql("masked", "TABLE t"), "masked");
