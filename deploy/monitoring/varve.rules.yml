@@ -242,15 +242,15 @@ groups:
   - name: varve-other-problems
     rules:
       # Covers every code that has no rule above, also those of later versions. It leaves out
-      # `deletion` and `node-leaving`, which are normal work, and what an outage of the object store
-      # causes.
+      # `deletion`, `node-leaving` and `script-running`, which are normal work, and what an outage
+      # of the object store causes.
       - alert: VarveProblem
         expr: |
           group by (namespace, varve_cluster, code, subject) (
             varve_problem{job="varve", process="control-plane",
               code!~"node-missing|no-quorum|quorum-lost|postgres-stream|pageserver-away|store-away",
               code!~"waiting|layer-damaged|object-damaged|timeline-quarantined|ingest-stuck",
-              code!~"disk-nearly-full|deletion|node-leaving"}
+              code!~"disk-nearly-full|deletion|node-leaving|script-running"}
             unless (
               (
                 varve_problem{code=~"archive-behind|archive-trouble|upload-behind|ingest-slowed"}
