@@ -124,6 +124,11 @@ impl Upgrade {
 
         let dir = local_dirs::reachable_by_postgres(cluster, &format!("upgrade-{name}"))?;
         let (old_postgres, ids) = (postgres_for(&cluster.settings, from)?, cluster.postgres_ids()?);
+        ensure!(
+            !dir.is_symlink(),
+            "{} is a link, whose target would be emptied: delete the link",
+            dir.display()
+        );
         make_private_dir(&dir, ids)?;
         let scratch =
             Scratch { _lock: export::lock_dir(&dir)?, dir, old_postgres, new_postgres, ids };
