@@ -269,6 +269,10 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub script_mark: Option<BranchId>,
+    /// A recovery may have undone its masking, so it does not start if the script was removed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(ignore)]
+    pub needs_script: bool,
     /// What the client that made it through `/api/v2` has noted about it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
@@ -347,6 +351,7 @@ impl Branch {
             schema_only: None,
             schema_only_since: None,
             script_mark: None,
+            needs_script: false,
             annotations: BTreeMap::new(),
             is_followed: false,
             may_connect_out: false,
@@ -546,6 +551,7 @@ impl Branch {
         if let Some(first) = self.first_start.take_if(is_lost) {
             self.may_inherit_subscriptions = true;
             self.resets_passwords |= first.resets_passwords;
+            self.needs_script = self.script_mark.is_some();
         }
     }
 

@@ -10,6 +10,13 @@ use crate::project::BranchScript;
 use crate::roles::EndpointKind;
 use crate::{Catalog, CatalogError, MAIN};
 
+impl Branch {
+    /// Whether its data is to be masked, and no start has confirmed that.
+    pub fn awaits_masking(&self) -> bool {
+        self.script_mark.is_some() && (self.may_inherit_subscriptions || self.lacks_checkpoint())
+    }
+}
+
 impl Catalog {
     /// Changes a project's script. Primaries that are trying the old one start again.
     pub fn set_branch_script(
@@ -48,8 +55,8 @@ impl Catalog {
 
     /// The script that the next start of a branch's primary has to make sure of, with its mark.
     pub fn script_due(&self, branch: &Branch) -> Option<(&BranchScript, BranchId)> {
-        let is_first = branch.may_inherit_subscriptions || branch.lacks_checkpoint();
-        self.system_of(branch).branch_script.as_ref().zip(branch.script_mark.filter(|_| is_first))
+        let mark = branch.script_mark.filter(|_| branch.awaits_masking());
+        self.system_of(branch).branch_script.as_ref().zip(mark)
     }
 }
 

@@ -294,7 +294,7 @@ impl Catalog {
         (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
         draft.resets_passwords = seen.has_own_passwords;
         draft.inherit_schema_only(seen, false, None);
-        draft.script_mark = seen.script_mark;
+        (draft.script_mark, draft.needs_script) = (seen.script_mark, seen.script_mark.is_some());
         if seen.is_followed {
             (draft.is_followed, draft.pg_timeline_id) = (true, seen.pg_timeline_id);
         }
@@ -339,6 +339,7 @@ impl Catalog {
             schema_only: draft.schema_only,
             schema_only_since: draft.schema_only_since,
             script_mark: draft.script_mark,
+            needs_script: draft.needs_script,
             is_followed: draft.is_followed,
             ..old.clone()
         };

@@ -192,7 +192,7 @@ impl Catalog {
         });
 
         self.branches.change(seen.timeline_id, |branch| {
-            branch.first_start = first_start;
+            (branch.first_start, branch.needs_script) = (first_start, false);
             (branch.may_inherit_subscriptions, branch.resets_passwords) = (false, false);
         });
         Ok(())

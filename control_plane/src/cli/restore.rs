@@ -304,7 +304,15 @@ fn set_new_password(
     // A branch with passwords of its own must not get that of `main`.
     let sharing =
         branches(session, DEFAULT_PROJECT)?.into_iter().filter(|branch| !branch.has_own_passwords);
-    for Branch { name, .. } in sharing {
+    for branch in sharing {
+        let (awaits_masking, name) = (branch.awaits_masking(), branch.name);
+        if awaits_masking {
+            warn(format_args!(
+                "'{name}' keeps the old password, since its branch script may take long. Change \
+                 it with \\password in 'varve psql {name}'"
+            ));
+            continue;
+        }
         match psql::run_sql(session, &name, &sql) {
             Err(error) if name != MAIN => {
                 warn(format_args!("'{name}' keeps the old password: {error:#}"))

@@ -417,10 +417,16 @@ fn a_restore_that_loses_a_first_start_does_not_open_the_parents_data() {
         cluster.sql(branch, "INSERT INTO t VALUES ('lost')");
     }
     cluster.varve(&["endpoint", "stop", "empty"]);
+    cluster.varve(&["project", "script", "default", "--remove"]);
     copy_objects("*/catalog*");
     drop(cluster);
 
     let restored = Cluster::start(&["--object-store", &copy, "--restore", "--force"]);
+    restored.varve(&["branch", "create", "child", "--from", "masked"]);
+    for branch in ["masked", "child"] {
+        assert!(restored.refused(&["endpoint", "start", branch]).1.contains("undone its masking"));
+    }
+    restored.varve(&["project", "script", "default", &script]);
     assert_eq!(restored.sql("masked", "TABLE t"), "masked");
     assert_eq!(restored.varve(&["psql", "empty", "--replica", "-XAtc", "TABLE t"]), "");
     assert_eq!(

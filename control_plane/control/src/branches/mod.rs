@@ -206,6 +206,7 @@ pub async fn create(
         let branch = Branch {
             parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,
+            needs_script: present.needs_script,
             settings: present.settings,
             created_by,
             annotations,

@@ -237,6 +237,7 @@ async fn make_draft_on(
         draft.resets_passwords = source.needs_password_reset(draft.password.as_ref(), at.is_some());
         draft.inherit_schema_only(source, at.is_some(), at.and_then(Moment::time));
         draft.script_mark = catalog.script_mark_for_restore(branch, &draft, source);
+        draft.needs_script = source.needs_script && draft.script_mark.is_some();
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
         catalog.branches.put(draft.clone());
         Ok(draft)

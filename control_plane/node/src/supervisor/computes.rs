@@ -230,7 +230,14 @@ fn script(
     branch: &Branch,
     kind: EndpointKind,
 ) -> anyhow::Result<Option<compute_ctl::Script>> {
-    let Some((script, mark)) = catalog.script_due(branch) else { return Ok(None) };
+    let Some((script, mark)) = catalog.script_due(branch) else {
+        anyhow::ensure!(
+            !(branch.needs_script && branch.awaits_masking()),
+            "a recovery may have undone its masking, and the branch script was removed. Set it \
+             again with 'varve project script', or delete the branch"
+        );
+        return Ok(None);
+    };
     anyhow::ensure!(
         kind == EndpointKind::Primary,
         "the branch script has not ended on '{}': start its primary first",
