@@ -372,7 +372,9 @@ fn pageserver_to_spread<'a>(placer: &Placer<'a>) -> Option<(Subject<'a>, NodeId)
 /// The same for endpoints. Among equals the newest branch moves, and so `main` last.
 fn endpoint_to_spread<'a>(placer: &Placer<'a>) -> Option<(Subject<'a>, NodeId)> {
     let view = placer.view;
-    let gains = view.wanted_endpoints().filter_map(|(branch, kind)| {
+    // A script would begin again on the next node.
+    let movable = view.wanted_endpoints().filter(|(branch, _)| view.script_state(branch).is_none());
+    let gains = movable.filter_map(|(branch, kind)| {
         let origin = branch.placement(kind).node_id.filter(|id| view.is_able(*id))?;
         let (target, objection) = placer.choose(Subject::Endpoint(branch, kind))?;
         let gain = placer.load(origin).saturating_sub(placer.load(target));
@@ -419,7 +421,7 @@ mod tests {
     use types::{Incarnation, PageserverId};
 
     use super::*;
-    use crate::observed::report::EndpointReport;
+    use crate::observed::report::{EndpointReport, ScriptState};
     use crate::observed::view::tests::views;
 
     #[test]
@@ -459,6 +461,30 @@ mod tests {
         let report = EndpointReport { placed_at, boot_id, ..EndpointReport::default() };
         view.own_mut().endpoints.insert("endpoint-dev".into(), report);
         assert!(has_checkpoint(&view, &dev));
+    }
+
+    #[test]
+    fn rebalancing_neither_awaits_nor_ends_a_branch_script() {
+        let now = Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
+        let (mut catalog, mut view) = (catalog(), views(3, &[]).remove(0));
+        for (name, script) in [("main", None), ("dev", None), ("test", Some(ScriptState::Running))]
+        {
+            let seen = SeenEndpoint::of(catalog.branch(name).unwrap(), EndpointKind::Primary);
+            let placed_at =
+                catalog.place(&seen, NodeId(1), Generation(0)).unwrap().placement.placed_at;
+            let boot_id = script.is_none().then_some(1);
+            let report = EndpointReport { placed_at, boot_id, script, ..EndpointReport::default() };
+            view.own_mut().endpoints.insert(seen.process_id(), report);
+        }
+        catalog.quorum.members =
+            vec![Member { node_id: NodeId(1), incarnation: Incarnation([0; 16]) }];
+        view.catalog = Some(Arc::new(catalog));
+        Arc::make_mut(&mut view.roster).pageserver = Some(NodeId(1));
+        view.own_mut().history_seconds = Some(1);
+
+        let mut planned = Plan::default();
+        plan_rebalancing(&Placer::new(&view, &History::default(), now), &mut planned);
+        assert_eq!(planned.actions[0].subject, "endpoint-dev");
     }
 
     #[test]
