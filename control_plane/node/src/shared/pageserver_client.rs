@@ -242,7 +242,7 @@ impl PageserverClient {
     }
 
     /// For a call that needs the WAL up to `lsn`, and has failed with `error`. Succeeds if the
-    /// pageserver was only behind, as after a bulk write, and has now applied that WAL.
+    /// pageserver was busy, as after a bulk write, and has now applied that WAL.
     pub async fn catch_up(
         &self,
         error: ApiError,
@@ -265,14 +265,14 @@ impl PageserverClient {
     }
 }
 
-/// Whether `position` is below `goal` at first, and then reaches it without standing still.
+/// Whether `position` reaches `goal` without standing still.
 async fn advances_to<F: Future<Output = Option<Lsn>>>(goal: Lsn, position: impl Fn() -> F) -> bool {
     let began_at = Instant::now();
     let (mut last, mut moved_at) = (None, began_at);
     while began_at.elapsed() < CATCH_UP_TIMEOUT && moved_at.elapsed() < STALL_TIMEOUT {
         let Some(now) = position().await else { return false };
         if now >= goal {
-            return last.is_some();
+            return true;
         }
         if last.replace(now) < Some(now) {
             moved_at = Instant::now();
@@ -292,7 +292,7 @@ mod tests {
             (60, 999, (true, 60)),
             (60, 20, (false, 25)),
             (500, 999, (false, 120)),
-            (0, 0, (false, 0)),
+            (0, 0, (true, 0)),
         ] {
             let began_at = Instant::now();
             let seconds = || began_at.elapsed().as_secs();
