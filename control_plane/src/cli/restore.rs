@@ -308,8 +308,9 @@ fn set_new_password(
         let (awaits_masking, name) = (branch.awaits_masking(), branch.name);
         if awaits_masking {
             warn(format_args!(
-                "'{name}' keeps the old password, since its branch script may take long. Change \
-                 it with \\password in 'varve psql {name}'"
+                "'{name}' keeps the old password, since it stays closed until a start has made \
+                 sure that it is masked. Run 'varve endpoint start {name}', and then give it the \
+                 new password of 'main' with \\password in 'varve psql {name}'"
             ));
             continue;
         }
