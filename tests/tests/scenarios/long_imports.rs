@@ -205,6 +205,11 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
     let (scratch, mut server) = (cluster.dir.join("upgrade-next"), String::new());
     let has_project = || cluster.varve(&["project", "list"]).contains("next");
+    std::os::unix::fs::symlink(&unfinished, &scratch).unwrap();
+    assert!(cluster.refused(&upgrade).1.contains("is a link"));
+    assert!(exists(&format!("{unfinished}/base")));
+    std::fs::remove_file(&scratch).unwrap();
+
     end_by(SIGTERM, &upgrade, &|| scratch.join("old.unfinished/base").exists());
     assert!(!scratch.exists());
     end_by(SIGTERM, &upgrade, &|| scratch.join("new.log").exists() && has_project());
@@ -325,4 +330,24 @@ fn a_branch_script_counts_only_once_the_quorum_has_it() {
     starting.wait().unwrap();
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("test", "TABLE t"), "masked");
+}
+
+/// Until a restore ends, nobody knows the new password of `main`.
+#[test]
+fn a_restore_names_a_branch_that_is_not_masked_yet_and_does_not_run_its_script() {
+    let cluster = Cluster::start(&[]);
+    let [file, objects] =
+        ["mask.sql", "objects"].map(|name| cluster.dir.with_file_name(name).display().to_string());
+    std::fs::write(&file, "SELECT 1 / 0").unwrap();
+    cluster.varve(&["project", "script", "default", &file]);
+    cluster.varve(&["branch", "create", "test"]);
+    cluster.varve(&["down"]);
+    std::fs::rename(cluster.dir.join("objects"), &objects).unwrap();
+    std::fs::remove_dir_all(&cluster.dir).unwrap();
+
+    let output = cluster.output(&["up", "--restore", "--force", "--object-store", &objects]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && said.contains("'test' keeps the old password"), "{said}");
+    assert!(!said.contains("division by zero"), "{said}");
+    assert!(cluster.refused(&["endpoint", "start", "test"]).1.contains("division by zero"));
 }
