@@ -20,6 +20,7 @@
 //! checksum, so a damaged byte costs the reads that need it and no others. A stored length is
 //! checked against the bytes that are there before anything is allocated for it.
 
+mod blocks;
 mod sampler;
 
 use bytes::Bytes;
@@ -29,6 +30,7 @@ use crate::key_lsn::{Entry, KeyLsn, Span, array_at};
 use crate::layer_meta::{LayerMeta, LayerName};
 use crate::search::Search;
 use crate::{StorageError, Value};
+pub use blocks::Blocks;
 use sampler::Sampler;
 
 /// Longer values are refused. A WAL record has at most 1020 MiB, and what is stored of one adds
@@ -92,6 +94,8 @@ pub struct Encoder {
     taken: u64,
     /// Entries of the open block.
     block: Vec<u8>,
+    /// Room for a compressed block. It is kept, so that it need not be zeroed for each.
+    compressed: Vec<u8>,
     /// What the open index says about the closed blocks, as it will be stored.
     blocks: Vec<u8>,
     /// One for each key of that index.
@@ -112,6 +116,7 @@ impl Encoder {
             out: Vec::new(),
             taken: 0,
             block: Vec::with_capacity(2 * BLOCK_BYTES),
+            compressed: Vec::new(),
             blocks: Vec::new(),
             hashes: Vec::new(),
             indexes: Vec::new(),
@@ -163,12 +168,12 @@ impl Encoder {
         }
 
         let start = self.out.len();
-        self.out.resize(start + lz4_flex::block::get_maximum_output_size(self.block.len()), 0);
-        let stored = lz4_flex::block::compress_into(&self.block, &mut self.out[start..])
+        self.compressed.resize(lz4_flex::block::get_maximum_output_size(self.block.len()), 0);
+        let stored = lz4_flex::block::compress_into(&self.block, &mut self.compressed)
             .unwrap_or_else(|error| {
                 unreachable!("the output has the size that LZ4 asks for: {error}")
             });
-        self.out.truncate(start + stored);
+        self.out.extend_from_slice(&self.compressed[..stored]);
 
         self.blocks.extend_from_slice(&self.block[..KeyLsn::LEN]);
         self.blocks.extend_from_slice(&(self.taken + start as u64).to_le_bytes());

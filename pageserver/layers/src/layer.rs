@@ -21,7 +21,7 @@ use types::{Backoff, Key, Lsn, TimelineId, Version};
 
 use crate::StorageError;
 use crate::context::Context;
-use crate::format::{Block, BlockRef, Index};
+use crate::format::{Block, Blocks, Index};
 use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer_meta::LayerMeta;
 use crate::search::Search;
@@ -243,7 +243,7 @@ impl Layer {
         &self,
         range: Range<u64>,
         span: Span,
-        decode: impl Fn(&[u8]) -> Result<T, String>,
+        decode: impl Fn(&Bytes) -> Result<T, String>,
     ) -> Result<T, StorageError> {
         let counters = &self.context.copy_counters;
         if self.local.present.load(Relaxed) {
@@ -293,7 +293,7 @@ impl Layer {
         let (span, range) = self.meta.index(number);
         let offset = range.start;
         let first = span.start;
-        let decode = |bytes: &[u8]| {
+        let decode = |bytes: &Bytes| {
             let index = Index::decode(bytes, offset)?;
             if index.blocks[0].first == first {
                 Ok(index)
@@ -318,47 +318,30 @@ impl Layer {
     }
 
     /// Reads the first blocks with entries in `span` in one request, bypassing the block cache.
-    /// Also returns the key and LSN at which to continue. The result ends before a damaged block,
-    /// so an error is always about the very first block.
-    pub async fn read_blocks(&self, span: &Span) -> Result<(Vec<Block>, KeyLsn), StorageError> {
+    pub async fn read_blocks(&self, span: &Span) -> Result<Blocks, StorageError> {
         let index_number = self.meta.indexes_in(span).start;
         let index = self.index(index_number).await?;
         let numbers = index.blocks_in(span);
         if numbers.is_empty() {
-            return Ok((Vec::new(), self.meta.index(index_number).0.end));
+            return Ok(Blocks::none_before(self.meta.index(index_number).0.end));
         }
 
         let end = numbers.end.min(numbers.start + BLOCKS_AT_ONCE);
-        let blocks = self.load_blocks(&index, numbers.start..end).await?;
-        let next = index.block_span(numbers.start + blocks.len() - 1).end;
-        Ok((blocks, next))
+        self.load_blocks(&index, numbers.start..end).await
     }
 
-    /// Reads at least one neighbouring block in one request, as [`Layer::read_blocks`] says.
+    /// Reads at least one neighbouring block in one request.
     async fn load_blocks(
         &self,
         index: &Index,
         numbers: Range<usize>,
-    ) -> Result<Vec<Block>, StorageError> {
-        let (span, wanted) = (index.block_span(numbers.start), &index.blocks[numbers]);
+    ) -> Result<Blocks, StorageError> {
+        let (span, after) =
+            (index.block_span(numbers.start), index.block_span(numbers.end - 1).end);
+        let wanted = &index.blocks[numbers];
         let (start, end) = (wanted[0].range.start, wanted[wanted.len() - 1].range.end);
-        let decode = |bytes: &[u8]| {
-            let stored = |block: &BlockRef| {
-                let from = usize::try_from(block.range.start.checked_sub(start)?).ok()?;
-                let to = usize::try_from(block.range.end.checked_sub(start)?).ok()?;
-                bytes.get(from..to)
-            };
-            let block = |block: &BlockRef| {
-                Block::decode(
-                    stored(block).ok_or("the index names its blocks out of order")?,
-                    block,
-                )
-            };
-            Ok(std::iter::once(block(&wanted[0])?)
-                .chain(wanted[1..].iter().map_while(|next| block(next).ok()))
-                .collect())
-        };
-        self.load(start..end.max(start), span, decode).await
+        self.load(start..end.max(start), span, |bytes| Blocks::new(bytes.clone(), wanted, after))
+            .await
     }
 
     /// Bytes of the local copy of a layer that the object store has, too.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::backoff::retry;
 use crate::files::OpenRun;
-use crate::format::Block;
+use crate::format::{Block, Blocks};
 use crate::key_lsn::{Entry, KeyLsn, Span};
 use crate::layer::Layer;
 use crate::{StorageError, Value};
@@ -17,10 +17,12 @@ const PIECE_BYTES: usize = 1 << 20;
 
 /// A position in a run.
 struct Cursor {
-    /// What has not been read yet.
+    /// What is left of the run.
     slices: VecDeque<(Arc<Layer>, Span)>,
-    /// What has been read and not passed yet: blocks, with the numbers of their entries.
-    blocks: VecDeque<(Block, Range<usize>)>,
+    /// What has been read of the first slice.
+    blocks: Option<Blocks>,
+    /// The block in which it stands, with the numbers of its further entries.
+    block: Option<(Block, Range<usize>)>,
     /// The value of the entry at which it stands.
     value: Option<Value>,
 }
@@ -29,23 +31,26 @@ impl Cursor {
     /// Goes to the next entry and returns its key and LSN; `None` at the end.
     async fn advance(&mut self) -> Result<Option<KeyLsn>, StorageError> {
         loop {
-            while let Some((block, entries)) = self.blocks.front_mut() {
-                if let Some(entry) = entries.next() {
-                    self.value = Some(block.value(entry));
-                    return Ok(Some(block.key_lsn(entry)));
-                }
-                self.blocks.pop_front();
+            if let Some((block, entries)) = &mut self.block
+                && let Some(entry) = entries.next()
+            {
+                self.value = Some(block.value(entry));
+                return Ok(Some(block.key_lsn(entry)));
             }
 
-            let Some((layer, span)) = self.slices.pop_front() else { return Ok(None) };
-            // Boxed, since this function is called for each entry and reads for few of them.
-            let (blocks, next) = Box::pin(retry(|| layer.read_blocks(&span))).await?;
-            for block in blocks {
-                let entries = block.entries_in(&span);
-                self.blocks.push_back((block, entries));
-            }
-            if next < span.end {
-                self.slices.push_front((layer, next..span.end));
+            let Some((layer, span)) = self.slices.front_mut() else { return Ok(None) };
+            let Some(blocks) = &mut self.blocks else {
+                // Boxed, since this function is called for each entry and reads for few of them.
+                self.blocks = Some(Box::pin(retry(|| layer.read_blocks(span))).await?);
+                continue;
+            };
+            if let Some(block) = blocks.next() {
+                let entries = block.entries_in(span);
+                self.block = Some((block, entries));
+            } else {
+                span.start = blocks.end();
+                self.blocks = None;
+                self.slices.pop_front_if(|(_, span)| span.start >= span.end);
             }
         }
     }
@@ -63,7 +68,7 @@ impl MergedRuns {
     pub async fn new(runs: Vec<OpenRun>) -> Result<MergedRuns, StorageError> {
         let cursors = runs
             .into_iter()
-            .map(|run| Cursor { slices: run.into(), blocks: VecDeque::new(), value: None })
+            .map(|run| Cursor { slices: run.into(), blocks: None, block: None, value: None })
             .collect();
 
         let mut merged = MergedRuns { cursors, key_lsns: BinaryHeap::new() };
