@@ -5,6 +5,7 @@
 //! LSN); binary forms belong to the crates that write them.
 
 mod backoff;
+mod buffer_pool;
 mod disk;
 mod ids;
 mod key;
@@ -14,6 +15,7 @@ mod relation;
 mod value;
 
 pub use backoff::Backoff;
+pub use buffer_pool::BufferPool;
 pub use disk::{Budget, DiskSpace};
 pub use ids::{
     Generation, IdError, Incarnation, NodeId, PageserverId, PgTimelineId, TenantId, Term,

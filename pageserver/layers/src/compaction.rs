@@ -29,7 +29,7 @@ use crate::timeline::Timeline;
 use crate::timeline::whole::WholeValues;
 use crate::tree::Tree;
 use inherit::Inheritance;
-use plan::{Merge, Planner, Sizes, Survey, Unreadable};
+use plan::{Merge, Planner, Reshape, Sizes, Survey, Unreadable};
 use rewrite::Rewrite;
 
 /// What one step leaves for the next. None of it has to survive a crash.
@@ -37,15 +37,20 @@ use rewrite::Rewrite;
 pub struct Progress {
     survey: Option<Survey>,
     inheritance: Option<Inheritance>,
+    /// The last step has only moved a shared run. That happens for each layer of a bulk load, and
+    /// can wait for the next manifest.
+    has_only_moved: bool,
 }
 
 impl Timeline {
     /// Takes one step, or notes that there is none to take.
     pub(crate) async fn compact_next(&self, progress: &mut Progress) -> Result<(), StorageError> {
-        let Progress { survey, inheritance } = progress;
+        let Progress { survey, inheritance, has_only_moved } = progress;
         let asked = self.state().compaction.asked;
         // Publish the result of the previous step before starting this one.
-        self.publish().await?;
+        if !std::mem::take(has_only_moved) {
+            self.publish().await?;
+        }
 
         let (unreadable, retry_at) = self.unreadable();
         let (tree, sent) = {
@@ -57,6 +62,7 @@ impl Timeline {
 
         if let Some(reshape) = planner.reshape() {
             self.change(|state| state.edit_tree(Vec::new(), |tree, _| reshape.apply(tree)));
+            *has_only_moved = matches!(reshape, Reshape::Lower | Reshape::Append(_));
             return Ok(());
         }
 

@@ -8,7 +8,7 @@ use std::ops::Bound::{self, Unbounded};
 
 use bytes::{Bytes, BytesMut};
 use foldhash::HashMap;
-use types::{Key, Lsn, Version};
+use types::{BufferPool, Key, Lsn, Version};
 
 use crate::Value;
 use crate::key_lsn::Entry;
@@ -30,6 +30,8 @@ pub struct MemoryLayer {
     keys: BTreeSet<Key>,
     /// The free rest of the last block of memory.
     free: BytesMut,
+    /// Where the blocks of the largest size come from.
+    pub pool: BufferPool<{ BLOCK_BYTES.1 }>,
     /// Bytes of all blocks, including what replaced and removed versions left in them.
     block_bytes: usize,
     /// Versions for which the lists have room, all together.
@@ -97,7 +99,11 @@ impl MemoryLayer {
         if self.free.capacity() < bytes.len() {
             // As much as there is already, so that small layers stay small.
             let size = self.block_bytes.clamp(BLOCK_BYTES.0, BLOCK_BYTES.1).max(bytes.len());
-            self.free = BytesMut::with_capacity(size);
+            self.free = if size == BLOCK_BYTES.1 {
+                self.pool.take()
+            } else {
+                BytesMut::with_capacity(size)
+            };
             self.block_bytes += size;
         }
 

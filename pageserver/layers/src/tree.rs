@@ -46,6 +46,11 @@ pub fn bytes_of(run: &Run) -> u64 {
     run.iter().map(|slice| slice.bytes).sum()
 }
 
+/// Whether `next` begins at or after the end of `run`, so that together they are a run.
+pub fn ends_before(run: &Run, next: &Run) -> bool {
+    run.last().zip(next.first()).is_some_and(|(last, first)| last.span.end <= first.span.start)
+}
+
 /// The slices of a run that reach into `span`, each with the part of it that does.
 pub fn slices_in(run: &Run, span: Span) -> impl DoubleEndedIterator<Item = (&Slice, Span)> {
     let from = &run[run.partition_point(|slice| slice.span.end <= span.start)..];

@@ -14,17 +14,20 @@ use crate::manifest::rules;
 use crate::timeline::Timeline;
 use crate::timeline::state::Replaced;
 
+/// While runs queue up, this many are uploaded without waiting for a manifest in between.
+const RUNS_AT_ONCE: usize = 4;
+
 impl Timeline {
-    /// Uploads the oldest run that exists only locally, and says so in a manifest. Then deletes
+    /// Uploads the oldest runs that exist only locally, and says so in a manifest. Then deletes
     /// replaced layers.
     pub(crate) async fn upload_next(&self) -> Result<(), StorageError> {
-        let oldest = {
+        let oldest = || {
             // Under the lock, so that no merge of waiting runs takes this one meanwhile.
             let files = &self.state().files;
             files.unsent().first().map(|oldest| files.open(&oldest.run, &KeyLsn::ALL))
         };
 
-        if let Some(run) = oldest {
+        for run in std::iter::from_fn(oldest).take(RUNS_AT_ONCE) {
             for (layer, _) in run {
                 self.upload(&layer).await?;
             }

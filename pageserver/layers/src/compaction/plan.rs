@@ -4,6 +4,10 @@
 //! Two things are bounded here. *Depth*: there are at most four shared runs and six in a partition,
 //! and one more of each until its merge has ended, so a read meets twelve at most. *Garbage*: a
 //! partition is rewritten when a quarter of it may be garbage.
+//!
+//! A large table that is imported arrives as *sequential* runs: each begins after the last key of
+//! the one before. A merge would have nothing to sort, so they are rewritten only for the sake of
+//! larger files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,7 +18,7 @@ use types::Lsn;
 use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer_meta::{LayerName, Sample};
 use crate::retention::Retention;
-use crate::tree::{Run, SharedRun, Slice, Tree, bytes_of};
+use crate::tree::{Run, SharedRun, Slice, Tree, bytes_of, ends_before};
 
 /// Most shared runs at rest.
 pub const SHARED_RUNS_MAX: usize = 4;
@@ -54,6 +58,16 @@ impl Sizes {
     /// across the border when it is split.
     pub const fn file(&self) -> u64 {
         self.partition / 4
+    }
+
+    /// Smaller files never count as sequential, since the manifest would have to name too many.
+    fn sequential_file(&self) -> u64 {
+        (self.shared / 1024).max(self.merge / 8192)
+    }
+
+    /// Smaller sequential files are rewritten on their way into the partitions.
+    const fn lasting_file(&self) -> u64 {
+        self.file() / 8
     }
 }
 
@@ -134,6 +148,8 @@ pub enum Reshape {
     Join(KeyLsn),
     /// The oldest shared run goes into the partitions as it is.
     Lower,
+    /// This shared run takes the files of the next, which begins after its end.
+    Append(usize),
 }
 
 impl Reshape {
@@ -144,7 +160,15 @@ impl Reshape {
             Reshape::Join(key_lsn) => tree.join(key_lsn),
             Reshape::Lower => {
                 let oldest = tree.shared.remove(0);
-                tree.spread(&oldest.run, Vec::push);
+                tree.spread(&oldest.run, |runs, part| match runs.last_mut() {
+                    Some(newest) if ends_before(newest, &part) => newest.extend(part),
+                    _ => runs.push(part),
+                });
+            }
+            Reshape::Append(older) => {
+                let newer = tree.shared.remove(older + 1);
+                tree.shared[older].end = newer.end;
+                tree.shared[older].run.extend(newer.run);
             }
         }
     }
@@ -231,7 +255,7 @@ impl Planner<'_> {
     }
 
     /// Keeps partitions at their size, and gives damage a partition of its own, so that it holds up
-    /// no other keys.
+    /// no other keys. Then spares sequential runs their merges.
     pub fn reshape(&self) -> Option<Reshape> {
         if self
             .shared()
@@ -272,7 +296,30 @@ impl Planner<'_> {
 
             before = damage.is_empty().then_some((bytes, runs.len()));
         }
-        None
+
+        let has_room = self.partitions().all(|(_, runs)| runs.len() <= PARTITION_RUNS_MAX);
+        match self.first_sequential()? {
+            run if !self.has_files_of(run, self.sizes.lasting_file()) => Some(Reshape::Append(run)),
+            0 if has_room => Some(Reshape::Lower),
+            _ => None,
+        }
+    }
+
+    /// The oldest shared run that the next one continues.
+    fn first_sequential(&self) -> Option<usize> {
+        let shared = &self.tree.shared;
+        let is_large = |run| self.has_files_of(run, self.sizes.sequential_file());
+        (0..self.sent.saturating_sub(1)).find(|&run| {
+            ends_before(&shared[run].run, &shared[run + 1].run)
+                && is_large(run)
+                && is_large(run + 1)
+        })
+    }
+
+    /// Whether the files of a shared run have at least this many `bytes` on average.
+    fn has_files_of(&self, run: usize, bytes: u64) -> bool {
+        let run = &self.tree.shared[run].run;
+        bytes_of(run) >= bytes * run.len() as u64
     }
 
     /// The merges that bring the number of runs back to its bounds. None of them changes the inputs
@@ -280,7 +327,10 @@ impl Planner<'_> {
     pub fn for_depth(&self) -> Vec<Merge> {
         let shared: Vec<u64> = self.shared().map(bytes_of).collect();
         let is_full = shared.iter().sum::<u64>() > self.sizes.shared;
-        if !is_full && shared.len() > SHARED_RUNS_MAX {
+        // Sequential runs can be lowered once the runs below them are gone.
+        let to_cut =
+            self.first_sequential().filter(|run| *run > 0).or(is_full.then_some(self.sent));
+        if to_cut.is_none() && shared.len() > SHARED_RUNS_MAX {
             return vec![Merge::Shared(runs_to_keep(&shared, SHARED_RUNS_MAX)..shared.len())];
         }
 
@@ -298,11 +348,12 @@ impl Planner<'_> {
             });
         let merges: Vec<Merge> = too_deep.collect();
         // Partitions first: a cut adds a run to each of them.
-        if merges.is_empty() && is_full { vec![self.cut()] } else { merges }
+        to_cut.filter(|_| merges.is_empty()).map_or(merges, |runs| vec![self.cut(runs)])
     }
 
-    fn cut(&self) -> Merge {
-        let sums = self.shared().scan(0, |sum, run| {
+    /// Cuts this many of the oldest shared runs, or as many as one merge may read.
+    fn cut(&self, runs: usize) -> Merge {
+        let sums = self.shared().take(runs).scan(0, |sum, run| {
             *sum += bytes_of(run);
             Some(*sum)
         });
@@ -314,7 +365,7 @@ impl Planner<'_> {
         let tree = self.tree;
         let in_shared: u64 = self.shared().flatten().map(|slice| survey.garbage(tree, slice)).sum();
         if in_shared * SHARED_GARBAGE_ONE_IN > tree.bytes() {
-            return Some(self.cut());
+            return Some(self.cut(self.sent));
         }
 
         // A file stays whole until its last slice is replaced. What is replaced already counts as

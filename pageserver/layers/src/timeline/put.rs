@@ -16,7 +16,7 @@ use crate::key_lsn::Entry;
 use crate::manifest::Origin;
 
 /// How much of its share of memory a timeline may fill.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Room {
     /// A layer is full at this fraction of the usual size.
     fraction: usize,
@@ -30,7 +30,7 @@ const USUAL: Room = Room { fraction: 1, frozen_max: 2 };
 /// to other timelines.
 const AHEAD: Room = Room { fraction: 4, frozen_max: 2 };
 /// For a bulk load, which fills whatever it gets.
-const BULK: Room = Room { fraction: 2, frozen_max: 1 };
+const BULK: Room = Room { fraction: 4, frozen_max: 1 };
 /// How often a `put` that waits for room on the local disk checks again.
 const DISK_DELAY: Duration = Duration::from_millis(100);
 
@@ -48,7 +48,7 @@ impl Timeline {
         self.put_when_there_is_room(USUAL, Some(end), end, &batch).await
     }
 
-    /// As [`Timeline::put`] with a third of the memory, for a load that nothing reads meanwhile.
+    /// As [`Timeline::put`] with a sixth of the memory, for a load that nothing reads meanwhile.
     pub async fn put_in_bulk(
         &self,
         end: Lsn,
@@ -171,7 +171,10 @@ impl Timeline {
             if state.frozen.len() >= room.frozen_max {
                 return None;
             }
+            // A bulk load needs the same memory again at once. Any other freeze gives it back.
+            let pool = (room == BULK).then(|| std::mem::take(&mut state.open.pool));
             state.freeze();
+            state.open.pool = pool.unwrap_or_default();
         }
 
         let outcome = insert(&mut state, batch, is_import);

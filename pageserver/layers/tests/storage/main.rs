@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 
 mod ancestry;
+mod bulk;
 mod downgrade;
 mod faults;
 mod fencing;

@@ -1,0 +1,51 @@
+//! A bulk load, whose pages come in the order of their keys.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+
+use layers::{Timeline, Value};
+use types::Lsn;
+
+use crate::pages::{PAGE, assert_content, content, site};
+use crate::support::{id, note, open, page, read, until};
+
+/// Each batch fills a layer. As in an import, one in twenty also has a key far from the others.
+async fn load(timeline: &Timeline, blocks: Range<u32>, round: u64) -> Lsn {
+    for first in blocks.step_by(5) {
+        let lsn = Lsn(timeline.lsns().ingest_lsn.0 + 1);
+        let version = |block| (page(block), lsn, Value::Whole(content(block, round).into()));
+        let far = (first % 100 == 0).then(|| (note(first), lsn, Value::Whole("end".into())));
+        timeline
+            .put_in_bulk(lsn, (first..first + 5).map(version).chain(far).collect())
+            .await
+            .unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        assert!(timeline.stats().runs <= 12);
+    }
+    timeline.flush().await.unwrap();
+    until("the merges end", || timeline.is_idle()).await;
+    timeline.lsns().ingest_lsn
+}
+
+#[tokio::test(start_paused = true)]
+async fn sorted_pages_are_rewritten_only_for_larger_files_and_can_be_sent_again() {
+    let (site, timeline) = site().await;
+    let pages_put = || site.bucket.layer_bytes_put.swap(0, Relaxed) as usize / PAGE;
+    load(&timeline, 0..1000, 0).await;
+    let while_small = pages_put();
+    let first_end = load(&timeline, 1000..4000, 0).await;
+    let later = pages_put();
+    assert!(while_small < 1400 && later < 7500, "{while_small} and {later} pages were put");
+    assert!(timeline.stats().layers < 600, "{:?} after 800 flushes", timeline.stats());
+
+    load(&timeline, 500..1500, 1).await;
+    let (dir, bucket) = site.die(timeline);
+    let storage = open(dir.path(), &bucket).await;
+    let timeline = storage.open_timeline(id(1)).await.unwrap();
+    for (blocks, round) in [(0..500, 0), (500..1500, 1), (1500..4000, 0)] {
+        assert_content(&timeline, blocks, round).await;
+    }
+    for block in 500..1500 {
+        assert!(read(&timeline, block, first_end).await == content(block, 0), "block {block}");
+    }
+}
