@@ -14,7 +14,7 @@ use types::Lsn;
 use wire::import::{Finding, NewBackup};
 use wire::safekeeper::Boundary;
 
-use super::destination::Item;
+use super::bodies::Item;
 use super::stream::Receiver;
 use super::{Follower, PARTS_AHEAD, RETRY_DELAY, Work};
 use crate::proposer::Leader;

@@ -1,29 +1,26 @@
 //! What an importer asks of the control plane, the pageserver and the safekeepers over HTTP.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use bytes::{Bytes, BytesMut};
 use import::Fatal;
-use import::files::CONTROL_FILE;
 use jiff::Timestamp;
-use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use reqwest::{Body, Method, RequestBuilder, Response, StatusCode};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use types::Lsn;
 use wire::auth::read_token;
 use wire::http::{ErrorBody, ErrorCode};
-use wire::import::{BackupEnd, FilePart, Finding, NewBackup, Progress, StoredBackup};
+use wire::import::{Finding, NewBackup, Progress, StoredBackup};
 use wire::nodes::Nodes;
 use wire::pageserver::{Applied, History};
 use wire::safekeeper::Boundary;
 use wire::sockets::{Sockets, request};
 
+use super::bodies::{self, Item};
 use crate::Config;
 
-/// A body with parts of files is sent when it has this size.
-const BODY_BYTES: usize = 4 << 20;
 /// Longest that a short call may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,14 +42,6 @@ enum Missing {
     /// This one has lost it.
     #[error("lost")]
     Lost,
-}
-
-/// What an importer has to store, in the order in which it comes.
-pub enum Item {
-    /// A part of a file.
-    Part(FilePart),
-    /// The last item. From this position on the pages are consistent.
-    End(Lsn),
 }
 
 impl<'a> Destination<'a> {
@@ -146,32 +135,25 @@ impl<'a> Destination<'a> {
     pub async fn store(
         &self,
         stored: StoredBackup,
-        mut items: mpsc::Receiver<Item>,
+        items: mpsc::Receiver<Item>,
     ) -> anyhow::Result<Lsn> {
-        let (mut bodies, files) = (stored.bodies, BTreeSet::from_iter(stored.files));
-        let (mut body, mut control_file) = (BytesMut::new(), None);
-        loop {
-            let item = items.recv().await.context("the files have ended early")?;
-            match &item {
-                Item::Part(part) if part.path == CONTROL_FILE => {
-                    control_file = Some(hex::encode(&part.bytes))
-                }
-                Item::Part(part) if !files.contains(&part.path) => part.encode(&mut body),
-                _ => {}
+        let post = async |bodies: u64, body: bodies::Body| {
+            let path = format!("backup/files?bodies={bodies}");
+            let attempt = || {
+                self.pageserver(Method::POST, &path, |call| {
+                    call.body(Body::wrap_stream(body.stream()))
+                })
+            };
+            match attempt().await {
+                // A pageserver that has stalled closes its idle connections, which should not cost
+                // another base backup. It refuses a body that it has already.
+                Err(error) if error.is::<reqwest::Error>() => attempt().await.map(drop),
+                outcome => outcome.map(drop),
             }
-
-            if body.len() >= BODY_BYTES || matches!(item, Item::End(_)) {
-                let (path, full) = (format!("backup/files?bodies={bodies}"), body.split().freeze());
-                self.pageserver(Method::POST, &path, |call| call.body(full)).await?;
-                bodies += 1;
-            }
-            if let Item::End(consistent_lsn) = item {
-                let control_file = control_file.context("the backup has no control file")?;
-                let end = BackupEnd { bodies, control_file, consistent_lsn };
-                self.pageserver(Method::POST, "backup/end", |call| call.json(&end)).await?;
-                return Ok(consistent_lsn);
-            }
-        }
+        };
+        let end = bodies::send(stored, items, post).await?;
+        self.pageserver(Method::POST, "backup/end", |call| call.json(&end)).await?;
+        Ok(end.consistent_lsn)
     }
 
     /// The last record boundary at or below `lsn`; `None` if that WAL has expired or is lost.

@@ -18,7 +18,8 @@ use types::Lsn;
 use wire::import::{Finding, NewBackup};
 
 use super::PARTS_AHEAD;
-use super::destination::{Destination, Item};
+use super::bodies::Item;
+use super::destination::Destination;
 use crate::endpoint::status::Board;
 use crate::{Config, proposer};
 

@@ -9,6 +9,7 @@
 //! it lacks. Those are taken from a new base backup, and the pages are consistent from its end on.
 
 mod backup;
+mod bodies;
 mod destination;
 pub mod folder;
 pub mod needs;
@@ -47,7 +48,7 @@ const FATAL_DELAY: Duration = Duration::from_secs(30);
 /// How often a source that has stopped is called.
 const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Parts of files that are read ahead of the pageserver.
-const PARTS_AHEAD: usize = 8;
+const PARTS_AHEAD: usize = 4;
 
 /// The loops that can be in trouble, the most telling first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,6 +17,9 @@ use crate::files::{self, TarStream};
 /// The range of `MAX_RATE`, in kB a second.
 const RATES: (u64, u64) = (32, 1 << 20);
 
+/// The most that one system call reads. It still fits into a processor's cache.
+const READ_BYTES: usize = 512 << 10;
+
 /// A backup that has begun, and then sends nothing for this long, is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
@@ -70,6 +73,7 @@ impl BaseBackup {
             total_bytes += kilobytes.parse::<u64>().unwrap_or_default() << 10;
             parts.extend((!oid.is_empty()).then(|| files::tablespace(&oid)));
         }
+        client.reserve(READ_BYTES);
         let (done_bytes, archive) = (0, None);
         Ok(BaseBackup {
             client,

@@ -7,7 +7,7 @@
 use anyhow::ensure;
 use bytes::{Bytes, BytesMut};
 use pgformat::layout::tablespace_directory;
-use types::Major;
+use types::{BufferPool, Major};
 use wire::import::{FilePart, PART_BYTES};
 
 /// The control file, which the pageserver gets last.
@@ -55,6 +55,7 @@ pub struct TarStream {
     prefix: String,
     /// Of a header, or of a part.
     held: BytesMut,
+    pool: BufferPool<PART_BYTES>,
     file: Option<OpenFile>,
     /// Padding, and the content of files that are not imported.
     to_skip: u64,
@@ -74,6 +75,7 @@ impl TarStream {
             major,
             prefix: prefix_of(archive),
             held: BytesMut::new(),
+            pool: BufferPool::default(),
             file: None,
             to_skip: 0,
         }
@@ -89,12 +91,15 @@ impl TarStream {
                 |file: &OpenFile| (file.len - file.offset).min(file.part_len as u64) as usize;
             let wanted = self.file.as_ref().map_or(TAR_BLOCK, rest);
             let missing = wanted - self.held.len();
+            if wanted == PART_BYTES && self.held.is_empty() {
+                self.held = self.pool.take();
+            }
             self.held.reserve(missing);
             self.held.extend_from_slice(&bytes[..missing.min(bytes.len())]);
             let Some(later) = bytes.get(missing..) else { return Ok(()) };
             bytes = later;
 
-            let whole = self.held.split().freeze();
+            let whole = std::mem::take(&mut self.held).freeze();
             match self.file.take() {
                 None => self.begin_file(tar::Header::from_byte_slice(&whole))?,
                 Some(file) => parts.push(self.advance(file, whole)),

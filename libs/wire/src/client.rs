@@ -225,6 +225,11 @@ impl Client {
         Ok(self.writer.flush().await?)
     }
 
+    /// Reads up to `len` bytes of answers at a time, for a long copy.
+    pub fn reserve(&mut self, len: usize) {
+        self.reader.reserve(len);
+    }
+
     /// The next answer to that command.
     pub async fn answer(&mut self) -> Result<Answer, WireError> {
         loop {

@@ -118,6 +118,11 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         self.len_max = MESSAGE_LEN_MAX;
     }
 
+    /// Lets one read take up to `len` bytes, if that many have arrived.
+    pub(crate) fn reserve(&mut self, len: usize) {
+        self.buffer.reserve(len);
+    }
+
     /// Reads until `len` bytes are in the buffer. Returns false if the peer closed the connection
     /// before the first of them.
     async fn fill(&mut self, len: usize) -> io::Result<bool> {

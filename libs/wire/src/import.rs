@@ -11,6 +11,8 @@ use crate::safekeeper::Boundary;
 
 /// Bytes in each part of a file of pages but its last.
 pub const PART_BYTES: usize = 1 << 20;
+/// A body with parts of files is sent when it has this size.
+pub const BODY_BYTES: usize = 4 << 20;
 /// The longest body with parts.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
 
@@ -92,14 +94,14 @@ pub struct FilePart {
 }
 
 impl FilePart {
-    /// Appends the part to `body`.
-    pub fn encode(&self, body: &mut BytesMut) {
-        body.put_slice(self.path.as_bytes());
-        body.put_u8(0);
-        body.put_u64(self.offset);
-        body.put_u8(self.is_last.into());
-        body.put_u32(self.bytes.len() as u32);
-        body.put_slice(&self.bytes);
+    /// The part as a body has it: a header, and the content, which is not copied.
+    pub fn encode(&self) -> [Bytes; 2] {
+        let mut header = BytesMut::from(self.path.as_bytes());
+        header.put_u8(0);
+        header.put_u64(self.offset);
+        header.put_u8(self.is_last.into());
+        header.put_u32(self.bytes.len() as u32);
+        [header.freeze(), self.bytes.clone()]
     }
 
     /// Takes the next part off `body`.

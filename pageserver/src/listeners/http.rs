@@ -146,10 +146,7 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
         .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/import", put(import).layer(DefaultBodyLimit::disable()))
         .route("/v1/timelines/{id}/backup", put(backup::begin_backup))
-        .route(
-            "/v1/timelines/{id}/backup/files",
-            post(backup::add_files).layer(DefaultBodyLimit::max(wire::import::BODY_BYTES_MAX)),
-        )
+        .route("/v1/timelines/{id}/backup/files", post(backup::add_files))
         .route("/v1/timelines/{id}/backup/end", post(backup::end_backup))
         .route("/v1/timelines/{id}/backup/confirm", post(backup::confirm_backup))
         .route("/v1/timelines/{id}/history", get(get_history).put(put_history))

@@ -1,12 +1,14 @@
 //! The routes by which an importer stores a base backup.
 
+use axum::body::Body;
 use axum::extract::State;
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use serde::Deserialize;
 use types::TimelineId;
 use utoipa::IntoParams;
-use wire::http::{Authenticated, ErrorBody, Json, Path, Query};
-use wire::import::{BackupEnd, NewBackup, StoredBackup};
+use wire::http::{ApiError, Authenticated, ErrorBody, ErrorCode, Json, Path, Query};
+use wire::import::{BODY_BYTES, BODY_BYTES_MAX, BackupEnd, NewBackup, PART_BYTES, StoredBackup};
 use wire::pages::Reason;
 
 use super::{Answer, AppState, LsnQuery, run_to_the_end};
@@ -57,13 +59,30 @@ pub async fn add_files(
     State(AppState(timelines)): State<AppState>,
     Path(id): Path<TimelineId>,
     Query(Turn { bodies }): Query<Turn>,
-    body: Bytes,
+    body: Body,
 ) -> Answer<()> {
     claims.require_writer(id)?;
+    let body = receive(body).await?;
     let work = async move {
         timelines.with_backup(id, None, async move |backup| backup.add(bodies, body).await).await
     };
     run_to_the_end(work).await.map(Json)
+}
+
+/// Copies each piece of a body as it arrives, so that the connection can use its buffer again.
+async fn receive(body: Body) -> Result<Bytes, ApiError> {
+    // A sender gives up after a 400, and a connection that breaks is no reason for that.
+    let broken = |error| ApiError::internal(format!("the parts have not arrived: {error}"));
+    let (mut pieces, mut whole) =
+        (body.into_data_stream(), Vec::with_capacity(BODY_BYTES + PART_BYTES));
+    while let Some(piece) = pieces.try_next().await.map_err(broken)? {
+        if whole.len() + piece.len() > BODY_BYTES_MAX {
+            let message = format!("a body may have {} MiB at most", BODY_BYTES_MAX >> 20);
+            return Err(ApiError::bad_request(ErrorCode::DataDirectoryRefused, message));
+        }
+        whole.extend_from_slice(&piece);
+    }
+    Ok(whole.into())
 }
 
 /// Ends the backup, durably.
