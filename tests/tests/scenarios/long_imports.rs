@@ -95,6 +95,26 @@ fn a_busy_standby_is_imported_although_each_party_is_killed_half_way() {
     stop_and_compare(&cluster, &source, &standby);
 }
 
+/// Hazards H-I7 and H-I15.
+#[test]
+fn a_base_backup_outlasts_a_stalled_pageserver_and_history_begins_at_its_end() {
+    let (source, cluster) = (Source::new(KEEPS_WAL), Cluster::start(&[]));
+    let pageserver = cluster.process("pageserver")["pid"].to_string();
+    let arguments = ["import", &source.url(), "--project", "prod", "--follow", "--max-rate", "3MB"];
+    let importing = cluster.command(&arguments).stderr(Stdio::piped()).spawn().unwrap();
+    eventually("the copy is under way", || source.sql(PROGRESS).parse().unwrap_or(0) > 2);
+    send_signal(&pageserver, libc::SIGSTOP);
+    std::thread::sleep(Duration::from_secs(35));
+    send_signal(&pageserver, libc::SIGCONT);
+
+    let output = importing.wait_with_output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && !said.contains("keeps trying"), "{said}");
+    let space = cluster.json(&["branch", "space", "--project", "prod"]);
+    let oldest = space[0]["history"]["oldest_lsn"].as_str().unwrap();
+    cluster.varve(&["branch", "create", "early", "--project", "prod", "--at", oldest]);
+}
+
 #[test]
 fn a_follower_moves_when_its_host_is_lost() {
     in_own_network(async {

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use axum::http::StatusCode;
+use catalog::Catalog;
 use catalog::branch::{Branch, Position};
 use catalog::import::Consistent;
 use jiff::Timestamp;
@@ -76,8 +77,7 @@ pub async fn position_at(
             return Err(ApiError::bad_request(ErrorCode::LsnInFuture, message));
         }
         Some(Moment::Lsn(lsn)) => {
-            let history =
-                state.storage.pageserver_of(&catalog, branch).history(branch.timeline_id).await?;
+            let history = extent(state, &catalog, branch).await?;
             if lsn < history.oldest_lsn {
                 return Err(ApiError::new(
                     StatusCode::GONE,
@@ -95,6 +95,22 @@ pub async fn position_at(
     };
 
     Ok(Position { timeline_id: catalog.branches.owner_of(branch, lsn), lsn })
+}
+
+/// How far back a branch can be read. The pageserver counts from the start of an import, and
+/// nothing is consistent before its end (hazard H-I7).
+pub async fn extent(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+) -> Result<History, ApiError> {
+    let mut history =
+        state.storage.pageserver_of(catalog, branch).history(branch.timeline_id).await?;
+    let consistent = catalog.import_of(branch.project()).and_then(|import| import.consistent);
+    if let Some(end) = consistent.filter(|end| history.oldest_lsn < end.lsn) {
+        (history.oldest_lsn, history.oldest_time) = (end.lsn, Some(end.time.to_string()));
+    }
+    Ok(history)
 }
 
 fn is_before(moment: Moment, consistent: Consistent) -> bool {

@@ -143,13 +143,7 @@ pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiEr
     let catalog = state.catalog.get().await?;
     let branch = catalog.live_branch(name)?;
     catalog.check_imported(branch)?;
-    let id = branch.timeline_id;
-    let mut history = state.pageserver_of(id).await?.history(id).await?;
-    let consistent = catalog.import_of(branch.project()).and_then(|import| import.consistent);
-    if let Some(end) = consistent.filter(|end| history.oldest_lsn < end.lsn) {
-        (history.oldest_lsn, history.oldest_time) = (end.lsn, Some(end.time.to_string()));
-    }
-    Ok(history)
+    super::history::extent(state, &catalog, branch).await
 }
 
 /// Sets a branch's retention period, or makes it follow its project's. This also applies to the

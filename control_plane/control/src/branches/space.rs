@@ -173,7 +173,7 @@ async fn describe(
     let history = if branch.deleting || space.is_none() {
         None
     } else {
-        pageserver.history(timeline_id).await.ok()
+        super::history::extent(state, catalog, branch).await.ok()
     };
 
     let kept_for = super::descendants(catalog, branch);
