@@ -147,7 +147,9 @@ impl<'a> Destination<'a> {
             match attempt().await {
                 // A pageserver that has stalled closes its idle connections, which should not cost
                 // another base backup. It refuses a body that it has already.
-                Err(error) if error.is::<reqwest::Error>() => attempt().await.map(drop),
+                Err(error) if error.is::<reqwest::Error>() => {
+                    attempt().await.map(drop).or(Err(error))
+                }
                 outcome => outcome.map(drop),
             }
         };

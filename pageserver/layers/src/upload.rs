@@ -27,9 +27,13 @@ impl Timeline {
             files.unsent().first().map(|oldest| files.open(&oldest.run, &KeyLsn::ALL))
         };
 
-        for run in std::iter::from_fn(oldest).take(RUNS_AT_ONCE) {
+        'runs: for (done, run) in std::iter::from_fn(oldest).take(RUNS_AT_ONCE).enumerate() {
             for (layer, _) in run {
-                self.upload(&layer).await?;
+                match self.upload(&layer).await {
+                    // The runs before it get their manifest, and the next step tries again.
+                    Err(_) if done > 0 => break 'runs,
+                    outcome => outcome?,
+                }
             }
             self.change(|state| state.compaction.ask());
         }
