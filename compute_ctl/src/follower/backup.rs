@@ -1,5 +1,5 @@
-//! The follower's base backups: the first begins the timeline, and later ones bring the files that
-//! a break has left out.
+//! The follower's base backups: the first begins the timeline, and later ones bring what a break
+//! has left out.
 
 use std::future::pending;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use pgformat::wal::StreamDecoder;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use types::Lsn;
-use wire::import::{Finding, NewBackup};
+use wire::import::{Finding, NewBackup, StoredBackup};
 use wire::safekeeper::Boundary;
 
 use super::bodies::Item;
@@ -21,24 +21,40 @@ use crate::proposer::Leader;
 
 /// The delay before another base backup, each of which makes the source write a checkpoint.
 pub const BACKUP_DELAY: Duration = Duration::from_secs(10);
-/// It doubles with each backup that has brought no new file, this often at most.
+/// It doubles with each backup that has brought nothing new, this often at most.
 const BACKUP_DOUBLINGS_MAX: u32 = 8;
+
+/// How much the pageserver has. It grows with each backup that brings something new.
+#[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
+pub struct Amount {
+    whole_files: usize,
+    bytes_of_others: u64,
+}
+
+impl Amount {
+    fn of(stored: &StoredBackup) -> Amount {
+        Amount {
+            whole_files: stored.files.len(),
+            bytes_of_others: stored.partial_files.values().sum(),
+        }
+    }
+}
 
 impl Follower<'_> {
     /// Begins the first base backup, and with it the timeline.
     pub(super) async fn begin(&self) -> anyhow::Result<BaseBackup> {
         self.choose_host().await?;
-        let backup = self.take_backup(0).await?;
+        let backup = self.take_backup(Amount::default()).await?;
         let start =
             self.destination.tell(Finding::Start(self.find_start(backup.start_lsn).await?)).await?;
         self.backup.set(NewBackup { start, ..self.backup.get() });
         Ok(backup)
     }
 
-    /// Begins a backup for a pageserver that has this many `files` from earlier ones.
-    async fn take_backup(&self, files: usize) -> anyhow::Result<BaseBackup> {
-        let (files_before, attempts) = self.attempts.get();
-        let attempts = if files > files_before { 0 } else { attempts };
+    /// Begins a backup for a pageserver that has `stored` this much from earlier ones.
+    async fn take_backup(&self, stored: Amount) -> anyhow::Result<BaseBackup> {
+        let (stored_before, attempts) = self.attempts.get();
+        let attempts = if stored > stored_before { 0 } else { attempts };
         sleep(BACKUP_DELAY * ((1 << attempts.min(BACKUP_DOUBLINGS_MAX)) - 1)).await;
 
         // A temporary slot has gone with the last follower, and the backup's checkpoint would
@@ -46,9 +62,9 @@ impl Follower<'_> {
         self.await_host().await;
         self.move_slot(Lsn::INVALID).await?;
 
-        // Those files may be newer than the end of a backup from another standby (hazard H-I7).
+        // Those pages may be newer than the end of a backup from another standby (hazard H-I7).
         let (wanted, mut source) = (self.backup.get(), self.follow.source.clone());
-        let needs_primary = files > 0 && source.hosts.len() > 1;
+        let needs_primary = stored != Amount::default() && source.hosts.len() > 1;
         source.prefers_standby &= !needs_primary;
         let host = connection::choose(&source, wanted.system_id).await?;
         ensure!(
@@ -60,7 +76,7 @@ impl Follower<'_> {
             "of several hosts only the primary can go on with a copy, and it does not answer"
         );
 
-        self.attempts.set((files, attempts + 1));
+        self.attempts.set((stored, attempts + 1));
         let backup =
             BaseBackup::begin(host.client, wanted.postgres_version, self.follow.rate).await?;
         if backup.timeline != wanted.pg_timeline_id {
@@ -125,7 +141,7 @@ impl Follower<'_> {
 
         let mut backup = match begun {
             Some(backup) => backup,
-            None => self.take_backup(stored.files.len()).await?,
+            None => self.take_backup(Amount::of(&stored)).await?,
         };
         self.troubles.borrow_mut().remove(&Work::Backup);
         let (sender, items) = mpsc::channel(PARTS_AHEAD);

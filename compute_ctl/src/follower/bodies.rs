@@ -3,7 +3,7 @@
 //! One body travels while the pageserver stores the one before it. The pageserver acts only on a
 //! body that has ended, so their order is kept by holding back that end.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -42,6 +42,7 @@ impl Body {
 struct Packer {
     items: mpsc::Receiver<Item>,
     stored_files: BTreeSet<String>,
+    partial_files: BTreeMap<String, u64>,
     control_file: Option<String>,
     end_lsn: Option<Lsn>,
 }
@@ -61,6 +62,8 @@ impl Packer {
                 }
                 Item::Part(part) if self.stored_files.contains(&part.path) => {}
                 Item::Part(part) => {
+                    let stored = self.partial_files.get(&part.path).copied().unwrap_or(0);
+                    let Some(part) = part.rest_from(stored) else { continue };
                     let [header, content] = part.encode();
                     bytes += header.len() + content.len();
                     pieces.extend([header, content]);
@@ -78,8 +81,10 @@ pub async fn send(
     items: mpsc::Receiver<Item>,
     post: impl AsyncFn(u64, Body) -> anyhow::Result<()>,
 ) -> anyhow::Result<BackupEnd> {
-    let (mut bodies, stored_files) = (stored.bodies, BTreeSet::from_iter(stored.files));
-    let mut packer = Packer { items, stored_files, control_file: None, end_lsn: None };
+    let StoredBackup { mut bodies, files, partial_files, .. } = stored;
+    let stored_files = BTreeSet::from_iter(files);
+    let mut packer =
+        Packer { items, stored_files, partial_files, control_file: None, end_lsn: None };
     let packed = stream::unfold(&mut packer, async |packer| Some((packer.next().await?, packer)));
 
     let mut last_stored = None;
@@ -126,7 +131,8 @@ mod tests {
             note("store");
             Ok(())
         };
-        let stored = StoredBackup { bodies: 7, files: vec!["old".into()], consistent_lsn: None };
+        let stored =
+            StoredBackup { bodies: 7, files: vec!["old".into()], ..StoredBackup::default() };
         let end = send(stored, items, post).await;
         (end.map(|end| end.bodies).map_err(|error| error.to_string()), events.take().join(", "))
     }

@@ -1,8 +1,7 @@
 //! Imports a data directory or a base backup, in the process of the command that can read it.
 //!
 //! # After a crash
-//! The same command goes on where the quorum's log ends, and leaves out the files that the
-//! pageserver has.
+//! The same command goes on where the quorum's log ends, and leaves out what the pageserver has.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

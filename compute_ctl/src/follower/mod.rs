@@ -5,7 +5,7 @@
 //! backup, and the reports.
 //!
 //! # After a crash
-//! Nothing here is durable. The quorum says where the WAL goes on, and the pageserver which files
+//! Nothing here is durable. The quorum says where the WAL goes on, and the pageserver which pages
 //! it lacks. Those are taken from a new base backup, and the pages are consistent from its end on.
 
 mod backup;
@@ -35,7 +35,7 @@ use types::Lsn;
 use wire::compute::State;
 use wire::import::NewBackup;
 
-use self::backup::BACKUP_DELAY;
+use self::backup::{Amount, BACKUP_DELAY};
 use self::destination::Destination;
 use crate::Config;
 use crate::config::Follow;
@@ -74,8 +74,8 @@ pub struct Follower<'a> {
     incomplete: RefCell<Range<Lsn>>,
     /// How much of the base backup has come, and how large that is.
     copied: Cell<(u64, u64)>,
-    /// How many files the pageserver has, and how many backups have begun since that has grown.
-    attempts: Cell<(usize, u32)>,
+    /// How much the pageserver has, and how many backups have begun since that has grown.
+    attempts: Cell<(Amount, u32)>,
     /// Each with whether it is fatal.
     troubles: RefCell<BTreeMap<Work, (String, bool)>>,
     /// Absent before the first connection, and after a failure.

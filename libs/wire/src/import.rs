@@ -1,9 +1,11 @@
 //! What an importer says to the pageserver and to the control plane. The importer is a follower, or
 //! the command that imports a directory.
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use types::{Lsn, Major, PgTimelineId};
+use types::{BLOCK_SIZE, Lsn, Major, PgTimelineId};
 use utoipa::ToSchema;
 
 use crate::frame::{WireError, take_string};
@@ -58,6 +60,9 @@ pub struct StoredBackup {
     pub bodies: u64,
     /// The files that it has whole.
     pub files: Vec<String>,
+    /// The files of which it has only the first pages, each with that number of bytes.
+    #[serde(default)]
+    pub partial_files: BTreeMap<String, u64>,
     /// Present if the backup has ended: see [`BackupEnd`].
     #[schema(value_type = Option<String>)]
     pub consistent_lsn: Option<Lsn>,
@@ -94,6 +99,16 @@ pub struct FilePart {
 }
 
 impl FilePart {
+    /// The part without the pages before `offset`. Something is always left of a file's last part,
+    /// since that tells the length, and the file may have shrunk.
+    pub fn rest_from(mut self, offset: u64) -> Option<FilePart> {
+        let before = offset.saturating_sub(self.offset).min(self.bytes.len() as u64) as usize;
+        let skipped = before - before % BLOCK_SIZE;
+        self.bytes.advance(skipped);
+        self.offset += skipped as u64;
+        (self.is_last || !self.bytes.is_empty()).then_some(self)
+    }
+
     /// The part as a body has it: a header, and the content, which is not copied.
     pub fn encode(&self) -> [Bytes; 2] {
         let mut header = BytesMut::from(self.path.as_bytes());
@@ -171,4 +186,24 @@ pub struct Progress {
     pub trouble: Option<String>,
     /// That will not pass.
     pub has_failed: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rest_of_a_part_begins_with_a_page_and_ends_where_the_part_does() {
+        let rest = |len: usize, is_last, from| {
+            let bytes = Bytes::from_iter((0..len).map(|at| (at / BLOCK_SIZE) as u8));
+            let part = FilePart { path: "base/1/7".into(), offset: 8192, is_last, bytes };
+            let rest = part.rest_from(from)?;
+            Some((rest.offset, rest.bytes.len(), rest.bytes.first().copied()))
+        };
+        assert_eq!(rest(16384, false, 0), Some((8192, 16384, Some(0))));
+        assert_eq!(rest(16384, false, 16384), Some((16384, 8192, Some(1))));
+        assert_eq!(rest(16384, false, 24576), None);
+        assert_eq!(rest(16384, true, 1 << 30), Some((24576, 0, None)));
+        assert_eq!(rest(12288, true, 1 << 30), Some((16384, 4096, Some(1))));
+    }
 }

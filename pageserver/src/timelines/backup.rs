@@ -6,12 +6,12 @@
 //! sizes of all files follow at the start itself, and make the pages visible.
 //!
 //! # Crash story
-//! A body is stored together with the list of the files that it completes. Whatever a crash leaves
-//! of the bodies therefore tells what has to be sent again, and a sender whose bodies were lost is
-//! refused, since it names the wrong number. The manifest says "unfinished" until the object store
-//! has the end.
+//! A body is stored together with the list of the files that it begins or completes, and a crash
+//! loses only the newest bodies. What is left therefore tells what has to be sent again, and a
+//! sender whose bodies were lost is refused, since it names the wrong number. The manifest says
+//! "unfinished" until the object store has the end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -38,10 +38,12 @@ const NOTES: Key = Key { db: 1, ..RESUME_POINT };
 const SUSPECTS_MAX: usize = 10_000;
 
 /// What is stored beside the content of a body, and at the end.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Note {
     /// The files that the body completes, with their lengths.
     files: Vec<(String, u64)>,
+    /// The file that the body begins and does not complete.
+    begun: Option<String>,
     /// Pages with a wrong checksum, each by its file and its block.
     suspects: Vec<(String, BlockNumber)>,
     /// At the end: see [`BackupEnd::consistent_lsn`].
@@ -125,14 +127,42 @@ impl Backup {
     pub async fn stored(&self) -> Result<StoredBackup, ApiError> {
         let mut stored =
             StoredBackup { bodies: self.last_lsn().bytes_since(ORIGIN), ..Default::default() };
+        let mut begun = BTreeSet::new();
         for (_, note) in self.notes().await? {
-            stored.files.extend(note.files.into_iter().map(|(path, _)| path));
+            begun.extend(note.begun);
+            for (path, _) in note.files {
+                begun.remove(&path);
+                stored.files.push(path);
+            }
             stored.consistent_lsn = stored.consistent_lsn.max(note.consistent_lsn);
+        }
+        for path in begun {
+            stored.partial_files.insert(path.clone(), self.bytes_of(&path).await?);
         }
         if stored.consistent_lsn.is_some() {
             self.finish().await?;
         }
         Ok(stored)
+    }
+
+    /// Where the last stored page of a file ends. Pages arrive in order, so those that are missing
+    /// before it are zeros.
+    ///
+    /// A note in each body could tell this too. But its key is far from those of the pages, so all
+    /// layers would overlap, and would have to be merged.
+    async fn bytes_of(&self, path: &str) -> Result<u64, ReadError> {
+        let Some((file, segment)) = pagefs::parse(path) else { return Ok(0) };
+        let first = segment * pagefs::BLOCKS_PER_SEGMENT;
+        let (mut low, mut high) = (first, first.saturating_add(pagefs::BLOCKS_PER_SEGMENT));
+        while low < high {
+            let middle = low.midpoint(high);
+            let (from, to) = (Key::page(file, middle), Key::page(file, high));
+            match self.store.scan(from, to, self.last_lsn(), 1).await?.first() {
+                Some((key, _)) => low = key.block + 1,
+                None => high = middle,
+            }
+        }
+        Ok(u64::from(low - first) * BLOCK_SIZE as u64)
     }
 
     /// The pages that had a wrong checksum when they were copied.
@@ -166,10 +196,14 @@ impl Backup {
                 let part = FilePart::decode(&mut body).map_err(refused)?;
                 add_part(&part, attributes, start_lsn, (&mut versions, &mut note))?;
                 let end = part.offset.saturating_add(part.bytes.len() as u64);
-                note.files.extend(part.is_last.then_some((part.path, end)));
+                if part.is_last {
+                    note.begun = None;
+                    note.files.push((part.path, end));
+                } else if part.offset == 0 {
+                    note.begun = Some(part.path);
+                }
             }
-            let has_news = !note.files.is_empty() || !note.suspects.is_empty();
-            versions.extend(has_news.then(|| note_at(bodies, &note)));
+            versions.extend((note != Note::default()).then(|| note_at(bodies, &note)));
             Ok::<_, ApiError>(versions)
         });
         let versions = reading.await.map_err(|error| ApiError::internal(error.to_string()))??;
@@ -250,7 +284,8 @@ fn add_part(
         return Err(refused(format!("{path} has bytes where no page lies")));
     }
 
-    let first = segment * pagefs::BLOCKS_PER_SEGMENT + (offset / BLOCK_SIZE as u64) as u32;
+    let first =
+        (segment * pagefs::BLOCKS_PER_SEGMENT).saturating_add((offset / BLOCK_SIZE as u64) as u32);
     let has_checksums = attributes.data_checksums && file.as_slru().is_none();
     for (page, block) in bytes.as_chunks::<BLOCK_SIZE>().0.iter().zip(first..=u32::MAX) {
         let is_damaged = has_checksums && !pgformat::checksum::is_right(page, block);

@@ -209,15 +209,13 @@ fn an_import_fails_if_a_databases_files_are_copied_meanwhile() {
 /// Hazards H-I7 and H-I15.
 #[test]
 fn an_import_stores_nothing_twice_after_a_break_and_begins_at_its_end() {
-    const TABLES: u64 = 16;
-    let source = Source::new("max_wal_senders = 2");
-    for table in 0..TABLES {
-        // 4 MB that cannot be compressed.
-        source.sql(&format!(
-            "CREATE TABLE r{table} AS SELECT string_agg(sha256((random() + j)::text::bytea), '')
-             FROM generate_series(1, 2500) i, generate_series(1, 50) j GROUP BY i"
-        ));
-    }
+    // Between two backups its WAL has no images, which would hide a wrong page.
+    let source = Source::new("max_wal_senders = 2\nfull_page_writes = off\nautovacuum = off");
+    // 64 MB that cannot be compressed. The break comes in the middle of this file.
+    source.sql(
+        "CREATE TABLE r AS SELECT i, string_agg(sha256((random() + j)::text::bytea), '')
+         FROM generate_series(1, 40000) i, generate_series(1, 50) j GROUP BY i",
+    );
     let cluster = Cluster::start(&[]);
     let stored = || disk_bytes(&cluster.dir.join("objects"));
     let before = stored();
@@ -227,15 +225,18 @@ fn an_import_stores_nothing_twice_after_a_break_and_begins_at_its_end() {
     let is_far = "SELECT backup_streamed > backup_total * 0.6 FROM pg_stat_progress_basebackup";
     source.await_answer(is_far, "t");
     let inside = source.sql("SELECT pg_current_wal_lsn()");
-    source.sql("INSERT INTO t VALUES (2)");
+    send_signal(&cluster.process("endpoint-prod%3Amain")["pid"].to_string(), libc::SIGSTOP);
+    source.sql("SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_progress_basebackup");
+    source.sql("INSERT INTO t VALUES (2); UPDATE r SET i = -i WHERE i % 400 = 0");
     cluster.crash("endpoint-prod%3Amain");
     assert!(importing.wait().unwrap().success());
 
     cluster.refused(&["branch", "create", "prod:torn", "--at", &inside]);
     assert_eq!(cluster.sql("prod:main", ROWS), "1,2");
-    assert_eq!(cluster.sql("prod:main", "SELECT count(*) FROM r0"), "2500");
+    let digest = "SELECT count(*), sum(hashtext(r::text)) FROM r";
+    assert_eq!(cluster.sql("prod:main", digest), source.sql(digest));
     // The system catalogs take 8 MB.
-    eventually("each table is stored once", || stored() - before < (TABLES + 5) * 4_000_000);
+    eventually("each page is stored once", || stored() - before < 84_000_000);
 }
 
 /// Hazards H-I7 and H-I15.
