@@ -205,3 +205,35 @@ impl<'a> Destination<'a> {
         bail!("no safekeeper gives the WAL that is to be compared with the source's: {reason}")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_lost_reply_is_not_taken_for_another_import() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = crate::testing::config(dir.path());
+        config.pageserver.listen_http = listener.local_addr().unwrap().to_string();
+        std::fs::write(&config.token_file, "token").unwrap();
+
+        let (tell_repeated, mut is_repeated) = mpsc::channel(1);
+        let refuse = move |_: Bytes| async move {
+            tell_repeated.try_send(()).unwrap();
+            StatusCode::CONFLICT
+        };
+        tokio::spawn(async move {
+            drop(listener.accept().await);
+            axum::serve(listener, axum::Router::new().fallback(refuse)).await
+        });
+
+        let (sender, items) = mpsc::channel(1);
+        sender.try_send(Item::End(Lsn(1))).unwrap();
+        let destination = Destination::new(&config, "");
+        let error = destination.store(StoredBackup::default(), items).await.unwrap_err();
+        assert!(error.is::<reqwest::Error>() && is_repeated.try_recv().is_ok(), "{error:#}");
+    }
+}
