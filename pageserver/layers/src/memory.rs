@@ -8,7 +8,7 @@ use std::ops::Bound::{self, Unbounded};
 
 use bytes::{Bytes, BytesMut};
 use foldhash::HashMap;
-use types::{BufferPool, Key, Lsn, Version};
+use types::{Key, Lsn, Version};
 
 use crate::Value;
 use crate::key_lsn::Entry;
@@ -30,8 +30,6 @@ pub struct MemoryLayer {
     keys: BTreeSet<Key>,
     /// The free rest of the last block of memory.
     free: BytesMut,
-    /// Where the blocks of the largest size come from.
-    pub pool: BufferPool<{ BLOCK_BYTES.1 }>,
     /// Bytes of all blocks, including what replaced and removed versions left in them.
     block_bytes: usize,
     /// Versions for which the lists have room, all together.
@@ -53,6 +51,11 @@ impl MemoryLayer {
     /// this LSN.
     pub fn insert(&mut self, key: Key, lsn: Lsn, value: &Value) -> bool {
         let value = self.copy_value(value);
+        self.insert_uncopied(key, lsn, value)
+    }
+
+    /// The same for a value whose memory [`MemoryLayer::count_buffer`] is told of.
+    pub fn insert_uncopied(&mut self, key: Key, lsn: Lsn, value: Value) -> bool {
         let versions = self.versions.entry(key).or_insert_with(|| {
             self.keys.insert(key);
             self.list_room += 1;
@@ -64,6 +67,11 @@ impl MemoryLayer {
         versions.insert(index, Version { lsn, value });
         self.list_room += versions.capacity() - room_before;
         true
+    }
+
+    /// Counts memory that uncopied values keep alive.
+    pub const fn count_buffer(&mut self, bytes: usize) {
+        self.block_bytes += bytes;
     }
 
     /// Undoes the insertion of a version.
@@ -99,11 +107,7 @@ impl MemoryLayer {
         if self.free.capacity() < bytes.len() {
             // As much as there is already, so that small layers stay small.
             let size = self.block_bytes.clamp(BLOCK_BYTES.0, BLOCK_BYTES.1).max(bytes.len());
-            self.free = if size == BLOCK_BYTES.1 {
-                self.pool.take()
-            } else {
-                BytesMut::with_capacity(size)
-            };
+            self.free = BytesMut::with_capacity(size);
             self.block_bytes += size;
         }
 

@@ -21,7 +21,7 @@ use pgformat::control::{ControlFile, DbState};
 use serde::{Deserialize, Serialize};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Key, Lsn, Term, TimelineId};
 use wire::http::{ApiError, ErrorCode};
-use wire::import::{BackupEnd, FilePart, NewBackup, StoredBackup};
+use wire::import::{BODY_BYTES, BackupEnd, FilePart, NewBackup, StoredBackup};
 
 use crate::error::{ReadError, change_failed};
 use crate::rules::retention::Retention;
@@ -181,15 +181,17 @@ impl Backup {
         Ok(())
     }
 
-    async fn put(&self, lsn: Lsn, versions: Versions) -> Result<(), ApiError> {
+    async fn put(&self, lsn: Lsn, versions: Versions, buffer_bytes: usize) -> Result<(), ApiError> {
         let batch = versions.into_iter().map(|(key, value)| (key, lsn, value)).collect();
-        self.store.put_in_bulk(lsn, batch).await.map_err(change_failed)
+        self.store.put_in_bulk(lsn, batch, buffer_bytes).await.map_err(change_failed)
     }
 
     /// Stores the parts in `body`, which follows this many `bodies`.
     pub async fn add(&self, bodies: u64, mut body: Bytes) -> Result<(), ApiError> {
         self.check_turn(bodies)?;
         let (attributes, start_lsn) = (self.attributes, self.start_lsn);
+        // A short body lies in a buffer of the usual size too.
+        let buffer_bytes = body.len().max(BODY_BYTES);
         let reading = tokio::task::spawn_blocking(move || {
             let (mut versions, mut note) = (Versions::new(), Note::default());
             while !body.is_empty() {
@@ -207,7 +209,7 @@ impl Backup {
             Ok::<_, ApiError>(versions)
         });
         let versions = reading.await.map_err(|error| ApiError::internal(error.to_string()))??;
-        self.put(Lsn(ORIGIN.0 + bodies + 1), versions).await
+        self.put(Lsn(ORIGIN.0 + bodies + 1), versions, buffer_bytes).await
     }
 
     /// Makes all whole files visible, and returns once the object store has them.
@@ -241,7 +243,7 @@ impl Backup {
             ResumePoint { prev_record_lsn: self.attributes.prev_record_lsn, term: Term(0) };
         versions.push((RESUME_POINT, Value::Whole(resume_point.encode())));
         versions.push(note_at(end.bodies, &last));
-        self.put(self.start_lsn, versions).await?;
+        self.put(self.start_lsn, versions, 0).await?;
         self.finish().await
     }
 

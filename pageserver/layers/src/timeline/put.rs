@@ -16,21 +16,23 @@ use crate::key_lsn::Entry;
 use crate::manifest::Origin;
 
 /// How much of its share of memory a timeline may fill.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 struct Room {
     /// A layer is full at this fraction of the usual size.
     fraction: usize,
     /// Full layers that may wait to be written, beside the one that fills.
     frozen_max: usize,
+    /// If the values of a batch are not copied: the size of the buffer that they keep alive.
+    buffer_bytes: Option<usize>,
 }
 
 /// A timeline holds at most three times its share.
-const USUAL: Room = Room { fraction: 1, frozen_max: 2 };
+const USUAL: Room = Room { fraction: 1, frozen_max: 2, buffer_bytes: None };
 /// For versions that are put ahead, so that a change larger than memory leaves most of the memory
 /// to other timelines.
-const AHEAD: Room = Room { fraction: 4, frozen_max: 2 };
+const AHEAD: Room = Room { fraction: 4, ..USUAL };
 /// For a bulk load, which fills whatever it gets.
-const BULK: Room = Room { fraction: 4, frozen_max: 1 };
+const BULK: Room = Room { fraction: 4, frozen_max: 1, ..USUAL };
 /// How often a `put` that waits for room on the local disk checks again.
 const DISK_DELAY: Duration = Duration::from_millis(100);
 
@@ -49,12 +51,17 @@ impl Timeline {
     }
 
     /// As [`Timeline::put`] with a sixth of the memory, for a load that nothing reads meanwhile.
+    /// The values are not copied. They may be slices of a buffer of `buffer_bytes`, all of which
+    /// then stays in memory until they are written.
     pub async fn put_in_bulk(
         &self,
         end: Lsn,
         batch: Vec<(Key, Lsn, Value)>,
+        buffer_bytes: usize,
     ) -> Result<(), StorageError> {
-        self.put_when_there_is_room(BULK, Some(end), end, &batch).await
+        let value_bytes = batch.iter().map(|(_, _, value)| value.bytes().len()).sum();
+        let buffer_bytes = (!batch.is_empty()).then(|| buffer_bytes.max(value_bytes));
+        self.put_when_there_is_room(Room { buffer_bytes, ..BULK }, Some(end), end, &batch).await
     }
 
     /// Adds a part of the versions at `lsn`, which is after `ingest_lsn`. They stay invisible until
@@ -171,13 +178,10 @@ impl Timeline {
             if state.frozen.len() >= room.frozen_max {
                 return None;
             }
-            // A bulk load needs the same memory again at once. Any other freeze gives it back.
-            let pool = (room == BULK).then(|| std::mem::take(&mut state.open.pool));
             state.freeze();
-            state.open.pool = pool.unwrap_or_default();
         }
 
-        let outcome = insert(&mut state, batch, is_import);
+        let outcome = insert(&mut state, batch, room, is_import);
         if outcome.is_ok() && (end > ingest_lsn || !batch.is_empty()) {
             state.lsns.ingest_lsn = end;
             state.dirty_since.get_or_insert_with(Instant::now);
@@ -222,16 +226,27 @@ impl Timeline {
 }
 
 /// Adds all versions to the open layer, or none if a key gets a second value at an LSN.
-fn insert(state: &mut State, batch: &[Entry], is_import: bool) -> Result<(), StorageError> {
+fn insert(
+    state: &mut State,
+    batch: &[Entry],
+    room: Room,
+    is_import: bool,
+) -> Result<(), StorageError> {
     for (index, (key, lsn, value)) in batch.iter().enumerate() {
         // An import puts many batches at one LSN, so a layer that is full already may have this
         // version.
         let is_frozen =
             is_import && state.frozen.iter().any(|frozen| frozen.layer.contains(*key, *lsn));
-        if is_frozen || !state.open.insert(*key, *lsn, value) {
+        let is_new = !is_frozen
+            && match room.buffer_bytes {
+                Some(_) => state.open.insert_uncopied(*key, *lsn, value.clone()),
+                None => state.open.insert(*key, *lsn, value),
+            };
+        if !is_new {
             batch[..index].iter().for_each(|(key, lsn, _)| state.open.remove(*key, *lsn));
             return Err(StorageError::Invalid(format!("{key:?} got a second value at {lsn}")));
         }
     }
+    state.open.count_buffer(room.buffer_bytes.unwrap_or(0));
     Ok(())
 }

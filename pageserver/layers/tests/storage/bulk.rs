@@ -2,11 +2,14 @@
 
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
+use bytes::Bytes;
 use layers::{Timeline, Value};
+use tokio::time::timeout;
 use types::Lsn;
 
-use crate::pages::{PAGE, assert_content, content, site};
+use crate::pages::{PAGE, assert_content, content, site, write};
 use crate::support::{id, note, open, page, read, until};
 
 /// Each batch fills a layer. As in an import, one in twenty also has a key far from the others.
@@ -16,10 +19,10 @@ async fn load(timeline: &Timeline, blocks: Range<u32>, round: u64) -> Lsn {
         let version = |block| (page(block), lsn, Value::Whole(content(block, round).into()));
         let far = (first % 100 == 0).then(|| (note(first), lsn, Value::Whole("end".into())));
         timeline
-            .put_in_bulk(lsn, (first..first + 5).map(version).chain(far).collect())
+            .put_in_bulk(lsn, (first..first + 5).map(version).chain(far).collect(), 0)
             .await
             .unwrap();
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
         assert!(timeline.stats().runs <= 12);
     }
     timeline.flush().await.unwrap();
@@ -48,4 +51,35 @@ async fn sorted_pages_are_rewritten_only_for_larger_files_and_can_be_sent_again(
     for block in 500..1500 {
         assert!(read(&timeline, block, first_end).await == content(block, 0), "block {block}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_values_keep_no_more_large_buffers_alive_than_fit_into_memory() {
+    let (_site, timeline) = site().await;
+    let buffers = Vec::from_iter((0..20).map(|_| Bytes::from(vec![7; 8 << 10])));
+    let kept = || buffers.iter().filter(|buffer| !buffer.is_unique()).count();
+    for (block, buffer) in (0..).zip(&buffers) {
+        let lsn = Lsn(timeline.lsns().ingest_lsn.0 + 1);
+        let batch = vec![(page(block), lsn, Value::Whole(buffer.slice(..1)))];
+        timeline.put_in_bulk(lsn, batch, buffer.len()).await.unwrap();
+        assert!((1..=4).contains(&kept()), "{} buffers are kept", kept());
+    }
+    timeline.flush().await.unwrap();
+    assert_eq!(kept(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_uploaded_run_gets_its_manifest_although_the_next_upload_fails() {
+    let (site, timeline) = site().await;
+    site.bucket.layer_bytes_max.store(1, Relaxed);
+    let mut ends = Vec::new();
+    for block in 0..3 {
+        ends.push(write(&timeline, block..block + 1, 0).await);
+        assert!(timeout(Duration::from_secs(1), timeline.flush()).await.is_err());
+    }
+
+    site.bucket.layer_bytes_max.store(PAGE as u64 * 3 / 2, Relaxed);
+    until("the first run counts", || timeline.lsns().remote_consistent_lsn == ends[0]).await;
+    site.bucket.layer_bytes_max.store(0, Relaxed);
+    until("all runs count", || timeline.lsns().remote_consistent_lsn == ends[2]).await;
 }

@@ -50,6 +50,8 @@ pub struct FaultyBucket {
     pub bytes_read: AtomicU64,
     /// Bytes of all layers that were stored.
     pub layer_bytes_put: AtomicU64,
+    /// A layer is refused if those would then be more than this. Zero for no limit.
+    pub layer_bytes_max: AtomicU64,
     /// Unless `None`, it gets a copy of all objects after each put of a manifest: what a crash at
     /// that moment would leave.
     pub states: Mutex<Option<Vec<BTreeMap<String, Bytes>>>>,
@@ -158,10 +160,13 @@ impl Bucket for FaultyBucket {
                 if objects.contains_key(key) {
                     return Ok(Put::Exists);
                 }
-                self.layer_bytes_put.fetch_add(
-                    if key.contains("/layers/") { bytes.len() as u64 } else { 0 },
-                    Relaxed,
-                );
+                if key.contains("/layers/") {
+                    let total = self.layer_bytes_put.load(Relaxed) + bytes.len() as u64;
+                    if (1..total).contains(&self.layer_bytes_max.load(Relaxed)) {
+                        return Err(FaultyBucket::trouble());
+                    }
+                    self.layer_bytes_put.store(total, Relaxed);
+                }
                 objects.insert(key.into(), bytes);
                 if let Some(states) = self.states.lock().as_mut()
                     && key.contains("/manifests/")

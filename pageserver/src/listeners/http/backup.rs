@@ -1,11 +1,14 @@
 //! The routes by which an importer stores a base backup.
 
+use std::sync::{Arc, Weak};
+
 use axum::body::Body;
 use axum::extract::State;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt as _;
+use parking_lot::Mutex;
 use serde::Deserialize;
-use types::TimelineId;
+use types::{BufferPool, TimelineId};
 use utoipa::IntoParams;
 use wire::http::{ApiError, Authenticated, ErrorBody, ErrorCode, Json, Path, Query};
 use wire::import::{BODY_BYTES, BODY_BYTES_MAX, BackupEnd, NewBackup, PART_BYTES, StoredBackup};
@@ -69,20 +72,45 @@ pub async fn add_files(
     run_to_the_end(work).await.map(Json)
 }
 
+type Pool = Mutex<BufferPool<{ BODY_BYTES + PART_BYTES }>>;
+
+/// The memory of a body, in which its pages stay until they are in a layer file. The pool lives
+/// as long as any buffer does, so its memory is given back when no import is under way.
+struct Buffer {
+    bytes: BytesMut,
+    _pool: Arc<Pool>,
+}
+
+impl Buffer {
+    fn take() -> Buffer {
+        static SHARED: Mutex<Weak<Pool>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock();
+        let pool = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&pool);
+        let bytes = pool.lock().take();
+        Buffer { bytes, _pool: pool }
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 /// Copies each piece of a body as it arrives, so that the connection can use its buffer again.
 async fn receive(body: Body) -> Result<Bytes, ApiError> {
     // A sender gives up after a 400, and a connection that breaks is no reason for that.
     let broken = |error| ApiError::internal(format!("the parts have not arrived: {error}"));
-    let (mut pieces, mut whole) =
-        (body.into_data_stream(), Vec::with_capacity(BODY_BYTES + PART_BYTES));
+    let (mut pieces, mut whole) = (body.into_data_stream(), Buffer::take());
     while let Some(piece) = pieces.try_next().await.map_err(broken)? {
-        if whole.len() + piece.len() > BODY_BYTES_MAX {
+        if whole.bytes.len() + piece.len() > BODY_BYTES_MAX {
             let message = format!("a body may have {} MiB at most", BODY_BYTES_MAX >> 20);
             return Err(ApiError::bad_request(ErrorCode::DataDirectoryRefused, message));
         }
-        whole.extend_from_slice(&piece);
+        whole.bytes.extend_from_slice(&piece);
     }
-    Ok(whole.into())
+    Ok(Bytes::from_owner(whole))
 }
 
 /// Ends the backup, durably.
