@@ -13,6 +13,10 @@ use crate::{Cluster, as_postgres, eventually, free_port, postgres_tool, postgres
 pub const PASSWORD: &str = "a-word-that-no-log-has";
 /// All rows of the table that each source has. At first that is `1`.
 pub const ROWS: &str = "SELECT string_agg(a::text, ',' ORDER BY a) FROM t";
+/// Makes a table of 82 MB, of which 64 cannot be compressed.
+pub const NOISE: &str = "CREATE TABLE noise AS
+    SELECT i, string_agg(sha256((random() + j)::text::bytea), '')
+    FROM generate_series(1, 40000) i, generate_series(1, 50) j GROUP BY i";
 /// How many replication slots Varve has on a source.
 pub const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^varve'";
 

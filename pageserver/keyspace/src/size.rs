@@ -35,6 +35,11 @@ impl FileSize {
         FileSize { blocks: Some(blocks), floors: vec![(blocks, lsn)] }
     }
 
+    /// A file that does not exist, whatever was stored of it up to `lsn`.
+    pub fn removed(lsn: Lsn) -> FileSize {
+        FileSize { blocks: None, floors: vec![(0, lsn)] }
+    }
+
     /// Versions of `block` count only if their LSN is higher than this.
     pub fn floor(&self, block: BlockNumber) -> Lsn {
         let above = self.floors.partition_point(|(from, _)| *from <= block);
@@ -67,7 +72,7 @@ impl FileSize {
     pub(crate) fn remove(&mut self, lsn: Lsn) -> bool {
         let exists = self.blocks.is_some();
         if exists {
-            *self = FileSize { blocks: None, floors: vec![(0, lsn)] };
+            *self = FileSize::removed(lsn);
         }
         exists
     }

@@ -226,19 +226,24 @@ impl Backup {
         // Its counters may be later than the start, and are not later than the end.
         control.state = DbState::ShutDown;
         let small = keyspace::import(control.major, "global/pg_control", &control.encode()[..]);
-        let (mut versions, mut files) = (small.map_err(refused)?, Vec::new());
+        let mut versions = small.map_err(refused)?;
+        let (mut files, mut begun) = (Vec::new(), Vec::new());
         let mut last = Note { consistent_lsn: Some(end.consistent_lsn), ..Note::default() };
         for (key, note) in self.notes().await? {
             versions.push((key, Value::Whole(Bytes::new())));
             files.extend(note.files);
+            begun.extend(note.begun);
             last.suspects.extend(note.suspects);
             last.suspects.truncate(SUSPECTS_MAX);
         }
 
-        let size = |(file, blocks)| {
-            (Key::size(file), Value::Whole(FileSize::cut_off(blocks, self.start_lsn).encode()))
-        };
-        versions.extend(sizes(&files).into_iter().map(size));
+        for (file, blocks) in sizes(&files, &begun) {
+            let size = match blocks {
+                Some(blocks) => FileSize::cut_off(blocks, self.start_lsn),
+                None => FileSize::removed(self.start_lsn),
+            };
+            versions.push((Key::size(file), Value::Whole(size.encode())));
+        }
         let resume_point =
             ResumePoint { prev_record_lsn: self.attributes.prev_record_lsn, term: Term(0) };
         versions.push((RESUME_POINT, Value::Whole(resume_point.encode())));
@@ -308,19 +313,24 @@ fn add_part(
 
 /// The number of blocks of each file, given the lengths of its segments. A file ends with its first
 /// short segment. An unlogged relation has its init fork, and an empty main fork (hazard H-P15).
-fn sizes(files: &[(String, u64)]) -> BTreeMap<FileTag, u32> {
+///
+/// `None` for a file that was dropped before its first segment was whole. The drop in the WAL finds
+/// no such file, so nothing else would ever free its pages.
+fn sizes(files: &[(String, u64)], begun: &[String]) -> BTreeMap<FileTag, Option<u32>> {
     let segments = files.iter().filter_map(|(path, len)| Some((pagefs::parse(path)?, *len)));
-    let mut sizes = BTreeMap::<FileTag, u32>::new();
+    let mut sizes =
+        BTreeMap::from_iter(begun.iter().filter_map(|path| Some((pagefs::parse(path)?.0, None))));
     for ((file, segment), len) in BTreeMap::from_iter(segments) {
         let (before, blocks) =
             (segment * pagefs::BLOCKS_PER_SEGMENT, (len / BLOCK_SIZE as u64) as u32);
-        if sizes.get(&file).copied().unwrap_or_default() == before {
-            sizes.insert(file, before.saturating_add(blocks));
+        let size = sizes.entry(file).or_default();
+        if size.unwrap_or(0) == before {
+            *size = Some(before.saturating_add(blocks));
         }
     }
 
     for init in Vec::from_iter(sizes.keys().copied().filter(|file| file.fork == Fork::Init)) {
-        sizes.insert(init.with_fork(Fork::Main), 0);
+        sizes.insert(init.with_fork(Fork::Main), Some(0));
     }
     sizes
 }
@@ -334,11 +344,18 @@ mod tests {
         let blocks = |files: &[(&str, u64)]| {
             let files =
                 Vec::from_iter(files.iter().map(|(name, len)| (format!("base/1/{name}"), *len)));
-            Vec::from_iter(sizes(&files).into_values())
+            Vec::from_iter(sizes(&files, &[]).into_values().flatten())
         };
         assert_eq!(blocks(&[("7.1", 0), ("7", 8192 + 4096), ("7.2", 0)]), [1]);
         assert_eq!(blocks(&[("7.1", 8192), ("7", 1 << 30)]), [pagefs::BLOCKS_PER_SEGMENT + 1]);
         assert_eq!(blocks(&[("7.1", 8192), ("PG_VERSION", 3)]), [0; 0]);
         assert_eq!(blocks(&[("7_init", 8192)]), [0, 1]);
+    }
+
+    #[test]
+    fn a_file_without_a_whole_first_segment_counts_as_removed() {
+        let whole = [("base/1/7".into(), 8192), ("base/1/8.1".into(), 8192)];
+        let begun = ["base/1/7", "base/1/7.1", "base/1/9"].map(String::from);
+        assert_eq!(Vec::from_iter(sizes(&whole, &begun).into_values()), [Some(1), None, None]);
     }
 }

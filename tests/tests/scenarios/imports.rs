@@ -5,7 +5,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, PermissionsExt as _, c
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use harness::source::{ROWS, SLOTS, Source, send_signal};
+use harness::source::{NOISE, ROWS, SLOTS, Source, send_signal};
 use harness::{Cluster, as_postgres, disk_bytes, eventually, postgres_dir, postgres_user};
 
 /// Hazards H-I11, H-I17 and H-I19.
@@ -211,11 +211,9 @@ fn an_import_fails_if_a_databases_files_are_copied_meanwhile() {
 fn an_import_stores_nothing_twice_after_a_break_and_begins_at_its_end() {
     // Between two backups its WAL has no images, which would hide a wrong page.
     let source = Source::new("max_wal_senders = 2\nfull_page_writes = off\nautovacuum = off");
-    // 64 MB that cannot be compressed. The break comes in the middle of this file.
-    source.sql(
-        "CREATE TABLE r AS SELECT i, string_agg(sha256((random() + j)::text::bytea), '')
-         FROM generate_series(1, 40000) i, generate_series(1, 50) j GROUP BY i",
-    );
+    source.sql(NOISE);
+    // Otherwise the WAL would have an image of each page whose hints are set during a backup.
+    source.sql("VACUUM noise");
     let cluster = Cluster::start(&[]);
     let stored = || disk_bytes(&cluster.dir.join("objects"));
     let before = stored();
@@ -225,15 +223,14 @@ fn an_import_stores_nothing_twice_after_a_break_and_begins_at_its_end() {
     let is_far = "SELECT backup_streamed > backup_total * 0.6 FROM pg_stat_progress_basebackup";
     source.await_answer(is_far, "t");
     let inside = source.sql("SELECT pg_current_wal_lsn()");
-    send_signal(&cluster.process("endpoint-prod%3Amain")["pid"].to_string(), libc::SIGSTOP);
     source.sql("SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_progress_basebackup");
-    source.sql("INSERT INTO t VALUES (2); UPDATE r SET i = -i WHERE i % 400 = 0");
+    source.sql("INSERT INTO t VALUES (2); UPDATE noise SET i = -i WHERE i % 400 = 0");
     cluster.crash("endpoint-prod%3Amain");
     assert!(importing.wait().unwrap().success());
 
     cluster.refused(&["branch", "create", "prod:torn", "--at", &inside]);
     assert_eq!(cluster.sql("prod:main", ROWS), "1,2");
-    let digest = "SELECT count(*), sum(hashtext(r::text)) FROM r";
+    let digest = "SELECT count(*), sum(hashtext(noise::text)) FROM noise";
     assert_eq!(cluster.sql("prod:main", digest), source.sql(digest));
     // The system catalogs take 8 MB.
     eventually("each page is stored once", || stored() - before < 84_000_000);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use harness::source::{PASSWORD, ROWS, SLOTS, Source, send_signal};
+use harness::source::{NOISE, PASSWORD, ROWS, SLOTS, Source, send_signal};
 use harness::{
     Cluster, Hosts, OUTSIDE, compare_with_files, eventually, in_own_network, postgres_tool,
 };
@@ -113,6 +113,25 @@ fn a_base_backup_outlasts_a_stalled_pageserver_and_history_begins_at_its_end() {
     let space = cluster.json(&["branch", "space", "--project", "prod"]);
     let oldest = space[0]["history"]["oldest_lsn"].as_str().unwrap();
     cluster.varve(&["branch", "create", "early", "--project", "prod", "--at", oldest]);
+}
+
+/// Hazards H-I15 and H-I16.
+#[test]
+fn a_half_copied_table_that_is_dropped_before_the_next_backup_is_freed() {
+    let (source, cluster) = (Source::new(KEEPS_WAL), Cluster::start(&["--history", "2s"]));
+    source.sql(NOISE);
+    let arguments =
+        ["import", &source.url(), "--project", "prod", "--follow", "--max-rate", "20MB"];
+    let mut importing = cluster.command(&arguments).stderr(Stdio::null()).spawn().unwrap();
+    eventually("the table is under way", || source.sql(PROGRESS).parse().unwrap_or(0) > 5);
+    source.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_progress_basebackup");
+    source.sql("DROP TABLE noise; CHECKPOINT");
+    assert!(importing.wait().unwrap().success());
+
+    eventually("only the system catalogs are left", || {
+        let space = cluster.json(&["branch", "space", "--project", "prod"]);
+        space[0]["layer_bytes"].as_u64().unwrap() < 12_000_000
+    });
 }
 
 #[test]
