@@ -47,7 +47,10 @@ async fn run(
     advance: Box<dyn Fn(u64) + Send>,
 ) -> anyhow::Result<()> {
     let start = destination.tell(Finding::Start(folder.start)).await?;
-    ensure!(start == folder.start, Fatal("the import has begun with other files".into()));
+    ensure!(
+        start == folder.start,
+        Fatal("it has begun with other files, or Postgres has run in them since".into())
+    );
     let backup = NewBackup {
         start,
         pg_timeline_id: folder.timeline,
@@ -55,6 +58,7 @@ async fn run(
         wal_segment_size: folder.control.segment_size(),
         postgres_version: folder.control.major,
         data_checksums: folder.control.data_checksums(),
+        files_checksum: Some(folder.files_checksum()),
     };
 
     append_wal(config, &folder).await?;

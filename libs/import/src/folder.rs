@@ -367,6 +367,14 @@ impl Folder {
         })
     }
 
+    /// See [`wire::import::NewBackup::files_checksum`].
+    pub fn files_checksum(&self) -> u32 {
+        self.files().fold(0, |checksum, (path, _)| {
+            let (len, seconds, nanos) = self.index.files[path].version;
+            crc32c::crc32c_append(checksum, format!("{path} {len} {seconds} {nanos}\n").as_bytes())
+        })
+    }
+
     /// The beginning of a small file, such as a system catalog.
     pub fn read(&self, path: &str) -> anyhow::Result<Bytes> {
         self.index.read(path, 0, 16 * TEXT_BYTES_MAX)

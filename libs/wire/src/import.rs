@@ -37,6 +37,10 @@ pub struct NewBackup {
     pub postgres_version: Major,
     /// Whether its pages carry checksums.
     pub data_checksums: bool,
+    /// For a source that must not change while it is copied: a checksum of the names, lengths and
+    /// times of its files. An unfinished backup does not go on with another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files_checksum: Option<u32>,
 }
 
 /// TOML has no numbers of 64 bits without a sign.

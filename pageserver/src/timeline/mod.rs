@@ -65,6 +65,9 @@ pub struct Attributes {
     /// Where the base backup began that it, or its root, was made from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_start_lsn: Option<Lsn>,
+    /// While it is unfinished: see [`wire::import::NewBackup::files_checksum`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files_checksum: Option<u32>,
 }
 
 impl Attributes {

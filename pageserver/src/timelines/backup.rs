@@ -75,6 +75,7 @@ impl Backup {
         id: TimelineId,
         new: NewBackup,
     ) -> Result<Backup, ApiError> {
+        let files_checksum = new.files_checksum;
         let attributes = Attributes {
             pg_timeline_id: new.pg_timeline_id,
             system_id: new.system_id,
@@ -84,11 +85,16 @@ impl Backup {
             prev_record_lsn: new.start.prev_record_lsn,
             unfinished: true,
             backup_start_lsn: Some(new.start.lsn),
+            files_checksum,
         };
         let json = attributes.to_json(&Retention::default());
         let store = context.storage.create(id, Origin::Root { lsn: ORIGIN }, json).await;
         let backup = Backup::of(store.map_err(change_failed)?)?;
-        if (Attributes { unfinished: true, ..backup.attributes }) != attributes {
+        if backup.attributes.files_checksum.zip(files_checksum).is_some_and(|(old, new)| old != new)
+        {
+            return Err(refused("the files, or their times, have changed since the import began"));
+        }
+        if (Attributes { unfinished: true, files_checksum, ..backup.attributes }) != attributes {
             let message = format!("timeline {id} exists already and began elsewhere");
             return Err(ApiError::conflict(ErrorCode::TimelineExists, message));
         }
@@ -257,7 +263,7 @@ impl Backup {
             return Ok(());
         }
         self.store.flush().await.map_err(change_failed)?;
-        let attributes = Attributes { unfinished: false, ..self.attributes };
+        let attributes = Attributes { unfinished: false, files_checksum: None, ..self.attributes };
         self.store
             .set_attributes(attributes.to_json(&Retention::default()))
             .await

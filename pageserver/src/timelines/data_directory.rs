@@ -102,6 +102,7 @@ pub fn inspect(files: &Spool) -> Result<(Imported, Attributes), DataDirectoryErr
             prev_record_lsn,
             unfinished: false,
             backup_start_lsn: None,
+            files_checksum: None,
         },
     ))
 }

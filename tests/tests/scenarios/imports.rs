@@ -170,6 +170,16 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
     assert_eq!(cluster.sql("folder:main", facts), "8192|Asia/Tokyo");
     cluster.refused(&["psql", "folder:main", "-c", "TABLE rotten"]);
 
+    // No WAL repairs what is changed between two runs of the command.
+    let (obstacle, mixed) =
+        (format!("{data}/pg_twophase/00000999"), ["import", &data, "--project", "mixed"]);
+    fs::File::create(&obstacle).unwrap().set_len(49 << 20).unwrap();
+    assert!(cluster.refused(&mixed).1.contains("too much"));
+    assert!(cluster.refused(&mixed).1.contains("too much"));
+    fs::copy(&torn, &rotten).unwrap();
+    assert!(cluster.refused(&mixed).1.contains("have changed since"));
+    fs::remove_file(obstacle).unwrap();
+
     let mut command = cluster.command(&["import", &data, "--project", "disturbed"]);
     let importing = command.stderr(Stdio::piped()).spawn().unwrap();
     let pid = importing.id().to_string();

@@ -273,6 +273,7 @@ fn follow(
                 wal_segment_size: project.system.wal_segment_size,
                 postgres_version: project.system.postgres_version,
                 data_checksums: project.origin.data_checksums,
+                files_checksum: None,
             },
             consistent_lsn: import.consistent.map(|consistent| consistent.lsn),
         })
