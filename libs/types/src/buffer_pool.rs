@@ -5,7 +5,10 @@
 
 use bytes::BytesMut;
 
-/// Buffers of `SIZE` bytes. It keeps as many as were ever in use at once, until it is dropped.
+/// Free buffers that are kept after a peak: about as many as one import uses.
+const FREE_MAX: usize = 12;
+
+/// Buffers of `SIZE` bytes.
 #[derive(Default)]
 pub struct BufferPool<const SIZE: usize> {
     /// The empty end of each buffer, which keeps its memory alive.
@@ -15,6 +18,13 @@ pub struct BufferPool<const SIZE: usize> {
 impl<const SIZE: usize> BufferPool<SIZE> {
     /// An empty buffer. It is free again once it is dropped, with all that was split off it.
     pub fn take(&mut self) -> BytesMut {
+        let mut free = 0;
+        self.ends.retain_mut(|end| {
+            let is_free = end.try_reclaim(SIZE);
+            free += usize::from(is_free);
+            !is_free || free <= FREE_MAX
+        });
+
         let mut buffer = match self.ends.iter_mut().position(|end| end.try_reclaim(SIZE)) {
             Some(free) => self.ends.remove(free),
             None => BytesMut::with_capacity(SIZE),
@@ -40,5 +50,13 @@ mod tests {
         let kept = fill(0);
         (1..100).for_each(|byte| assert_eq!(fill(byte), [byte; 2][..]));
         assert_eq!((&kept[..], pool.ends.len()), (&[0, 0][..], 2));
+    }
+
+    #[test]
+    fn the_buffers_of_a_peak_are_given_back() {
+        let mut pool = BufferPool::<64>::default();
+        drop(Vec::from_iter((0..100).map(|_| pool.take())));
+        pool.take();
+        assert_eq!(pool.ends.len(), FREE_MAX);
     }
 }
