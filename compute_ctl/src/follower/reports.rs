@@ -9,6 +9,7 @@ use types::Lsn;
 use wire::import::Progress;
 use wire::problems::ProblemCode;
 
+use super::backup::Amount;
 use super::{Follower, Work};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,6 +58,7 @@ impl Follower<'_> {
             generation: self.config.generation.0,
             is_streaming: self.is_streaming.get(),
             copied_bytes,
+            is_resumed: self.attempts.get().0 != Amount::default(),
             total_bytes,
             applied_lsn: Some(applied_lsn).filter(|lsn| lsn.is_valid()),
             lag_bytes: samples
@@ -108,7 +110,10 @@ impl Follower<'_> {
             match &progress.trouble {
                 Some(trouble) => {
                     let state = match progress.is_streaming && !progress.has_failed {
-                        true => "is followed, but",
+                        _ if self.consistent_lsn.get().is_none() || !self.follow.goes_on => {
+                            "is not imported yet:"
+                        }
+                        true => "is followed, but there is an error:",
                         false => "is not followed:",
                     };
                     let source = &self.follow.source;

@@ -43,7 +43,12 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
     // pg_dumpall would not say why it cannot connect.
     let mut trial = dumper(&bin.join("psql"), address);
     let trial = trial.args(["-Xc", ""]).status().context("cannot run psql")?;
-    ensure!(trial.success(), "the programs in {} cannot connect to the source", bin.display());
+    ensure!(
+        trial.success(),
+        "the programs in {} cannot connect to the source. If they lack SSL, use your \
+         distribution's Postgres",
+        bin.display()
+    );
 
     let new = NewImport { name: project.into(), dump: Some(major), ..NewImport::default() };
     session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;

@@ -1,5 +1,6 @@
 //! `varve import` and `varve promote`.
 
+use std::cell::Cell;
 use std::io::IsTerminal as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -231,10 +232,10 @@ pub fn import_files(
     let delete = format!("'varve project delete {project} --now'");
     let is_final = outcome.as_ref().is_err_and(|error| error.is::<import::Fatal>());
     outcome.with_context(|| match upgraded {
-        Some(_) => format!("the import has not ended: run {delete}, and repeat the upgrade"),
-        None if is_final => format!("the import cannot go on. Run {delete} before the next one"),
+        Some(_) => format!("the import has not ended (run {delete}, and repeat the upgrade)"),
+        None if is_final => format!("the import cannot go on (run {delete} before the next one)"),
         None => format!(
-            "the import has not ended. The same command goes on with it, and {delete} gives it up"
+            "the import has not ended (the same command resumes it, and {delete} gives it up)"
         ),
     })
 }
@@ -251,7 +252,16 @@ fn copy_files(
     bar.set_length(bytes);
 
     let (shown, api) = (bar.clone(), &session.cluster()?.settings.api);
-    let importing = compute_ctl::import_folder(&config, api, folder, move |done| shown.inc(done));
+    let line_at = Cell::new(Instant::now() + LINE_INTERVAL / 10);
+    let advance = move |done| {
+        shown.inc(done);
+        if shown.is_hidden() && Instant::now() > line_at.get() {
+            let [done, all] = [shown.position(), bytes].map(BinaryBytes);
+            warn(format_args!("{done} of {all} are copied"));
+            line_at.set(Instant::now() + LINE_INTERVAL);
+        }
+    };
+    let importing = compute_ctl::import_folder(&config, api, folder, advance);
     let outcome = session.block_on(interrupt::wait(importing));
     bar.finish_and_clear();
     outcome?
@@ -278,6 +288,9 @@ fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result
     while !no_wait && !is_settled(&info, began_at.elapsed()) {
         ensure!(info.source.is_some(), "{}", in_words(&info));
         let progress = info.progress.clone().unwrap_or_default();
+        if progress.is_resumed && progress.trouble.is_none() && told.take().is_some() {
+            bar.suspend(|| warn(in_words(&info)));
+        }
         if let Some(trouble) = progress.trouble.filter(|trouble| told.as_ref() != Some(trouble)) {
             bar.suspend(|| {
                 warn(format_args!("{trouble}. Varve keeps trying, also without this command"))
@@ -334,7 +347,15 @@ pub fn in_words(ImportInfo { project, state, source, progress, .. }: &ImportInfo
         }
         ImportState::Copying => {
             let [done, all] = [progress.copied_bytes, progress.total_bytes].map(BinaryBytes);
-            format!("Project '{project}' has copied {done} of {all} from {source}{trouble}.")
+            match progress.is_resumed {
+                true => format!(
+                    "Project '{project}' keeps what it had, and has read {done} of {all} of \
+                     another backup from {source}{trouble}."
+                ),
+                false => format!(
+                    "Project '{project}' has copied {done} of {all} from {source}{trouble}."
+                ),
+            }
         }
         ImportState::Following if !has_reported => {
             format!(

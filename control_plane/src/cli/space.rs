@@ -41,7 +41,8 @@ pub fn run(session: &Session, path: &str, json: bool) -> anyhow::Result<()> {
         let name = short_name(branch);
         if branch.deleted {
             print(format_args!(
-                "{name} was deleted or replaced. What is left of it stays for: {}.",
+                "{name} is what is left of an import, or of a branch that was deleted or \
+                 replaced. It stays for: {}.",
                 branch.kept_for.join(", ")
             ))?;
             if stored(branch).wal_bytes > 0 {

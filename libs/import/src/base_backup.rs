@@ -94,7 +94,8 @@ impl BaseBackup {
                 return Ok(Next::Part(part));
             }
             let answer = timeout(SILENCE_MAX, self.client.answer()).await;
-            match answer.context("the base backup has stalled on the source")?? {
+            let answer = answer.context("the base backup has stalled on the source")?;
+            match answer.context("the base backup has broken off")? {
                 Answer::CopyData(message) => self.take(message)?,
                 Answer::Row(end) => {
                     let (lsn, timeline) = position(end)?;

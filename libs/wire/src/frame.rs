@@ -28,7 +28,7 @@ pub const STARTUP_LEN_MAX: usize = 10_000;
 pub enum WireError {
     /// The socket failed or was closed in the middle of a message.
     #[error("connection: {0}")]
-    Io(#[from] io::Error),
+    Io(io::Error),
     /// The peer sent something that the protocol does not allow here.
     #[error("protocol violation: {0}")]
     Protocol(String),
@@ -44,7 +44,20 @@ pub enum WireError {
     },
     /// The token is missing, damaged, expired or for something else.
     #[error("authentication: {0}")]
-    Auth(#[from] crate::auth::AuthError),
+    Auth(crate::auth::AuthError),
+}
+
+// `#[from]` would make these a source too, and a chain of errors would then print them twice.
+impl From<io::Error> for WireError {
+    fn from(error: io::Error) -> WireError {
+        WireError::Io(error)
+    }
+}
+
+impl From<crate::auth::AuthError> for WireError {
+    fn from(error: crate::auth::AuthError) -> WireError {
+        WireError::Auth(error)
+    }
 }
 
 impl WireError {

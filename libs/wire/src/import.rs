@@ -174,6 +174,9 @@ pub struct Progress {
     pub is_streaming: bool,
     /// Of the base backup.
     pub copied_bytes: u64,
+    /// The base backup follows one that has broken off, and only what is missing is stored.
+    #[serde(default)]
+    pub is_resumed: bool,
     /// The size that the source expects it to have.
     pub total_bytes: u64,
     /// All records that end at or before this position are applied here.
