@@ -33,6 +33,7 @@ use crate::replication::slots;
 
 const HBA: &str = "\
 local all all peer
+local replication all peer
 host all all 127.0.0.1/32 scram-sha-256
 host all all ::1/128 scram-sha-256
 ";
