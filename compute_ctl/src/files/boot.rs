@@ -44,10 +44,10 @@ const FIRST_UNLOGGED_LSN: Lsn = Lsn(1000);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootError {
     /// The control file is damaged or of another kind of Postgres.
-    #[error("the snapshot's pg_control: {0}")]
+    #[error("the snapshot's pg_control")]
     Control(#[from] ControlError),
     /// The boot record cannot be written.
-    #[error("the boot record: {0}")]
+    #[error("the boot record")]
     Wal(#[from] WalError),
     /// The branch has no WAL of its own Postgres timeline yet, which a replica could stream: that
     /// begins with the first start of a primary.

@@ -69,7 +69,7 @@ pub struct Options {
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
     /// The data directory cannot be shown.
-    #[error("data directory: {0}")]
+    #[error("data directory")]
     DataDirectory(#[from] InvalidFile),
     /// The disk has no room for what a mount sets aside.
     #[error("the disk is too full to start: free some space in {}", .0.display())]
