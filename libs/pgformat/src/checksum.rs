@@ -27,11 +27,52 @@ const SEEDS: [u32; COLUMNS] = [
     0x9FBF_8C76, 0x15CA_20BE, 0xF2CA_9FD3, 0x959B_D756,
 ];
 
+#[inline(always)]
 fn add_row(sums: &mut [u32; COLUMNS], row: &[u8; ROW_SIZE]) {
     for (sum, number) in sums.iter_mut().zip(row.as_chunks::<4>().0) {
         let mixed = *sum ^ u32::from_le_bytes(*number);
         *sum = mixed.wrapping_mul(PRIME) ^ (mixed >> 17);
     }
+}
+
+/// The hash of each column. It is inlined so that each caller compiles it for its own instructions.
+#[inline(always)]
+fn sums(page: &Page, before_row: impl Fn(&[u8; ROW_SIZE])) -> [u32; COLUMNS] {
+    let (rows, _) = page.as_chunks::<ROW_SIZE>();
+    let mut first = rows[0];
+    first[FIELD].fill(0);
+
+    let mut sums = SEEDS;
+    add_row(&mut sums, &first);
+    for row in &rows[1..] {
+        before_row(row);
+        add_row(&mut sums, row);
+    }
+    add_row(&mut sums, &[0; ROW_SIZE]);
+    add_row(&mut sums, &[0; ROW_SIZE]);
+    sums
+}
+
+/// It also prefetches: an import checks uncached pages that follow each other in memory, and
+/// the processor by itself does not read ahead beyond 4 KiB. A prefetch may name any address.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn sums_with_avx2(page: &Page) -> [u32; COLUMNS] {
+    use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
+    sums(page, |row| {
+        for cache_line in [0, 64] {
+            _mm_prefetch::<_MM_HINT_T1>(row.as_ptr().wrapping_add(4096 + cache_line).cast());
+        }
+    })
+}
+
+fn quickest_sums(page: &Page) -> [u32; COLUMNS] {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        // SAFETY: the processor has these instructions.
+        return unsafe { sums_with_avx2(page) };
+    }
+    sums(page, |_| ())
 }
 
 /// The checksum that belongs to `page` as block `block` of its fork. `None` for a page that was
@@ -41,16 +82,7 @@ fn compute(page: &Page, block: BlockNumber) -> Option<[u8; 2]> {
         return None;
     }
 
-    let (rows, _) = page.as_chunks::<ROW_SIZE>();
-    let mut first = rows[0];
-    first[FIELD].fill(0);
-
-    let mut sums = SEEDS;
-    for row in [&first].into_iter().chain(&rows[1..]).chain(&[[0; ROW_SIZE]; 2]) {
-        add_row(&mut sums, row);
-    }
-
-    let folded = sums.into_iter().fold(block, |all, sum| all ^ sum);
+    let folded = quickest_sums(page).into_iter().fold(block, |all, sum| all ^ sum);
     Some(((folded % 65535 + 1) as u16).to_le_bytes())
 }
 
