@@ -285,6 +285,7 @@ fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result
     let mut info: ImportInfo = session.wait(session.api.get(&path, &[]))?;
     let (began_at, mut told) = (Instant::now(), None);
     let (mut answered_at, mut line_at) = (began_at, began_at + LINE_INTERVAL / 10);
+    let mut asked_at = began_at;
     while !no_wait && !is_settled(&info, began_at.elapsed()) {
         ensure!(info.source.is_some(), "{}", in_words(&info));
         let progress = info.progress.clone().unwrap_or_default();
@@ -306,8 +307,9 @@ fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result
             line_at = Instant::now() + LINE_INTERVAL;
         }
 
-        std::thread::sleep(POLL_INTERVAL);
-        match session.block_on(session.api.get(&path, &[])) {
+        std::thread::sleep(POLL_INTERVAL.saturating_sub(asked_at.elapsed()));
+        asked_at = Instant::now();
+        match session.block_on(session.api.get(&path, &[("wait", true.to_string())])) {
             Ok(now) => (info, answered_at) = (now, Instant::now()),
             Err(error) if error.is_not_found() || answered_at.elapsed() > RETURN_TIMEOUT => {
                 bail!(error)

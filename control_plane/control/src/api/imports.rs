@@ -1,19 +1,35 @@
 //! Routes that import projects, end following, and keep branches from harming their source.
 
+use std::time::Duration;
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use catalog::project::BranchScript;
 use catalog::{Catalog, branch_name};
 use jiff::Timestamp;
+use serde::Deserialize;
+use tokio::time::{Instant, timeout_at};
 use types::TimelineId;
-use wire::http::{Admin, ApiError, Authenticated, ErrorBody, Json, Path};
+use utoipa::IntoParams;
+use wire::http::{Admin, ApiError, Authenticated, ErrorBody, Json, Path, Query};
 use wire::import::{Finding, Progress};
 use wire::safekeeper::Boundary;
 
 use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
 use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
-use crate::imports::{self, ImportInfo, NewImport, Restored, Storage, script};
+use crate::imports::{self, ImportInfo, ImportState, NewImport, Restored, Storage, script};
+
+/// A follower reports its progress this often.
+const COPY_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// When the state of an import is told.
+#[derive(Deserialize, IntoParams)]
+pub struct ImportQuery {
+    /// While it copies, wait up to half a second for the end of that.
+    #[serde(default)]
+    wait: bool,
+}
 
 /// Checks a source, and begins its import into a new project.
 #[utoipa::path(
@@ -34,10 +50,22 @@ pub async fn begin_import(
 #[utoipa::path(
     get,
     path = "/v1/projects/{project}/import",
+    params(ImportQuery),
     responses((status = 200, body = ImportInfo), (status = 400, body = ErrorBody))
 )]
-pub async fn get_import(InProject(name): InProject, State(state): Shared) -> Answer<ImportInfo> {
-    imports::describe(&state, &*state.catalog.get().await?, &name).map(Json)
+pub async fn get_import(
+    InProject(name): InProject,
+    State(state): Shared,
+    Query(query): Query<ImportQuery>,
+) -> Answer<ImportInfo> {
+    let (mut changes, deadline) = (state.catalog.subscribe(), Instant::now() + COPY_WAIT_MAX);
+    loop {
+        let info = imports::describe(&state, &*state.catalog.get().await?, &name)?;
+        if !query.wait || info.state != ImportState::Copying || Instant::now() >= deadline {
+            return Ok(Json(info));
+        }
+        let _ = timeout_at(deadline, changes.changed()).await;
+    }
 }
 
 /// Ends following. The project's `main` can be written, and may connect to other servers.
