@@ -14,7 +14,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use import::files::CONTROL_FILE;
 use tokio::sync::mpsc;
 use types::Lsn;
-use wire::import::{BODY_BYTES, BackupEnd, FilePart, StoredBackup};
+use wire::import::{BODY_BYTES, BackupEnd, FilePart, HEADER_BYTES_MAX, PART_BYTES, StoredBackup};
 
 /// What an importer has to store, in the order in which it comes.
 pub enum Item {
@@ -54,7 +54,7 @@ impl Packer {
             return None;
         }
         let (mut pieces, mut bytes) = (Vec::new(), 0);
-        while bytes < BODY_BYTES && self.end_lsn.is_none() {
+        while bytes + HEADER_BYTES_MAX + PART_BYTES <= BODY_BYTES && self.end_lsn.is_none() {
             match self.items.recv().await? {
                 Item::End(lsn) => self.end_lsn = Some(lsn),
                 Item::Part(part) if part.path == CONTROL_FILE => {

@@ -6,7 +6,7 @@
 use bytes::BytesMut;
 
 /// Free buffers that are kept after a peak: about as many as one import uses.
-const FREE_MAX: usize = 12;
+const FREE_MAX: usize = 16;
 
 /// Buffers of `SIZE` bytes.
 #[derive(Default)]

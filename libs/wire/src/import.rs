@@ -13,8 +13,10 @@ use crate::safekeeper::Boundary;
 
 /// Bytes in each part of a file of pages but its last.
 pub const PART_BYTES: usize = 1 << 20;
-/// A body with parts of files is sent when it has this size.
-pub const BODY_BYTES: usize = 4 << 20;
+/// More than the header of any part has.
+pub const HEADER_BYTES_MAX: usize = 1 << 10;
+/// The usual size of a body with parts. Only a very large file without pages makes one longer.
+pub const BODY_BYTES: usize = 4 * (HEADER_BYTES_MAX + PART_BYTES);
 /// The longest body with parts.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
 

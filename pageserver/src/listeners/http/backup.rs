@@ -11,7 +11,7 @@ use serde::Deserialize;
 use types::{BufferPool, TimelineId};
 use utoipa::IntoParams;
 use wire::http::{ApiError, Authenticated, ErrorBody, ErrorCode, Json, Path, Query};
-use wire::import::{BODY_BYTES, BODY_BYTES_MAX, BackupEnd, NewBackup, PART_BYTES, StoredBackup};
+use wire::import::{BODY_BYTES, BODY_BYTES_MAX, BackupEnd, NewBackup, StoredBackup};
 use wire::pages::Reason;
 
 use super::{Answer, AppState, LsnQuery, run_to_the_end};
@@ -72,7 +72,7 @@ pub async fn add_files(
     run_to_the_end(work).await.map(Json)
 }
 
-type Pool = Mutex<BufferPool<{ BODY_BYTES + PART_BYTES }>>;
+type Pool = Mutex<BufferPool<BODY_BYTES>>;
 
 /// The memory of a body, in which its pages stay until they are in a layer file. The pool lives
 /// as long as any buffer does, so its memory is given back when no import is under way.
