@@ -61,8 +61,9 @@ async fn run(
         files_checksum: Some(folder.files_checksum()),
     };
 
-    append_wal(config, &folder).await?;
+    // This refuses other files, before their WAL is appended.
     let stored = destination.begin(&backup).await?;
+    append_wal(config, &folder).await?;
     let end_lsn = folder.end_lsn;
     if stored.consistent_lsn.is_none() {
         let (done, (sender, items)) =

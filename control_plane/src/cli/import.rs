@@ -233,7 +233,9 @@ pub fn import_files(
     let is_final = outcome.as_ref().is_err_and(|error| error.is::<import::Fatal>());
     outcome.with_context(|| match upgraded {
         Some(_) => format!("the import has not ended (run {delete}, and repeat the upgrade)"),
-        None if is_final => format!("the import cannot go on (run {delete} before the next one)"),
+        None if is_final => {
+            format!("the import cannot go on with these files ({delete} gives it up)")
+        }
         None => format!(
             "the import has not ended (the same command resumes it, and {delete} gives it up)"
         ),

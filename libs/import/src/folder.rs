@@ -369,7 +369,8 @@ impl Folder {
 
     /// See [`wire::import::NewBackup::files_checksum`].
     pub fn files_checksum(&self) -> u32 {
-        self.files().fold(0, |checksum, (path, _)| {
+        let of_wal = crc32c::crc32c(&self.end_lsn.0.to_le_bytes());
+        self.files().fold(of_wal, |checksum, (path, _)| {
             let (len, seconds, nanos) = self.index.files[path].version;
             crc32c::crc32c_append(checksum, format!("{path} {len} {seconds} {nanos}\n").as_bytes())
         })

@@ -40,7 +40,7 @@ pub struct NewBackup {
     /// Whether its pages carry checksums.
     pub data_checksums: bool,
     /// For a source that must not change while it is copied: a checksum of the names, lengths and
-    /// times of its files. An unfinished backup does not go on with another.
+    /// times of its files, and of where its WAL ends. An unfinished backup goes on with no other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_checksum: Option<u32>,
 }
