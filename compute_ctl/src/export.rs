@@ -36,6 +36,8 @@ local all all peer
 local replication all peer
 host all all 127.0.0.1/32 scram-sha-256
 host all all ::1/128 scram-sha-256
+host replication all 127.0.0.1/32 scram-sha-256
+host replication all ::1/128 scram-sha-256
 ";
 
 /// Writes the branch of `config`, whose log ends at `lsn`, into the empty directory `target`. That
