@@ -133,6 +133,8 @@ pub struct Layer {
     pub number: u64,
     /// When it was last read or written, by [`Context::now`].
     pub used_at: AtomicU64,
+    /// Whether anything but a merge has read it.
+    has_had_readers: AtomicBool,
     /// How often it was read from the object store since it last had a copy.
     pub misses: AtomicU64,
     /// Until then, by [`Context::now`], it is copied only if it is read often.
@@ -160,9 +162,7 @@ static NUMBERS: AtomicU64 = AtomicU64::new(0);
 impl Drop for Layer {
     /// A merge reads each index of the layers that it replaces, which would fill the cache.
     fn drop(&mut self) {
-        for number in 0..=self.meta.more_indexes.len() {
-            self.context.indexes.forget((self.number, self.meta.index(number).1.start));
-        }
+        (0..=self.meta.more_indexes.len()).for_each(|number| self.forget_index(number));
     }
 }
 
@@ -181,6 +181,7 @@ impl Layer {
             uploaded: AtomicBool::new(uploaded),
             local,
             number: NUMBERS.fetch_add(1, Relaxed),
+            has_had_readers: AtomicBool::new(false),
             used_at: AtomicU64::new(context.now()),
             misses: AtomicU64::new(0),
             postponed_until: AtomicU64::new(0),
@@ -287,8 +288,18 @@ impl Layer {
         part
     }
 
-    /// Reads one index through the cache.
+    /// One index, for a reader.
     async fn index(&self, number: usize) -> Result<Arc<Index>, StorageError> {
+        self.has_had_readers.store(true, Relaxed);
+        self.cached_index(number).await
+    }
+
+    fn forget_index(&self, number: usize) {
+        self.context.indexes.forget((self.number, self.meta.index(number).1.start));
+    }
+
+    /// Reads one index through the cache.
+    async fn cached_index(&self, number: usize) -> Result<Arc<Index>, StorageError> {
         self.used_at.store(self.context.now(), Relaxed);
         let (span, range) = self.meta.index(number);
         let offset = range.start;
@@ -320,8 +331,13 @@ impl Layer {
     /// Reads the first blocks with entries in `span` in one request, bypassing the block cache.
     pub async fn read_blocks(&self, span: &Span) -> Result<Blocks, StorageError> {
         let index_number = self.meta.indexes_in(span).start;
-        let index = self.index(index_number).await?;
+        let index = self.cached_index(index_number).await?;
         let numbers = index.blocks_in(span);
+        // A merge may replace only a part of a layer. During an import, the indexes that merges are
+        // done with would fill the cache.
+        if numbers.len() <= BLOCKS_AT_ONCE && !self.has_had_readers.load(Relaxed) {
+            self.forget_index(index_number);
+        }
         if numbers.is_empty() {
             return Ok(Blocks::none_before(self.meta.index(index_number).0.end));
         }
