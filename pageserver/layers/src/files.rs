@@ -56,6 +56,11 @@ impl Files {
         self.unsent().iter().map(|shared| bytes_of(&shared.run)).sum()
     }
 
+    /// See [`Layer::is_upload_begun`].
+    pub fn is_upload_begun(&self, shared: &SharedRun) -> bool {
+        shared.run.iter().any(|slice| self.layers[&slice.layer].is_upload_begun.load(Relaxed))
+    }
+
     /// The part of a run in `span`.
     pub fn open(&self, run: &Run, span: &Span) -> OpenRun {
         slices_in(run, span.clone())

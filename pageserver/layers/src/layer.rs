@@ -124,6 +124,9 @@ pub struct Layer {
     pub meta: Arc<LayerMeta>,
     /// Whether the object store has it.
     pub uploaded: AtomicBool,
+    /// Whether the upload of its shared run has begun. From then on the object store may have it,
+    /// also after an error.
+    pub is_upload_begun: AtomicBool,
     /// The local copy.
     pub local: LocalFile,
     /// Its key in the object store.
@@ -179,6 +182,7 @@ impl Layer {
             object: format!("{}{}", context.layers_prefix(timeline), meta.name),
             meta,
             uploaded: AtomicBool::new(uploaded),
+            is_upload_begun: AtomicBool::new(false),
             local,
             number: NUMBERS.fetch_add(1, Relaxed),
             has_had_readers: AtomicBool::new(false),
@@ -504,5 +508,52 @@ impl Layer {
             span.start = last.key_span().end;
         }
         Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{TenantId, Value};
+
+    use super::*;
+    use crate::{Materialize, Origin, Storage, StorageConfig};
+
+    struct OnlyWholeValues;
+
+    impl Materialize for OnlyWholeValues {
+        fn guard(&self, _: &Key) -> Option<Key> {
+            None
+        }
+        fn floor(&self, _: &Key, _: &[u8]) -> Result<Option<Lsn>, String> {
+            Ok(None)
+        }
+        fn materialize(&self, _: &Key, _: &[Version]) -> Result<Bytes, String> {
+            Err("there are no deltas".into())
+        }
+        fn is_distrusted(&self, _: &Key) -> bool {
+            false
+        }
+    }
+
+    #[tokio::test]
+    async fn a_merge_leaves_an_index_in_the_cache_only_if_the_layer_has_had_readers() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().join("store").to_string_lossy()).await.unwrap();
+        let config = StorageConfig::new(dir.path().join("local"), TenantId([9; 16]));
+        let storage = Storage::open(config, bucket, Arc::new(OnlyWholeValues)).await.unwrap();
+        let (id, origin) = (TimelineId([1; 16]), Origin::Root { lsn: Lsn(1) });
+        let timeline = storage.create(id, origin, Default::default()).await.unwrap();
+        let entries = vec![(Key::MIN, Lsn(2), Value::Whole("a".into()))];
+        let writer = crate::write::RunWriter::new(&timeline);
+        let layer = writer.write(entries, true).await.unwrap().take_finished().remove(0);
+
+        let is_cached_after_merge = async || {
+            let index = Arc::downgrade(&layer.cached_index(0).await.unwrap());
+            layer.read_blocks(&layer.meta.span()).await.unwrap();
+            index.upgrade().is_some()
+        };
+        assert!(!is_cached_after_merge().await);
+        assert!(layer.has_entries(layer.meta.span()).await.unwrap());
+        assert!(is_cached_after_merge().await);
     }
 }

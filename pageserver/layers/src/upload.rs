@@ -5,41 +5,72 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bucket::Put;
+use futures::future::join_all;
 
 use crate::StorageError;
+use crate::files::OpenRun;
 use crate::key_lsn::KeyLsn;
 use crate::layer::Layer;
 use crate::layer_meta::LayerName;
 use crate::manifest::rules;
 use crate::timeline::Timeline;
 use crate::timeline::state::Replaced;
+use crate::tree::bytes_of;
 
-/// While runs queue up, this many are uploaded without waiting for a manifest in between.
-const RUNS_AT_ONCE: usize = 4;
+/// The most runs that are uploaded at the same time.
+const RUNS_AT_ONCE: usize = 8;
+/// Several runs have no more bytes than this together, since an upload may hold its file in memory.
+const BYTES_AT_ONCE: u64 = 128 << 20;
+
+/// How many of the waiting runs are uploaded together, given their sizes from the oldest on.
+fn count_at_once(sizes: impl IntoIterator<Item = u64>) -> usize {
+    let mut bytes = 0;
+    let fits = |(older, size): &(usize, u64)| {
+        bytes += size;
+        *older == 0 || bytes <= BYTES_AT_ONCE
+    };
+    sizes.into_iter().take(RUNS_AT_ONCE).enumerate().take_while(fits).count()
+}
 
 impl Timeline {
-    /// Uploads the oldest runs that exist only locally, and says so in a manifest. Then deletes
-    /// replaced layers.
+    /// Uploads the oldest runs that exist only locally.
+    ///
+    /// The uploads end in any order, and a manifest names a run only together with all older ones.
+    /// If we die before that, the next writer removes the objects when it attaches.
     pub(crate) async fn upload_next(&self) -> Result<(), StorageError> {
-        let oldest = || {
-            // Under the lock, so that no merge of waiting runs takes this one meanwhile.
-            let files = &self.state().files;
-            files.unsent().first().map(|oldest| files.open(&oldest.run, &KeyLsn::ALL))
-        };
-
-        'runs: for (done, run) in std::iter::from_fn(oldest).take(RUNS_AT_ONCE).enumerate() {
+        let upload_run = async |run: OpenRun| {
             for (layer, _) in run {
-                match self.upload(&layer).await {
-                    // The runs before it get their manifest, and the next step tries again.
-                    Err(_) if done > 0 => break 'runs,
-                    outcome => outcome?,
-                }
+                self.upload(&layer).await?;
             }
-            self.change(|state| state.compaction.ask());
-        }
+            self.change(|state| {
+                state.has_new_uploads = true;
+                state.compaction.ask();
+            });
+            Ok(())
+        };
+        join_all(self.begin_uploads().into_iter().map(upload_run)).await.into_iter().collect()
+    }
 
+    /// Says in a manifest what is uploaded. Then deletes replaced layers.
+    pub(crate) async fn publish_uploads(&self) -> Result<(), StorageError> {
+        self.change(|state| state.has_new_uploads = false);
         self.publish().await?;
         self.delete_replaced().await
+    }
+
+    /// Marks the next runs under the lock, so that no merge of waiting runs replaces them.
+    fn begin_uploads(&self) -> Vec<OpenRun> {
+        let files = &self.state().files;
+        let unsent = files.unsent();
+        let count = match unsent.first() {
+            // It has failed before, and is tried alone. So during an outage new runs can be merged.
+            Some(oldest) if files.is_upload_begun(oldest) => 1,
+            _ => count_at_once(unsent.iter().map(|shared| bytes_of(&shared.run))),
+        };
+        let runs: Vec<OpenRun> =
+            unsent[..count].iter().map(|shared| files.open(&shared.run, &KeyLsn::ALL)).collect();
+        runs.iter().flatten().for_each(|(layer, _)| layer.is_upload_begun.store(true, Relaxed));
+        runs
     }
 
     /// Uploads a layer, unless the object store has it.
@@ -131,5 +162,20 @@ impl Timeline {
         self.context.bucket.delete_all(&leftovers).await?;
         self.change(|state| state.is_attached = true);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_are_uploaded_together_only_if_they_fit_into_memory() {
+        let count = |mebibytes: &[u64]| count_at_once(mebibytes.iter().map(|size| size << 20));
+        assert_eq!(count(&[]), 0);
+        assert_eq!(count(&[1; 9]), 8);
+        assert_eq!(count(&[64, 64, 1]), 2);
+        assert_eq!(count(&[1, 500, 1]), 1);
+        assert_eq!(count(&[500, 1]), 1);
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! - *write*: full memory layers to local files (`write`). Needs memory for one piece and the local
 //!   disk, and waits for nothing else, so that it always makes room for ingest (hazard H-D21).
-//! - *upload*: new files to the object store, then the manifest that names them; then layers that
-//!   no manifest names are deleted ([`crate::upload`]).
+//! - *upload*: new files to the object store ([`crate::upload`]).
+//! - *publish*: the manifest that names them; then layers that no manifest names are deleted. That
+//!   takes several requests in a row, for which uploads do not wait.
 //! - *merge*: few large runs out of many small ones, without what no reader can see any more
 //!   ([`crate::compaction`]).
 //! - *merge unsent*: the same for runs that wait for the object store, on the local disk.
@@ -36,6 +37,7 @@ const ATTACHING: &str = "attaching";
 enum Work {
     Write,
     Upload,
+    Publish,
     Merge,
     MergeUnsent,
 }
@@ -46,6 +48,7 @@ impl Work {
         match self {
             Work::Write => "writing layers",
             Work::Upload => "uploading",
+            Work::Publish => "uploading a manifest or deleting old layers",
             Work::Merge => rewrite::MERGING,
             Work::MergeUnsent => "merging layers that wait for the object store",
         }
@@ -55,11 +58,10 @@ impl Work {
     fn is_wanted(self, state: &State, config: &StorageConfig) -> bool {
         match self {
             Work::Write => !state.frozen.is_empty(),
-            Work::Upload => {
-                let is_behind = state.lsns.remote_consistent_lsn < state.lsns.disk_consistent_lsn;
-                let has_new_layers = !state.files.unsent().is_empty();
-                is_behind
-                    || has_new_layers
+            Work::Upload => !state.files.unsent().is_empty(),
+            Work::Publish => {
+                state.has_new_uploads
+                    || state.lsns.remote_consistent_lsn < state.end_of_runs(state.files.sent_runs())
                     || state.replaced.iter().any(|replaced| replaced.is_unused(config.grace))
             }
             Work::Merge => state.compaction.is_wanted(),
@@ -84,7 +86,7 @@ impl Timeline {
             );
         }
 
-        for work in [Work::Write, Work::Upload, Work::Merge, Work::MergeUnsent] {
+        for work in [Work::Write, Work::Upload, Work::Publish, Work::Merge, Work::MergeUnsent] {
             workers.spawn(self.clone().work(work));
         }
     }
@@ -173,6 +175,7 @@ impl Timeline {
                 match work {
                     Work::Write => self.write_oldest().await,
                     Work::Upload => self.upload_next().await,
+                    Work::Publish => self.publish_uploads().await,
                     Work::Merge => self.compact_next(&mut progress).await,
                     Work::MergeUnsent => self.merge_unsent().await,
                 }

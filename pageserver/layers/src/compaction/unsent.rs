@@ -14,15 +14,20 @@ use crate::StorageError;
 use crate::files::Files;
 use crate::key_lsn::KeyLsn;
 use crate::timeline::Timeline;
-use crate::tree::bytes_of;
+use crate::tree::{SharedRun, bytes_of};
 use crate::write::RunWriter;
 
-/// The shared runs that are to be merged. The oldest that waits is never among them: it is being
-/// uploaded. They have half of `merge_bytes` at most, since all of the output stays on the local
-/// disk.
+/// The waiting runs that may be replaced. The oldest is about to be uploaded. If the upload of
+/// another has begun, nothing would delete its object.
+fn replaceable(files: &Files) -> &[SharedRun] {
+    let later = files.unsent().get(1..).unwrap_or_default();
+    &later[later.iter().take_while(|shared| files.is_upload_begun(shared)).count()..]
+}
+
+/// The shared runs that are to be merged. They have half of `merge_bytes` at most, since all of the
+/// output stays on the local disk.
 pub fn next_runs(files: &Files, merge_bytes: u64) -> Option<Range<usize>> {
-    let sizes: Vec<u64> =
-        files.unsent().iter().skip(1).map(|shared| bytes_of(&shared.run)).collect();
+    let sizes: Vec<u64> = replaceable(files).iter().map(|shared| bytes_of(&shared.run)).collect();
     if sizes.len() <= SHARED_RUNS_MAX {
         return None;
     }
@@ -41,6 +46,8 @@ impl Timeline {
         let Some(range) = next_runs(&files, self.context.config.merge_bytes) else { return Ok(()) };
 
         let inputs = &files.tree.shared[range];
+        // Once the upload has reached them, a manifest may name them, and this work is for nothing.
+        let is_wanted = |files: &Files| replaceable(files).contains(&inputs[0]);
         let mut entries = MergedRuns::new(
             inputs.iter().map(|shared| files.open(&shared.run, &KeyLsn::ALL)).collect(),
         )
@@ -49,6 +56,9 @@ impl Timeline {
         let mut writer = RunWriter::new(self);
         let mut is_last = false;
         while !is_last {
+            if !is_wanted(&self.files()) {
+                return Ok(());
+            }
             let piece = entries.piece().await?;
             is_last = piece.is_empty();
             writer = writer.write(piece, is_last).await?;
@@ -56,10 +66,8 @@ impl Timeline {
 
         let layers = writer.take_finished();
         self.change(|state| {
-            // If the upload has reached them meanwhile, a manifest may name them, and this work was
-            // for nothing.
             let first = state.files.tree.shared.iter().position(|shared| *shared == inputs[0]);
-            if let Some(first) = first.filter(|first| *first > state.files.sent_runs()) {
+            if let Some(first) = first.filter(|_| is_wanted(&state.files)) {
                 state.edit_tree(layers, |tree, output| {
                     Merge::Shared(first..first + inputs.len()).apply(tree, output, Lsn::INVALID)
                 });

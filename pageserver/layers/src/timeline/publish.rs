@@ -13,6 +13,7 @@ use crate::manifest::sequence::Outcome;
 
 impl Timeline {
     /// Writes a manifest that says what the state says. Returns at once if the newest one does.
+    /// Changes that come during the put are left to the next call, since they may never end.
     pub(crate) async fn publish(&self) -> Result<(), StorageError> {
         let mut manifests = self.manifests.lock().await;
         loop {
@@ -26,6 +27,8 @@ impl Timeline {
                 state.content(self.origin)
             };
 
+            // Otherwise an earlier manifest may have to be put first.
+            let is_last = manifests.is_settled();
             if !manifests.prepare(content)? {
                 return Ok(());
             }
@@ -50,6 +53,9 @@ impl Timeline {
                     }
                 }
                 Outcome::Refused { number } => return Err(self.fence(number)),
+            }
+            if is_last {
+                return Ok(());
             }
         }
     }

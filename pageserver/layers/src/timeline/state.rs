@@ -113,6 +113,9 @@ pub struct State {
     pub compaction: CompactionRequests,
     /// Whether what earlier writers left behind has been removed.
     pub is_attached: bool,
+    /// Whether an uploaded run waits for its manifest. Runs may end at one LSN, so `lsns` cannot
+    /// tell that.
+    pub has_new_uploads: bool,
     /// How far versions are ingested, written and uploaded.
     pub lsns: TimelineLsns,
     /// See [`Head::pageserver`].
@@ -175,6 +178,7 @@ impl State {
             files: Arc::new(files),
             replaced: Vec::new(),
             is_attached,
+            has_new_uploads: false,
             lsns: TimelineLsns {
                 ingest_lsn: lsn,
                 disk_consistent_lsn: lsn,
@@ -252,6 +256,11 @@ impl State {
         self.files = Arc::new(Files::new(Arc::new(tree), named));
     }
 
+    /// Up to where the oldest `count` shared runs, and all below them, hold every version.
+    pub fn end_of_runs(&self, count: usize) -> Lsn {
+        self.files.tree.shared.get(count).map_or(self.lsns.disk_consistent_lsn, |next| next.start)
+    }
+
     /// What a manifest may say now.
     pub fn content(&self, origin: Origin) -> Content {
         let sent = self.files.sent_runs();
@@ -260,10 +269,7 @@ impl State {
             pageserver: self.pageserver,
             origin,
             base: self.base,
-            remote_consistent_lsn: tree
-                .shared
-                .get(sent)
-                .map_or(self.lsns.disk_consistent_lsn, |missing| missing.start),
+            remote_consistent_lsn: self.end_of_runs(sent),
             gc_cutoff: self.gc_cutoff,
             distrusted_until: self.distrusted_until,
             overlap: self.overlap,
@@ -294,6 +300,7 @@ impl State {
     pub fn is_idle(&self) -> bool {
         let is_written = self.open.is_empty() && self.frozen.is_empty();
         let is_uploaded = self.files.unsent().is_empty()
+            && !self.has_new_uploads
             && self.lsns.remote_consistent_lsn == self.lsns.ingest_lsn;
         let is_tidy = self.is_attached && self.replaced.is_empty() && !self.compaction.is_wanted();
         is_written && is_uploaded && is_tidy && self.halted.is_none()

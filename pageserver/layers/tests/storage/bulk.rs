@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use layers::{Timeline, Value};
-use tokio::time::timeout;
 use types::Lsn;
 
-use crate::pages::{PAGE, assert_content, content, site, write};
-use crate::support::{Site, id, local_files, note, open, page, read, until};
+use crate::pages::{PAGE, assert_content, content, site};
+use crate::support::{id, note, open, page, read, until};
 
 /// Each batch fills a layer. As in an import, one in twenty also has a key far from the others.
 async fn load(timeline: &Timeline, blocks: Range<u32>, round: u64) -> Lsn {
@@ -66,29 +65,4 @@ async fn small_values_keep_no_more_large_buffers_alive_than_fit_into_memory() {
     }
     timeline.flush().await.unwrap();
     assert_eq!(kept(), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_uploaded_run_gets_its_manifest_although_the_next_upload_fails() {
-    let (site, timeline) =
-        Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
-    // A merge would write that manifest too, unless it waits for the object store.
-    site.bucket.holds_reads.store(true, Relaxed);
-    for round in 0..6 {
-        write(&timeline, 0..1, round).await;
-        timeline.flush().await.unwrap();
-        until("local copies are gone", || local_files(&site.dir).is_empty()).await;
-    }
-    site.bucket.layer_bytes_put.store(0, Relaxed);
-    site.bucket.layer_bytes_max.store(1, Relaxed);
-    let mut ends = Vec::new();
-    for block in 0..3 {
-        ends.push(write(&timeline, block..block + 1, 0).await);
-        assert!(timeout(Duration::from_secs(1), timeline.flush()).await.is_err());
-    }
-
-    site.bucket.layer_bytes_max.store(PAGE as u64 * 3 / 2, Relaxed);
-    until("the first run counts", || timeline.lsns().remote_consistent_lsn == ends[0]).await;
-    site.bucket.layer_bytes_max.store(0, Relaxed);
-    until("all runs count", || timeline.lsns().remote_consistent_lsn == ends[2]).await;
 }

@@ -518,7 +518,7 @@ async fn trouble_ends_also_if_somebody_else_did_the_work() {
     site.bucket.refuses_manifests.store(true, Relaxed);
     timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     until("the upload fails", || {
-        timeline.stats().trouble.iter().any(|(work, _)| *work == "uploading")
+        timeline.stats().trouble.iter().any(|(work, _)| work.contains("uploading a manifest"))
     })
     .await;
 

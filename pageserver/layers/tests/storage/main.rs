@@ -14,3 +14,4 @@ mod model;
 mod pages;
 mod scrub;
 mod support;
+mod uploads;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::source::Source;
-use harness::{Cluster, as_postgres};
+use harness::{Cluster, SlowStore, as_postgres};
 
 use crate::table::{Bench, Goal, Work};
 use crate::{cpu, milliseconds, pgbench, proxy};
@@ -27,6 +27,13 @@ fn seconds_of(bench: &Bench, work: impl FnOnce() -> String) -> f64 {
         work();
         start.elapsed().as_secs_f64()
     })
+}
+
+fn seconds_of_import(bench: &Bench, source: &Source, cluster: &Cluster, project: &str) -> f64 {
+    let seconds =
+        seconds_of(bench, || cluster.varve(&["import", &source.url(), "--project", project]));
+    cluster.varve(&["project", "delete", project, "--now"]);
+    seconds
 }
 
 /// The highest `figure` while `work` is done.
@@ -54,13 +61,7 @@ pub fn run(bench: &Bench, is_tiny: bool) {
     let name = "import of a gigabyte".into();
     bench.compare(
         Work { name, unit: "s", peer: "pg_basebackup", goal: Goal::RatioAtMost(1.5) },
-        |round| {
-            let project = format!("copy-{round}");
-            let import = || cluster.varve(&["import", &source.url(), "--project", &project]);
-            let seconds = seconds_of(bench, import);
-            cluster.varve(&["project", "delete", &project, "--now"]);
-            seconds
-        },
+        |round| seconds_of_import(bench, &source, &cluster, &format!("copy-{round}")),
         |_| {
             let (url, copy) = (source.admin(), source.path("copy"));
             let back_up = || as_postgres("pg_basebackup", &["-d", &url, "-D", &copy, "-c", "fast"]);
@@ -103,6 +104,19 @@ fn follow(bench: &Bench, source: &Source, cluster: &Cluster) {
     bench.compare(work, |round| runs[round].1[0], |round| runs[round].1[1]);
     let name = "the follower's longest lag then".into();
     bench.state(name, "ms", Goal::AtMost(1000.0), |round| runs[round].0);
+}
+
+/// What the latency of an object store costs.
+pub fn into_slow_store(bench: &Bench, is_tiny: bool) {
+    let source = loaded_source(if is_tiny { 1 } else { 3 * SCALE_OF_GB });
+    let store = SlowStore::start();
+    let import = |millis, round| {
+        store.delay(Duration::from_millis(millis));
+        seconds_of_import(bench, &source, &store.cluster, &format!("copy-{millis}-{round}"))
+    };
+    let name = "import of 3 GB into S3 with 60 ms for each request".into();
+    let work = Work { name, unit: "s", peer: "no delay", goal: Goal::None };
+    bench.compare(work, |round| import(60, round), |round| import(0, round));
 }
 
 /// Prints the most memory that the pageserver and the follower have together, for each size.

@@ -117,6 +117,8 @@ enum Part {
     Neighbours,
     /// The memory for an import of 1 and of 10 GB.
     ImportMemory,
+    /// An import into an object store that is slow to answer.
+    ImportLatency,
     /// How costs grow in a test suite that restores its database before each test.
     Restores,
 }
@@ -189,6 +191,7 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Wake => proxy::wakes(bench),
         Part::Import => imports::run(bench, is_tiny),
         Part::ImportMemory => imports::memory(is_tiny),
+        Part::ImportLatency => imports::into_slow_store(bench, is_tiny),
         Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),
         Part::Distant if !harness::can_delay() => {
             eprintln!("NOT RUN: a delay between hosts needs /dev/net/tun.");
