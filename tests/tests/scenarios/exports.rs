@@ -16,6 +16,8 @@ fn stock_postgres_starts_an_export_which_leaves_the_source_alone() {
     source.sql("ALTER TABLE t SET TABLESPACE space");
     let cluster = Cluster::start(&[]);
     cluster.varve(&["import", &source.url(), "--project", "prod"]);
+    let imported = &cluster.json(&["branch", "space", "prod:main"])[1];
+    assert!(imported["present_bytes"] == 0 && imported["branch_bytes"] != 0, "{imported}");
     cluster.varve(&["archive", "verify", "prod:main"]);
     source.stop("fast");
     fs::remove_dir_all(&space).unwrap();
@@ -33,7 +35,13 @@ fn stock_postgres_starts_an_export_which_leaves_the_source_alone() {
     assert!(cluster.varve(&["scrub"]).contains("0 damaged"));
     drop(cluster);
 
+    let rules = fs::read(copy.path("data/pg_hba.conf")).unwrap();
     copy.start_copy();
+    // The view shows the file, also before the server has loaded it.
+    fs::write(copy.path("data/pg_hba.conf"), rules).unwrap();
+    let for_backups = "SELECT address, auth_method FROM pg_hba_file_rules
+                       WHERE database = '{replication}'";
+    assert_eq!(copy.sql(for_backups), "|peer\n127.0.0.1|scram-sha-256\n::1|scram-sha-256");
     assert_eq!(copy.sql(&format!("INSERT INTO t VALUES (4); {ROWS}")), "1,2,4");
     assert_eq!(copy.sql("SHOW archive_mode"), "off");
     assert!(!fs::exists(&space).unwrap());

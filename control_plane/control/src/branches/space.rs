@@ -7,14 +7,16 @@
 pub mod usage;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use bucket::BucketError;
 use catalog::branch::{Branch, Stage};
-use catalog::{Catalog, DEFAULT_PROJECT, MAIN};
+use catalog::{Catalog, DEFAULT_PROJECT, MAIN, branch_name};
 use futures::future::join_all;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
 use types::TimelineId;
 use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::{History, Space};
@@ -23,6 +25,8 @@ use self::usage::{ClusterBytes, StoredBytes, Usage};
 
 /// How many timelines are queried at the same time.
 const PARALLEL: usize = 8;
+/// Longest that [`await_reductions`] waits. One that fails is a problem of the cluster.
+const REDUCTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What one branch holds, without its ancestors.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -55,12 +59,26 @@ pub struct BranchSpace {
 /// The space of all branches of a project, deleted parents included.
 pub async fn of_project(state: &SharedState, project: &str) -> Result<Vec<BranchSpace>, ApiError> {
     state.check_store().await.map_err(unknown)?;
+    await_reductions(state, project).await?;
     if project == DEFAULT_PROJECT {
         return of_first_project(state).await;
     }
 
     let catalog = state.catalog.get().await?;
     of_some(state, &catalog, &stored_branches(&catalog, project)).await
+}
+
+/// Just after an import, a restore or a deletion, the pageserver may not know yet that a timeline
+/// stays only for its branches, and would count its data as present.
+async fn await_reductions(state: &SharedState, project: &str) -> Result<(), ApiError> {
+    let (mut changes, deadline) = (state.catalog.subscribe(), Instant::now() + REDUCTION_TIMEOUT);
+    let is_due = |branch: &&Branch| branch.deleting && branch.stage == Stage::Complete;
+    while Instant::now() < deadline
+        && stored_branches(&*state.catalog.get().await?, project).iter().any(is_due)
+    {
+        let _ = timeout_at(deadline, changes.changed()).await;
+    }
+    Ok(())
 }
 
 fn stored_branches<'a>(catalog: &'a Catalog, project: &str) -> Vec<&'a Branch> {
@@ -95,6 +113,7 @@ async fn of_first_project(state: &SharedState) -> Result<Vec<BranchSpace>, ApiEr
 /// The space of one branch, followed by its deleted ancestors.
 pub async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, ApiError> {
     state.check_store().await.map_err(unknown)?;
+    await_reductions(state, branch_name::project(name)).await?;
     let catalog = state.catalog.get().await?;
     let lineage = catalog.branches.lineage(catalog.live_branch(name)?);
     let branches: Vec<&Branch> = lineage
