@@ -11,10 +11,10 @@ use futures::future::LocalBoxFuture;
 use import::Fatal;
 use import::folder::Folder;
 use import::records::Records;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use types::Lsn;
-use wire::import::{Finding, NewBackup};
+use wire::import::{Finding, NewBackup, Progress};
 
 use super::PARTS_AHEAD;
 use super::bodies::Item;
@@ -22,19 +22,18 @@ use super::destination::Destination;
 use crate::endpoint::status::Board;
 use crate::{Config, proposer};
 
-/// Fills the timeline of `config` from `folder`. The control plane listens at `api`. `advance` is
-/// told of each number of bytes that is done.
+/// Fills the timeline of `config` from `folder`. The control plane listens at `api`. `progress`
+/// gets the bytes that are done, and whether an earlier run has stored some.
 ///
 /// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
 pub fn import_folder<'a>(
     config: &'a Config,
     api: &'a str,
     folder: Arc<Folder>,
-    advance: impl Fn(u64) + Send + 'static,
+    progress: watch::Sender<Progress>,
 ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
     Box::pin(async move {
-        let outcome =
-            run(config, Destination::new(config, api), folder.clone(), Box::new(advance)).await;
+        let outcome = run(config, Destination::new(config, api), folder.clone(), progress).await;
         // A start of Postgres explains other errors too, such as a file that has gone.
         outcome.map_err(|error| folder.check_unused().err().unwrap_or(error))
     })
@@ -44,7 +43,7 @@ async fn run(
     config: &Config,
     destination: Destination<'_>,
     folder: Arc<Folder>,
-    advance: Box<dyn Fn(u64) + Send>,
+    progress: watch::Sender<Progress>,
 ) -> anyhow::Result<()> {
     let start = destination.tell(Finding::Start(folder.start)).await?;
     ensure!(
@@ -63,12 +62,17 @@ async fn run(
 
     // This refuses other files, before their WAL is appended.
     let stored = destination.begin(&backup).await?;
+    progress.send_modify(|own| {
+        let has_all = stored.consistent_lsn.is_some();
+        own.is_resumed = has_all || !stored.files.is_empty() || !stored.partial_files.is_empty();
+        own.copied_bytes = if has_all { own.total_bytes } else { 0 };
+    });
     append_wal(config, &folder).await?;
     let end_lsn = folder.end_lsn;
     if stored.consistent_lsn.is_none() {
         let (done, (sender, items)) =
             (BTreeSet::from_iter(stored.files.clone()), mpsc::channel(PARTS_AHEAD));
-        let reading = spawn_blocking(move || read_files(&folder, &done, &sender, &*advance));
+        let reading = spawn_blocking(move || read_files(&folder, &done, &sender, &progress));
         let (stored, read) = tokio::join!(destination.store(stored, items), reading);
         read?.and(stored)?;
     }
@@ -100,8 +104,9 @@ fn read_files(
     folder: &Folder,
     done: &BTreeSet<String>,
     sender: &mpsc::Sender<Item>,
-    advance: &dyn Fn(u64),
+    progress: &watch::Sender<Progress>,
 ) -> anyhow::Result<()> {
+    let advance = |bytes| progress.send_modify(|own| own.copied_bytes += bytes);
     let send = |item| sender.blocking_send(item).is_ok();
     if !folder.tablespaces().map(Item::Part).all(send) {
         return Ok(());

@@ -75,7 +75,7 @@ function drawBranch(place) {
   const details = facts([
     ["Parent", branch.parent && element("a", { href: parentPage }, branch.parent)],
     ["Follows", branch.import && `${branch.import.source ?? "files"}, ${lag(branch.import)}`],
-    ["Its follower says", branch.import?.progress?.trouble],
+    ["Its import says", branch.import?.progress?.trouble],
     ["Created", moment(branch.created_at)],
     ["Restored", branch.restored_at && moment(branch.restored_at)],
     ["Expires", branch.expires_at && moment(branch.expires_at)],

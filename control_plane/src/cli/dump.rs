@@ -18,7 +18,7 @@ use import::survey;
 use node::directory::settings::postgres_for;
 use types::Major;
 
-use crate::cli::{Session, project_path, psql, warn};
+use crate::cli::{Session, import_progress, project_path, psql, warn};
 
 /// Subscriptions would come with the names of production's slots (hazard H-I1).
 const DATA: &[&str] =
@@ -40,18 +40,11 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
     let number = session.block_on(survey::check_for_dump(address))?;
     let major = oldest_major_for(session, number)?;
     let bin = postgres_for(&session.cluster()?.settings, major)?.join("bin");
-    // pg_dumpall would not say why it cannot connect.
-    let mut trial = dumper(&bin.join("psql"), address);
-    let trial = trial.args(["-Xc", ""]).status().context("cannot run psql")?;
-    ensure!(
-        trial.success(),
-        "the programs in {} cannot connect to the source. If they lack SSL, use your \
-         distribution's Postgres",
-        bin.display()
-    );
+    check_connection(&bin, address)?;
 
     let new = NewImport { name: project.into(), dump: Some(major), ..NewImport::default() };
     session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
+    let _reports = import_progress::start_reports(session, project, 0)?;
     let main = branch_name::full(project, MAIN);
     let copy = || {
         warn("copying the roles, without their passwords");
@@ -77,6 +70,30 @@ fn oldest_major_for(session: &Session, number: u32) -> anyhow::Result<Major> {
     majors.find(|major| postgres_for(settings, *major).is_ok()).with_context(|| {
         format!("the source runs PostgreSQL {number}: install postgresql-{number} on this host")
     })
+}
+
+/// `pg_dumpall` would not say why it cannot connect.
+fn check_connection(bin: &Path, address: &Address) -> anyhow::Result<()> {
+    let mut trial = dumper(&bin.join("psql"), address);
+    let trial = trial.args(["-Xc", ""]).env("LC_ALL", "C").output().context("cannot run psql")?;
+    let said = String::from_utf8_lossy(&trial.stderr);
+    ensure!(
+        trial.status.success(),
+        "the programs in {} cannot connect to the source: {}{}",
+        bin.display(),
+        said.trim(),
+        if lacks_ssl(&said) { ". They lack SSL: use your distribution's Postgres" } else { "" }
+    );
+    Ok(())
+}
+
+/// Whether psql has `said` that it has no SSL, or was refused without having tried it. Varve itself
+/// has just connected with the same `sslmode`.
+fn lacks_ssl(said: &str) -> bool {
+    let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| said.contains(phrase));
+    has_any(&["SSL support is not compiled in"])
+        || (has_any(&["no encryption", "SSL off", "SSL required"])
+            && said.matches("connection to server").count() <= 1)
 }
 
 fn dumper(program: &Path, address: &Address) -> Command {
@@ -135,4 +152,20 @@ fn copy_database(session: &Session, branch: &str, mut dumper: Command) -> anyhow
     ensure!(restored?, "Postgres has refused a part of the dump");
     ensure!(dumped.success(), "pg_dump was killed");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_programs_without_ssl_are_blamed_for_that() {
+        let attempt = |end| format!("connection to server at \"db\" failed: FATAL: {end}\n");
+        let unencrypted = attempt("no pg_hba.conf entry for host \"a\", no encryption");
+        let full = attempt("too many connections for role \"r\"");
+        assert!(lacks_ssl("sslmode value \"require\" invalid when SSL support is not compiled in"));
+        assert!(lacks_ssl(&unencrypted));
+        assert!(!lacks_ssl(&full));
+        assert!(!lacks_ssl(&(full + &unencrypted)));
+    }
 }

@@ -1,34 +1,22 @@
 //! `varve import` and `varve promote`.
 
-use std::cell::Cell;
-use std::io::IsTerminal as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use catalog::{DEFAULT_PROJECT, MAIN, branch_name};
 use clap::Args;
 use control::imports::promotion::{self, Promoted};
 use control::imports::{Files, ImportInfo, ImportState, NewImport, Server, checks};
 use import::address::{self, Address};
 use import::folder::Folder;
-use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
 use node::directory::settings::postgres_for;
 use wire::auth::Scope;
-use wire::import::Progress;
 
+use crate::cli::import_progress::{self, await_copy, in_words};
 use crate::cli::{
     Options, Session, dump, interrupt, print, print_json, project_path, psql, size, storage, warn,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the control plane may be away. The import goes on meanwhile.
-const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a follower may take to start and to reach its source.
-const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the progress is told where there is no terminal for a bar.
-const LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Options of `varve import`.
 #[derive(Args)]
@@ -77,13 +65,6 @@ fn named_project(options: &Options) -> anyhow::Result<&str> {
 
 fn parse(url: &str) -> anyhow::Result<Address> {
     url.parse().map_err(anyhow::Error::msg)
-}
-
-fn progress_bar() -> anyhow::Result<ProgressBar> {
-    let bar =
-        if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
-    let template = "{bar:40} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
-    Ok(bar.with_style(ProgressStyle::with_template(template)?))
 }
 
 impl Import {
@@ -137,6 +118,7 @@ impl Import {
         }
         print(in_words(&info))?;
         print(match info.state {
+            ImportState::Copying if import_progress::is_stopped(&info) => return Ok(()),
             ImportState::Copying => {
                 format!("'varve import --project {project}' waits for the end.")
             }
@@ -246,136 +228,14 @@ fn copy_files(
     session: &Session,
     project: &str,
     folder: Arc<Folder>,
-    bytes: u64,
+    total_bytes: u64,
 ) -> anyhow::Result<()> {
+    let progress = import_progress::start_reports(session, project, total_bytes)?;
     let (config, _token) =
         storage::open(session, &branch_name::full(project, MAIN), Scope::Compute)?;
-    let bar = progress_bar()?;
-    bar.set_length(bytes);
-
-    let (shown, api) = (bar.clone(), &session.cluster()?.settings.api);
-    let line_at = Cell::new(Instant::now() + LINE_INTERVAL / 10);
-    let advance = move |done| {
-        shown.inc(done);
-        if shown.is_hidden() && Instant::now() > line_at.get() {
-            let [done, all] = [shown.position(), bytes].map(BinaryBytes);
-            warn(format_args!("{done} of {all} are copied"));
-            line_at.set(Instant::now() + LINE_INTERVAL);
-        }
-    };
-    let importing = compute_ctl::import_folder(&config, api, folder, advance);
-    let outcome = session.block_on(interrupt::wait(importing));
-    bar.finish_and_clear();
-    outcome?
-}
-
-/// Whether the copy has ended, and a follower has found out if it can go on.
-fn is_settled(info: &ImportInfo, waited: Duration) -> bool {
-    let knows = |progress: &Progress| progress.is_streaming || progress.trouble.is_some();
-    match info.state {
-        ImportState::Copying => false,
-        ImportState::Following => {
-            info.progress.as_ref().is_some_and(knows) || waited > FOLLOWER_TIMEOUT
-        }
-        ImportState::Done | ImportState::Failed => true,
-    }
-}
-
-/// Shows the progress of a project's copy until that has ended.
-fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result<ImportInfo> {
-    let (path, bar) = (format!("{}/import", project_path(project)?), progress_bar()?);
-    let mut info: ImportInfo = session.wait(session.api.get(&path, &[]))?;
-    let (began_at, mut told) = (Instant::now(), None);
-    let (mut answered_at, mut line_at) = (began_at, began_at + LINE_INTERVAL / 10);
-    let mut asked_at = began_at;
-    while !no_wait && !is_settled(&info, began_at.elapsed()) {
-        ensure!(info.source.is_some(), "{}", in_words(&info));
-        let progress = info.progress.clone().unwrap_or_default();
-        if progress.is_resumed && progress.trouble.is_none() && told.take().is_some() {
-            bar.suspend(|| warn(in_words(&info)));
-        }
-        if let Some(trouble) = progress.trouble.filter(|trouble| told.as_ref() != Some(trouble)) {
-            bar.suspend(|| {
-                warn(format_args!("{trouble}. Varve keeps trying, also without this command"))
-            });
-            told = Some(trouble);
-        }
-
-        bar.set_length(progress.total_bytes);
-        bar.set_position(progress.copied_bytes);
-        let says_nothing = bar.is_hidden() || progress.copied_bytes >= progress.total_bytes;
-        if says_nothing && Instant::now() > line_at {
-            bar.suspend(|| warn(in_words(&info)));
-            line_at = Instant::now() + LINE_INTERVAL;
-        }
-
-        std::thread::sleep(POLL_INTERVAL.saturating_sub(asked_at.elapsed()));
-        asked_at = Instant::now();
-        match session.block_on(session.api.get(&path, &[("wait", true.to_string())])) {
-            Ok(now) => (info, answered_at) = (now, Instant::now()),
-            Err(error) if error.is_not_found() || answered_at.elapsed() > RETURN_TIMEOUT => {
-                bail!(error)
-            }
-            Err(_) => {}
-        }
-    }
-    bar.finish_and_clear();
-    let advice = match info.consistent_lsn {
-        Some(_) => "Its branches stay, and 'varve status' says what to do".into(),
-        None => format!("'varve project delete {project} --now' removes it"),
-    };
-    ensure!(info.state != ImportState::Failed, "{} {advice}", in_words(&info));
-    Ok(info)
-}
-
-/// Where an import is, in one sentence.
-pub fn in_words(ImportInfo { project, state, source, progress, .. }: &ImportInfo) -> String {
-    let is_by_command = source.is_none();
-    let (source, progress) =
-        (source.as_deref().unwrap_or("its files"), progress.clone().unwrap_or_default());
-    let has_reported = Progress { trouble: None, ..progress.clone() } != Progress::default();
-    let trouble = progress.trouble.map(|trouble| format!(": {trouble}")).unwrap_or_default();
-    match state {
-        ImportState::Copying if is_by_command => {
-            format!(
-                "Project '{project}' is not complete. If the 'varve import' that fills it has \
-                 failed, repeat that command, or run 'varve project delete {project} --now'."
-            )
-        }
-        ImportState::Copying if progress.total_bytes == 0 => {
-            format!("Project '{project}' waits for the base backup of {source}{trouble}.")
-        }
-        ImportState::Copying if progress.copied_bytes >= progress.total_bytes.max(1) => {
-            let left = BinaryBytes(progress.lag_bytes);
-            format!("Project '{project}' has all files, and {left} of WAL to apply{trouble}.")
-        }
-        ImportState::Copying => {
-            let [done, all] = [progress.copied_bytes, progress.total_bytes].map(BinaryBytes);
-            match progress.is_resumed {
-                true => format!(
-                    "Project '{project}' keeps what it had, and has read {done} of {all} of \
-                     another backup from {source}{trouble}."
-                ),
-                false => format!(
-                    "Project '{project}' has copied {done} of {all} from {source}{trouble}."
-                ),
-            }
-        }
-        ImportState::Following if !has_reported => {
-            format!(
-                "Project '{project}' is to follow {source}, and its follower has not \
-                 reported{trouble}."
-            )
-        }
-        ImportState::Following => {
-            let seconds = progress.lag_millis as f64 / 1000.0;
-            format!("Project '{project}' follows {source}, {seconds:.1} s behind{trouble}.")
-        }
-        ImportState::Failed => {
-            format!("Project '{project}' no longer gets anything from {source}{trouble}.")
-        }
-        ImportState::Done => format!("Project '{project}' is imported."),
-    }
+    let api = &session.cluster()?.settings.api;
+    let importing = compute_ctl::import_folder(&config, api, folder, progress.clone());
+    session.block_on(import_progress::show_during(&progress, interrupt::wait(importing)))?
 }
 
 /// Prints a statement for each subscription that Varve has disabled on the `main` of `project`.

@@ -20,6 +20,7 @@ pub mod endpoint;
 pub mod export;
 pub mod history;
 pub mod import;
+mod import_progress;
 pub mod init;
 mod interrupt;
 mod join;

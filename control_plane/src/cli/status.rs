@@ -81,7 +81,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 
     print_sleep(&status.sleep)?;
     for import in &status.imports {
-        print(format_args!("\n{}", super::import::in_words(import)))?;
+        print(format_args!("\n{}", super::import_progress::in_words(import)))?;
     }
 
     for (heading, entries) in

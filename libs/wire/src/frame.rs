@@ -378,4 +378,11 @@ mod tests {
             Err(WireError::Io(_))
         ));
     }
+
+    #[test]
+    fn a_cause_that_is_in_the_message_is_not_also_a_source() {
+        let error = WireError::from(io::Error::other("cut"));
+        assert_eq!(error.to_string(), "connection: cut");
+        assert!(std::error::Error::source(&error).is_none());
+    }
 }

@@ -165,7 +165,8 @@ pub enum Finding {
     },
 }
 
-/// How far a follower has come. Body of `PUT /v1/timelines/{id}/follower`.
+/// How far a follower has come, or the command that imports files or a dump.
+/// Body of `PUT /v1/timelines/{id}/follower`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
     /// That of the follower, which rises whenever the planner starts one.
@@ -176,7 +177,7 @@ pub struct Progress {
     pub is_streaming: bool,
     /// Of the base backup.
     pub copied_bytes: u64,
-    /// The base backup follows one that has broken off, and only what is missing is stored.
+    /// The copy follows one that has broken off, and only what is missing is stored.
     #[serde(default)]
     pub is_resumed: bool,
     /// The size that the source expects it to have.

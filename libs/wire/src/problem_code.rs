@@ -44,6 +44,9 @@ problem_codes! {
         SourceLost = "source-lost":
             "the source's WAL does not continue what was imported. Existing branches stay",
             "name a server that continues that WAL, or import it as a new project";
+        ImportStopped = "import-stopped":
+            "an import of files or of a dump is not complete, and its command no longer reports",
+            "repeat that command, or delete the project";
         LostByFailover = "lost-by-failover":
             "the source has failed over to a standby that lacked some WAL, which a branch keeps. \
              This is listed among the notices, and not among the problems",

@@ -18,7 +18,9 @@ use wire::safekeeper::Boundary;
 use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
 use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
-use crate::imports::{self, ImportInfo, ImportState, NewImport, Restored, Storage, script};
+use crate::imports::{
+    self, ImportInfo, ImportState, NewImport, Restored, Storage, progress, script,
+};
 
 /// A follower reports its progress this often.
 const COPY_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -60,7 +62,7 @@ pub async fn get_import(
 ) -> Answer<ImportInfo> {
     let (mut changes, deadline) = (state.catalog.subscribe(), Instant::now() + COPY_WAIT_MAX);
     loop {
-        let info = imports::describe(&state, &*state.catalog.get().await?, &name)?;
+        let info = progress::describe(&state, &*state.catalog.get().await?, &name)?;
         if !query.wait || info.state != ImportState::Copying || Instant::now() >= deadline {
             return Ok(Json(info));
         }
@@ -176,7 +178,7 @@ pub async fn record_finding(
     to_the_end(async move { imports::record(&state, id, finding).await }).await.map(Json)
 }
 
-/// For a follower.
+/// For a follower, and for the command that imports files or a dump.
 pub async fn note_progress(
     Authenticated(claims): Authenticated,
     State(state): Shared,
@@ -184,5 +186,5 @@ pub async fn note_progress(
     Json(progress): Json<Progress>,
 ) -> Answer<()> {
     claims.require_writer(id)?;
-    imports::note_progress(&state, id, progress).await.map(Json)
+    progress::note_progress(&state, id, progress).await.map(Json)
 }

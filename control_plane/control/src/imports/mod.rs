@@ -6,12 +6,12 @@
 //! it is recorded.
 
 pub mod checks;
+pub mod progress;
 pub mod promotion;
 mod repetition;
 pub mod script;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use catalog::Catalog;
 use catalog::branch::Branch;
@@ -29,6 +29,7 @@ use wire::import::{Finding, Progress};
 use wire::safekeeper::{Ancestor, Boundary};
 
 use self::checks::require_format;
+use self::progress::describe;
 use crate::branches::{branch_reconciler, history};
 use crate::projects::{self, NewProject};
 
@@ -135,7 +136,7 @@ pub struct ImportInfo {
     pub source: Option<String>,
     /// The replication slot that stays there while Varve is away, if there is one.
     pub lasting_slot: Option<String>,
-    /// What its follower has last reported.
+    /// What its follower has last reported, or the command that imports files or a dump.
     pub progress: Option<Progress>,
     /// Where its history begins.
     #[schema(value_type = Option<String>)]
@@ -199,83 +200,6 @@ pub(crate) fn find<'a>(
     catalog.check_project(project)?;
     let found = catalog.import_of(project).zip(catalog.main_of(project));
     found.ok_or_else(|| refused(format!("the project '{project}' was not imported")))
-}
-
-/// Where the import of `project` is.
-pub fn describe(
-    state: &SharedState,
-    catalog: &Catalog,
-    project: &str,
-) -> Result<ImportInfo, ApiError> {
-    let (_, main) = find(catalog, project)?;
-    let report = state.followers.lock().get(&main.timeline_id).cloned();
-    summarize(catalog, project, report.map(|(progress, heard_at)| (progress, heard_at.elapsed())))
-}
-
-/// The same, from the last `report` of a follower and its age.
-fn summarize(
-    catalog: &Catalog,
-    project: &str,
-    report: Option<(Progress, Duration)>,
-) -> Result<ImportInfo, ApiError> {
-    let (import, main) = find(catalog, project)?;
-    // A follower that is being replaced may still report. One of version 0.1.0 names no generation.
-    let report = report.filter(|(progress, _)| {
-        main.placement.node_id.is_some() && !(1..main.generation.0).contains(&progress.generation)
-    });
-    let progress = report.map(|(progress, age)| match age.as_secs() {
-        ..3 => progress,
-        _ => Progress {
-            lag_millis: progress.lag_millis.saturating_add(age.as_millis() as u64),
-            is_streaming: false,
-            has_seen_end: false,
-            trouble: Some("the follower does not report".into()),
-            ..progress
-        },
-    });
-    let source = import.source.as_ref();
-    let progress = match why_not_run(import, main) {
-        Some(reason) => Some(Progress { trouble: Some(reason), ..progress.unwrap_or_default() }),
-        None => progress.filter(|_| main.is_followed),
-    };
-    Ok(ImportInfo {
-        project: project.into(),
-        state: match import.consistent {
-            _ if progress.as_ref().is_some_and(|progress| progress.has_failed) => {
-                ImportState::Failed
-            }
-            None => ImportState::Copying,
-            Some(_) if main.is_followed => ImportState::Following,
-            Some(_) => ImportState::Done,
-        },
-        source: source.map(|source| source.name.clone()),
-        lasting_slot: source
-            .filter(|source| source.has_lasting_slot)
-            .map(|source| source.slot.clone()),
-        progress,
-        consistent_lsn: import.consistent.map(|consistent| consistent.lsn),
-        may_connect_out: main.may_connect_out,
-        damaged_pages: import.damaged_pages.clone(),
-        warnings: Vec::new(),
-    })
-}
-
-/// The imports that are not done: that of `project`, or all.
-pub fn under_way(state: &SharedState, catalog: &Catalog, project: Option<&str>) -> Vec<ImportInfo> {
-    let all = catalog.projects.all().filter(|own| own.import.is_some());
-    let wanted = all.filter(|own| project.is_none_or(|name| name == own.name));
-    let described = wanted.filter_map(|own| describe(state, catalog, &own.name).ok());
-    described.filter(|import| import.state != ImportState::Done).collect()
-}
-
-/// Why no follower is even tried for a `main` that needs one.
-pub(crate) fn why_not_run(import: &Import, main: &Branch) -> Option<String> {
-    (import.source.is_some() && !main.placement.should_run).then(|| {
-        format!(
-            "its follower is stopped: 'varve endpoint start --project {}' starts it",
-            main.project()
-        )
-    })
 }
 
 /// Checks a source, and makes its project. The planner starts the follower of a server. An import
@@ -458,22 +382,6 @@ async fn plan_for_server(
     plan_for_files(project, files, Some((source, server.follow))).map(|()| warnings)
 }
 
-/// Keeps what the follower of the timeline `id` reports.
-pub async fn note_progress(
-    state: &SharedState,
-    id: TimelineId,
-    progress: Progress,
-) -> Result<(), ApiError> {
-    let catalog = state.catalog.get().await?;
-    let mut followers = state.followers.lock();
-    if followers.insert(id, (progress, Instant::now())).is_none() {
-        followers.retain(|id, _| {
-            catalog.branches.get(*id).is_some_and(|own| own.is_followed && !own.deleting)
-        });
-    }
-    Ok(())
-}
-
 /// Records what the importer of the timeline `id` has found, and returns where that begins.
 pub async fn record(
     state: &SharedState,
@@ -535,46 +443,4 @@ async fn exact_boundary(
         return Err(refused(format!("the source names {lsn}, where no record of its WAL ends")));
     }
     Ok(found)
-}
-
-#[cfg(test)]
-mod tests {
-    use catalog::testing::{add_import, catalog};
-    use types::NodeId;
-
-    use super::*;
-
-    #[test]
-    fn the_failure_of_a_follower_that_is_being_replaced_is_not_that_of_the_import() {
-        let (mut catalog, id) = (catalog(), TimelineId([9; 16]));
-        add_import(&mut catalog, "prod", id, true).unwrap();
-        let shown = |node_id, generation| {
-            let mut catalog = catalog.clone();
-            catalog.branches.change(id, |main| {
-                (main.placement.node_id, main.placement.should_run) = (node_id, true);
-                main.generation = Generation(generation);
-            });
-            let failure = Progress { generation: 4, has_failed: true, ..Progress::default() };
-            summarize(&catalog, "prod", Some((failure, Duration::ZERO))).unwrap().state
-        };
-
-        assert_eq!(shown(Some(NodeId(1)), 4), ImportState::Failed);
-        assert_eq!(shown(None, 4), ImportState::Copying);
-        assert_eq!(shown(Some(NodeId(1)), 5), ImportState::Copying);
-    }
-
-    #[test]
-    fn a_follower_of_the_earlier_version_is_heard() {
-        let (mut catalog, id) = (catalog(), TimelineId([9; 16]));
-        add_import(&mut catalog, "prod", id, true).unwrap();
-        catalog.branches.change(id, |main| {
-            (main.placement.node_id, main.placement.should_run) = (Some(NodeId(1)), true);
-            main.generation = Generation(4);
-        });
-
-        let report = r#"{"copied_bytes": 1, "total_bytes": 2, "lag_bytes": 3, "lag_millis": 4,
-            "has_seen_end": false, "trouble": null, "has_failed": false}"#;
-        let report = Some((serde_json::from_str(report).unwrap(), Duration::ZERO));
-        assert_eq!(summarize(&catalog, "prod", report).unwrap().progress.unwrap().lag_bytes, 3);
-    }
 }

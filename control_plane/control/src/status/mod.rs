@@ -36,7 +36,7 @@ use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
 
 use crate::endpoints::sleep::{self, SleepStatus};
-use crate::imports::{self, ImportInfo};
+use crate::imports::{ImportInfo, progress};
 use crate::safekeepers::lost_quorum::describe_loss;
 use crate::status::plan::PlanStatus;
 use crate::status::proxy::ProxyStatus;
@@ -287,6 +287,7 @@ async fn collect_with(
         check_timelines(&timelines, &mut findings);
         check_followers(catalog, &mut findings, &mut notices);
         check_lags(state, catalog, &timelines, &mut findings);
+        check_import_commands(state, catalog, &mut findings);
         findings.name_projects(catalog);
     }
 
@@ -294,7 +295,7 @@ async fn collect_with(
         Scope::Project(name) if name != catalog::DEFAULT_PROJECT => Some(name),
         _ => None,
     };
-    let imports = catalog.iter().flat_map(|own| imports::under_way(state, own, project)).collect();
+    let imports = catalog.iter().flat_map(|own| progress::under_way(state, own, project)).collect();
     let (shown, outage_details) = store_outage::merge(findings.0);
     let findings = Findings(shown);
     let branches = timelines
@@ -577,9 +578,23 @@ fn check_followers(catalog: &Catalog, findings: &mut Findings, notices: &mut Fin
             );
             notices.add(&process, ProblemCode::LostByFailover, name, message);
         }
-        if let Some(reason) = imports::why_not_run(import, main) {
+        if let Some(reason) = progress::why_not_run(import, main) {
             let message = format!("the source is not followed, because {reason}");
             findings.add(&process, ProblemCode::SourceTrouble, "", message);
+        }
+    }
+}
+
+/// Only the node that takes commands hears their reports.
+fn check_import_commands(state: &SharedState, catalog: &Catalog, findings: &mut Findings) {
+    if state.node.decide(|view, _, _| view.node_for_commands() != view.own_id) {
+        return;
+    }
+    for ImportInfo { project, source, progress, .. } in progress::under_way(state, catalog, None) {
+        if let (None, Some(trouble)) = (source, progress.and_then(|own| own.trouble)) {
+            let process = EndpointKind::Primary.process_id(&branch_name::full(&project, MAIN));
+            let message = format!("the project '{project}' is not complete: {trouble}");
+            findings.add(&process, ProblemCode::ImportStopped, "", message);
         }
     }
 }

@@ -102,7 +102,7 @@ pub async fn of_project(state: &SharedState, catalog: &Catalog, project: &str) -
         schema_only: branch.is_schema_only(),
         import: branch
             .is_followed
-            .then(|| imports::describe(state, catalog, project).ok())
+            .then(|| imports::progress::describe(state, catalog, project).ok())
             .flatten(),
         state: activity(state, &sleepers, branch, EndpointKind::Primary),
     });

@@ -56,7 +56,7 @@ pub struct SharedState {
     pub meter: Mutex<Option<Meter>>,
     /// The caches on this machine's disk, as of the last second.
     pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
-    /// What each follower has last told this node, and when.
+    /// What each follower or importing command has last told this node, and when.
     pub followers: Mutex<BTreeMap<TimelineId, (Progress, Instant)>>,
     /// This node's own certificate for clients.
     pub made_certificate: Mutex<MadeCertificate>,
