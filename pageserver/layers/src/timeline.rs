@@ -76,6 +76,8 @@ pub struct Timeline {
     arrivals: watch::Sender<()>,
     /// The background work.
     pub(crate) workers: Mutex<JoinSet<()>>,
+    /// Each upload of a layer shares this, and a deletion takes it.
+    pub(crate) uploads: tokio::sync::RwLock<()>,
 }
 
 impl Timeline {
@@ -99,6 +101,7 @@ impl Timeline {
             changes: watch::Sender::new(()),
             arrivals: watch::Sender::new(()),
             workers: Mutex::default(),
+            uploads: tokio::sync::RwLock::default(),
         }
     }
 

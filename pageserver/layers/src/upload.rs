@@ -79,6 +79,7 @@ impl Timeline {
             return Ok(());
         }
 
+        let _uploading = self.uploads.read().await;
         let mut put = None;
         if let Some(file) = layer.local.held_file() {
             put = self

@@ -6,7 +6,9 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::timeout;
 use types::{Lsn, TimelineId};
 
 use super::Storage;
@@ -15,6 +17,10 @@ use crate::manifest::sequence::{ManifestSequence, Outcome};
 use crate::manifest::stored::Manifest;
 use crate::manifest::{Content, Origin, rules};
 use crate::timeline::Timeline;
+
+/// How long a deletion waits for uploads that are under way. A cancelled one may still arrive after
+/// the layers were listed, and then stays until the timeline's tombstones are removed.
+const UPLOADS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Storage {
     /// Deletes a timeline. Refused while branches of it exist. After an error it can be repeated.
@@ -83,6 +89,7 @@ impl Storage {
                 }
 
                 timeline.close_for_deletion()?;
+                let _no_uploads = timeout(UPLOADS_TIMEOUT, timeline.uploads.write()).await;
                 timeline.stop().await;
                 timeline.publish().await?;
                 Ok(timeline.manifests.lock().await.content().clone())

@@ -110,3 +110,13 @@ async fn a_change_becomes_durable_although_uploads_never_end() {
         outcome = timeline.set_attributes("new".into()) => outcome.unwrap(),
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_lets_an_upload_end_and_then_removes_its_layer() {
+    let (site, timeline) = site().await;
+    site.bucket.latency_ms.store(1000, Relaxed);
+    queue(&timeline, &[1], 0).await;
+    site.storage.delete(id(1)).await.unwrap();
+    assert!(site.bucket.layer_bytes_put.load(Relaxed) > 0, "the upload was cancelled");
+    assert!(site.bucket.sizes("/layers/").is_empty());
+}
