@@ -62,6 +62,11 @@ async fn run(
 
     // This refuses other files, before their WAL is appended.
     let stored = destination.begin(&backup).await?;
+    // Once it has all files, the pageserver remembers only where their WAL ends.
+    ensure!(
+        stored.consistent_lsn.is_none_or(|lsn| lsn == folder.end_lsn),
+        Fatal("the WAL files have changed since the import began".into())
+    );
     progress.send_modify(|own| {
         let has_all = stored.consistent_lsn.is_some();
         own.is_resumed = has_all || !stored.files.is_empty() || !stored.partial_files.is_empty();
