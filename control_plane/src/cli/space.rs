@@ -41,7 +41,7 @@ pub fn run(session: &Session, path: &str, json: bool) -> anyhow::Result<()> {
         let name = short_name(branch);
         if branch.deleted {
             print(format_args!(
-                "{name} is what is left of an import, or of a branch that was deleted or \
+                "{name} holds the data of an import, or of a branch that was deleted or \
                  replaced. It stays for: {}.",
                 branch.kept_for.join(", ")
             ))?;

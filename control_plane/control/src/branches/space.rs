@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use bucket::BucketError;
 use catalog::branch::{Branch, Stage};
-use catalog::{Catalog, DEFAULT_PROJECT, MAIN, branch_name};
+use catalog::{Catalog, DEFAULT_PROJECT, MAIN};
 use futures::future::join_all;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,7 @@ pub struct BranchSpace {
 /// The space of all branches of a project, deleted parents included.
 pub async fn of_project(state: &SharedState, project: &str) -> Result<Vec<BranchSpace>, ApiError> {
     state.check_store().await.map_err(unknown)?;
-    await_reductions(state, project).await?;
+    await_reductions(state, |catalog| Ok(stored_branches(catalog, project))).await?;
     if project == DEFAULT_PROJECT {
         return of_first_project(state).await;
     }
@@ -70,15 +70,25 @@ pub async fn of_project(state: &SharedState, project: &str) -> Result<Vec<Branch
 
 /// Just after an import, a restore or a deletion, the pageserver may not know yet that a timeline
 /// stays only for its branches, and would count its data as present.
-async fn await_reductions(state: &SharedState, project: &str) -> Result<(), ApiError> {
+async fn await_reductions(
+    state: &SharedState,
+    shown: impl Fn(&Catalog) -> Result<Vec<&Branch>, ApiError>,
+) -> Result<(), ApiError> {
     let (mut changes, deadline) = (state.catalog.subscribe(), Instant::now() + REDUCTION_TIMEOUT);
-    let is_due = |branch: &&Branch| branch.deleting && branch.stage == Stage::Complete;
-    while Instant::now() < deadline
-        && stored_branches(&*state.catalog.get().await?, project).iter().any(is_due)
-    {
+    loop {
+        let catalog = state.catalog.get().await?;
+        // An incomplete child gets its storage in a moment. A draft may stay for long.
+        let is_due = |branch: &&Branch| {
+            let mut children = catalog.branches.children(branch.timeline_id);
+            branch.deleting
+                && branch.stage == Stage::Complete
+                && children.all(|child| child.stage != Stage::Draft)
+        };
+        if Instant::now() >= deadline || !shown(&catalog)?.iter().any(is_due) {
+            return Ok(());
+        }
         let _ = timeout_at(deadline, changes.changed()).await;
     }
-    Ok(())
 }
 
 fn stored_branches<'a>(catalog: &'a Catalog, project: &str) -> Vec<&'a Branch> {
@@ -113,13 +123,19 @@ async fn of_first_project(state: &SharedState) -> Result<Vec<BranchSpace>, ApiEr
 /// The space of one branch, followed by its deleted ancestors.
 pub async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, ApiError> {
     state.check_store().await.map_err(unknown)?;
-    await_reductions(state, branch_name::project(name)).await?;
+    await_reductions(state, |catalog| with_deleted_ancestors(catalog, name)).await?;
     let catalog = state.catalog.get().await?;
+    of_some(state, &catalog, &with_deleted_ancestors(&catalog, name)?).await
+}
+
+fn with_deleted_ancestors<'a>(
+    catalog: &'a Catalog,
+    name: &str,
+) -> Result<Vec<&'a Branch>, ApiError> {
     let lineage = catalog.branches.lineage(catalog.live_branch(name)?);
-    let branches: Vec<&Branch> = lineage
+    Ok(lineage
         .filter(|branch| branch.name == name || (branch.deleting && branch.stage != Stage::Gone))
-        .collect();
-    of_some(state, &catalog, &branches).await
+        .collect())
 }
 
 async fn of_some(
