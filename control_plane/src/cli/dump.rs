@@ -5,12 +5,12 @@
 //! The import counts as unfinished until all is restored. The same command drops the database, and
 //! restores it again.
 
+use std::fs::File;
 use std::io::{Seek as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, ensure};
-use catalog::{MAIN, branch_name};
+use anyhow::{Context as _, bail, ensure};
 use control::imports::{ImportInfo, NewImport, Restored};
 use control::projects::{ProjectInfo, ProjectState};
 use import::address::Address;
@@ -18,7 +18,8 @@ use import::survey;
 use node::directory::settings::postgres_for;
 use types::Major;
 
-use crate::cli::{Session, import_progress, project_path, psql, warn};
+use crate::cli::dump_target::Target;
+use crate::cli::{Session, import_progress, interrupt, project_path, warn};
 
 /// Subscriptions would come with the names of production's slots (hazard H-I1).
 const DATA: &[&str] =
@@ -45,22 +46,23 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
     let new = NewImport { name: project.into(), dump: Some(major), ..NewImport::default() };
     session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
     let _reports = import_progress::start_reports(session, project, 0)?;
-    let main = branch_name::full(project, MAIN);
+    let target = Target::lock(session, project)?;
+    let _signals = interrupt::defer();
     let copy = || {
         warn("copying the roles, without their passwords");
-        copy_roles(session, &main, dumper(&bin.join("pg_dumpall"), address), address)?;
+        target.run(dump_roles(session, dumper(&bin.join("pg_dumpall"), address), address)?, "")?;
         warn(format_args!("copying the database '{}'", address.database));
-        copy_database(session, &main, dumper(&bin.join("pg_dump"), address))
+        copy_database(session, &target, dumper(&bin.join("pg_dump"), address))?;
+        let restored = Restored { database: address.database.clone() };
+        session.wait(session.api.post(&format!("{path}/import/end"), &restored))
     };
-    copy().map_err(|error| {
-        anyhow::anyhow!(
+    copy().or_else(|error| {
+        import_progress::check_unfinished(session, project)?;
+        bail!(
             "{error:#}. The same command begins the import again, and 'varve project delete \
              {project} --now' gives it up"
         )
-    })?;
-
-    let restored = Restored { database: address.database.clone() };
-    session.wait(session.api.post(&format!("{path}/import/end"), &restored))
+    })
 }
 
 /// The oldest major on this host that can take a dump of the major `number`.
@@ -90,10 +92,11 @@ fn check_connection(bin: &Path, address: &Address) -> anyhow::Result<()> {
 /// Whether psql has `said` that it has no SSL, or was refused without having tried it. Varve itself
 /// has just connected with the same `sslmode`.
 fn lacks_ssl(said: &str) -> bool {
-    let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| said.contains(phrase));
-    has_any(&["SSL support is not compiled in"])
-        || (has_any(&["no encryption", "SSL off", "SSL required"])
-            && said.matches("connection to server").count() <= 1)
+    let demands_ssl = |refusal: &str| {
+        ["no encryption", "SSL off", "SSL required"].iter().any(|words| refusal.contains(words))
+    };
+    said.contains("SSL support is not compiled in")
+        || said.split("FATAL").nth(1).is_some_and(demands_ssl)
 }
 
 fn dumper(program: &Path, address: &Address) -> Command {
@@ -103,14 +106,9 @@ fn dumper(program: &Path, address: &Address) -> Command {
     command
 }
 
-/// The programs print their own errors. Those of psql are not fatal: a role may have a
-/// setting that only its service knows.
-fn copy_roles(
-    session: &Session,
-    branch: &str,
-    mut dumper: Command,
-    address: &Address,
-) -> anyhow::Result<()> {
+/// A script that makes the source's roles. Its errors are not fatal: a role may have a setting that
+/// only its service knows.
+fn dump_roles(session: &Session, mut dumper: Command, address: &Address) -> anyhow::Result<File> {
     // It takes a name with this sign for a connection string.
     let database = match &address.database {
         name if name.contains('=') => {
@@ -118,12 +116,15 @@ fn copy_roles(
         }
         name => name.clone(),
     };
-    dumper.args(ROLES).args(["--database", &database]).stderr(Stdio::inherit());
-    let dumped = dumper.output().context("cannot run pg_dumpall")?;
-    ensure!(dumped.status.success(), "pg_dumpall has failed");
+    let dumped = tempfile::NamedTempFile::new()?;
+    dumper.args(ROLES).args(["--database", &database]).stdout(dumped.reopen()?);
+    let mut child = interrupt::spawn_dependent(&mut dumper)?;
+    let status = session.block_on(interrupt::wait_for_child(&mut child))?;
+    ensure!(status.success(), "pg_dumpall has failed, and has said why");
 
     let mut file = tempfile::tempfile()?;
-    for line in String::from_utf8_lossy(&dumped.stdout).lines() {
+    writeln!(file, "\\unset ON_ERROR_STOP\nSET client_min_messages = warning;")?;
+    for line in String::from_utf8_lossy(&std::fs::read(&dumped)?).lines() {
         // From 16 on, only the first superuser may be named as a grantor without further rights.
         match line.rsplit_once(" GRANTED BY ").filter(|_| line.starts_with("GRANT ")) {
             Some((grant, _)) => writeln!(file, "{grant};")?,
@@ -137,19 +138,21 @@ fn copy_roles(
         }
     }
     file.rewind()?;
-    ensure!(psql::run_input(session, branch, file, &[])?, "psql has failed");
-    Ok(())
+    Ok(file)
 }
 
-fn copy_database(session: &Session, branch: &str, mut dumper: Command) -> anyhow::Result<()> {
-    let mut child = dumper.args(DATA).spawn().context("cannot run pg_dump")?;
+fn copy_database(
+    session: &Session,
+    target: &Target<'_>,
+    mut dumper: Command,
+) -> anyhow::Result<()> {
+    let mut child = interrupt::spawn_dependent(dumper.args(DATA))?;
     let output = child.stdout.take().context("pg_dump has no output")?;
-    let arguments = ["-v", "ON_ERROR_STOP=1", "-f", "-", "-c", compute_ctl::ANALYZE_ALL];
-    let restored = psql::run_input(session, branch, output, &arguments);
-    let dumped = child.wait()?;
+    let restored = target.run(output, compute_ctl::ANALYZE_ALL);
+    let dumped = session.block_on(interrupt::wait_for_child(&mut child))?;
     // If psql gives up first, pg_dump ends by a signal.
     ensure!(dumped.code().is_none_or(|code| code == 0), "pg_dump has failed, and has said why");
-    ensure!(restored?, "Postgres has refused a part of the dump");
+    restored?;
     ensure!(dumped.success(), "pg_dump was killed");
     Ok(())
 }
@@ -165,6 +168,7 @@ mod tests {
         let full = attempt("too many connections for role \"r\"");
         assert!(lacks_ssl("sslmode value \"require\" invalid when SSL support is not compiled in"));
         assert!(lacks_ssl(&unencrypted));
+        assert!(lacks_ssl(&format!("connection to server: Connection refused\n{unencrypted}")));
         assert!(!lacks_ssl(&full));
         assert!(!lacks_ssl(&(full + &unencrypted)));
     }

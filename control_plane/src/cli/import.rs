@@ -13,7 +13,8 @@ use import::folder::Folder;
 use node::directory::settings::postgres_for;
 use wire::auth::Scope;
 
-use crate::cli::import_progress::{self, await_copy, in_words};
+use crate::cli::import_progress::{self, await_copy};
+use crate::cli::import_state::{in_words, is_stopped};
 use crate::cli::{
     Options, Session, dump, interrupt, print, print_json, project_path, psql, size, storage, warn,
 };
@@ -118,7 +119,7 @@ impl Import {
         }
         print(in_words(&info))?;
         print(match info.state {
-            ImportState::Copying if import_progress::is_stopped(&info) => return Ok(()),
+            ImportState::Copying if is_stopped(&info) => return Ok(()),
             ImportState::Copying => {
                 format!("'varve import --project {project}' waits for the end.")
             }
@@ -206,6 +207,7 @@ pub fn import_files(
     // An upgrade deletes its files now, so its import could never go on.
     let path = format!("{}?now=true", project_path(project)?);
     if outcome.is_err()
+        && import_progress::check_unfinished(session, project)?
         && upgraded.is_some()
         && session.wait_despite_signal(session.api.delete(&path)).is_ok()
     {
@@ -235,7 +237,7 @@ fn copy_files(
         storage::open(session, &branch_name::full(project, MAIN), Scope::Compute)?;
     let api = &session.cluster()?.settings.api;
     let importing = compute_ctl::import_folder(&config, api, folder, progress.clone());
-    session.block_on(import_progress::show_during(&progress, interrupt::wait(importing)))?
+    import_progress::show_during(session, &progress, importing)
 }
 
 /// Prints a statement for each subscription that Varve has disabled on the `main` of `project`.

@@ -1,37 +1,82 @@
 //! Tells how far an import is: people, and the control plane if this command does the work.
 
-use std::io::IsTerminal as _;
+use std::cell::Cell;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
 use catalog::{MAIN, branch_name};
 use control::imports::{ImportInfo, ImportState};
-use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
+use control::projects::{ProjectInfo, ProjectState};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use wire::import::Progress;
 
-use crate::cli::{Session, project_path, storage, warn};
+use crate::cli::import_state::{in_words, is_stopped, work_in_words};
+use crate::cli::{Session, interrupt, project_path, storage, waiting, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the control plane may be away. The import goes on meanwhile.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a follower may take to start and to reach its source.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the progress is told where there is no terminal for a bar.
+/// How often the progress is told while there is no bar.
 const LINE_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a command that has failed waits to hear what has become of its project.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// A report that takes longer is given up for the next.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A control plane that has just started has heard from each running command after this time.
-const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn progress_bar() -> anyhow::Result<ProgressBar> {
-    let bar =
-        if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
-    let template = "{bar:40} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
-    Ok(bar.with_style(ProgressStyle::with_template(template)?))
+/// A bar while bytes are copied and there is a terminal, and otherwise a line now and then.
+struct Display {
+    bar: ProgressBar,
+    line_at: Cell<Instant>,
+}
+
+impl Display {
+    fn new() -> anyhow::Result<Display> {
+        let template = "{wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
+        Ok(Display {
+            bar: ProgressBar::hidden().with_style(ProgressStyle::with_template(template)?),
+            line_at: Cell::new(Instant::now() + LINE_INTERVAL / 10),
+        })
+    }
+
+    fn say(&self, line: &str) {
+        self.bar.suspend(|| warn(line));
+    }
+
+    fn update(&self, progress: &Progress, line: &str) {
+        let (bar, now) = (&self.bar, Instant::now());
+        if progress.copied_bytes < progress.total_bytes {
+            if bar.is_hidden() {
+                bar.reset();
+                bar.set_draw_target(ProgressDrawTarget::stderr());
+            }
+            bar.set_length(progress.total_bytes);
+            bar.set_position(progress.copied_bytes);
+        } else {
+            bar.finish_and_clear();
+            bar.set_draw_target(ProgressDrawTarget::hidden());
+        }
+
+        if !bar.is_hidden() {
+            self.line_at.set(now + LINE_INTERVAL / 10);
+        } else if now > self.line_at.get() {
+            warn(line);
+            self.line_at.set(now + LINE_INTERVAL);
+        }
+    }
+
+    /// Waits for `work`, and names the cluster's problems if that takes long.
+    fn wait<T>(&self, session: &Session, work: impl Future<Output = T>) -> anyhow::Result<T> {
+        let work = waiting::with_reports(&session.api, |line| self.say(line), work);
+        let outcome = session.block_on(interrupt::wait(work));
+        self.bar.finish_and_clear();
+        outcome
+    }
 }
 
 /// Reports the returned progress to the control plane until it is dropped. A thread does that,
@@ -59,36 +104,25 @@ pub fn start_reports(
 }
 
 /// Shows the `progress` of this command's own `work` until that has ended.
-pub async fn show_during<T>(
+pub fn show_during(
+    session: &Session,
     progress: &watch::Sender<Progress>,
-    work: impl Future<Output = anyhow::Result<T>>,
-) -> anyhow::Result<T> {
-    let (bar, mut work) = (progress_bar()?, pin!(work));
-    let (mut line_at, mut has_told_resumed) = (Instant::now() + LINE_INTERVAL / 10, false);
-    loop {
-        let outcome = timeout(POLL_INTERVAL, &mut work).await;
-        let Progress { copied_bytes, total_bytes, is_resumed, .. } = *progress.borrow();
-        if is_resumed && !std::mem::replace(&mut has_told_resumed, true) {
-            bar.suspend(|| warn("resuming: what an earlier run has stored is not sent again"));
+    work: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let (display, mut work, mut has_told_resumed) = (Display::new()?, pin!(work), false);
+    display.wait(session, async {
+        loop {
+            let outcome = timeout(POLL_INTERVAL, &mut work).await;
+            let progress = progress.borrow().clone();
+            if progress.is_resumed && !std::mem::replace(&mut has_told_resumed, true) {
+                display.say("resuming: what an earlier run has stored is not sent again");
+            }
+            if let Ok(outcome) = outcome {
+                return outcome;
+            }
+            display.update(&progress, &format!("the import {}", work_in_words(&progress)));
         }
-        if let Ok(outcome) = outcome {
-            bar.finish_and_clear();
-            return outcome;
-        }
-
-        bar.set_length(total_bytes);
-        bar.set_position(copied_bytes);
-        if bar.is_hidden() && Instant::now() > line_at {
-            let [done, all] = [copied_bytes, total_bytes].map(BinaryBytes);
-            warn(format_args!("{done} of {all} are copied"));
-            line_at = Instant::now() + LINE_INTERVAL;
-        }
-    }
-}
-
-/// Whether a command has to do the work, and none reports.
-pub fn is_stopped(info: &ImportInfo) -> bool {
-    info.source.is_none() && info.progress.as_ref().is_none_or(|own| own.trouble.is_some())
+    })?
 }
 
 /// Whether the copy has ended, and a follower has found out if it can go on.
@@ -105,48 +139,11 @@ fn is_settled(info: &ImportInfo, waited: Duration) -> bool {
 
 /// Shows the progress of a project's copy until that has ended.
 pub fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result<ImportInfo> {
-    let (path, bar) = (format!("{}/import", project_path(project)?), progress_bar()?);
+    let (path, display) = (format!("{}/import", project_path(project)?), Display::new()?);
     let mut info: ImportInfo = session.wait(session.api.get(&path, &[]))?;
-    let (began_at, mut told) = (Instant::now(), None);
-    let (mut answered_at, mut line_at) = (began_at, began_at + LINE_INTERVAL / 10);
-    let (mut asked_at, mut running_at) = (began_at, began_at);
-    while !no_wait && !is_settled(&info, began_at.elapsed()) {
-        let mut progress = info.progress.clone().unwrap_or_default();
-        if is_stopped(&info) {
-            ensure!(running_at.elapsed() < FIRST_REPORT_TIMEOUT, "{}", in_words(&info));
-            progress.trouble = None;
-        } else {
-            running_at = Instant::now();
-        }
-        if progress.is_resumed && progress.trouble.is_none() && told.take().is_some() {
-            bar.suspend(|| warn(in_words(&info)));
-        }
-        if let Some(trouble) = progress.trouble.filter(|trouble| told.as_ref() != Some(trouble)) {
-            bar.suspend(|| {
-                warn(format_args!("{trouble}. Varve keeps trying, also without this command"))
-            });
-            told = Some(trouble);
-        }
-
-        bar.set_length(progress.total_bytes);
-        bar.set_position(progress.copied_bytes);
-        let says_nothing = bar.is_hidden() || progress.copied_bytes >= progress.total_bytes;
-        if says_nothing && !is_stopped(&info) && Instant::now() > line_at {
-            bar.suspend(|| warn(in_words(&info)));
-            line_at = Instant::now() + LINE_INTERVAL;
-        }
-
-        std::thread::sleep(POLL_INTERVAL.saturating_sub(asked_at.elapsed()));
-        asked_at = Instant::now();
-        match session.block_on(session.api.get(&path, &[("wait", true.to_string())])) {
-            Ok(now) => (info, answered_at) = (now, Instant::now()),
-            Err(error) if error.is_not_found() || answered_at.elapsed() > RETURN_TIMEOUT => {
-                bail!(error)
-            }
-            Err(_) => {}
-        }
+    if !no_wait {
+        info = display.wait(session, await_settled(session, &path, info, &display))??;
     }
-    bar.finish_and_clear();
     let advice = match info.consistent_lsn {
         Some(_) => "Its branches stay, and 'varve status' says what to do".into(),
         None => format!("'varve project delete {project} --now' removes it"),
@@ -155,59 +152,56 @@ pub fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Re
     Ok(info)
 }
 
-/// Where an import is, in one sentence.
-pub fn in_words(info: &ImportInfo) -> String {
-    let ImportInfo { project, state, source, progress, .. } = info;
-    let is_by_command = source.is_none();
-    let (source, progress) =
-        (source.as_deref().unwrap_or("its files"), progress.clone().unwrap_or_default());
-    let has_reported = Progress { trouble: None, ..progress.clone() } != Progress::default();
-    let trouble = progress.trouble.map(|trouble| format!(": {trouble}")).unwrap_or_default();
-    let [done, all] = [progress.copied_bytes, progress.total_bytes].map(BinaryBytes);
-    match state {
-        ImportState::Copying if is_stopped(info) => {
-            format!("Project '{project}' is not complete{trouble}.")
+async fn await_settled(
+    session: &Session,
+    path: &str,
+    mut info: ImportInfo,
+    display: &Display,
+) -> anyhow::Result<ImportInfo> {
+    let (began_at, mut told) = (Instant::now(), None);
+    let (mut asked_at, mut answered_at) = (began_at, began_at);
+    while !is_settled(&info, began_at.elapsed()) {
+        let (progress, words) = (info.progress.clone().unwrap_or_default(), in_words(&info));
+        ensure!(!is_stopped(&info), words);
+        display.update(&progress, &words);
+        if progress.is_resumed && progress.trouble.is_none() && told.take().is_some() {
+            display.say(&words);
         }
-        ImportState::Copying if is_by_command => {
-            let work = match progress.total_bytes {
-                0 => "restores a dump".into(),
-                total if progress.copied_bytes < total => format!("has copied {done} of {all}"),
-                _ => "has sent all files".into(),
-            };
-            format!("Project '{project}' is being filled by a running command, which {work}.")
+        if let Some(trouble) = progress.trouble.filter(|trouble| told.as_ref() != Some(trouble)) {
+            display.say(&format!("{trouble}. Varve keeps trying, also without this command"));
+            told = Some(trouble);
         }
-        ImportState::Copying if progress.total_bytes == 0 => {
-            format!("Project '{project}' waits for the base backup of {source}{trouble}.")
-        }
-        ImportState::Copying if progress.copied_bytes >= progress.total_bytes.max(1) => {
-            let left = BinaryBytes(progress.lag_bytes);
-            format!(
-                "Project '{project}' has received all files. It is ready once they are in the \
-                 object store, and {left} of WAL is applied{trouble}."
-            )
-        }
-        ImportState::Copying => match progress.is_resumed {
-            true => format!(
-                "Project '{project}' keeps what it had, and has read {done} of {all} of \
-                     another backup from {source}{trouble}."
-            ),
-            false => {
-                format!("Project '{project}' has copied {done} of {all} from {source}{trouble}.")
+
+        sleep(POLL_INTERVAL.saturating_sub(asked_at.elapsed())).await;
+        asked_at = Instant::now();
+        match session.api.get(path, &[("wait", true.to_string())]).await {
+            Ok(now) => (info, answered_at) = (now, Instant::now()),
+            Err(error) if error.is_not_found() || answered_at.elapsed() > RETURN_TIMEOUT => {
+                bail!(error)
             }
-        },
-        ImportState::Following if !has_reported => {
-            format!(
-                "Project '{project}' is to follow {source}, and its follower has not \
-                 reported{trouble}."
-            )
+            Err(_) => {}
         }
-        ImportState::Following => {
-            let seconds = progress.lag_millis as f64 / 1000.0;
-            format!("Project '{project}' follows {source}, {seconds:.1} s behind{trouble}.")
+    }
+    Ok(info)
+}
+
+/// For a command that may have been suspended: fails if `project` no longer waits for its import.
+/// Returns whether the control plane has confirmed that it does.
+pub fn check_unfinished(session: &Session, project: &str) -> anyhow::Result<bool> {
+    let path = project_path(project)?;
+    let asking = async { timeout(ANSWER_TIMEOUT, session.api.get(&path, &[])).await };
+    let state = match session.block_on(asking) {
+        Ok(Ok(ProjectInfo { state, .. })) => state,
+        Ok(Err(error)) if error.is_not_found() => ProjectState::Deleted,
+        _ => return Ok(false),
+    };
+    match state {
+        ProjectState::Importing => Ok(true),
+        ProjectState::Deleted | ProjectState::Purging => {
+            bail!("the project '{project}' was deleted meanwhile")
         }
-        ImportState::Failed => {
-            format!("Project '{project}' no longer gets anything from {source}{trouble}.")
+        ProjectState::Unused | ProjectState::Active => {
+            bail!("the project '{project}' is complete by now, and stays as it is")
         }
-        ImportState::Done => format!("Project '{project}' is imported."),
     }
 }

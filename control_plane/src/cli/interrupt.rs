@@ -4,7 +4,7 @@
 //! up as after any error, and is [ended by that signal](end_process) last.
 
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
@@ -100,6 +100,30 @@ pub fn output(command: &mut Command) -> anyhow::Result<Output> {
     let output = waiting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     ensure!(signal().is_none(), INTERRUPTED);
     Ok(output?)
+}
+
+/// Starts a program that gets `SIGTERM` when the calling thread ends, in whatever way.
+pub fn spawn_dependent(command: &mut Command) -> anyhow::Result<Child> {
+    // SAFETY: a plain system call, which is allowed between fork and exec.
+    unsafe {
+        command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, SIGTERM as libc::c_ulong) {
+            0 => Ok(()),
+            _ => Err(std::io::Error::last_os_error()),
+        });
+    }
+    command.spawn().with_context(|| format!("cannot run {}", command.get_program().display()))
+}
+
+/// Waits until a program has ended, and gives that up at a signal.
+pub async fn wait_for_child(child: &mut Child) -> anyhow::Result<ExitStatus> {
+    loop {
+        let status = child.try_wait()?;
+        ensure!(signal().is_none(), INTERRUPTED);
+        match status {
+            Some(status) => return Ok(status),
+            None => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
 }
 
 /// Ends this process by the signal that has come, if any. Only then does a shell leave its loop.

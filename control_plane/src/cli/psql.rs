@@ -59,7 +59,7 @@ pub struct Psql {
 
 /// What psql's route to Postgres needs for as long as psql runs.
 #[derive(Default)]
-struct Route {
+pub struct Route {
     /// The directory of Postgres's socket, if psql reaches it over this process's descriptor.
     _socket_dir: Option<OwnedFd>,
     /// Present if the endpoint is on another host.
@@ -147,19 +147,13 @@ pub fn run_sql(session: &Session, branch: &str, sql: &str) -> anyhow::Result<Str
     Ok(String::from_utf8_lossy(&output.stdout).trim().into())
 }
 
-/// Runs all that `input` gives on a branch as its owner, in the database `template1`. Returns
-/// whether psql was content; it prints its errors itself.
-pub fn run_input(
-    session: &Session,
-    branch: &str,
-    input: impl Into<Stdio>,
-    arguments: &[&str],
-) -> anyhow::Result<bool> {
+/// A psql that connects to a branch as its owner, in the database `template1`.
+pub fn for_template(session: &Session, branch: &str) -> anyhow::Result<(Command, Route)> {
     let mut command =
         psql_for(session, fetch_project(session, branch_name::project(branch))?.as_ref());
-    command.args(["-Xq", "-d", "template1"]).args(arguments).stdin(input).stdout(Stdio::null());
-    let _route = prepare_connection(session, branch, EndpointKind::Primary, &mut command)?;
-    Ok(command.status().context("cannot run psql")?.success())
+    command.args(["-XqAt", "-d", "template1"]);
+    let route = prepare_connection(session, branch, EndpointKind::Primary, &mut command)?;
+    Ok((command, route))
 }
 
 /// Runs psql while this process goes on, and returns its exit code. An interrupt is for psql alone.

@@ -11,7 +11,7 @@ use control::status::{BranchStatus, ClusterStatus};
 use types::{Lsn, NodeId};
 use wire::cache::ProcessCache;
 
-use crate::cli::{Options, Session, print, print_json, print_table};
+use crate::cli::{Options, Session, import_state, print, print_json, print_table};
 
 /// Most lines that each part of the plan takes.
 const PLAN_LINES_MAX: usize = 20;
@@ -80,8 +80,9 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     }
 
     print_sleep(&status.sleep)?;
-    for import in &status.imports {
-        print(format_args!("\n{}", super::import_progress::in_words(import)))?;
+    // One that has stopped is among the problems.
+    for import in status.imports.iter().filter(|import| !import_state::is_stopped(import)) {
+        print(format_args!("\n{}", import_state::in_words(import)))?;
     }
 
     for (heading, entries) in

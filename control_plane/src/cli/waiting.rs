@@ -10,6 +10,7 @@ use control::api::PROJECT_PATHS;
 use control::status::ClusterStatus;
 use control::status::findings::ClusterProblem;
 use node::processes::api_client::ApiClient;
+use wire::problems::ProblemCode;
 
 use crate::cli::status::as_typed;
 
@@ -38,7 +39,10 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
         let Ok(status) = api.get::<ClusterStatus>("/v1/status", &[]).await else { continue };
 
         for ClusterProblem { process, problem, project } in status.problem_details {
-            if project.is_some_and(|project| !may_wait_for(awaited, &project)) {
+            // The answers about an import have its own trouble.
+            let is_told =
+                awaited.ends_with("/import") && problem.code == ProblemCode::SourceTrouble.as_str();
+            if is_told || project.is_some_and(|project| !may_wait_for(awaited, &project)) {
                 continue;
             }
             // Messages count seconds and bytes, so they differ each time. All safekeepers tend to

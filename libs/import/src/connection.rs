@@ -135,7 +135,11 @@ pub async fn connect(address: &Address, purpose: Purpose<'_>) -> Result<Client, 
                 if has_answered || code.is_some() {
                     (is_alive, is_open) = (true, is_open || code != Some(CANNOT_CONNECT_NOW));
                 }
-                reasons.push(format!("{host}:{port}: {error}"));
+                let mut reason = format!("{host}:{port}: {error}");
+                if reason.contains("UnknownIssuer") {
+                    reason += " (sslrootcert must name the file of its certificate authority)";
+                }
+                reasons.push(reason);
             }
         }
     }

@@ -1,14 +1,12 @@
 //! The database that people already have is imported: from a server, from its files, or as a dump.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, PermissionsExt as _, chown};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use harness::source::{NOISE, ROWS, SLOTS, Source, send_signal};
 use harness::{Cluster, as_postgres, disk_bytes, eventually, postgres_dir, postgres_user};
-use serde_json::Value;
 
 /// Hazards H-I11, H-I17 and H-I19.
 #[test]
@@ -139,9 +137,7 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
         "GRANT pg_read_all_data TO reader; ALTER ROLE reader BYPASSRLS;
          GRANT SELECT ON LARGE OBJECT 4242 TO reader",
     );
-    let mut dumping = cluster.command(&dump).env("PGPASSWORD", "r").spawn().unwrap();
-    eventually("it reports", || cluster.varve(&["status"]).contains("which restores a dump"));
-    assert!(dumping.wait().unwrap().success());
+    assert!(cluster.command(&dump).env("PGPASSWORD", "r").status().unwrap().success());
     assert_eq!(cluster.sql("dumped:main", &format!("SET ROLE reader; {ROWS}")), "1");
     let again = ["import", &source.url_of("mover:wrong", "app"), "--project", "dumped", "--dump"];
     assert!(cluster.refused(&again).1.contains("'dumped' exists"));
@@ -198,56 +194,6 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
     let output = importing.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && said.contains("cannot go on"), "{said}");
-}
-
-/// Hazard H-I15.
-#[test]
-fn other_commands_see_whether_an_import_of_files_runs_and_its_repetition_says_that_it_resumes() {
-    let (source, cluster) = (Source::new(""), Cluster::start(&[]));
-    source.sql(NOISE);
-    source.sql("CHECKPOINT");
-    source.sql("SELECT pg_switch_wal(); INSERT INTO t VALUES (2)");
-    let segment = source.sql("SELECT 'data/pg_wal/' || pg_walfile_name(pg_current_wal_lsn())");
-    source.stop("immediate");
-    let (data, api) =
-        (source.path("data"), cluster.api("/v1/projects/prod", &["test", "--cluster"]));
-    let import = ["import", &data, "--project", "prod"];
-    let pageserver = cluster.process("pageserver")["pid"].to_string();
-    let info = || api.send("GET /import", Value::Null).unwrap().1;
-
-    // In small steps, until the pageserver has a part of the files.
-    let mut first = cluster.command(&import).stderr(Stdio::piped()).spawn().unwrap();
-    eventually("a part is copied", || {
-        send_signal(&pageserver, libc::SIGCONT);
-        std::thread::sleep(Duration::from_millis(20));
-        send_signal(&pageserver, libc::SIGSTOP);
-        std::thread::sleep(Duration::from_millis(600));
-        info()["progress"]["copied_bytes"].as_u64() > Some(40 << 20)
-    });
-    let mut lines = BufReader::new(first.stderr.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().contains("are copied")));
-    let said = cluster.varve(&["import", "--project", "prod", "--no-wait"]);
-    assert!(said.contains("a running command, which has copied"), "{said}");
-    let began = Instant::now();
-    assert_eq!(api.get("/import?wait=true")["state"], "copying");
-    assert!(began.elapsed() >= Duration::from_millis(500));
-
-    first.kill().and_then(|()| first.wait()).unwrap();
-    send_signal(&pageserver, libc::SIGCONT);
-    assert!(cluster.refused(&["import", "--project", "prod"]).1.contains("no longer reports"));
-    assert!(cluster.json(&["status"])["problem_details"].to_string().contains("import-stopped"));
-
-    // Another copy of a crashed server may differ in its WAL alone.
-    fs::rename(source.path(&segment), source.path("aside")).unwrap();
-    assert!(cluster.refused(&import).1.contains("have changed since"));
-    fs::rename(source.path("aside"), source.path(&segment)).unwrap();
-
-    let second = cluster.command(&import).stderr(Stdio::piped()).spawn().unwrap();
-    eventually("it resumes", || info()["progress"]["is_resumed"] != false);
-    assert_eq!(cluster.json(&["import", "--project", "prod"])["state"], "done");
-    let said = String::from_utf8(second.wait_with_output().unwrap().stderr).unwrap();
-    assert!(said.contains("resuming"), "{said}");
-    assert_eq!(cluster.varve(&["psql", "prod:main", "--", "-d", "app", "-XAtc", ROWS]), "1,2");
 }
 
 /// Hazard H-I8.

@@ -16,6 +16,7 @@ mod growing;
 mod health;
 mod hosts;
 mod imports;
+mod interrupted_imports;
 mod joining;
 mod local_disk;
 mod long_imports;

@@ -234,9 +234,12 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     {
         return repetition::repeat(state, &name, (import, source), server).await;
     }
-    if find(&catalog, &name).is_ok() {
-        let message =
-            format!("'{name}' is imported already: choose another name, or delete that project");
+    if let Ok((import, _)) = find(&catalog, &name) {
+        let state = match import.consistent {
+            Some(_) => "is imported already",
+            None => "has an unfinished import from another source",
+        };
+        let message = format!("'{name}' {state}: choose another name, or delete that project");
         return Err(ApiError::conflict(ErrorCode::ProjectExists, message));
     }
     if let Some(old) = &new.upgrades {

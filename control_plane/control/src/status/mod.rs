@@ -585,11 +585,7 @@ fn check_followers(catalog: &Catalog, findings: &mut Findings, notices: &mut Fin
     }
 }
 
-/// Only the node that takes commands hears their reports.
 fn check_import_commands(state: &SharedState, catalog: &Catalog, findings: &mut Findings) {
-    if state.node.decide(|view, _, _| view.node_for_commands() != view.own_id) {
-        return;
-    }
     for ImportInfo { project, source, progress, .. } in progress::under_way(state, catalog, None) {
         if let (None, Some(trouble)) = (source, progress.and_then(|own| own.trouble)) {
             let process = EndpointKind::Primary.process_id(&branch_name::full(&project, MAIN));

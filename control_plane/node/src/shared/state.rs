@@ -58,6 +58,8 @@ pub struct SharedState {
     pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
     /// What each follower or importing command has last told this node, and when.
     pub followers: Mutex<BTreeMap<TimelineId, (Progress, Instant)>>,
+    /// When this node has noticed that an importing command does not report.
+    pub silent_imports: Mutex<BTreeMap<TimelineId, Instant>>,
     /// This node's own certificate for clients.
     pub made_certificate: Mutex<MadeCertificate>,
 
@@ -88,6 +90,7 @@ impl SharedState {
             meter: Mutex::default(),
             caches: Mutex::default(),
             followers: Mutex::default(),
+            silent_imports: Mutex::default(),
             made_certificate: Mutex::default(),
             process_locks: NamedLocks::default(),
         }

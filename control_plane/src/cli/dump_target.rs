@@ -1,0 +1,87 @@
+//! Lets only one command at a time restore a dump into a project (hazard H-I19).
+//!
+//! A dump begins by dropping its database. A command that was suspended must not do that after
+//! another has completed the import. So it holds an advisory lock in the project's Postgres, which
+//! all hosts see, until the import's end is recorded.
+//!
+//! # Crash story
+//! If the command dies, its sessions end and the lock is free. If Postgres restarts, the lock is
+//! lost together with all sessions, and each new one first checks that it is still held.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Child, Stdio};
+
+use anyhow::{Context as _, bail, ensure};
+use catalog::{MAIN, branch_name};
+
+use crate::cli::psql::{self, Route};
+use crate::cli::{Session, import_progress, interrupt, waiting, warn};
+
+/// The `application_name` of the sessions that restore.
+const RESTORER: &str = "varve import";
+const LOCK_KEY: i64 = i64::from_be_bytes(*b"varvedmp");
+/// psql's exit code after an error in a script.
+const STATEMENT_FAILED: i32 = 3;
+
+/// The `main` of a project, into which only this command restores.
+pub struct Target<'a> {
+    session: &'a Session,
+    branch: String,
+    /// The `application_name` of the session that has the lock.
+    holder: String,
+    /// That session's psql, which ends when its input is closed.
+    _psql: (Child, Route),
+}
+
+impl<'a> Target<'a> {
+    /// Takes the lock, and makes sure that the import has not ended before that.
+    pub fn lock(session: &'a Session, project: &str) -> anyhow::Result<Target<'a>> {
+        let branch = branch_name::full(project, MAIN);
+        let holder = format!("{RESTORER} {:x}", rand::random::<u64>());
+        let (mut command, route) = psql::for_template(session, &branch)?;
+        command.args(["-v", "ON_ERROR_STOP=1"]).env("PGAPPNAME", &holder);
+        let mut psql =
+            interrupt::spawn_dependent(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+
+        let (input, output) = psql.stdin.as_mut().zip(psql.stdout.as_mut()).context("no pipes")?;
+        writeln!(input, "SET idle_session_timeout = 0; SELECT pg_try_advisory_lock({LOCK_KEY});")?;
+        let answer = BufReader::new(output).lines().next();
+        ensure!(
+            answer.context("psql has failed: repeat this command")?? == "t",
+            "another command is restoring a dump into '{project}', and may be suspended. Wait for \
+             it or end it. If its host is lost, run 'varve endpoint restart --project {project}'"
+        );
+        ensure!(
+            import_progress::check_unfinished(session, project)?,
+            "the control plane does not answer: repeat this command"
+        );
+        Ok(Target { session, branch, holder, _psql: (psql, route) })
+    }
+
+    /// Runs the SQL in `input`, and then the statement `last`. psql prints errors itself.
+    pub fn run(&self, input: impl Into<Stdio>, last: &str) -> anyhow::Result<()> {
+        // The session of a killed command lasts until its statement ends.
+        let check = format!(
+            "DO $$ BEGIN
+                 IF NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = '{}') THEN
+                     RAISE 'this command has lost its lock on the import';
+                 END IF;
+                 PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
+                 WHERE application_name = '{RESTORER}' AND pid <> pg_backend_pid();
+             END $$",
+            self.holder
+        );
+        let (mut command, _route) = psql::for_template(self.session, &self.branch)?;
+        command.args(["-v", "ON_ERROR_STOP=1", "-c", &check, "-f", "-", "-c", last]);
+        command.env("PGAPPNAME", RESTORER).stdin(input).stdout(Stdio::null());
+        let mut psql = interrupt::spawn_dependent(&mut command)?;
+
+        let ending = interrupt::wait_for_child(&mut psql);
+        let ending = waiting::with_reports(&self.session.api, |line| warn(line), ending);
+        match self.session.block_on(ending)?.code() {
+            Some(0) => Ok(()),
+            Some(STATEMENT_FAILED) => bail!("Postgres has refused a part of the dump"),
+            _ => bail!("the session in the project's Postgres has broken off"),
+        }
+    }
+}
