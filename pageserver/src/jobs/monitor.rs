@@ -115,7 +115,10 @@ impl Target {
         lag_max: Duration,
     ) -> bool {
         match target {
-            Some(target) if reached < target.lsn => now.duration_since(target.since) >= lag_max,
+            // Less is wanted of a timeline once it is hidden.
+            Some(target) if reached < target.lsn.min(wanted) => {
+                now.duration_since(target.since) >= lag_max
+            }
             _ => {
                 *target = (reached < wanted).then_some(Target { lsn: wanted, since: now });
                 false
@@ -452,5 +455,9 @@ mod tests {
         assert!(story.after(1, &at(3000, 3000, 990)).is_empty());
         assert_eq!(story.after(300, &at(3000, 3000, 990)), ["upload-behind"]);
         assert!(story.after(1, &at(3000, 3000, 3000)).is_empty());
+
+        // It is hidden, and the WAL after its last branch point is no longer needed.
+        assert!(story.after(1, &at(4000, 3000, 3000)).is_empty());
+        assert!(story.after(31, &at(3000, 3000, 3000)).is_empty());
     }
 }

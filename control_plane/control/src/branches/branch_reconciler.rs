@@ -165,7 +165,8 @@ async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), 
 
     let name = branch.name_for_users();
     let (code, meaning) = problem_of(step, name);
-    if matches!(step, Step::Delete | Step::Reduce) {
+    // The timeline that an import has filled loses nothing by its reduction.
+    if step == Step::Delete || (step == Step::Reduce && !branch.is_followed) {
         state.problems.set(code, name, format!("{meaning}, and is being deleted"));
     }
 
