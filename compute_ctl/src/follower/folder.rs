@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use futures::future::LocalBoxFuture;
@@ -13,14 +14,18 @@ use import::folder::Folder;
 use import::records::Records;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 use types::Lsn;
 use wire::import::{Finding, NewBackup, Progress};
 
-use super::PARTS_AHEAD;
 use super::bodies::Item;
 use super::destination::Destination;
+use super::{PARTS_AHEAD, RETRY_DELAY};
 use crate::endpoint::status::Board;
 use crate::{Config, proposer};
+
+/// How long a server may be away at the import's end.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fills the timeline of `config` from `folder`. The control plane listens at `api`. `progress`
 /// gets the bytes that are done, and whether an earlier run has stored some.
@@ -81,7 +86,20 @@ async fn run(
         let (stored, read) = tokio::join!(destination.store(stored, items), reading);
         read?.and(stored)?;
     }
-    destination.finish(end_lsn).await
+    finish(&destination, end_lsn).await
+}
+
+/// Outlasts a restart of the pageserver or the control plane, since an upgrade cannot resume.
+async fn finish(destination: &Destination<'_>, end_lsn: Lsn) -> anyhow::Result<()> {
+    let mut failed_at = None;
+    loop {
+        let Err(error) = destination.finish(end_lsn).await else { return Ok(()) };
+        let is_late = failed_at.get_or_insert_with(Instant::now).elapsed() > RETURN_TIMEOUT;
+        if is_late || !error.is::<reqwest::Error>() {
+            return Err(error);
+        }
+        sleep(RETRY_DELAY).await;
+    }
 }
 
 async fn append_wal(config: &Config, folder: &Folder) -> anyhow::Result<()> {

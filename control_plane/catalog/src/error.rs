@@ -134,6 +134,9 @@ pub enum CatalogError {
          {0}' tells more"
     )]
     Importing(String),
+    /// The command that restores a dump is not the project's last.
+    #[error("another command has taken over the import into '{0}'")]
+    ImportTakenOver(String),
     /// The change is possible only in further projects.
     #[error(
         "the project 'default' cannot be deleted, and needs no list of extensions, since its owner \
@@ -181,6 +184,7 @@ impl CatalogError {
             Error::BadProjectName(_) => (StatusCode::BAD_REQUEST, Code::ProjectInvalid),
             Error::Followed(_) => conflict(Code::BranchFollowed),
             Error::Importing(_) => conflict(Code::ImportUnfinished),
+            Error::ImportTakenOver(_) => conflict(Code::ImportRefused),
             Error::FirstProject => conflict(Code::ProjectIsFirst),
         }
     }

@@ -24,6 +24,9 @@ pub struct Import {
     /// Its data is restored from a dump, into an ordinary `main`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_dump: bool,
+    /// The random number of the last command that has begun to restore that dump.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restorer: Option<u32>,
     /// The source's Postgres timeline when the import began.
     pub timeline: PgTimelineId,
     /// The timelines before that one.
@@ -42,6 +45,7 @@ impl Import {
             source: None,
             follows: false,
             is_dump: false,
+            restorer: None,
             timeline,
             history,
             consistent: None,

@@ -102,18 +102,31 @@ impl Catalog {
         Ok(())
     }
 
-    /// Records that the dump of a project is restored, as `database`.
+    /// Makes `restorer` the only command that can end the unfinished import of a dump.
+    pub fn begin_dump(&mut self, project: &str, restorer: u32) -> Result<(), CatalogError> {
+        let import = self.live_project(project)?.import.clone();
+        let import = import.filter(|import| import.is_dump && import.consistent.is_none());
+        let import = import.ok_or_else(|| CatalogError::ImportTakenOver(project.into()))?;
+        self.change_project(project, |project| {
+            project.import = Some(Import { restorer: Some(restorer), ..import });
+        })
+    }
+
+    /// Records that the dump of a project is restored, as `database`. It can be repeated. The
+    /// command of an earlier version names no `restorer`.
     pub fn end_dump(
         &mut self,
         project: &str,
+        restorer: Option<u32>,
         database: &str,
         now: Timestamp,
     ) -> Result<(), CatalogError> {
+        let import = self.live_project(project)?.import.clone();
+        let import = import.filter(|import| import.is_dump && import.restorer == restorer);
+        let mut import = import.ok_or_else(|| CatalogError::ImportTakenOver(project.into()))?;
+        import.consistent.get_or_insert(Consistent { lsn: Lsn::INVALID, time: now });
         self.change_project(project, |project| {
-            if let Some(import) = project.import.as_mut().filter(|import| import.is_dump) {
-                import.consistent.get_or_insert(Consistent { lsn: Lsn::INVALID, time: now });
-                project.database = Some(database.into());
-            }
+            (project.import, project.database) = (Some(import), Some(database.into()));
         })
     }
 
@@ -228,7 +241,7 @@ impl Catalog {
 mod tests {
     use super::*;
     use crate::import::TIMELINE_GAP;
-    use crate::testing::{add_import, catalog};
+    use crate::testing::{add_import, add_project, catalog};
 
     const ROOT: TimelineId = TimelineId([10; 16]);
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
@@ -248,6 +261,25 @@ mod tests {
         catalog.note_backup_start(ROOT, at(1000));
         catalog.branches.change(ROOT, |main| main.stage = Stage::Complete);
         catalog
+    }
+
+    #[test]
+    fn only_the_last_command_ends_a_dump_and_none_begins_it_afterwards() {
+        let mut catalog = catalog();
+        let import = Import { is_dump: true, ..Import::new(PgTimelineId(1), Vec::new()) };
+        add_project(&mut catalog, "prod", ROOT).unwrap();
+        catalog.change_project("prod", |project| project.import = Some(import)).unwrap();
+        let can_end = |catalog: &Catalog| {
+            [None, Some(1), Some(2)]
+                .map(|own| catalog.clone().end_dump("prod", own, "a", NOW).is_ok())
+        };
+        assert_eq!(can_end(&catalog), [true, false, false]);
+
+        catalog.begin_dump("prod", 1).and_then(|()| catalog.begin_dump("prod", 2)).unwrap();
+        assert_eq!(can_end(&catalog), [false, false, true]);
+        catalog.end_dump("prod", Some(2), "a", NOW).unwrap();
+        assert!(catalog.begin_dump("prod", 1).is_err());
+        assert_eq!(can_end(&catalog), [false, false, true]);
     }
 
     #[test]

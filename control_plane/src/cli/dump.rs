@@ -6,12 +6,12 @@
 //! restores it again.
 
 use std::fs::File;
-use std::io::{Seek as _, Write as _};
+use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
-use control::imports::{ImportInfo, NewImport, Restored};
+use control::imports::{ImportInfo, NewImport};
 use control::projects::{ProjectInfo, ProjectState};
 use import::address::Address;
 use import::survey;
@@ -19,7 +19,8 @@ use node::directory::settings::postgres_for;
 use types::Major;
 
 use crate::cli::dump_target::Target;
-use crate::cli::{Session, import_progress, interrupt, project_path, warn};
+use crate::cli::own_import::OwnImport;
+use crate::cli::{Session, interrupt, project_path, warn};
 
 /// Subscriptions would come with the names of production's slots (hazard H-I1).
 const DATA: &[&str] =
@@ -29,6 +30,10 @@ const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
 
 /// Makes the project, and returns once it has the roles and the database of `address`.
 pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Result<()> {
+    ensure!(
+        address.database != "template1",
+        "a dump cannot replace template1: name the database with your data in the URL"
+    );
     // The name comes first, so that nobody grants rights on the source in vain.
     let path = project_path(project)?;
     if let Ok(ProjectInfo { state, .. }) = session.block_on(session.api.get(&path, &[])) {
@@ -45,7 +50,7 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
 
     let new = NewImport { name: project.into(), dump: Some(major), ..NewImport::default() };
     session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
-    let _reports = import_progress::start_reports(session, project, 0)?;
+    let own = OwnImport::start(session, project, 0)?;
     let target = Target::lock(session, project)?;
     let _signals = interrupt::defer();
     let copy = || {
@@ -53,14 +58,13 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
         target.run(dump_roles(session, dumper(&bin.join("pg_dumpall"), address), address)?, "")?;
         warn(format_args!("copying the database '{}'", address.database));
         copy_database(session, &target, dumper(&bin.join("pg_dump"), address))?;
-        let restored = Restored { database: address.database.clone() };
-        session.wait(session.api.post(&format!("{path}/import/end"), &restored))
+        target.end(&address.database)
     };
     copy().or_else(|error| {
-        import_progress::check_unfinished(session, project)?;
+        own.check_unfinished()?;
         bail!(
-            "{error:#}. The same command begins the import again, and 'varve project delete \
-             {project} --now' gives it up"
+            "{error:#}. Unless it was repeated meanwhile, the same command begins the import \
+             again, and 'varve project delete {project} --now' gives it up"
         )
     })
 }
@@ -116,15 +120,17 @@ fn dump_roles(session: &Session, mut dumper: Command, address: &Address) -> anyh
         }
         name => name.clone(),
     };
-    let dumped = tempfile::NamedTempFile::new()?;
-    dumper.args(ROLES).args(["--database", &database]).stdout(dumped.reopen()?);
+    let (mut dumped, mut bytes) = (tempfile::tempfile()?, Vec::new());
+    dumper.args(ROLES).args(["--database", &database]).stdout(dumped.try_clone()?);
     let mut child = interrupt::spawn_dependent(&mut dumper)?;
     let status = session.block_on(interrupt::wait_for_child(&mut child))?;
     ensure!(status.success(), "pg_dumpall has failed, and has said why");
+    dumped.rewind()?;
+    dumped.read_to_end(&mut bytes)?;
 
     let mut file = tempfile::tempfile()?;
     writeln!(file, "\\unset ON_ERROR_STOP\nSET client_min_messages = warning;")?;
-    for line in String::from_utf8_lossy(&std::fs::read(&dumped)?).lines() {
+    for line in String::from_utf8_lossy(&bytes).lines() {
         // From 16 on, only the first superuser may be named as a grantor without further rights.
         match line.rsplit_once(" GRANTED BY ").filter(|_| line.starts_with("GRANT ")) {
             Some((grant, _)) => writeln!(file, "{grant};")?,

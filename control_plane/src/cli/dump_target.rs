@@ -6,27 +6,37 @@
 //!
 //! # Crash story
 //! If the command dies, its sessions end and the lock is free. If Postgres restarts, the lock is
-//! lost together with all sessions, and each new one first checks that it is still held.
+//! lost together with all sessions, and each further psql first checks that it is still held.
+//! Another command may then take it, and drop what the first has restored. So each holder enters
+//! itself in the catalog, which takes the import's end only from the last.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use catalog::{MAIN, branch_name};
+use control::imports::{Restored, Restoring};
+use node::processes::api_client::CallError;
 
 use crate::cli::psql::{self, Route};
-use crate::cli::{Session, import_progress, interrupt, waiting, warn};
+use crate::cli::{Session, interrupt, project_path, waiting, warn};
 
 /// The `application_name` of the sessions that restore.
-const RESTORER: &str = "varve import";
+const APPLICATION: &str = "varve import";
 const LOCK_KEY: i64 = i64::from_be_bytes(*b"varvedmp");
 /// psql's exit code after an error in a script.
 const STATEMENT_FAILED: i32 = 3;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The `main` of a project, into which only this command restores.
 pub struct Target<'a> {
     session: &'a Session,
     branch: String,
+    /// That of the import in the API.
+    path: String,
+    /// See [`catalog::import::Import::restorer`].
+    restorer: u32,
     /// The `application_name` of the session that has the lock.
     holder: String,
     /// That session's psql, which ends when its input is closed.
@@ -37,7 +47,9 @@ impl<'a> Target<'a> {
     /// Takes the lock, and makes sure that the import has not ended before that.
     pub fn lock(session: &'a Session, project: &str) -> anyhow::Result<Target<'a>> {
         let branch = branch_name::full(project, MAIN);
-        let holder = format!("{RESTORER} {:x}", rand::random::<u64>());
+        let (path, restorer) =
+            (format!("{}/import", project_path(project)?), rand::random::<u32>());
+        let holder = format!("{APPLICATION} {restorer}");
         let (mut command, route) = psql::for_template(session, &branch)?;
         command.args(["-v", "ON_ERROR_STOP=1"]).env("PGAPPNAME", &holder);
         let mut psql =
@@ -51,11 +63,31 @@ impl<'a> Target<'a> {
             "another command is restoring a dump into '{project}', and may be suspended. Wait for \
              it or end it. If its host is lost, run 'varve endpoint restart --project {project}'"
         );
-        ensure!(
-            import_progress::check_unfinished(session, project)?,
-            "the control plane does not answer: repeat this command"
-        );
-        Ok(Target { session, branch, holder, _psql: (psql, route) })
+        session.wait(session.api.post::<()>(&format!("{path}/begin"), &Restoring { restorer }))?;
+        Ok(Target { session, branch, path, restorer, holder, _psql: (psql, route) })
+    }
+
+    /// Records that the dump is restored as `database`. Since that may have taken hours, this waits
+    /// for a control plane that is away.
+    pub fn end(&self, database: &str) -> anyhow::Result<()> {
+        let restored = Restored { database: database.into(), restorer: Some(self.restorer) };
+        let (path, mut has_warned) = (format!("{}/end", self.path), false);
+        let is_final = |error: &CallError| match error {
+            CallError::Refused { status, .. } => status.is_client_error(),
+            CallError::Unreachable { .. } => false,
+        };
+        self.session.wait(async {
+            loop {
+                let error = match self.session.api.post(&path, &restored).await {
+                    Err(error) if !is_final(&error) => error,
+                    outcome => return outcome,
+                };
+                if !std::mem::replace(&mut has_warned, true) {
+                    warn(format_args!("all is restored. Waiting for the control plane: {error}"));
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        })
     }
 
     /// Runs the SQL in `input`, and then the statement `last`. psql prints errors itself.
@@ -67,13 +99,13 @@ impl<'a> Target<'a> {
                      RAISE 'this command has lost its lock on the import';
                  END IF;
                  PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
-                 WHERE application_name = '{RESTORER}' AND pid <> pg_backend_pid();
+                 WHERE application_name = '{APPLICATION}' AND pid <> pg_backend_pid();
              END $$",
             self.holder
         );
         let (mut command, _route) = psql::for_template(self.session, &self.branch)?;
         command.args(["-v", "ON_ERROR_STOP=1", "-c", &check, "-f", "-", "-c", last]);
-        command.env("PGAPPNAME", RESTORER).stdin(input).stdout(Stdio::null());
+        command.env("PGAPPNAME", APPLICATION).stdin(input).stdout(Stdio::null());
         let mut psql = interrupt::spawn_dependent(&mut command)?;
 
         let ending = interrupt::wait_for_child(&mut psql);

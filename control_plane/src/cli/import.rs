@@ -15,6 +15,7 @@ use wire::auth::Scope;
 
 use crate::cli::import_progress::{self, await_copy};
 use crate::cli::import_state::{in_words, is_stopped};
+use crate::cli::own_import::OwnImport;
 use crate::cli::{
     Options, Session, dump, interrupt, print, print_json, project_path, psql, size, storage, warn,
 };
@@ -124,7 +125,8 @@ impl Import {
                 format!("'varve import --project {project}' waits for the end.")
             }
             ImportState::Following if info.progress.is_some_and(|own| own.trouble.is_some()) => {
-                "Varve keeps trying. To give it another address or password, repeat the import."
+                "Varve keeps trying. If the source's address or password has changed, repeat the \
+                 import."
                     .into()
             }
             ImportState::Following => {
@@ -202,12 +204,13 @@ pub fn import_files(
     let _signals = interrupt::defer();
     // Only the answer tells whether the project is this command's, and may be deleted again.
     session.wait_despite_signal(session.api.post::<ImportInfo>("/v1/imports", &new))?;
-    let outcome = copy_files(session, project, folder, needs.bytes);
+    let own = OwnImport::start(session, project, needs.bytes)?;
+    let outcome = copy_files(session, project, folder, &own);
 
     // An upgrade deletes its files now, so its import could never go on.
     let path = format!("{}?now=true", project_path(project)?);
     if outcome.is_err()
-        && import_progress::check_unfinished(session, project)?
+        && own.check_unfinished()?
         && upgraded.is_some()
         && session.wait_despite_signal(session.api.delete(&path)).is_ok()
     {
@@ -230,14 +233,13 @@ fn copy_files(
     session: &Session,
     project: &str,
     folder: Arc<Folder>,
-    total_bytes: u64,
+    own: &OwnImport<'_>,
 ) -> anyhow::Result<()> {
-    let progress = import_progress::start_reports(session, project, total_bytes)?;
     let (config, _token) =
         storage::open(session, &branch_name::full(project, MAIN), Scope::Compute)?;
     let api = &session.cluster()?.settings.api;
-    let importing = compute_ctl::import_folder(&config, api, folder, progress.clone());
-    import_progress::show_during(session, &progress, importing)
+    let importing = compute_ctl::import_folder(&config, api, folder, own.progress.clone());
+    import_progress::show_during(session, &own.progress, importing)
 }
 
 /// Prints a statement for each subscription that Varve has disabled on the `main` of `project`.

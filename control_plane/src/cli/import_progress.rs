@@ -1,20 +1,20 @@
-//! Tells how far an import is: people, and the control plane if this command does the work.
+//! Waits for an import, and shows how far it is.
 
 use std::cell::Cell;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
-use catalog::{MAIN, branch_name};
 use control::imports::{ImportInfo, ImportState};
-use control::projects::{ProjectInfo, ProjectState};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use node::processes::api_client::CallError;
+use reqwest::StatusCode;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use wire::import::Progress;
 
 use crate::cli::import_state::{in_words, is_stopped, work_in_words};
-use crate::cli::{Session, interrupt, project_path, storage, waiting, warn};
+use crate::cli::{Session, interrupt, project_path, waiting, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the control plane may be away. The import goes on meanwhile.
@@ -23,11 +23,6 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the progress is told while there is no bar.
 const LINE_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a command that has failed waits to hear what has become of its project.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// A report that takes longer is given up for the next.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A bar while bytes are copied and there is a terminal, and otherwise a line now and then.
 struct Display {
@@ -53,6 +48,9 @@ impl Display {
         if progress.copied_bytes < progress.total_bytes {
             if bar.is_hidden() {
                 bar.reset();
+                // What was copied before does not count for the rate.
+                bar.update(|state| state.set_pos(progress.copied_bytes));
+                bar.reset_eta();
                 bar.set_draw_target(ProgressDrawTarget::stderr());
             }
             bar.set_length(progress.total_bytes);
@@ -77,30 +75,6 @@ impl Display {
         self.bar.finish_and_clear();
         outcome
     }
-}
-
-/// Reports the returned progress to the control plane until it is dropped. A thread does that,
-/// since the command itself may be waiting for a disk or for `pg_dump`.
-pub fn start_reports(
-    session: &Session,
-    project: &str,
-    total_bytes: u64,
-) -> anyhow::Result<watch::Sender<Progress>> {
-    let id = storage::find(session, &branch_name::full(project, MAIN))?.timeline_id;
-    let path = format!("/v1/timelines/{id}/follower");
-    let (sender, progress) = watch::channel(Progress { total_bytes, ..Progress::default() });
-    let session = Session::new(session.cluster()?.clone())?;
-    std::thread::spawn(move || {
-        session.block_on(async {
-            while progress.has_changed().is_ok() {
-                let report = progress.borrow().clone();
-                // The import goes on while the control plane is away.
-                let _ = timeout(REPORT_TIMEOUT, session.api.put::<()>(&path, &report)).await;
-                sleep(REPORT_INTERVAL).await;
-            }
-        })
-    });
-    Ok(sender)
 }
 
 /// Shows the `progress` of this command's own `work` until that has ended.
@@ -176,32 +150,16 @@ async fn await_settled(
         asked_at = Instant::now();
         match session.api.get(path, &[("wait", true.to_string())]).await {
             Ok(now) => (info, answered_at) = (now, Instant::now()),
-            Err(error) if error.is_not_found() || answered_at.elapsed() > RETURN_TIMEOUT => {
+            // While it is being deleted for good, the answer would still offer its recovery.
+            Err(CallError::Refused { status: status @ StatusCode::NOT_FOUND, mut body }) => {
+                body.message = format!("the project '{}' was deleted meanwhile", info.project);
+                bail!(CallError::Refused { status, body })
+            }
+            Err(error) if answered_at.elapsed() > RETURN_TIMEOUT => {
                 bail!(error)
             }
             Err(_) => {}
         }
     }
     Ok(info)
-}
-
-/// For a command that may have been suspended: fails if `project` no longer waits for its import.
-/// Returns whether the control plane has confirmed that it does.
-pub fn check_unfinished(session: &Session, project: &str) -> anyhow::Result<bool> {
-    let path = project_path(project)?;
-    let asking = async { timeout(ANSWER_TIMEOUT, session.api.get(&path, &[])).await };
-    let state = match session.block_on(asking) {
-        Ok(Ok(ProjectInfo { state, .. })) => state,
-        Ok(Err(error)) if error.is_not_found() => ProjectState::Deleted,
-        _ => return Ok(false),
-    };
-    match state {
-        ProjectState::Importing => Ok(true),
-        ProjectState::Deleted | ProjectState::Purging => {
-            bail!("the project '{project}' was deleted meanwhile")
-        }
-        ProjectState::Unused | ProjectState::Active => {
-            bail!("the project '{project}' is complete by now, and stays as it is")
-        }
-    }
 }

@@ -31,6 +31,7 @@ pub mod logs;
 pub mod man;
 mod moment;
 pub mod node;
+mod own_import;
 mod password_key;
 pub mod project;
 pub mod psql;

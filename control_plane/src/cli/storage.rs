@@ -13,16 +13,16 @@ use wire::auth::Scope;
 use crate::cli::Session;
 use crate::cli::branch::path_of;
 
-/// What the catalog says about the timeline of `branch`.
-pub fn find(session: &Session, branch: &str) -> anyhow::Result<imports::Storage> {
-    session.wait(session.api.get(&format!("{}/storage", path_of(branch)?), &[]))
+/// Where the API has the [`imports::Storage`] of `branch`.
+pub fn path(branch: &str) -> anyhow::Result<String> {
+    Ok(format!("{}/storage", path_of(branch)?))
 }
 
 /// A compute's configuration, and the directory with its token. A writer is newer than all
 /// earlier ones that the catalog knows.
 pub fn open(session: &Session, branch: &str, scope: Scope) -> anyhow::Result<(Config, TempDir)> {
     let cluster = session.cluster()?;
-    let storage = find(session, branch)?;
+    let storage: imports::Storage = session.wait(session.api.get(&path(branch)?, &[]))?;
     let route = Storage::new(cluster).route_to_pageserver(storage.pageserver);
 
     let (dir, id) = (tempfile::tempdir()?, format!("command-{}", branch_name::encode(branch)));

@@ -15,19 +15,19 @@ const SHOW: &[&str] = &["import", "--project", "prod", "--no-wait"];
 
 /// In a process group of its own, as a shell does it.
 fn spawn(cluster: &Cluster, arguments: &[&str]) -> Child {
-    cluster.command(arguments).process_group(0).stderr(Stdio::piped()).spawn().unwrap()
+    cluster.command(arguments).process_group(0).stderr(Stdio::piped()).spawn().expect("varve runs")
 }
 
 fn await_line(command: &mut Child, words: &str) {
-    let mut lines = BufReader::new(command.stderr.as_mut().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().contains(words)), "it has not said '{words}'");
+    let mut lines = BufReader::new(command.stderr.as_mut().expect("a pipe")).lines();
+    assert!(lines.any(|line| line.expect("text").contains(words)), "it has not said '{words}'");
 }
 
 /// Lets a suspended command go on, after another has done its work.
 fn assert_superseded(mut command: Child) {
     send_signal(&format!("-{}", command.id()), SIGCONT);
     await_line(&mut command, "is complete by now");
-    assert!(!command.wait().unwrap().success());
+    assert!(!command.wait().expect("a child").success());
 }
 
 /// Hazard H-I15.
@@ -121,4 +121,61 @@ fn a_dump_ends_with_its_command_and_a_suspended_one_drops_no_finished_database()
     cluster.sql("prod:main", "INSERT INTO t VALUES (2)");
     assert_superseded(suspended);
     assert_eq!(cluster.sql("prod:main", ROWS), "1,2");
+}
+
+/// Hazard H-I19.
+#[test]
+fn a_dump_that_has_lost_its_lock_neither_restores_nor_ends_the_import() {
+    let (source, cluster) = (Source::new("max_prepared_transactions = 1"), Cluster::start(&[]));
+    source.sql(
+        "CREATE FUNCTION slow(int) RETURNS int IMMUTABLE LANGUAGE sql AS
+             $$SELECT count(pg_sleep(600)) FROM pg_roles WHERE rolname = 'brake'$$;
+         CREATE INDEX ON t (slow(a))",
+    );
+    let import = ["import", &source.admin(), "--project", "prod", "--dump"];
+    let blocked_by = |table: &str| {
+        source.sql(&format!("BEGIN; LOCK {table}; PREPARE TRANSACTION 'obstacle'"));
+        let command = spawn(&cluster, &import);
+        source.await_answer("SELECT count(*) FROM pg_locks WHERE NOT granted", "1");
+        command
+    };
+    let unblock = || source.sql("ROLLBACK PREPARED 'obstacle'");
+    let restart = || cluster.varve(&["endpoint", "restart", "--project", "prod"]);
+    let sql =
+        |sql: &str| cluster.varve(&["psql", "prod:main", "--", "-d", "postgres", "-XAtc", sql]);
+    let sessions = |with: &str| sql(&format!("SELECT count(*) FROM pg_stat_activity WHERE {with}"));
+    let fails_with = |mut command: Child, words| {
+        await_line(&mut command, words);
+        assert!(!command.wait().unwrap().success());
+    };
+
+    // pg_dumpall reads that table.
+    let before_roles = blocked_by("pg_shdescription");
+    restart();
+    unblock();
+    fails_with(before_roles, "has lost its lock");
+
+    // Its session outlives it, and is in the way of the next DROP DATABASE.
+    sql("CREATE ROLE brake");
+    let mut killed = spawn(&cluster, &import);
+    eventually("it builds the index", || sessions("wait_event = 'PgSleep'") == "1");
+    killed.kill().and_then(|()| killed.wait()).unwrap();
+    sql("DROP ROLE brake");
+
+    // Its programs restore everything while it is suspended.
+    let before_end = blocked_by("t");
+    eventually("psql waits", || {
+        sessions("application_name = 'varve import' AND state = 'idle'") == "1"
+    });
+    send_signal(&before_end.id().to_string(), SIGSTOP);
+    unblock();
+    eventually("psql has ended", || sessions("application_name = 'varve import'") == "0");
+    restart();
+    let mut last = blocked_by("t");
+    send_signal(&before_end.id().to_string(), SIGCONT);
+    fails_with(before_end, "another command has taken over");
+
+    unblock();
+    assert!(last.wait().unwrap().success());
+    assert_eq!(cluster.sql("prod:main", ROWS), "1");
 }

@@ -19,7 +19,7 @@ use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
 use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
 use crate::imports::{
-    self, ImportInfo, ImportState, NewImport, Restored, Storage, progress, script,
+    self, ImportInfo, ImportState, NewImport, Restored, Restoring, Storage, progress, script,
 };
 
 /// A follower reports its progress this often.
@@ -151,12 +151,23 @@ pub async fn leave_sources(_: Admin, State(state): Shared) -> Answer<Vec<String>
 }
 
 /// For the command that restores a dump.
+pub async fn begin_dump(
+    InProject(name): InProject,
+    State(state): Shared,
+    Json(Restoring { restorer }): Json<Restoring>,
+) -> Answer<()> {
+    state.catalog.update(|catalog| Ok(catalog.begin_dump(&name, restorer)?)).await.map(Json)
+}
+
+/// For the same command.
 pub async fn end_dump(
     InProject(name): InProject,
     State(state): Shared,
-    Json(Restored { database }): Json<Restored>,
+    Json(Restored { database, restorer }): Json<Restored>,
 ) -> Answer<()> {
-    let end = |catalog: &mut Catalog| Ok(catalog.end_dump(&name, &database, Timestamp::now())?);
+    let end = |catalog: &mut Catalog| {
+        Ok(catalog.end_dump(&name, restorer, &database, Timestamp::now())?)
+    };
     state.catalog.update(end).await.map(Json)
 }
 

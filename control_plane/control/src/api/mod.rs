@@ -194,6 +194,7 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/imports/leave", post(imports::leave_sources))
         .route("/v1/projects/{project}/import", get(imports::get_import))
         .route("/v1/projects/{project}/promote", post(imports::promote))
+        .route("/v1/projects/{project}/import/begin", post(imports::begin_dump))
         .route("/v1/projects/{project}/import/end", post(imports::end_dump))
         .route(
             "/v1/projects/{project}/branch-script",

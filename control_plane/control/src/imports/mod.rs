@@ -103,12 +103,23 @@ pub struct Files {
     pub database: Option<String>,
 }
 
+/// A command begins to restore a dump.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Restoring {
+    /// See [`Import::restorer`].
+    pub restorer: u32,
+}
+
 /// The end of the import of a dump.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Restored {
     /// The database that it has made.
     pub database: String,
+    /// See [`Import::restorer`].
+    #[serde(default)]
+    pub restorer: Option<u32>,
 }
 
 /// Where an import is.
