@@ -17,6 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use types::Lsn;
 use wire::import::{Finding, NewBackup, Progress};
+use wire::safekeeper::Boundary;
 
 use super::bodies::Item;
 use super::destination::Destination;
@@ -26,6 +27,8 @@ use crate::{Config, proposer};
 
 /// How long a server may be away at the import's end.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often [`await_deletion`] asks.
+const DELETION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Fills the timeline of `config` from `folder`. The control plane listens at `api`. `progress`
 /// gets the bytes that are done, and whether an earlier run has stored some.
@@ -77,7 +80,10 @@ async fn run(
         own.is_resumed = has_all || !stored.files.is_empty() || !stored.partial_files.is_empty();
         own.copied_bytes = if has_all { own.total_bytes } else { 0 };
     });
-    append_wal(config, &folder).await?;
+    tokio::select! {
+        appended = append_wal(config, &folder) => appended?,
+        error = await_deletion(&destination, start) => return Err(error),
+    }
     let end_lsn = folder.end_lsn;
     if stored.consistent_lsn.is_none() {
         let (done, (sender, items)) =
@@ -89,13 +95,27 @@ async fn run(
     finish(&destination, end_lsn).await
 }
 
+/// An election would wait for ever for a timeline that the safekeepers have deleted.
+async fn await_deletion(destination: &Destination<'_>, start: Boundary) -> anyhow::Error {
+    loop {
+        sleep(DELETION_INTERVAL).await;
+        if let Err(error) = destination.tell(Finding::Start(start)).await
+            && error.is::<Fatal>()
+        {
+            return error;
+        }
+    }
+}
+
 /// Outlasts a restart of the pageserver or the control plane, since an upgrade cannot resume.
 async fn finish(destination: &Destination<'_>, end_lsn: Lsn) -> anyhow::Result<()> {
     let mut failed_at = None;
     loop {
         let Err(error) = destination.finish(end_lsn).await else { return Ok(()) };
         let is_late = failed_at.get_or_insert_with(Instant::now).elapsed() > RETURN_TIMEOUT;
-        if is_late || !error.is::<reqwest::Error>() {
+        let may_pass = error.is::<reqwest::Error>()
+            || error.downcast_ref().is_some_and(reqwest::StatusCode::is_server_error);
+        if is_late || !may_pass {
             return Err(error);
         }
         sleep(RETRY_DELAY).await;

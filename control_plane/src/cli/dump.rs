@@ -18,7 +18,7 @@ use import::survey;
 use node::directory::settings::postgres_for;
 use types::Major;
 
-use crate::cli::dump_target::Target;
+use crate::cli::dump_target::{Target, is_taken_over};
 use crate::cli::own_import::OwnImport;
 use crate::cli::{Session, interrupt, project_path, warn};
 
@@ -62,6 +62,7 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
     };
     copy().or_else(|error| {
         own.check_unfinished()?;
+        ensure!(!is_taken_over(&error), error);
         bail!(
             "{error:#}. Unless it was repeated meanwhile, the same command begins the import \
              again, and 'varve project delete {project} --now' gives it up"

@@ -18,6 +18,7 @@ use anyhow::{Context as _, bail, ensure};
 use catalog::{MAIN, branch_name};
 use control::imports::{Restored, Restoring};
 use node::processes::api_client::CallError;
+use wire::http::ErrorCode;
 
 use crate::cli::psql::{self, Route};
 use crate::cli::{Session, interrupt, project_path, waiting, warn};
@@ -28,6 +29,11 @@ const LOCK_KEY: i64 = i64::from_be_bytes(*b"varvedmp");
 /// psql's exit code after an error in a script.
 const STATEMENT_FAILED: i32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Whether the catalog has refused this command in favour of another.
+pub fn is_taken_over(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<CallError>().is_some_and(|own| own.has_code(ErrorCode::ImportRefused))
+}
 
 /// The `main` of a project, into which only this command restores.
 pub struct Target<'a> {
@@ -63,13 +69,30 @@ impl<'a> Target<'a> {
             "another command is restoring a dump into '{project}', and may be suspended. Wait for \
              it or end it. If its host is lost, run 'varve endpoint restart --project {project}'"
         );
-        session.wait(session.api.post::<()>(&format!("{path}/begin"), &Restoring { restorer }))?;
-        Ok(Target { session, branch, path, restorer, holder, _psql: (psql, route) })
+        let target = Target { session, branch, path, restorer, holder, _psql: (psql, route) };
+        target.record_restorer().map(|()| target)
     }
 
-    /// Records that the dump is restored as `database`. Since that may have taken hours, this waits
-    /// for a control plane that is away.
+    fn record_restorer(&self) -> anyhow::Result<()> {
+        let (path, restorer) = (format!("{}/begin", self.path), self.restorer);
+        self.session.wait(self.session.api.post(&path, &Restoring { restorer }))
+    }
+
+    /// Records that the dump is restored as `database`.
     pub fn end(&self, database: &str) -> anyhow::Result<()> {
+        match self.record_end(database) {
+            // An earlier holder may have entered itself late. If we still have the lock after
+            // entering ourselves again, it has restored nothing.
+            Err(error) if is_taken_over(&error) => {
+                self.record_restorer().and_then(|()| self.run(Stdio::null(), "")).or(Err(error))?;
+                self.record_end(database)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Waits for a control plane that is away, since the dump may have taken hours.
+    fn record_end(&self, database: &str) -> anyhow::Result<()> {
         let restored = Restored { database: database.into(), restorer: Some(self.restorer) };
         let (path, mut has_warned) = (format!("{}/end", self.path), false);
         let is_final = |error: &CallError| match error {

@@ -204,7 +204,8 @@ pub fn import_files(
     let _signals = interrupt::defer();
     // Only the answer tells whether the project is this command's, and may be deleted again.
     session.wait_despite_signal(session.api.post::<ImportInfo>("/v1/imports", &new))?;
-    let own = OwnImport::start(session, project, needs.bytes)?;
+    let own = OwnImport::start(session, project, needs.bytes)
+        .with_context(|| format!("the project '{project}' is still empty: repeat this command"))?;
     let outcome = copy_files(session, project, folder, &own);
 
     // An upgrade deletes its files now, so its import could never go on.

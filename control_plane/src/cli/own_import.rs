@@ -67,7 +67,10 @@ impl<'a> OwnImport<'a> {
         match self.session.block_on(async { timeout(ANSWER_TIMEOUT, asking).await }) {
             Ok(Ok((ProjectState::Importing, id))) if id == self.timeline_id => Ok(true),
             Ok(Ok((ProjectState::Active, _))) => {
-                bail!("the project '{project}' is complete by now, and stays as it is")
+                bail!(
+                    "a project '{project}' is complete by now, probably by another command. It \
+                     stays as it is"
+                )
             }
             Ok(Err(error)) if !error.is_not_found() => Ok(false),
             Ok(_) => {
