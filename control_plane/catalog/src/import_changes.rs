@@ -102,10 +102,18 @@ impl Catalog {
         Ok(())
     }
 
-    /// Makes `restorer` the only command that can end the unfinished import of a dump.
-    pub fn begin_dump(&mut self, project: &str, restorer: u32) -> Result<(), CatalogError> {
+    /// Makes `restorer` the only command that can end the unfinished import of a dump. It has
+    /// read the `previous` one before it took its lock, so a late request displaces no successor.
+    pub fn begin_dump(
+        &mut self,
+        project: &str,
+        previous: Option<u32>,
+        restorer: u32,
+    ) -> Result<(), CatalogError> {
         let import = self.live_project(project)?.import.clone();
-        let import = import.filter(|import| import.is_dump && import.consistent.is_none());
+        let import = import.filter(|import| {
+            import.is_dump && import.consistent.is_none() && import.restorer == previous
+        });
         let import = import.ok_or_else(|| CatalogError::ImportTakenOver(project.into()))?;
         self.change_project(project, |project| {
             project.import = Some(Import { restorer: Some(restorer), ..import });
@@ -275,10 +283,12 @@ mod tests {
         };
         assert_eq!(can_end(&catalog), [true, false, false]);
 
-        catalog.begin_dump("prod", 1).and_then(|()| catalog.begin_dump("prod", 2)).unwrap();
+        catalog.begin_dump("prod", None, 1).unwrap();
+        catalog.begin_dump("prod", Some(1), 2).unwrap();
+        assert!(catalog.begin_dump("prod", None, 1).is_err());
         assert_eq!(can_end(&catalog), [false, false, true]);
         catalog.end_dump("prod", Some(2), "a", NOW).unwrap();
-        assert!(catalog.begin_dump("prod", 1).is_err());
+        assert!(catalog.begin_dump("prod", Some(2), 3).is_err());
         assert_eq!(can_end(&catalog), [false, false, true]);
     }
 

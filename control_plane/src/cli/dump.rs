@@ -51,7 +51,7 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
     let new = NewImport { name: project.into(), dump: Some(major), ..NewImport::default() };
     session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
     let own = OwnImport::start(session, project, 0)?;
-    let target = Target::lock(session, project)?;
+    let target = Target::lock(session, project, own.previous_restorer)?;
     let _signals = interrupt::defer();
     let copy = || {
         warn("copying the roles, without their passwords");

@@ -50,8 +50,12 @@ pub struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    /// Takes the lock, and makes sure that the import has not ended before that.
-    pub fn lock(session: &'a Session, project: &str) -> anyhow::Result<Target<'a>> {
+    /// Takes the lock, and the place of the `previous` restorer, unless the import has ended.
+    pub fn lock(
+        session: &'a Session,
+        project: &str,
+        previous: Option<u32>,
+    ) -> anyhow::Result<Target<'a>> {
         let branch = branch_name::full(project, MAIN);
         let (path, restorer) =
             (format!("{}/import", project_path(project)?), rand::random::<u32>());
@@ -69,30 +73,14 @@ impl<'a> Target<'a> {
             "another command is restoring a dump into '{project}', and may be suspended. Wait for \
              it or end it. If its host is lost, run 'varve endpoint restart --project {project}'"
         );
-        let target = Target { session, branch, path, restorer, holder, _psql: (psql, route) };
-        target.record_restorer().map(|()| target)
+        let restoring = Restoring { restorer, previous };
+        session.wait(session.api.post::<()>(&format!("{path}/begin"), &restoring))?;
+        Ok(Target { session, branch, path, restorer, holder, _psql: (psql, route) })
     }
 
-    fn record_restorer(&self) -> anyhow::Result<()> {
-        let (path, restorer) = (format!("{}/begin", self.path), self.restorer);
-        self.session.wait(self.session.api.post(&path, &Restoring { restorer }))
-    }
-
-    /// Records that the dump is restored as `database`.
+    /// Records that the dump is restored as `database`. Since that may have taken hours, this waits
+    /// for a control plane that is away.
     pub fn end(&self, database: &str) -> anyhow::Result<()> {
-        match self.record_end(database) {
-            // An earlier holder may have entered itself late. If we still have the lock after
-            // entering ourselves again, it has restored nothing.
-            Err(error) if is_taken_over(&error) => {
-                self.record_restorer().and_then(|()| self.run(Stdio::null(), "")).or(Err(error))?;
-                self.record_end(database)
-            }
-            outcome => outcome,
-        }
-    }
-
-    /// Waits for a control plane that is away, since the dump may have taken hours.
-    fn record_end(&self, database: &str) -> anyhow::Result<()> {
         let restored = Restored { database: database.into(), restorer: Some(self.restorer) };
         let (path, mut has_warned) = (format!("{}/end", self.path), false);
         let is_final = |error: &CallError| match error {

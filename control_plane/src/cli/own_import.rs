@@ -26,6 +26,8 @@ pub struct OwnImport<'a> {
     project: &'a str,
     /// Tells the project from a later one with its name.
     timeline_id: TimelineId,
+    /// The last command that had begun to restore a dump when this one started.
+    pub previous_restorer: Option<u32>,
     /// What is reported.
     pub progress: watch::Sender<Progress>,
 }
@@ -34,7 +36,7 @@ impl<'a> OwnImport<'a> {
     /// Starts the reports. They have a thread, since the command may be waiting for a disk.
     pub fn start(session: &'a Session, project: &'a str, total_bytes: u64) -> anyhow::Result<Self> {
         let path = storage::path(&branch_name::full(project, MAIN))?;
-        let Storage { timeline_id, .. } =
+        let Storage { timeline_id, restorer: previous_restorer, .. } =
             session.wait_despite_signal(session.api.get(&path, &[]))?;
         let (progress, latest) = watch::channel(Progress { total_bytes, ..Progress::default() });
 
@@ -50,7 +52,7 @@ impl<'a> OwnImport<'a> {
                 }
             })
         });
-        Ok(OwnImport { session, project, timeline_id, progress })
+        Ok(OwnImport { session, project, timeline_id, previous_restorer, progress })
     }
 
     /// Fails if the project no longer waits for this import, as happens while a command is

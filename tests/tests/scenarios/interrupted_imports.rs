@@ -175,7 +175,6 @@ fn a_dump_that_has_lost_its_lock_neither_restores_nor_ends_the_import() {
     send_signal(&before_end.id().to_string(), SIGCONT);
     fails_with(before_end, "another command has taken over");
 
-    // By that attempt it has entered itself in the catalog after the lock's holder.
     unblock();
     assert!(last.wait().unwrap().success());
     assert_eq!(cluster.sql("prod:main", ROWS), "1");
@@ -193,6 +192,8 @@ fn an_import_of_files_ends_if_its_project_is_deleted_before_its_election() {
     send_signal(&pageserver, SIGCONT);
     eventually("it has a timeline", || !cluster.files_with("objects", "files_checksum").is_empty());
 
+    // The catalog then names the timeline until that one is back.
+    cluster.varve(&["down", "safekeeper-3"]);
     cluster.varve(&["project", "delete", "prod", "--now"]);
     send_signal(&command.id().to_string(), SIGCONT);
     eventually("it has ended", || command.try_wait().unwrap().is_some());

@@ -154,9 +154,13 @@ pub async fn leave_sources(_: Admin, State(state): Shared) -> Answer<Vec<String>
 pub async fn begin_dump(
     InProject(name): InProject,
     State(state): Shared,
-    Json(Restoring { restorer }): Json<Restoring>,
+    Json(Restoring { restorer, previous }): Json<Restoring>,
 ) -> Answer<()> {
-    state.catalog.update(|catalog| Ok(catalog.begin_dump(&name, restorer)?)).await.map(Json)
+    state
+        .catalog
+        .update(|catalog| Ok(catalog.begin_dump(&name, previous, restorer)?))
+        .await
+        .map(Json)
 }
 
 /// For the same command.

@@ -109,6 +109,8 @@ pub struct Files {
 pub struct Restoring {
     /// See [`Import::restorer`].
     pub restorer: u32,
+    /// The one that it replaces.
+    pub previous: Option<u32>,
 }
 
 /// The end of the import of a dump.
@@ -184,6 +186,9 @@ pub struct Storage {
     pub postgres_version: Major,
     /// The settings of its endpoints.
     pub settings: BTreeMap<String, String>,
+    /// See [`Import::restorer`].
+    #[serde(default)]
+    pub restorer: Option<u32>,
 }
 
 pub(crate) fn refused(reason: impl std::fmt::Display) -> ApiError {
@@ -200,6 +205,7 @@ pub fn storage_of(catalog: &Catalog, branch: &Branch) -> Storage {
         pageserver: catalog.pageserver_of(branch),
         postgres_version: catalog.system_of(branch).postgres_version,
         settings: catalog.settings_for(branch, BTreeMap::new()),
+        restorer: catalog.import_of(branch.project()).and_then(|import| import.restorer),
     }
 }
 
@@ -411,6 +417,9 @@ pub async fn record(
     let (main, new_id, now) = (followed().await?, TimelineId(rand::random()), Timestamp::now());
 
     match finding {
+        Finding::Start(_) if state.catalog.get().await?.is_purged(main.project()) => {
+            return Err(refused(format!("timeline {id} is being deleted")));
+        }
         // It was recorded before.
         _ if main.deleting => return Ok(main.start()),
         Finding::Start(start) => {
