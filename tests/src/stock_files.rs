@@ -18,18 +18,18 @@ use crate::Cluster;
 const PAGES_MIN: usize = 2500;
 
 /// Fails if a page of `branch` at `lsn` differs from the one in `data_dir`, whose
-/// standby has stopped there.
+/// standby has stopped there. An imported branch has the data directory of its stopped `source`.
 pub fn compare_with_files(
     cluster: &Cluster,
     branch: &str,
     lsn: Lsn,
     data_dir: &Path,
-    is_imported: bool,
+    source: Option<&Path>,
 ) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let (reader, writer) = runtime.block_on(cluster.page_stream(branch));
-    let compared =
-        runtime.block_on(compare(Pageserver { reader, writer, lsn, is_imported }, data_dir));
+    let pageserver = Pageserver { reader, writer, lsn, is_imported: source.is_some() };
+    let compared = runtime.block_on(compare(pageserver, data_dir, source));
     assert!(compared >= PAGES_MIN, "only {compared} pages were compared");
     println!("{branch}: all {compared} pages at {lsn} equal those of stock Postgres.");
 }
@@ -76,13 +76,22 @@ impl Pageserver {
 }
 
 /// Returns the number of pages.
-async fn compare(mut pageserver: Pageserver, data_dir: &Path) -> usize {
+async fn compare(mut pageserver: Pageserver, data_dir: &Path, source: Option<&Path>) -> usize {
+    // A dropped table leaves an empty file until the next checkpoint. A base backup may copy that,
+    // and no WAL removes it.
+    let source_files = source.map(files_of_pages);
+    let is_dropped =
+        |file: &FileTag| source_files.as_ref().is_some_and(|all| !all.contains_key(file));
+
     let mut sizes = pageserver.sizes().await;
     let (mut compared, mut differences) = (0, Vec::new());
     let data_files = files_of_pages(data_dir);
     for (file, segments) in data_files.clone() {
         let read = |path| std::fs::read(path).expect("a file of the standby");
         let mut stock = Vec::from_iter(segments.values().map(read)).concat();
+        if stock.is_empty() && is_dropped(&file) {
+            continue;
+        }
         let size = sizes.remove(&file).unwrap_or_else(|| panic!("only stock Postgres has {file}"));
         let mut stored = pageserver.read(file, size).await;
 
@@ -109,6 +118,7 @@ async fn compare(mut pageserver: Pageserver, data_dir: &Path) -> usize {
     assert!(differences.is_empty(), "{}", differences[..differences.len().min(20)].join("\n"));
     // A standby has no files for unlogged tables but their init forks.
     sizes.retain(|file, size| *size > 0 || !data_files.contains_key(&file.with_fork(Fork::Init)));
+    sizes.retain(|file, size| *size > 0 || !is_dropped(file));
     assert!(sizes.is_empty(), "stock Postgres does not have these files: {sizes:?}");
     compared
 }

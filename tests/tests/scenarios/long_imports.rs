@@ -2,7 +2,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -33,8 +33,8 @@ fn stop_and_compare(cluster: &Cluster, source: &Source, standby: &Source) {
     while let before @ (None | Some(1..)) = lag() {
         eventually("more is applied", || lag() != before);
     }
-    let data = standby.path("data");
-    compare_with_files(cluster, "prod:main", end.parse().expect("an LSN"), Path::new(&data), true);
+    let [data, original] = [standby, source].map(|server| PathBuf::from(server.path("data")));
+    compare_with_files(cluster, "prod:main", end.parse().expect("an LSN"), &data, Some(&original));
 }
 
 /// Hazards H-I7 and H-I16.

@@ -25,5 +25,5 @@ pub fn all_branches(run: &Run) {
 pub fn branch(cluster: &Cluster, name: &str, standby: &Standby) {
     let lsn = cluster.varve(&["lsn", name]).parse().expect("an LSN");
     standby.finish(lsn);
-    compare_with_files(cluster, name, lsn, &standby.data_dir(), false);
+    compare_with_files(cluster, name, lsn, &standby.data_dir(), None);
 }
