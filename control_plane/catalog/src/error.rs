@@ -135,7 +135,10 @@ pub enum CatalogError {
     )]
     Importing(String),
     /// The command that restores a dump is not the project's last.
-    #[error("another command has taken over the import into '{0}'")]
+    #[error(
+        "another command has taken over the import into '{0}': 'varve import --project {0}' tells \
+         whether it has to be repeated"
+    )]
     ImportTakenOver(String),
     /// The change is possible only in further projects.
     #[error(
