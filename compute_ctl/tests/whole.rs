@@ -435,9 +435,9 @@ async fn number(client: &tokio_postgres::Client, sql: &str) -> i64 {
 }
 
 fn postgres_dir() -> PathBuf {
+    let level = std::env::var("VARVE_LOG").ok().and_then(|level| level.parse().ok());
     let _ = tracing_subscriber::fmt()
-        .with_env_filter(std::env::var("VARVE_LOG").unwrap_or_else(|_| "info".into()))
-        .with_ansi(false)
+        .with_max_level(level.unwrap_or(tracing::Level::INFO))
         .with_test_writer()
         .try_init();
     let dir = std::env::var_os("VARVE_TEST_POSTGRES");

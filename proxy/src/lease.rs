@@ -66,7 +66,7 @@ impl Lease {
 
         if let Ok(turn) = self.renewing.clone().try_lock_owned() {
             let lease = self.clone();
-            tokio::spawn(async move {
+            wire::task::spawn(async move {
                 if !matches!(tokio::time::timeout(TIMEOUT, lease.renew()).await, Ok(Ok(()))) {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }

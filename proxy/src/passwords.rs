@@ -78,7 +78,7 @@ impl Passwords {
         // The turns last as long as the work, also if the client leaves.
         let turns = (turn, self.threads.clone().acquire_owned().await);
         let (verifier, password) = (verifier.clone(), password.to_vec());
-        let hashing = tokio::task::spawn_blocking(move || (verifier.keys_for(&password), turns));
+        let hashing = wire::task::spawn_blocking(move || (verifier.keys_for(&password), turns));
         let (keys, _turns) =
             hashing.await.map_err(|error| Refusal::new("XX000", error.to_string()))?;
         if let Some(keys) = &keys {

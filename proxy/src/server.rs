@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{FromRef, State};
-use axum::routing::{get, post};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
@@ -21,6 +20,7 @@ use wire::http::{Admin, Json, Monitor, Path, with_errors};
 use wire::listener::Listener;
 use wire::problems::ProblemCode;
 use wire::proxy::{Close, PROXY_API, PROXY_INNER, Script, ScriptOutcome, Settings, Status, Usage};
+use wire::routing::{get, post};
 use wire::tcp::make_relayed;
 
 use crate::shared::{Current, Proxy};
@@ -76,7 +76,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
 
     let serving_peers = async {
         loop {
-            tokio::spawn(peers::serve(proxy.clone(), inner.accept().await));
+            wire::task::spawn(peers::serve(proxy.clone(), inner.accept().await));
         }
     };
     let following = async {
@@ -116,8 +116,11 @@ impl App {
             }
             match listen(&address).await {
                 Ok(listener) => {
-                    let task =
-                        tokio::spawn(keep_accepting(proxy.clone(), self.pools.clone(), listener));
+                    let task = wire::task::spawn(keep_accepting(
+                        proxy.clone(),
+                        self.pools.clone(),
+                        listener,
+                    ));
                     self.ports.lock().insert(address, AbortOnDropHandle::new(task));
                 }
                 Err(error) => failures.push((address, error)),
@@ -174,9 +177,12 @@ async fn keep_accepting(proxy: Arc<Proxy>, pools: Pools, listener: TcpListener) 
         match listener.accept().await {
             // This fails for a client that has left already.
             Ok((socket, _)) if make_relayed(&socket).is_err() => {}
-            Ok((socket, peer)) => {
-                drop(tokio::spawn(edge::serve(proxy.clone(), pools.clone(), socket, peer.ip())))
-            }
+            Ok((socket, peer)) => drop(wire::task::spawn(edge::serve(
+                proxy.clone(),
+                pools.clone(),
+                socket,
+                peer.ip(),
+            ))),
             Err(error) => {
                 proxy.log.write(&format!("cannot accept a connection: {error}"));
                 sleep(ACCEPT_DELAY).await;

@@ -78,11 +78,11 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     let archiver_config = config.clone();
     let standing = verdict.standing();
     let timelines = Arc::new(
-        tokio::task::spawn_blocking(move || Timelines::open(&config, data_dir, standing)).await??,
+        wire::task::spawn_blocking(move || Timelines::open(&config, data_dir, standing)).await??,
     );
 
     let (unchecked, stop) = (timelines.clone(), shutdown.clone());
-    let checking = tokio::task::spawn_blocking(move || unchecked.check_all(|| stop.is_cancelled()));
+    let checking = wire::task::spawn_blocking(move || unchecked.check_all(|| stop.is_cancelled()));
     let _ = tokio::time::timeout(CHECK_WAIT, checking).await;
 
     tracing::info!(
@@ -92,19 +92,24 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
     );
 
     let router = http::router(timelines.clone(), peers.clone(), verifier.clone(), lease_mark);
-    let mut management = tokio::spawn(wire::http_server::serve(http, router, shutdown.clone()));
+    let mut management =
+        wire::task::spawn(wire::http_server::serve(http, router, shutdown.clone()));
     let mut jobs = vec![
-        tokio::spawn(leaderless_commit::run(timelines.clone(), peers.clone(), shutdown.clone())),
-        tokio::spawn(sleep::run(timelines.clone(), shutdown.clone())),
+        wire::task::spawn(leaderless_commit::run(
+            timelines.clone(),
+            peers.clone(),
+            shutdown.clone(),
+        )),
+        wire::task::spawn(sleep::run(timelines.clone(), shutdown.clone())),
     ];
     if let Some(archive) = &timelines.context.archive {
-        jobs.push(tokio::spawn(archiver::run(
+        jobs.push(wire::task::spawn(archiver::run(
             timelines.clone(),
             archive.clone(),
             archiver_config,
             shutdown.clone(),
         )));
-        jobs.push(tokio::spawn(skip_ahead::run(
+        jobs.push(wire::task::spawn(skip_ahead::run(
             timelines.clone(),
             archive.clone(),
             peers,
@@ -112,8 +117,12 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         )));
     }
 
-    let heartbeat =
-        tokio::spawn(heartbeat::run(timelines.clone(), registration, verdict, shutdown.clone()));
+    let heartbeat = wire::task::spawn(heartbeat::run(
+        timelines.clone(),
+        registration,
+        verdict,
+        shutdown.clone(),
+    ));
     let mut wal_server = std::pin::pin!(wal_server::run(pg, timelines.clone(), verifier, shutdown));
     tokio::select! {
         () = wal_server.as_mut() => {}
@@ -130,7 +139,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         management.abort();
     }
 
-    tokio::task::spawn_blocking(move || timelines.go_idle()).await?;
+    wire::task::spawn_blocking(move || timelines.go_idle()).await?;
     Ok(())
 }
 

@@ -606,9 +606,7 @@ fn has_same_beginning(ours: &Identity, asked: &Identity) -> bool {
 pub async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| ApiError::internal(error.to_string()))?
+    wire::task::spawn_blocking(work).await.map_err(|error| ApiError::internal(error.to_string()))?
 }
 
 /// Lets a timeline's state machine see an event that needs no answer. Returns when everything that

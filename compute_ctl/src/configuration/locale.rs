@@ -64,7 +64,7 @@ fn has_locale(postgres_dir: &Path, name: &str) -> bool {
 pub async fn missing_locale(postgres_dir: &Path, socket: &Socket, role: &str) -> Option<String> {
     let dir = postgres_dir.to_owned();
     if !needs_c_library(socket.major)
-        || tokio::task::spawn_blocking(move || has_locale(&dir, UNICODE_LOCALE)).await.ok()?
+        || wire::task::spawn_blocking(move || has_locale(&dir, UNICODE_LOCALE)).await.ok()?
     {
         return None;
     }

@@ -38,7 +38,7 @@ pub async fn write(
 ) -> anyhow::Result<()> {
     let skeleton = directory.clone();
     let path = root.to_owned();
-    tokio::task::spawn_blocking(move || write_skeleton(&path, &skeleton, owner)).await??;
+    wire::task::spawn_blocking(move || write_skeleton(&path, &skeleton, owner)).await??;
 
     let pieces: Vec<Piece> = directory.paged_files.iter().copied().flat_map(pieces).collect();
     let fetches = pieces.into_iter().map(|piece| {
@@ -149,7 +149,7 @@ async fn fetch(
 
     let path = segment_path(&root, major, &piece.paged, piece.first / BLOCKS_PER_SEGMENT)?;
     let offset = u64::from(piece.first % BLOCKS_PER_SEGMENT) * BLOCK_SIZE as u64;
-    tokio::task::spawn_blocking(move || -> anyhow::Result<()> {
+    wire::task::spawn_blocking(move || -> anyhow::Result<()> {
         let file = fs::OpenOptions::new().write(true).open(&path)?;
         file.write_all_at(&content, offset)
             .with_context(|| format!("cannot write {}", path.display()))

@@ -27,10 +27,10 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use pagefs::{BLOCKS_PER_SEGMENT, Contents, Seal};
 use pgformat::control::ControlFile;
-use tokio::task::spawn_blocking;
 use types::{BlockNumber, FileTag, Fork, Lsn, TimelineId};
 use wire::durable_file;
 use wire::pages::Snapshot;
+use wire::task::spawn_blocking;
 
 use crate::files::boot::Boot;
 use crate::files::data_directory::{DataDirectory, WarmFile};

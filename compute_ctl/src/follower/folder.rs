@@ -13,11 +13,11 @@ use import::Fatal;
 use import::folder::Folder;
 use import::records::Records;
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use types::Lsn;
 use wire::import::{Finding, NewBackup, Progress};
 use wire::safekeeper::Boundary;
+use wire::task::spawn_blocking;
 
 use super::bodies::Item;
 use super::destination::Destination;

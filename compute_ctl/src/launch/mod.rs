@@ -29,9 +29,9 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use pgformat::control::ControlFile;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use types::Lsn;
+use wire::task::spawn_blocking;
 
 use crate::Config;
 use crate::configuration::access::{self, Socket};

@@ -6,7 +6,7 @@
 
 use std::ffi::OsString;
 
-use tokio::task::spawn_blocking;
+use wire::task::spawn_blocking;
 
 use super::{KEEP_ALL_WAL, Launch};
 use crate::configuration::parameters;

@@ -19,8 +19,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use pgformat::{Cursor, Short};
-use tokio::task::spawn_blocking;
 use types::Xid;
+use wire::task::spawn_blocking;
 
 use super::Launch;
 use crate::files::boot::Subscriptions;

@@ -150,7 +150,7 @@ impl Connection {
     /// Starts to connect and returns at once. Call it inside a tokio runtime.
     pub fn start(pageserver: Arc<Destination>) -> Connection {
         let (sender, calls) = mpsc::channel(QUEUE_MAX);
-        tokio::spawn(serve(pageserver, calls));
+        wire::task::spawn(serve(pageserver, calls));
         Connection(sender)
     }
 

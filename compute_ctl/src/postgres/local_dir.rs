@@ -155,10 +155,7 @@ impl LocalDir {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let root = self.root.clone();
-            match tokio::task::spawn_blocking(move || missing_part(&root, port))
-                .await
-                .ok()
-                .flatten()
+            match wire::task::spawn_blocking(move || missing_part(&root, port)).await.ok().flatten()
             {
                 // Wait for a second check: a Postgres that is stopped by hand removes its socket a
                 // moment before it exits.

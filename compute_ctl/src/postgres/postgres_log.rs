@@ -143,7 +143,7 @@ impl Logs {
         loop {
             let logs = self.clone();
             let problems = problems.clone();
-            let checking = tokio::task::spawn_blocking(move || logs.check(action, &problems));
+            let checking = wire::task::spawn_blocking(move || logs.check(action, &problems));
             action = checking.await.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot check the log files of postgres");
                 Action::None

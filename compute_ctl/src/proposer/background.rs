@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use consensus::Committed;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use types::{Backoff, Lsn, NodeId, Term};
 use wire::frame::WireError;
 use wire::nodes::Nodes;
+use wire::task::spawn_blocking;
 
 use super::Config;
 use super::link::{self, Credentials, Link};
@@ -93,7 +93,7 @@ impl Background {
 
     fn spawn(&self, work: impl Future<Output = Report> + Send + 'static) {
         let reports = self.reports.clone();
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             let _ = reports.send(work.await);
         });
     }

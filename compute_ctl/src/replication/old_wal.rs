@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use pgformat::segment;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use types::{Lsn, PgTimelineId, TimelineId};
 use wire::auth::read_token;
@@ -22,6 +21,7 @@ use wire::nodes::Nodes;
 use wire::problems::{ProblemCode, Problems};
 use wire::replication::FromSender;
 use wire::sockets::Sockets;
+use wire::task::spawn_blocking;
 
 use crate::Config;
 use crate::postgres::local_dir::LocalDir;
@@ -77,7 +77,7 @@ pub async fn give(
 
     old_wal.complete_segment(wal.end).await?;
     let problems = problems.clone();
-    let fetching = tokio::spawn(async move {
+    let fetching = wire::task::spawn(async move {
         if let Err(error) = old_wal.fetch_older_segments(wal.start, wal.end).await {
             let message = format!(
                 "replication slots that are behind cannot continue: {error:#}. Restart the \

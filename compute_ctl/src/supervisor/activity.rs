@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use tokio::task::spawn_blocking;
 use wire::client::Row;
 use wire::compute::Activity;
+use wire::task::spawn_blocking;
 
 use crate::supervisor::running::Postgres;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use pgformat::control::ControlFile;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use types::Major;
 use wire::pages::Snapshot;
+use wire::task::spawn_blocking;
 
 use crate::Config;
 use crate::configuration::access::Socket;

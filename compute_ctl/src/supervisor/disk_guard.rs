@@ -12,11 +12,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use types::DiskSpace;
 use wire::cache::disk_space;
 use wire::problems::{ProblemCode, Problems};
+use wire::task::spawn_blocking;
 
 use crate::endpoint::status::Board;
 use crate::files::fuse::reserve_len;

@@ -33,10 +33,10 @@ use pgformat::control::{ControlFile, DbState};
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use pgformat::wal::BlockImage;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Major};
 use wire::pages::BLOCKS_PER_REQUEST_MAX;
+use wire::task::spawn_blocking;
 
 use crate::configuration::settings::AUTO_CONF;
 use crate::page_client::PageSource;

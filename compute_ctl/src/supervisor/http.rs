@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
-use axum::routing::{get, post, put};
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +21,7 @@ use wire::http::{
     with_errors,
 };
 use wire::listener::Listener;
+use wire::routing::{get, post, put};
 
 use crate::endpoint::status::Board;
 use crate::files::handover::Asked;
@@ -122,7 +122,7 @@ async fn serve_checks(listener: Option<Listener>, state: AppState) {
     loop {
         let (accepted, state) = (listener.accept().await, state.clone());
         // After a failure the proxy logs in anew, and Postgres tells the client what is wrong.
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             state.logins.check_repeatedly(accepted, &state.verifier, &state.running).await
         });
     }
@@ -212,7 +212,7 @@ async fn run_task(
     Json(task): Json<Task>,
 ) -> Result<Json<Vec<Vec<Option<String>>>>, ApiError> {
     let postgres = state.postgres()?;
-    let running = tokio::spawn(async move { tasks::run(&postgres, &task).await });
+    let running = wire::task::spawn(async move { tasks::run(&postgres, &task).await });
     running.await.map_err(|error| ApiError::internal(error.to_string()))?.map(Json)
 }
 

@@ -33,7 +33,7 @@ impl Leadership {
             let request = sockets::request(Method::POST, &listen_http, &path);
             let request = request.bearer_auth(&token).json(&LeaseRequest { term });
             let sockets = sockets.clone();
-            tokio::spawn(async move {
+            wire::task::spawn(async move {
                 let response = sockets.send(&listen_http, request.timeout(4 * LEASE_TIME)).await?;
                 response.error_for_status()?.json::<Lease>().await
             })

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use pgformat::control::ControlFile;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use types::Lsn;
 use wire::client::Client;
+use wire::task::spawn_blocking;
 
 use crate::configuration::access::{self, Socket};
 use crate::page_client::PageClient;

@@ -74,7 +74,7 @@ fn report_out_of_memory(config: &Config, board: &Board) {
     );
     let problems = board.problems.clone();
     problems.set(ProblemCode::OutOfMemory, "", message);
-    tokio::spawn(async move {
+    wire::task::spawn(async move {
         tokio::time::sleep(left).await;
         problems.clear(ProblemCode::OutOfMemory, "");
     });

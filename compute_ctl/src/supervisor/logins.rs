@@ -130,7 +130,7 @@ impl Logins {
             None => {
                 let (mut client, session) = (postgres.connect().await?, self.session.clone());
                 client.query(PREPARE).await.context("cannot look up roles")?;
-                tokio::spawn(async move {
+                wire::task::spawn(async move {
                     tokio::time::sleep(SESSION_TIME).await;
                     session.lock().await.take();
                 });

@@ -38,11 +38,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use futures::future::LocalBoxFuture;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wire::auth::Verifier;
 use wire::compute::{State, login_checks_address};
 use wire::listener::Listener;
+use wire::task::spawn_blocking;
 
 use self::compute::Compute;
 use crate::endpoint::status::Board;

@@ -12,9 +12,9 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use wire::client::connect_unix;
+use wire::task::spawn_blocking;
 
 use crate::postgres::owner::replace_file;
 use crate::postgres::program;

@@ -10,11 +10,11 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use pagefs::WorkingSet;
 use pgformat::control::ControlFile;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use types::Lsn;
 use wire::compute::State;
+use wire::task::spawn_blocking;
 
 use super::compute::Compute;
 use super::outcome::Fenced;

@@ -18,13 +18,13 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::Bytes;
 use pgformat::control::{self, ControlFile};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use types::{Lsn, Term};
 use wire::auth::read_token;
 use wire::client::Client;
 use wire::compute::{Handover, HandoverRequest, State};
 use wire::nodes::Nodes;
+use wire::task::spawn_blocking;
 
 use super::compute::Compute;
 use super::start::auto_conf;

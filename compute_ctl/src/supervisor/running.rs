@@ -65,7 +65,7 @@ impl Postgres {
         let usual = async {
             let turn = self.connecting.clone().lock_owned().await;
             let (socket, role) = (socket.clone(), role.clone());
-            let attempt = tokio::spawn(async move {
+            let attempt = wire::task::spawn(async move {
                 let _turn = turn;
                 access::connect_for_sql(&socket, &role, QUIET).await
             });

@@ -8,10 +8,10 @@
 //! The mark is written last. Without it, the next start runs the whole script again.
 
 use anyhow::Context as _;
-use tokio::task::spawn_blocking;
 use types::Lsn;
 use wire::client::Client;
 use wire::frame::WireError;
+use wire::task::spawn_blocking;
 
 use super::compute::Compute;
 use super::outcome::ScriptFailed;

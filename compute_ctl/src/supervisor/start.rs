@@ -24,9 +24,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use pgformat::control::ControlFile;
-use tokio::task::spawn_blocking;
 use types::{Fork, Lsn};
 use wire::pages::Snapshot;
+use wire::task::spawn_blocking;
 
 use super::compute::Compute;
 use super::{disk_guard, inherited, report, unlogged};

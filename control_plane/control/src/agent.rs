@@ -17,6 +17,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
 use catalog::roles::{CONTROL_PLANE, PROXY, safekeeper_id};
+use futures::FutureExt as _;
 use node::directory::config::NodeConfig;
 use node::peers::joining::{self, Joined};
 use node::peers::polling::{REGISTRATION_INTERVAL, SHORT_INTERVAL, must_list_registrations};
@@ -151,39 +152,39 @@ async fn start_tasks(
     // A report without a capacity means that there is no limit.
     probes::report_capacity(state);
     let routing = relay.spawn(Routing::start(state.clone())).await?;
-    tasks.spawn(routing.publish_safekeepers()?);
-    tasks.spawn_on(routing.run(), relay);
-    tasks.spawn_on(relay.spawn(proxy_api::open(state.clone())).await??, relay);
-    tasks.spawn_on(probes::run(state.clone(), Handle::current()), heartbeats);
+    tasks.spawn(routing.publish_safekeepers()?.boxed());
+    tasks.spawn_on(routing.run().boxed(), relay);
+    tasks.spawn_on(relay.spawn(proxy_api::open(state.clone())).await??.boxed(), relay);
+    tasks.spawn_on(probes::run(state.clone(), Handle::current()).boxed(), heartbeats);
 
     if let Some(listener) = listener {
         let listener = relay.spawn(async { TcpListener::from_std(listener) }).await??;
         let services = reports::services(node.clone(), heartbeats.clone());
-        tasks.spawn_on(node.relay.clone().accept_peers(listener, services), relay);
-        tasks.spawn_on(reports::keep_asking(node.clone()), heartbeats);
-        tasks.spawn(probes::report_disks(state.clone()));
-        tasks.spawn(readiness::run(state.clone()));
+        tasks.spawn_on(node.relay.clone().accept_peers(listener, services).boxed(), relay);
+        tasks.spawn_on(reports::keep_asking(node.clone()).boxed(), heartbeats);
+        tasks.spawn(probes::report_disks(state.clone()).boxed());
+        tasks.spawn(readiness::run(state.clone()).boxed());
     }
 
-    tasks.spawn(following::keep_viewing(state.clone()));
-    tasks.spawn(following::keep_reading(state.clone()));
-    tasks.spawn(signing_keys::run(state.clone()));
-    tasks.spawn(signing_keys::keep_password_key(state.clone()));
-    tasks.spawn(tokens::keep_renewing(state.clone()));
-    tasks.spawn(supervision::supervise(state.clone()));
-    tasks.spawn(pages::run(state.clone()));
-    tasks.spawn(hosting::run(state.clone()));
-    tasks.spawn(caches::run(state.clone()));
-    tasks.spawn(hosting::keep_sweeping(state.clone()));
-    tasks.spawn(public::run(state.clone()));
-    tasks.spawn(proxy_process::supervise(state.clone()));
-    tasks.spawn(gateway::run(state.clone()));
+    tasks.spawn(following::keep_viewing(state.clone()).boxed());
+    tasks.spawn(following::keep_reading(state.clone()).boxed());
+    tasks.spawn(signing_keys::run(state.clone()).boxed());
+    tasks.spawn(signing_keys::keep_password_key(state.clone()).boxed());
+    tasks.spawn(tokens::keep_renewing(state.clone()).boxed());
+    tasks.spawn(supervision::supervise(state.clone()).boxed());
+    tasks.spawn(pages::run(state.clone()).boxed());
+    tasks.spawn(hosting::run(state.clone()).boxed());
+    tasks.spawn(caches::run(state.clone()).boxed());
+    tasks.spawn(hosting::keep_sweeping(state.clone()).boxed());
+    tasks.spawn(public::run(state.clone()).boxed());
+    tasks.spawn(proxy_process::supervise(state.clone()).boxed());
+    tasks.spawn(gateway::run(state.clone()).boxed());
     if let Some(address) = state.cluster.settings.monitoring_address {
-        tasks.spawn(monitoring::run(state.clone(), address.to_string()));
+        tasks.spawn(monitoring::run(state.clone(), address.to_string()).boxed());
     }
-    tasks.spawn(audit::run(state.clone()));
-    tasks.spawn(executor::run(state.clone()));
-    tasks.spawn(membership::keep_filling_gaps_across_cuts(state.clone()));
+    tasks.spawn(audit::run(state.clone()).boxed());
+    tasks.spawn(executor::run(state.clone()).boxed());
+    tasks.spawn(membership::keep_filling_gaps_across_cuts(state.clone()).boxed());
     Ok(tasks)
 }
 

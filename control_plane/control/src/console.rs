@@ -4,7 +4,7 @@
 use axum::Router;
 use axum::http::header;
 use axum::response::Redirect;
-use axum::routing::get;
+use wire::routing::get;
 
 /// Only these files run, they reach only this origin, and no text can become markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \

@@ -12,7 +12,6 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::Response;
-use axum::routing::get;
 use node::shared::state::SharedState;
 use proxy::tls::Tls;
 use tokio::sync::watch;
@@ -22,6 +21,7 @@ use wire::http::{ApiError, ErrorCode};
 use wire::http_server::{Caller, REQUEST_TIMEOUT, serve_tls};
 use wire::listener::{Listener, Peer};
 use wire::problems::ProblemCode;
+use wire::routing::get;
 use wire::sockets::{self, Sockets};
 
 use crate::api::access::{ADDRESS_HEADER, BODY_BYTES_MAX, HOST_HEADER, secret_in, unknown_key};
@@ -64,7 +64,7 @@ pub async fn run(state: Arc<SharedState>) {
                     state.problems.clear(ProblemCode::PortTaken, &address);
                     let tls = tls.subscribe();
                     let serving = serve_tls(listener, router.clone(), move || tls.borrow().clone());
-                    *task = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
+                    *task = Some(AbortOnDropHandle::new(wire::task::spawn(serving)));
                 }
                 Err(error) => {
                     let message = format!(

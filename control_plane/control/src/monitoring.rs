@@ -7,13 +7,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::routing::get;
 use node::peers::readiness;
 use node::shared::state::SharedState;
 use tokio_util::sync::CancellationToken;
 use wire::http::ApiError;
 use wire::listener::Listener;
 use wire::problems::ProblemCode;
+use wire::routing::get;
 use wire::sockets::Sockets;
 
 use crate::status::node_metrics;

@@ -365,7 +365,7 @@ async fn relay_to(dir: &Path, peer: Peer, id: &str, socket: &Path) -> anyhow::Re
         ..Routes::default()
     });
 
-    tokio::spawn(relay.forward_socket(
+    wire::task::spawn(relay.forward_socket(
         tokio::net::UnixListener::bind(socket)?,
         service,
         RELAY_TIMEOUT,

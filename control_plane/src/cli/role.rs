@@ -21,6 +21,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt;
+use tracing_subscriber::prelude::*;
 use wire::text_file::Toml;
 
 use crate::cli::{Options, exit_with};
@@ -122,16 +126,15 @@ impl RunRole {
 }
 
 fn start_logging() {
-    let filter = tracing_subscriber::EnvFilter::try_from_env("VARVE_LOG")
-        .unwrap_or_else(|_| "info,fuser=warn".into());
+    let given = std::env::var("VARVE_LOG").ok();
+    let given = given.and_then(|levels| levels.trim_matches([',', ' ']).parse().ok());
+    let levels: Targets = given.unwrap_or_else(|| {
+        Targets::new().with_default(Level::INFO).with_target("fuser", Level::WARN)
+    });
     // Reporting that a line could not be written would panic, as the report goes to the same full
     // disk.
-    tracing_subscriber::fmt()
-        .log_internal_errors(false)
-        .with_env_filter(filter)
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
+    let lines = fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
+    tracing_subscriber::registry().with(levels).with(lines).init();
 }
 
 fn raise_open_files() -> std::io::Result<()> {
@@ -364,7 +367,7 @@ where
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let signalled = shutdown.clone();
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
             tracing::info!("asked to stop");
             signalled.cancel();

@@ -10,7 +10,7 @@ use axum::extract::{FromRequest, FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::PartialSchema as _;
@@ -22,6 +22,7 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 use crate::auth::{AuthError, Claims, Verifier};
 pub use crate::error_code::ErrorCode;
 use crate::http_server::{Caller, REQUEST_TIMEOUT};
+use crate::routing::get;
 
 /// The body of every answer that is not a success.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -101,11 +102,18 @@ pub struct Json<T>(pub T);
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        // Only objects: serde would also take a list of the fields' values, and so `[1]` for
-        // `{"seconds": 1}`.
+    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
+        // Let axum parse the object a second time, because its errors name the field.
+        Ok(Json(axum::Json::from_bytes(read_object(request).await?.as_bytes())?.0))
+    }
+}
+
+/// The body of `request`, if it is a JSON object. serde would also take a list of the fields'
+/// values, and so `[1]` for `{"seconds": 1}`.
+fn read_object(request: Request) -> BoxFuture<'static, Result<String, ApiError>> {
+    Box::pin(async move {
         let reading =
-            axum::Json::<serde_json::Map<String, serde_json::Value>>::from_request(request, state);
+            axum::Json::<serde_json::Map<String, serde_json::Value>>::from_request(request, &());
         let Ok(read) = tokio::time::timeout(REQUEST_TIMEOUT, reading).await else {
             let message = format!(
                 "the request's body has not arrived after {} seconds",
@@ -117,13 +125,8 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
                 message,
             ));
         };
-        let axum::Json(fields) = read?;
-
-        // Let axum parse the object a second time, because its errors name the field.
-        Ok(Json(
-            axum::Json::from_bytes(serde_json::Value::Object(fields).to_string().as_bytes())?.0,
-        ))
-    }
+        Ok(serde_json::Value::Object(read?.0).to_string())
+    })
 }
 
 impl<T: Serialize> IntoResponse for Json<T> {
@@ -133,14 +136,28 @@ impl<T: Serialize> IntoResponse for Json<T> {
 }
 
 /// Extractor: the variable parts of the path.
-#[derive(Clone, Copy, Debug, FromRequestParts)]
-#[from_request(via(axum::extract::Path), rejection(ApiError))]
+#[derive(Clone, Copy, Debug)]
 pub struct Path<T>(pub T);
 
+impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Ok(Path(axum::extract::Path::from_request_parts(parts, &()).await?.0))
+    }
+}
+
 /// Extractor: the parameters after `?`.
-#[derive(Clone, Copy, Debug, FromRequestParts)]
-#[from_request(via(axum::extract::Query), rejection(ApiError))]
+#[derive(Clone, Copy, Debug)]
 pub struct Query<T>(pub T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Ok(Query(axum::extract::Query::try_from_uri(&parts.uri)?.0))
+    }
+}
 
 impl From<JsonRejection> for ApiError {
     fn from(rejection: JsonRejection) -> ApiError {
@@ -158,6 +175,17 @@ impl From<QueryRejection> for ApiError {
     fn from(rejection: QueryRejection) -> ApiError {
         ApiError::bad_request(ErrorCode::RequestMalformed, rejection.body_text())
     }
+}
+
+/// Carries `work` through even if the client that asked for it goes away in the middle.
+pub async fn to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    // Through a channel, so that all these tasks have the same type: see `crate::task`.
+    let (sender, mut receiver) = tokio::sync::oneshot::channel();
+    let task = crate::task::spawn(async move { drop(sender.send(work.await)) });
+    task.await.map_err(|error| ApiError::internal(error.to_string()))?;
+    receiver.try_recv().map_err(|error| ApiError::internal(error.to_string()))?
 }
 
 /// `router`, with errors of the same form for paths and methods that it does not know.

@@ -85,7 +85,7 @@ impl Ingester {
             .after(resume_point.prev_record_lsn);
         let buffer = WriteBuffer::new(timeline, from, resume_point.prev_record_lsn, history);
 
-        let loading = tokio::task::spawn_blocking(move || {
+        let loading = wire::task::spawn_blocking(move || {
             ClusterState::load(&buffer).map(|state| (state, buffer))
         });
         let (state, buffer) =

@@ -75,7 +75,7 @@ impl From<WireError> for StreamEnd {
 /// Starts the task of `timeline`. A defect that makes it panic ends this timeline's ingest and
 /// nothing else.
 pub fn start(context: Arc<Context>, timeline: Arc<Timeline>) {
-    let task = tokio::spawn(run(context.clone(), timeline.clone()));
+    let task = wire::task::spawn(run(context.clone(), timeline.clone()));
     context.tasks.spawn(async move {
         if let Err(error) = task.await {
             timeline.stop_ingest(StopReason::Stuck(format!(
@@ -405,7 +405,7 @@ impl WalStream<'_> {
             .ingester
             .take()
             .unwrap_or_else(|| unreachable!("it was put back after the last batch"));
-        let mut work = tokio::task::spawn_blocking(move || {
+        let mut work = wire::task::spawn_blocking(move || {
             let outcome = ingester.feed(pieces);
             (ingester, outcome)
         });

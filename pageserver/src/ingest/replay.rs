@@ -58,7 +58,7 @@ pub async fn repair(
         versions: Vec::new(),
         bytes: 0,
     };
-    let replaying = tokio::task::spawn_blocking(move || replay.run().map(|()| replay));
+    let replaying = wire::task::spawn_blocking(move || replay.run().map(|()| replay));
     let Replay { loss, versions, .. } = replaying.await??;
     Ok(timeline.store.replace(&loss, versions).await?)
 }

@@ -119,7 +119,7 @@ async fn watch_disk(context: Arc<Context>) {
     loop {
         let context = context.clone();
         // After a panic the limit stays as it is.
-        let _ = tokio::task::spawn_blocking(move || context.cache.update_limit()).await;
+        let _ = wire::task::spawn_blocking(move || context.cache.update_limit()).await;
         sleep(WATCH_INTERVAL).await;
     }
 }

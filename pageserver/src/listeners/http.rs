@@ -10,7 +10,6 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, FromRef, State};
 use axum::http::{HeaderMap, HeaderValue, header};
-use axum::routing::{get, post, put};
 use bytes::Bytes;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -20,12 +19,13 @@ use wire::auth::Verifier;
 use wire::cache::{CacheShare, CacheStatus};
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Path, Query,
-    common_routes, with_errors,
+    common_routes, to_the_end, with_errors,
 };
 use wire::pageserver::{
     Applied, AtLsn, History, Imported, LayerExtent, LayerMap, NewTimeline, SetHistory, Space,
     Status, TimelineIds, TimelineStatus,
 };
+use wire::routing::{delete, get, post, put};
 use wire::scrub::Scrub;
 
 use crate::error::{ReadError, change_failed};
@@ -141,15 +141,18 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
         .route("/v1/status", get(status))
         .route("/v1/cache", put(put_cache))
         .route("/v1/flush", post(flush))
-        .route("/v1/scrub", get(get_scrub).post(begin_scrub))
+        .route("/v1/scrub", get(get_scrub).merge(post(begin_scrub)))
         .route("/v1/deleted_timelines", post(deleted_timelines))
-        .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
+        .route(
+            "/v1/timelines/{id}",
+            get(get_timeline).merge(put(put_timeline)).merge(delete(delete_timeline)),
+        )
         .route("/v1/timelines/{id}/import", put(import).layer(DefaultBodyLimit::disable()))
         .route("/v1/timelines/{id}/backup", put(backup::begin_backup))
         .route("/v1/timelines/{id}/backup/files", post(backup::add_files))
         .route("/v1/timelines/{id}/backup/end", post(backup::end_backup))
         .route("/v1/timelines/{id}/backup/confirm", post(backup::confirm_backup))
-        .route("/v1/timelines/{id}/history", get(get_history).put(put_history))
+        .route("/v1/timelines/{id}/history", get(get_history).merge(put(put_history)))
         .route("/v1/timelines/{id}/hidden", put(hide))
         .route("/v1/timelines/{id}/space", get(space))
         .route("/v1/timelines/{id}/layers", get(layer_map))
@@ -258,7 +261,7 @@ async fn put_timeline(
     Path(id): Path<TimelineId>,
     Json(new): Json<NewTimeline>,
 ) -> Answer<TimelineStatus> {
-    let timeline = run_to_the_end(async move { timelines.create(id, new).await }).await?;
+    let timeline = to_the_end(async move { timelines.create(id, new).await }).await?;
     Ok(Json(status_of(&timeline)))
 }
 
@@ -274,7 +277,7 @@ async fn delete_timeline(
     State(AppState(timelines)): State<AppState>,
     Path(id): Path<TimelineId>,
 ) -> Answer<serde_json::Value> {
-    run_to_the_end(async move { timelines.delete(id).await }).await?;
+    to_the_end(async move { timelines.delete(id).await }).await?;
     Ok(Json(serde_json::json!({ "deleted": id })))
 }
 
@@ -291,7 +294,7 @@ async fn deleted_timelines(
     State(AppState(timelines)): State<AppState>,
     Json(asked): Json<TimelineIds>,
 ) -> Answer<TimelineIds> {
-    run_to_the_end(async move {
+    to_the_end(async move {
         let mut timeline_ids = Vec::new();
         for id in asked.timeline_ids {
             if timelines.is_deleted(id).await? {
@@ -316,7 +319,7 @@ async fn hide(
     State(AppState(timelines)): State<AppState>,
     Path(id): Path<TimelineId>,
 ) -> Answer<serde_json::Value> {
-    run_to_the_end(async move { timelines.hide(id).await }).await?;
+    to_the_end(async move { timelines.hide(id).await }).await?;
     Ok(Json(serde_json::json!({ "hidden": id })))
 }
 
@@ -356,7 +359,7 @@ async fn put_history(
     Query(FromCatalog { catalog_version }): Query<FromCatalog>,
     Json(SetHistory { seconds }): Json<SetHistory>,
 ) -> Answer<History> {
-    run_to_the_end(async move {
+    to_the_end(async move {
         let lineage = timelines.lineage(id).await?;
         let context = &timelines.context;
 
@@ -443,9 +446,7 @@ async fn import(
     Path(id): Path<TimelineId>,
     body: Body,
 ) -> Answer<Imported> {
-    run_to_the_end(async move { timelines.import(id, body.into_data_stream()).await })
-        .await
-        .map(Json)
+    to_the_end(async move { timelines.import(id, body.into_data_stream()).await }).await.map(Json)
 }
 
 /// The LSN that a moment means. In the order of the WAL, find the first commit that is newer than
@@ -553,11 +554,4 @@ async fn position(
     let lsn = timeline.ingest_lsn();
     let ResumePoint { prev_record_lsn, term } = ResumePoint::load(&timeline, lsn).await?;
     Ok(Json(Applied { lsn, prev_record_lsn, term }))
-}
-
-/// Carries a change through even if its client disconnects midway.
-async fn run_to_the_end<T: Send + 'static>(
-    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
-) -> Result<T, ApiError> {
-    tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
 }

@@ -127,7 +127,7 @@ fn read_slots_early(timelines: &Timelines, claims: &Claims, id: TimelineId) -> E
     let context = timelines.context.clone();
     let reading = async move { context.replication_slots.newest(id).await };
     (claims.can_write() && !timelines.is_open(id))
-        .then(|| AbortOnDropHandle::new(tokio::spawn(reading)))
+        .then(|| AbortOnDropHandle::new(wire::task::spawn(reading)))
 }
 
 /// Answers the commands for people.

@@ -139,7 +139,9 @@ impl Context {
 
     /// Runs `work` until it is done or the process stops.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(self.stopping.clone().run_until_cancelled_owned(work));
+        self.tasks.spawn(
+            self.stopping.clone().run_until_cancelled_owned(futures::FutureExt::boxed(work)),
+        );
     }
 
     /// A mark that says that `lsn` is written by now.

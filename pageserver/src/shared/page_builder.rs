@@ -95,7 +95,7 @@ pub async fn build_pages(pages: Vec<PageVersions>, share: &layers::Share) -> Vec
 
     let running = portions(pages).into_iter().map(async |portion| {
         let (page_count, _turn) = (portion.len(), share.read_turn().await);
-        let built = tokio::task::spawn_blocking(move || {
+        let built = wire::task::spawn_blocking(move || {
             portion.into_iter().map(PageVersions::build).collect::<Vec<BuiltPage>>()
         })
         .await;

@@ -198,7 +198,7 @@ impl Backup {
         let (attributes, start_lsn) = (self.attributes, self.start_lsn);
         // A short body lies in a buffer of the usual size too.
         let buffer_bytes = body.len().max(BODY_BYTES);
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = wire::task::spawn_blocking(move || {
             let (mut versions, mut note) = (Versions::new(), Note::default());
             while !body.is_empty() {
                 let part = FilePart::decode(&mut body).map_err(refused)?;

@@ -55,7 +55,7 @@ where
     }
 
     let path = dir.join("files");
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = wire::task::spawn_blocking(move || {
         let body = BodyReader { pieces: block_on_stream(tar), piece: Bytes::new() };
         let files = Spool::fill(&path, body)?;
         data_directory::inspect(&files).map(|found| (files, found))
@@ -69,7 +69,7 @@ where
     };
 
     // If this fails, the next start deletes the files. Only a second attempt needs them gone.
-    let removal = tokio::spawn(tokio::fs::remove_dir_all(dir));
+    let removal = wire::task::spawn(tokio::fs::remove_dir_all(dir));
     if outcome.is_err() {
         let _ = removal.await;
     }
@@ -123,7 +123,7 @@ async fn fill(
     let lsn = imported.lsn;
     // Two parts ahead: reading files and storing them overlap.
     let (sender, mut parts) = mpsc::channel::<Part>(2);
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = wire::task::spawn_blocking(move || {
         data_directory::read_content(&files, attributes, &sender)
     });
 

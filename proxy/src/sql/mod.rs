@@ -122,7 +122,7 @@ async fn run(borrowed: Borrowed, request: Request, grants: [Grant; 2]) -> Result
         first = receiver.recv() => first,
     };
 
-    tokio::spawn(async move {
+    wire::task::spawn(async move {
         tokio::select! {
             last = running => drop(parts.send(last.map_err(|_| io::ErrorKind::Other.into())).await),
             () = parts.closed() => {}

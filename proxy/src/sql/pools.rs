@@ -218,7 +218,7 @@ impl Drop for Borrowed {
             // The client has left, or will not get the rest.
             State::Busy => {
                 let proxy = self.proxy.clone();
-                tokio::spawn(async move {
+                wire::task::spawn(async move {
                     reach::cancel(&proxy, pooled.connection.cancel_key).await;
                     drop(pooled);
                 });

@@ -341,7 +341,7 @@ impl Steps<'_> {
         work: impl FnOnce(&Timeline) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ArchiveError> {
         let timeline = self.timeline.clone();
-        tokio::task::spawn_blocking(move || work(&timeline))
+        wire::task::spawn_blocking(move || work(&timeline))
             .await
             .map_err(io::Error::other)
             .flatten()

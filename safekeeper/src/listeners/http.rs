@@ -9,7 +9,6 @@ use archive::{Archive, ArchiveError};
 use axum::Router;
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
-use axum::routing::{get, post, put};
 use consensus::{Committed, PeerState};
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Term, TimelineId};
@@ -20,6 +19,7 @@ use wire::http::{
     common_routes, with_errors,
 };
 use wire::pageserver::TimelineIds;
+use wire::routing::{delete, get, post, put};
 use wire::safekeeper::{
     Boundary, ForgetTombstones, Lease, LeaseRequest, LostTimeline, Membership, NewTimeline, Status,
     TimelineState, Tombstones,
@@ -154,16 +154,19 @@ pub fn router(
         .route("/v1/tombstones/forget", post(forget_tombstones))
         .route("/v1/timelines", get(list_timelines))
         .route("/v1/timeline_states", post(select_timelines))
-        .route("/v1/timelines/{id}", get(get_timeline).put(create_timeline).delete(delete_timeline))
+        .route(
+            "/v1/timelines/{id}",
+            get(get_timeline).merge(put(create_timeline)).merge(delete(delete_timeline)),
+        )
         .route("/v1/timelines/{id}/hidden", put(hide_timeline))
         .route("/v1/timelines/{id}/boundary", get(get_boundary))
         .route("/v1/timelines/{id}/lease", post(grant_lease))
-        .route("/v1/timelines/{id}/membership", put(set_membership).delete(retire_copy))
+        .route("/v1/timelines/{id}/membership", put(set_membership).merge(delete(retire_copy)))
         .route("/v1/timelines/{id}/snapshot", get(get_snapshot))
         .route("/v1/timelines/{id}/wal", get(get_wal))
         .route("/v1/timelines/{id}/archived", get(get_archived))
         .route("/v1/timelines/{id}/slots", get(list_slots))
-        .route("/v1/timelines/{id}/recovery", get(get_remains).put(recover_timeline));
+        .route("/v1/timelines/{id}/recovery", get(get_remains).merge(put(recover_timeline)));
     with_errors(routes).with_state(AppState {
         timelines,
         peers,
@@ -176,8 +179,9 @@ pub fn router(
 async fn carry_through(
     change: impl Future<Output = Result<Arc<Timeline>, ApiError>> + Send + 'static,
 ) -> Answer<TimelineState> {
-    let timeline =
-        tokio::spawn(change).await.map_err(|error| ApiError::internal(error.to_string()))??;
+    let timeline = wire::task::spawn(change)
+        .await
+        .map_err(|error| ApiError::internal(error.to_string()))??;
     Ok(Json(timeline.state()))
 }
 

@@ -205,7 +205,7 @@ impl ActiveSlot {
         let (position, positions) =
             watch::channel(lsn.min(timeline.commit_lsn().max(timeline.identity.start_lsn)));
         let (first_outcome, warning) = oneshot::channel();
-        tokio::spawn(follow(timeline.clone(), name, positions, first_outcome));
+        wire::task::spawn(follow(timeline.clone(), name, positions, first_outcome));
 
         let warning = timeout(START_TIMEOUT, warning).await.ok().and_then(Result::ok).flatten();
         Ok(ActiveSlot { timeline: timeline.clone(), position, warning, _claim: claim })

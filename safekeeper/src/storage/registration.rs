@@ -359,7 +359,7 @@ pub struct Admitted {
 /// Opens the data directory at a start. A disk that went back in time becomes another member.
 pub async fn admit(config: &Config) -> anyhow::Result<Admitted> {
     let settings = config.clone();
-    let mut data_dir = tokio::task::spawn_blocking(move || DataDir::open(&settings)).await??;
+    let mut data_dir = wire::task::spawn_blocking(move || DataDir::open(&settings)).await??;
 
     let url = config.object_store.as_deref();
     let registration = Registration {

@@ -78,7 +78,7 @@ impl LeaseMark {
     pub async fn write(&self) -> io::Result<()> {
         let write = || async {
             let dir = self.dir.clone();
-            tokio::task::spawn_blocking(move || durable_file::replace(&dir, MARK_FILE, b"")).await?
+            wire::task::spawn_blocking(move || durable_file::replace(&dir, MARK_FILE, b"")).await?
         };
         self.is_written.get_or_try_init(write).await.copied()
     }

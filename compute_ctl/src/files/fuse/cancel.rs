@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use wire::task::spawn_blocking;
 
 use super::backend::{self, Variables};
 

@@ -11,10 +11,10 @@ use futures::{StreamExt as _, stream};
 use pagefs::{ChunkNumber, ChunkUse, Survey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use types::DiskSpace;
 use wire::problems::{ProblemCode, Problems};
+use wire::task::spawn_blocking;
 
 use super::files::Files;
 use super::health::Health;

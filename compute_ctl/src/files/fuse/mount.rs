@@ -12,11 +12,11 @@ use futures::{FutureExt as _, StreamExt as _};
 use pagefs::{CHUNK_BYTES, LoggedFile, Millis, UnloggedFile, WorkingSet};
 use rustix::process::geteuid;
 use tokio::runtime::Handle;
-use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 use types::{FileTag, Fork, Lsn};
 use wire::compute::HandedFile;
 use wire::problems::{ProblemCode, Problems};
+use wire::task::spawn_blocking;
 
 use super::evictor::Evictor;
 use super::files::{Files, InvalidFile};

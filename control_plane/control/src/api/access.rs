@@ -180,7 +180,7 @@ async fn handle_v2(app: AppState, request: Request, next: Next) -> Result<Respon
     let response = next.run(Request::from_parts(parts, body)).await;
     if response.status() == StatusCode::FORBIDDEN {
         entry.status = response.status().as_u16();
-        tokio::spawn(async move { audit::record(&app.shared, &entry).await });
+        wire::task::spawn(async move { audit::record(&app.shared, &entry).await });
     }
     Ok(response)
 }
@@ -205,7 +205,7 @@ async fn run_and_log(
 
     // A change goes on if its client leaves, so its entry must too.
     let node = app.shared.node.clone();
-    let carrying_out = tokio::spawn(async move {
+    let carrying_out = wire::task::spawn(async move {
         let response = match next {
             Ok(next) => next.run(Request::from_parts(parts, Body::from(body))).await,
             Err(error) => error.into_response(),

@@ -19,11 +19,13 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{FromRef, State};
 use axum::middleware::{from_fn, from_fn_with_state};
-use axum::routing::{delete, get, post, put};
 use node::shared::state::SharedState;
 use utoipa::OpenApi;
 use wire::auth::Verifier;
-use wire::http::{ApiError, Conventions, ErrorBody, Json, Monitor, common_routes, with_errors};
+use wire::http::{
+    ApiError, Conventions, ErrorBody, Json, Monitor, common_routes, to_the_end, with_errors,
+};
+use wire::routing::{delete, get, post, put};
 
 pub use self::history::BranchLsn;
 use self::scope::PROJECT_PREFIX;
@@ -52,13 +54,6 @@ impl FromRef<AppState> for Verifier {
 type Shared = State<Arc<SharedState>>;
 
 type Answer<T> = Result<Json<T>, ApiError>;
-
-/// Carries `work` through even if the client that asked for it goes away in the middle.
-async fn to_the_end<T: Send + 'static>(
-    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
-) -> Result<T, ApiError> {
-    tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
-}
 
 #[derive(OpenApi)]
 #[openapi(
@@ -181,12 +176,12 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
     let routes = common_routes(openapi, metrics)
         .nest("/v1", project_routes())
         .nest(PROJECT_PREFIX, project_routes())
-        .route("/v1/projects", get(projects::list_projects).post(projects::create_project))
+        .route("/v1/projects", get(projects::list_projects).merge(post(projects::create_project)))
         .route(
             PROJECT_PREFIX,
             get(projects::get_project)
-                .put(projects::change_project)
-                .delete(projects::delete_project),
+                .merge(put(projects::change_project))
+                .merge(delete(projects::delete_project)),
         )
         .route("/v1/projects/{project}/recover", post(projects::recover_project))
         .route("/v1/projects/{project}/storage", post(projects::make_storage))
@@ -199,8 +194,8 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route(
             "/v1/projects/{project}/branch-script",
             get(imports::get_branch_script)
-                .put(imports::set_branch_script)
-                .delete(imports::remove_branch_script),
+                .merge(put(imports::set_branch_script))
+                .merge(delete(imports::remove_branch_script)),
         )
         .route("/v1/timelines/{id}/findings", post(imports::record_finding))
         .route("/v1/timelines/{id}/follower", put(imports::note_progress))
@@ -212,16 +207,16 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route(permissions::TASKS_PATH, post(postgres::run_task))
         .merge(v2::routes())
         .merge(console::routes())
-        .route("/v1/domain", get(service::get_domain).put(service::set_domain))
-        .route("/v1/ca", get(service::get_authority).post(service::renew_authority))
-        .route("/v1/api-keys", get(service::list_keys).post(service::create_key))
+        .route("/v1/domain", get(service::get_domain).merge(put(service::set_domain)))
+        .route("/v1/ca", get(service::get_authority).merge(post(service::renew_authority)))
+        .route("/v1/api-keys", get(service::list_keys).merge(post(service::create_key)))
         .route("/v1/api-keys/{key}", delete(service::revoke_key))
         .route("/v1/audit", get(service::audit_log))
         .route("/v1/up", post(cluster::up))
-        .route("/v1/scrub", get(cluster::get_scrub).post(cluster::begin_scrub))
+        .route("/v1/scrub", get(cluster::get_scrub).merge(post(cluster::begin_scrub)))
         .route(
             "/v1/safekeepers",
-            get(safekeepers::list_safekeepers).post(safekeepers::add_safekeeper),
+            get(safekeepers::list_safekeepers).merge(post(safekeepers::add_safekeeper)),
         )
         .route("/v1/safekeepers/recover", post(safekeepers::recover_safekeepers))
         .route("/v1/safekeepers/{node_id}", delete(safekeepers::remove_safekeeper))
@@ -235,8 +230,8 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
 fn project_routes() -> Router<AppState> {
     Router::new()
         .route("/status", get(cluster::status))
-        .route("/branches", get(branches::list_branches).post(branches::create_branch))
-        .route("/branches/{name}", get(branches::get_branch).delete(branches::delete_branch))
+        .route("/branches", get(branches::list_branches).merge(post(branches::create_branch)))
+        .route("/branches/{name}", get(branches::get_branch).merge(delete(branches::delete_branch)))
         .route("/branches/{name}/restore", post(branches::restore_branch))
         .route("/branches/{name}/reset", post(branches::reset_branch))
         .route("/branches/{name}/rename", post(branches::rename_branch))
@@ -244,11 +239,11 @@ fn project_routes() -> Router<AppState> {
         .route("/branches/{name}/renew", post(branches::renew_branch))
         .route(
             "/branches/{name}/history",
-            get(history::branch_history).put(history::set_branch_history),
+            get(history::branch_history).merge(put(history::set_branch_history)),
         )
         .route("/branches/{name}/space", get(cluster::branch_space))
         .route("/space", get(cluster::cluster_space))
-        .route("/history", get(history::cluster_history).put(history::set_cluster_history))
+        .route("/history", get(history::cluster_history).merge(put(history::set_cluster_history)))
         .route("/branches/{name}/lsn", get(history::branch_lsn))
         .route("/branches/{name}/page", get(history::branch_page))
         .route("/endpoints", get(endpoints::list_endpoints))
@@ -256,24 +251,27 @@ fn project_routes() -> Router<AppState> {
         .route("/endpoints/{branch}/stop", post(endpoints::stop_endpoint))
         .route("/endpoints/{branch}/restart", post(endpoints::restart_endpoint))
         .route("/endpoints/{branch}/problems", get(endpoints::endpoint_problems))
-        .route("/config", get(endpoints::list_config).put(endpoints::set_config))
+        .route("/config", get(endpoints::list_config).merge(put(endpoints::set_config)))
         .route("/branches/{name}/protection", put(branches::set_protection))
         .route("/branches/{name}/connect-out", put(imports::set_connect_out))
         .route("/branches/{name}/storage", get(imports::get_storage))
         .route("/branches/{name}/login", get(branches::branch_login))
-        .route("/branches/{name}/roles", get(postgres::list_roles).post(postgres::create_role))
+        .route(
+            "/branches/{name}/roles",
+            get(postgres::list_roles).merge(post(postgres::create_role)),
+        )
         .route("/branches/{name}/roles/{role}", delete(postgres::delete_role))
         .route(
             "/branches/{name}/roles/{role}/password",
-            get(postgres::reveal_password).post(postgres::reset_password),
+            get(postgres::reveal_password).merge(post(postgres::reset_password)),
         )
         .route(
             "/branches/{name}/databases",
-            get(postgres::list_databases).post(postgres::create_database),
+            get(postgres::list_databases).merge(post(postgres::create_database)),
         )
         .route(
             "/branches/{name}/databases/{database}",
-            put(postgres::change_database).delete(postgres::delete_database),
+            put(postgres::change_database).merge(delete(postgres::delete_database)),
         )
         .route("/branches/{name}/diff", get(postgres::diff))
         .route("/branches/{name}/sql", post(postgres::run_sql))

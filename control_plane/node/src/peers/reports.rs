@@ -106,8 +106,9 @@ pub async fn keep_asking(node: Arc<Node>) {
         node.clock_offsets.lock().retain(|id, _| peers.contains_key(id));
 
         for (id, peer) in peers {
-            let follow =
-                || AbortOnDropHandle::new(tokio::spawn(follow(node.clone(), id, peer.clone())));
+            let follow = || {
+                AbortOnDropHandle::new(wire::task::spawn(follow(node.clone(), id, peer.clone())))
+            };
             tasks.entry(id).or_insert_with(|| (peer.clone(), follow()));
         }
 
@@ -228,5 +229,5 @@ impl Contact {
 
 /// Logs on another thread, since the log may be on a disk that hangs.
 fn log_elsewhere(message: String) {
-    tokio::task::spawn_blocking(move || tracing::warn!("{message}"));
+    wire::task::spawn_blocking(move || tracing::warn!("{message}"));
 }

@@ -375,10 +375,10 @@ impl Routing {
         let (relay, service) = (self.state.node.relay.clone(), port.service.clone());
         let task = match port.callers {
             Callers::Clients(_) => {
-                tokio::spawn(relay.forward_clients(listener, service, port.time_limit))
+                wire::task::spawn(relay.forward_clients(listener, service, port.time_limit))
             }
             Callers::Roles | Callers::Standbys => {
-                tokio::spawn(relay.forward(listener, service, port.time_limit))
+                wire::task::spawn(relay.forward(listener, service, port.time_limit))
             }
         };
         self.open.insert(port.clone(), (address, AbortOnDropHandle::new(task)));

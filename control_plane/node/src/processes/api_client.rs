@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catalog::roles::CONTROL_PLANE;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Serialize;
@@ -154,7 +156,14 @@ impl ApiClient {
             .bearer_auth((self.token)())
     }
 
-    async fn send(&self, request: RequestBuilder) -> Result<reqwest::Response, CallError> {
+    /// Boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
+    #[inline(never)]
+    fn send(&self, request: RequestBuilder) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(self.exchange(request))
+    }
+
+    /// Returns the body of a successful answer.
+    async fn exchange(&self, request: RequestBuilder) -> Result<Bytes, CallError> {
         let unreachable = |source| self.unreachable(source);
         let response = match &self.remote {
             None => self.sockets.send(&self.address, request).await.map_err(unreachable)?,
@@ -165,7 +174,7 @@ impl ApiClient {
         };
         let status = response.status();
         if status.is_success() {
-            return Ok(response);
+            return response.bytes().await.map_err(unreachable);
         }
 
         let text = response.text().await.map_err(unreachable)?;
@@ -181,8 +190,8 @@ impl ApiClient {
     }
 
     async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CallError> {
-        let response = self.send(request).await?;
-        response.json().await.map_err(|source| self.unreachable(source))
+        let body = self.send(request).await?;
+        serde_json::from_slice(&body).map_err(|source| self.unreachable(source))
     }
 
     /// `GET`, with query parameters.
@@ -206,9 +215,7 @@ impl ApiClient {
         path: &str,
         query: &[(&str, String)],
     ) -> Result<Vec<u8>, CallError> {
-        let response = self.send(self.request(Method::GET, path).query(query)).await?;
-        let body = response.bytes().await.map_err(|source| self.unreachable(source))?;
-        Ok(body.into())
+        Ok(self.send(self.request(Method::GET, path).query(query)).await?.into())
     }
 
     /// `PUT` of a JSON body.

@@ -85,7 +85,7 @@ impl RemoteApi {
             let tls = self.connector.connect(self.name.clone(), connecting.await??).await;
             let stream = TokioIo::new(tls.map_err(explain)?);
             let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-            tokio::spawn(connection);
+            wire::task::spawn(connection);
 
             let (head, body) = match sender.send_request(request).await {
                 Err(error) if error.is_parse() => {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
-use axum::routing::{get, post};
 use catalog::addresses::{POSTGRES_PORT, with_port};
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +15,7 @@ use wire::auth::Verifier;
 use wire::http::{ApiError, Authenticated, Json, Path, with_errors};
 use wire::listener::Listener;
 use wire::proxy::{Awake, Location, NODE_API, Refusal, Settings, Wake};
+use wire::routing::{get, post};
 
 use super::endpoints;
 use crate::shared::state::SharedState;

@@ -12,6 +12,6 @@ pub fn internal(error: anyhow::Error) -> ApiError {
 pub async fn run<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let outcome = tokio::task::spawn_blocking(work).await;
+    let outcome = wire::task::spawn_blocking(work).await;
     outcome.map_err(|error| internal(error.into()))?.map_err(internal)
 }

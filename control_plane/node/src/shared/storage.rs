@@ -560,7 +560,7 @@ impl SafekeeperClient {
 
         // Parsing thousands of them takes a while, and must not block other calls.
         let answer = self.api.get_bytes("/v1/timelines", &[]).await?;
-        Ok(tokio::task::spawn_blocking(move || TimelineState::read_list(&answer)).await??)
+        Ok(wire::task::spawn_blocking(move || TimelineState::read_list(&answer)).await??)
     }
 
     /// What it remembers of deleted timelines.

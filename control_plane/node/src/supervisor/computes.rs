@@ -347,7 +347,7 @@ pub async fn forget(state: &SharedState, id: &str) {
         unclean.inspect(|process| clean_up_after(&cluster, process));
         processes.forget(&id);
     };
-    let _ = tokio::task::spawn_blocking(forget).await;
+    let _ = wire::task::spawn_blocking(forget).await;
 }
 
 /// The warning to print if the last stop of the compute `id` has lost its unlogged tables.

@@ -418,7 +418,7 @@ impl Hosted {
     async fn launch(&self, branch: Branch) -> Result<(), ApiError> {
         let starting = self.state.process_lock(&self.id).lock_owned().await;
         let (state, kind) = (self.state.clone(), self.seen.kind);
-        let launching = tokio::spawn(async move {
+        let launching = wire::task::spawn(async move {
             let _starting = starting;
             computes::launch(&state, &branch, kind).await
         });

@@ -62,7 +62,7 @@ pub async fn run(state: Arc<SharedState>) {
                     if seen.placed_at == NO_PLACEMENT {
                         stop.cancel();
                     }
-                    tokio::spawn(hosted.run(is_first_round, stop.clone()));
+                    wire::task::spawn(hosted.run(is_first_round, stop.clone()));
                     (seen, stop)
                 });
             }

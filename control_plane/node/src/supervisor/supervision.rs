@@ -38,12 +38,12 @@ pub async fn supervise(state: Arc<SharedState>) {
         Arc::new(Supervisor { state, starting: Mutex::default(), cleaned_up: Mutex::default() });
     loop {
         let checking = supervisor.clone();
-        let missing = tokio::task::spawn_blocking(move || checking.find_missing()).await;
+        let missing = wire::task::spawn_blocking(move || checking.find_missing()).await;
 
         for missing in missing.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
         {
             if supervisor.starting.lock().insert(missing.id()) {
-                tokio::spawn(supervisor.clone().start(missing));
+                wire::task::spawn(supervisor.clone().start(missing));
             }
         }
 

@@ -272,7 +272,7 @@ impl Objects {
             bytes => bytes?,
         };
         let checking = move || Checked { bytes: bytes.len() as u64, verdict: check(&bytes).into() };
-        Ok(tokio::task::spawn_blocking(checking).await?)
+        Ok(wire::task::spawn_blocking(checking).await?)
     }
 }
 

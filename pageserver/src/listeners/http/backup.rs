@@ -14,7 +14,7 @@ use wire::http::{ApiError, Authenticated, ErrorBody, ErrorCode, Json, Path, Quer
 use wire::import::{BODY_BYTES, BODY_BYTES_MAX, BackupEnd, NewBackup, StoredBackup};
 use wire::pages::Reason;
 
-use super::{Answer, AppState, LsnQuery, run_to_the_end};
+use super::{Answer, AppState, LsnQuery, to_the_end};
 use crate::error::change_failed;
 
 const NAMES_MAX: usize = 100;
@@ -46,7 +46,7 @@ pub async fn begin_backup(
     let work = async move {
         timelines.with_backup(id, Some(new), async |backup| backup.stored().await).await
     };
-    run_to_the_end(work).await.map(Json)
+    to_the_end(work).await.map(Json)
 }
 
 /// Stores parts of the backup's files.
@@ -69,7 +69,7 @@ pub async fn add_files(
     let work = async move {
         timelines.with_backup(id, None, async move |backup| backup.add(bodies, body).await).await
     };
-    run_to_the_end(work).await.map(Json)
+    to_the_end(work).await.map(Json)
 }
 
 type Pool = Mutex<BufferPool<BODY_BYTES>>;
@@ -131,7 +131,7 @@ pub async fn end_backup(
     let work = async move {
         timelines.with_backup(id, None, async move |backup| backup.end(&end).await).await
     };
-    run_to_the_end(work).await.map(Json)
+    to_the_end(work).await.map(Json)
 }
 
 /// Returns once the object store has the pages as of `lsn`, where the backup is consistent. Names

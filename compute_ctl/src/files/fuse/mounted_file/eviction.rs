@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use pagefs::{CHUNK_BYTES, Candidate, ChunkNumber, Comparison, Contents, Unused, Verdict};
 use rustix::fs::{FallocateFlags, fallocate};
-use tokio::task::spawn_blocking;
 use types::{BLOCK_SIZE, BlockNumber, Lsn};
+use wire::task::spawn_blocking;
 
 use super::{MountedFile, ReadError};
 use crate::files::fuse::local_files::LocalFile;

@@ -30,9 +30,9 @@ mod projects;
 
 use axum::Router;
 use axum::http::StatusCode;
-use axum::routing::{delete, get, post};
 use serde_json::Value;
 use wire::http::{ApiError, Json};
+use wire::routing::{delete, get, patch, post};
 
 use super::AppState;
 
@@ -49,7 +49,10 @@ fn created(body: Value) -> Created {
 /// All routes. Each handler takes one of the extractors in [`scope`], which check the caller.
 pub fn routes() -> Router<AppState> {
     let branch = Router::new()
-        .route("/", get(branches::get).patch(branches::change).delete(branches::delete))
+        .route(
+            "/",
+            get(branches::get).merge(patch(branches::change)).merge(delete(branches::delete)),
+        )
         .route("/restore", post(branches::restore))
         .route("/finalize_restore", post(branches::finalize_restore))
         .route("/set_as_default", post(branches::set_as_default))
@@ -57,29 +60,32 @@ pub fn routes() -> Router<AppState> {
         .route("/schema", get(schemas::get))
         .route("/compare_schema", get(schemas::compare))
         .route("/endpoints", get(endpoints::list_of_branch))
-        .route("/databases", get(databases::list).post(databases::create))
+        .route("/databases", get(databases::list).merge(post(databases::create)))
         .route(
             "/databases/{name}",
-            get(databases::get).patch(databases::change).delete(databases::delete),
+            get(databases::get).merge(patch(databases::change)).merge(delete(databases::delete)),
         )
-        .route("/roles", get(roles::list).post(roles::create))
-        .route("/roles/{name}", get(roles::get).delete(roles::delete))
-        .route("/roles/{name}/reveal_password", get(roles::reveal).post(roles::reveal))
+        .route("/roles", get(roles::list).merge(post(roles::create)))
+        .route("/roles/{name}", get(roles::get).merge(delete(roles::delete)))
+        .route("/roles/{name}/reveal_password", get(roles::reveal).merge(post(roles::reveal)))
         .route("/roles/{name}/reset_password", post(roles::reset_password));
     let project = Router::new()
-        .route("/", get(projects::get).patch(projects::change).delete(projects::delete))
+        .route(
+            "/",
+            get(projects::get).merge(patch(projects::change)).merge(delete(projects::delete)),
+        )
         .route("/recover", post(projects::recover))
         .route("/available_preload_libraries", get(projects::preload_libraries))
         .route("/connection_uri", get(endpoints::connection_uri))
         .route("/operations", get(operations::list))
         .route("/operations/{name}", get(operations::get))
-        .route("/branches", get(branches::list).post(branches::create))
+        .route("/branches", get(branches::list).merge(post(branches::create)))
         .route("/branches/count", get(branches::count))
         .nest("/branches/{branch_id}", branch)
-        .route("/endpoints", get(endpoints::list).post(endpoints::create))
+        .route("/endpoints", get(endpoints::list).merge(post(endpoints::create)))
         .route(
             "/endpoints/{endpoint_id}",
-            get(endpoints::get).patch(endpoints::change).delete(endpoints::delete),
+            get(endpoints::get).merge(patch(endpoints::change)).merge(delete(endpoints::delete)),
         )
         .route("/endpoints/{endpoint_id}/start", post(endpoints::start))
         .route("/endpoints/{endpoint_id}/suspend", post(endpoints::suspend))
@@ -90,10 +96,10 @@ pub fn routes() -> Router<AppState> {
         .route("/users/me/organizations", get(account::organizations))
         .route("/organizations/{name}", get(account::organization))
         .route("/regions", get(account::regions))
-        .route("/api_keys", get(account::list_keys).post(account::create_key))
+        .route("/api_keys", get(account::list_keys).merge(post(account::create_key)))
         .route("/api_keys/{name}", delete(account::revoke_key))
         .route("/consumption_history/projects", get(consumption::list))
-        .route("/projects", get(projects::list).post(projects::create))
+        .route("/projects", get(projects::list).merge(post(projects::create)))
         .route("/projects/shared", get(projects::list_shared))
         .nest("/projects/{project_id}", project);
     Router::new().nest("/api/v2", all)
