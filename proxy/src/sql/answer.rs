@@ -58,6 +58,7 @@ pub async fn read(
         };
         match tag {
             b'E' => error = Some(Failure::parse(&answers.body)),
+            b'N' => error = error.or(Failure::of_unconfirmed_commit(&answers.body)),
             b'Z' => break,
             _ => writer.add(tag, &answers.body)?,
         }

@@ -16,7 +16,6 @@ use crate::home::Login;
 use crate::limits::Group;
 use crate::parsers::connection_string::Target;
 use crate::parsers::scram::Verifier;
-use crate::parsers::startup::CancelKey;
 use crate::places::{Place, Waiting};
 use crate::reach::{self, Begun, Origin};
 use crate::sessions::Session;
@@ -27,15 +26,18 @@ use crate::{messages, passwords};
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// A row is held once as it came, and once more as JSON, which is longer.
 const COPIES: usize = 4;
+/// How often Postgres checks, while it runs a statement, whether the proxy has closed the session.
+const CLOSE_CHECK_INTERVAL: &str = "250ms";
 
-/// One session.
+/// One session. Dropping it aborts a running statement, unless that is committing already.
+///
+/// The proxy never sends a cancel request. That would also end a commit's wait for the quorum, and
+/// other sessions would then see rows that a crash can still lose.
 pub struct Connection {
     /// What goes to Postgres.
     pub requests: Requests,
     /// What comes from it.
     pub answers: Answers,
-    /// What cancels its statement.
-    pub cancel_key: CancelKey,
     /// The verifier with which it has logged in.
     pub verifier: Verifier,
 }
@@ -82,7 +84,9 @@ impl Connection {
         }?;
 
         let client = format!("{origin}{} over=http", reach::identity(name, startup));
-        let (endpoint, project, startup) = (name.id.clone(), project.clone(), startup.clone());
+        let (endpoint, project) = (name.id.clone(), project.clone());
+        let mut startup = startup.clone();
+        startup.set(b"client_connection_check_interval", CLOSE_CHECK_INTERVAL.into());
         let login =
             Login { endpoint, project, is_pooled: false, startup, keys, address, is_shared: true };
         let Begun { server, greeting, session, place } =
@@ -91,18 +95,16 @@ impl Connection {
         let (reader, stream) = tokio::io::split(server);
         let reader = BufReader::new(Cursor::new(greeting).chain(reader));
         let mut answers = Answers { stream: reader, body: Vec::new() };
-        let (mut cancel_key, mut grant) =
-            (CancelKey::default(), proxy.budget.grant(&login.project));
+        let mut grant = proxy.budget.grant(&login.project);
         loop {
             match answers.next(&mut grant).await {
-                Ok(b'K') => cancel_key = answers.body[..].try_into().unwrap_or_default(),
                 Ok(b'Z') => break,
                 Ok(_) => {}
                 Err(_) => return Err(Refusal::new("08006", "the session has ended at its start")),
             }
         }
         let requests = Requests { stream, session, has_sent_all: false, _place: place };
-        Ok(Connection { requests, answers, cancel_key, verifier })
+        Ok(Connection { requests, answers, verifier })
     }
 }
 

@@ -43,6 +43,18 @@ impl Failure {
         Failure(fields.collect())
     }
 
+    /// Reads the body of a `NoticeResponse`, if it says that somebody has cancelled a commit's wait
+    /// for the quorum. Postgres only warns then, but answers over HTTP have no place for warnings.
+    pub fn of_unconfirmed_commit(body: &[u8]) -> Option<Failure> {
+        // The routine's name is the same in every language.
+        let Failure(warning) = Failure::parse(body);
+        (warning.get("routine")? == "SyncRepWaitForLSN").then(|| {
+            let message = "the wait for the safekeepers was cancelled: the transaction is \
+                           committed, but a crash may still undo it";
+            Failure::after_sending(Refusal::new("08007", message))
+        })
+    }
+
     /// The proxy gives up on a statement that Postgres already has.
     pub fn after_sending(refusal: Refusal) -> Failure {
         refusal.with_hint("The statement may have been committed").into()

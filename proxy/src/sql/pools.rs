@@ -87,7 +87,6 @@ pub enum State {
 
 /// A session for one request. It goes back into its pool when this is dropped.
 pub struct Borrowed {
-    proxy: Arc<Proxy>,
     pool: Arc<Pool>,
     pooled: Option<Pooled>,
     _turn: OwnedSemaphorePermit,
@@ -113,7 +112,7 @@ impl Pools {
             Refusal::new(TOO_MANY, message).with_hint("The statement was not run")
         })?;
 
-        let mut borrowed = Borrowed { proxy: proxy.clone(), pool, pooled: None, _turn: turn };
+        let mut borrowed = Borrowed { pool, pooled: None, _turn: turn };
         loop {
             let Some(mut pooled) = borrowed.pool.idle.lock().pop() else { break };
             if timeout(CHECK_TIMEOUT, pooled.check(proxy)).await == Ok(Some(())) {
@@ -215,15 +214,8 @@ impl Drop for Borrowed {
     fn drop(&mut self) {
         let Some(mut pooled) = self.pooled.take() else { return };
         match pooled.state {
-            // The client has left, or will not get the rest.
-            State::Busy => {
-                let proxy = self.proxy.clone();
-                wire::task::spawn(async move {
-                    reach::cancel(&proxy, pooled.connection.cancel_key).await;
-                    drop(pooled);
-                });
-            }
-            State::Spoiled => {}
+            // If it is busy, the client has left or will not get the rest.
+            State::Busy | State::Spoiled => {}
             _ if pooled.watch.is_none() || pooled.opened_at.elapsed() > AGE_MAX => {}
             State::Ready | State::Resetting => {
                 pooled.used_at = Instant::now();

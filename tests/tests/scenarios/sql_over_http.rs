@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use harness::{Cluster, TIMEOUT, Way, Web, eventually};
+use harness::{Cluster, TIMEOUT, Way, Web, eventually, query};
 use serde_json::{Value, json};
 
 fn client(way: &Way) -> Web {
@@ -142,4 +142,45 @@ fn a_websocket_wakes_the_endpoint_and_carries_a_session() {
     cluster.await_sleep("shop:main");
     let answer = over_websocket(&owner, owner.login().1, sql);
     assert!(answer.contains("I am owner"), "{answer}");
+}
+
+#[test]
+fn a_commit_that_the_quorum_lacks_is_never_reported_as_done() {
+    let cluster = Cluster::start(&[]);
+    let (way, direct) = (cluster.way("main"), cluster.url("main"));
+    let web = client(&way);
+    rows(&web, "CREATE TABLE orders (id int PRIMARY KEY)");
+    let waiting = |event: &str| {
+        format!("FROM pg_stat_activity WHERE wait_event = '{event}' AND query LIKE 'INSERT%'")
+    };
+    let has_waiter = |event| query(&direct, &format!("SELECT count(*) {}", waiting(event))) == "1";
+    // Sends a request, and leaves as soon as Postgres waits for `event`.
+    let abandon = |sql: &str, event| {
+        let body = json!({ "query": sql }).to_string();
+        let mut socket = TcpStream::connect(way.address()).expect("a connection");
+        let head = format!("POST /sql HTTP/1.1\r\nHost: x\r\nNeon-Connection-String: {}", way.0);
+        write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+            .expect("a request");
+        eventually("the statement waits", || has_waiter(event));
+    };
+
+    cluster.signal_all("safekeeper-1", libc::SIGSTOP);
+    cluster.signal_all("safekeeper-2", libc::SIGSTOP);
+    abandon("INSERT INTO orders VALUES (1)", "SyncRep");
+    // By the time this statement is aborted, the proxy has also given up the first one.
+    abandon("INSERT INTO orders SELECT 2 FROM pg_sleep(600)", "PgSleep");
+    eventually("the abandoned statement is aborted", || !has_waiter("PgSleep"));
+    let visible = query(&direct, "SELECT count(*) FROM orders");
+
+    let code = std::thread::scope(|scope| {
+        let insert =
+            scope.spawn(|| error(&web, json!({ "query": "INSERT INTO orders VALUES (3)" })));
+        let cancel =
+            format!("SELECT pg_cancel_backend(pid) {} AND query ~ '3'", waiting("SyncRep"));
+        eventually("the commit is cancelled", || query(&direct, &cancel) == "t");
+        insert.join()
+    });
+    cluster.signal_all("", libc::SIGCONT);
+    assert_eq!(visible, "0", "the first commit still waits");
+    assert_eq!(code.expect("an error"), "08007");
 }
