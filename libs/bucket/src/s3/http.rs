@@ -4,11 +4,15 @@
 //! The client's own limits do not fit: its read timeout covers the upload of the whole body, and
 //! its protection against stalled streams sees a body that lies in memory leave at once. So bodies
 //! are handed over in pieces here, and each piece that is taken counts as progress.
+//!
+//! The client also keeps connections that have fallen silent, for example when a load balancer has
+//! failed over: it drops a connection only after an error or an answer, and sends no pings over
+//! HTTP/2. So a pool of connections that has long answered nothing is replaced here.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -29,6 +33,9 @@ use parking_lot::Mutex;
 /// How long an exchange may make no progress before it is abandoned. Busy stores delay their
 /// answers by some seconds.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// A pool is replaced when it has been silent for this fraction of the timeout. If it was only slow,
+/// its exchanges go on, and a few connections are made in vain.
+const POOL_SILENCE_DIVISOR: u32 = 20;
 /// Bodies are handed over in pieces of this many bytes. Each piece that is taken shows that the
 /// exchange goes on.
 const PIECE: usize = 64 << 10;
@@ -50,8 +57,8 @@ pub fn client(timeout: Duration) -> SharedHttpClient {
                 SharedHttpConnector::new(Route {
                     settings: settings.clone(),
                     timeout,
-                    direct: OnceLock::new(),
-                    proxied: OnceLock::new(),
+                    direct: Mutex::default(),
+                    proxied: Mutex::default(),
                 })
             });
         route.clone()
@@ -64,9 +71,45 @@ struct Route {
     settings: HttpConnectorSettings,
     timeout: Duration,
     /// To this machine and to the services that its cloud gives it.
-    direct: OnceLock<Connector>,
+    direct: Mutex<Option<Arc<Pool>>>,
     /// As `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` say.
-    proxied: OnceLock<Connector>,
+    proxied: Mutex<Option<Arc<Pool>>>,
+}
+
+/// The connections that new requests use.
+#[derive(Debug)]
+struct Pool {
+    connector: Connector,
+    /// When the first request since the last answer was sent. It counts even if its caller has
+    /// given up, as most callers do long before the timeout.
+    unanswered_since: Mutex<Option<Instant>>,
+}
+
+impl Route {
+    /// The pool for a request to `uri` that is sent now.
+    fn pool_for(&self, uri: &str) -> Arc<Pool> {
+        let (slot, proxies): (_, fn() -> ProxyConfig) = if is_local(uri) {
+            (&self.direct, ProxyConfig::disabled)
+        } else {
+            (&self.proxied, ProxyConfig::from_env)
+        };
+        let silence_max = self.timeout / POOL_SILENCE_DIVISOR;
+
+        let mut slot = slot.lock();
+        slot.take_if(|pool| {
+            pool.unanswered_since.lock().is_some_and(|since| since.elapsed() > silence_max)
+        });
+        let pool = slot.get_or_insert_with(|| {
+            let connector = Connector::builder()
+                .connector_settings(self.settings.clone())
+                .proxy_config(proxies())
+                .tls_provider(Provider::Rustls(CryptoMode::Ring))
+                .build();
+            Arc::new(Pool { connector, unanswered_since: Mutex::default() })
+        });
+        pool.unanswered_since.lock().get_or_insert_with(Instant::now);
+        pool.clone()
+    }
 }
 
 /// Whether an address means this machine, or a service that its cloud provides to each machine
@@ -85,23 +128,12 @@ fn is_local(uri: &str) -> bool {
 
 impl HttpConnector for Route {
     fn call(&self, mut request: HttpRequest) -> HttpConnectorFuture {
-        let connector = |proxies: ProxyConfig| {
-            let builder = Connector::builder()
-                .connector_settings(self.settings.clone())
-                .proxy_config(proxies);
-            builder.tls_provider(Provider::Rustls(CryptoMode::Ring)).build()
-        };
-        let connector = if is_local(request.uri()) {
-            self.direct.get_or_init(|| connector(ProxyConfig::disabled()))
-        } else {
-            self.proxied.get_or_init(|| connector(ProxyConfig::from_env()))
-        };
-
+        let pool = self.pool_for(request.uri());
         let progress = Arc::new(Mutex::new(Progress { last: Instant::now(), sent_bytes: 0 }));
         let body =
             Pieces { body: request.take_body(), rest: Bytes::new(), progress: progress.clone() };
         *request.body_mut() = SdkBody::from_body_1_x(body);
-        let exchange = connector.call(request);
+        let exchange = pool.connector.call(request);
 
         let timeout = self.timeout;
         HttpConnectorFuture::new(async move {
@@ -114,7 +146,9 @@ impl HttpConnector for Route {
                     ));
                 };
                 tokio::select! {
-                    answer = &mut exchange => return answer,
+                    answer = &mut exchange => {
+                        return answer.inspect(|_| *pool.unanswered_since.lock() = None);
+                    }
                     () = tokio::time::sleep(left) => {}
                 }
             }
@@ -190,7 +224,54 @@ impl Body for Pieces {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::future::join_all;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    /// Answers every request, except on the first `silent` connections that it has accepted.
+    async fn serve(listener: TcpListener, accepted: Arc<AtomicUsize>, silent: Arc<AtomicUsize>) {
+        loop {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let number = accepted.fetch_add(1, Ordering::SeqCst);
+            let silent = silent.clone();
+            tokio::spawn(async move {
+                while socket.read(&mut [0; 1024]).await.is_ok_and(|len| len > 0) {
+                    if number >= silent.load(Ordering::SeqCst) {
+                        let _ = socket.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await;
+                    }
+                }
+            });
+        }
+    }
+
+    #[tokio::test]
+    async fn connections_that_fell_silent_are_not_used_again() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let uri = format!("http://{}/", listener.local_addr().unwrap());
+        let [accepted, silent] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
+        tokio::spawn(serve(listener, accepted.clone(), silent.clone()));
+        let route = Route {
+            settings: HttpConnectorSettings::default(),
+            timeout: Duration::from_secs(10),
+            direct: Mutex::default(),
+            proxied: Mutex::default(),
+        };
+        let get = || route.call(HttpRequest::get(&uri).unwrap());
+
+        assert!(join_all([get(), get(), get(), get()]).await.iter().all(Result::is_ok));
+        let connections = accepted.load(Ordering::SeqCst);
+        assert!(connections > 1);
+        silent.store(connections, Ordering::SeqCst);
+
+        // One caller gives up. The next request must not meet another silent connection.
+        let wait = 2 * route.timeout / POOL_SILENCE_DIVISOR;
+        assert!(tokio::time::timeout(wait, get()).await.is_err());
+        get().await.unwrap();
+    }
 
     #[test]
     fn proxies_are_for_other_machines() {
