@@ -5,6 +5,7 @@ mod api_keys;
 mod branches;
 mod command_line;
 mod console;
+mod directories;
 mod disposable;
 mod durability;
 mod exports;

@@ -7,6 +7,7 @@
 //!                        read by all roles
 //! DIR/*.toml.good        the last version of each of these that had no mistake (see `settings`)
 //! DIR/store.toml         where the objects are, for all users to read
+//! DIR/.gitignore         keeps keys and data out of a repository that DIR lies in
 //! DIR/auth.key           the signing key of all tokens (mode 0600)
 //! DIR/auth.keys          the public keys whose tokens count, read by all roles (see `tokens`)
 //! DIR/password.key       decrypts the first superuser's password (see `password`)
@@ -40,6 +41,7 @@ use wire::sockets::Sockets;
 use wire::text_file::{self, Toml, good_copy};
 
 use crate::directory::advice::Deployment;
+pub use crate::directory::moved::OBJECTS_DIR;
 use crate::directory::private_files::{sync_dir, write_private};
 pub use crate::directory::settings::SETTINGS_FILE;
 use crate::directory::settings::{self, Configuration, Settings, user_ids};
@@ -59,14 +61,14 @@ pub const PROXY_PORTS_FILE: &str = "proxy.ports";
 pub const AUDIT_FILES: [&str; 2] = ["audit", "audit.sending"];
 /// Exists while `varve store move` has the cluster stopped.
 pub const MOVING_FILE: &str = "moving";
+/// `.gitignore`, below DIR, and what Varve writes there.
+pub const GITIGNORE: (&str, &str) = (".gitignore", "# Varve keeps keys and data here.\n*\n");
 /// A process's configuration, in its directory.
 pub const CONFIG_FILE: &str = "config.toml";
 /// A process's log, in its directory.
 pub const LOG_FILE: &str = "log";
 /// The user that runs Postgres unless the settings name another.
 pub const POSTGRES_USER: &str = "postgres";
-/// The folder below DIR that is the object store of a cluster without another one.
-pub const OBJECTS_DIR: &str = "objects";
 /// The folder below DIR with the Unix sockets.
 pub const SOCKETS_DIR: &str = "sockets";
 /// The key of `[configuration.pageserver]` with the cluster's retention period.
@@ -137,6 +139,12 @@ impl Cluster {
     /// cluster.
     pub fn adopt_edits(dir: &Path) -> anyhow::Result<Cluster> {
         let cluster = Cluster::open_as_edited(dir)?;
+        settings::check_not_shared(dir, &cluster.settings)?;
+        hide_from_git(dir)?;
+        // After a crash before `settings::adopt`, the move is simply noticed again.
+        if settings::read_as_written(dir)?.object_store != cluster.settings.object_store {
+            cluster.change_setting("object_store", &cluster.settings.object_store)?;
+        }
         settings::adopt(dir)?;
         cluster.keep_safekeepers(&cluster.safekeepers.last_read())?;
         Ok(cluster)
@@ -223,6 +231,7 @@ impl Cluster {
             configuration,
         };
 
+        hide_from_git(&dir)?;
         write_private(&dir.join(KEY_FILE), &Issuer::generate().to_hex())?;
         write_private(&dir.join(SAFEKEEPERS_FILE), &Nodes::to_toml(&safekeepers))?;
         write_private(&dir.join(SETTINGS_FILE), &toml::to_string(&settings)?)?;
@@ -526,6 +535,18 @@ pub fn new_nodes(node_ids: impl Iterator<Item = u32>) -> anyhow::Result<Vec<Node
         listen_http: address(ports[1]),
     });
     Ok(nodes.collect())
+}
+
+/// Writes [`GITIGNORE`], unless the user has such a file, or `dir` is the top of a checkout, where it
+/// would hide all the user's files.
+fn hide_from_git(dir: &Path) -> anyhow::Result<()> {
+    let (name, text) = GITIGNORE;
+    if dir.join(name).exists() || dir.join(".git").exists() {
+        return Ok(());
+    }
+    write_private(&dir.join(name), text)?;
+    // The checkout may belong to another user, whose git must read the file.
+    Ok(std::fs::set_permissions(dir.join(name), std::fs::Permissions::from_mode(0o644))?)
 }
 
 /// `text` (TOML) with another value for the top-level key `name`, and everything else, comments

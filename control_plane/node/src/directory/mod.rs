@@ -7,6 +7,7 @@ pub mod config;
 pub(crate) mod config_file;
 pub mod local_dirs;
 pub mod mistakes;
+mod moved;
 pub mod networks;
 pub mod password;
 pub mod pgbouncer;

@@ -18,6 +18,7 @@ use wire::nodes::Node;
 use wire::text_file::{Toml, good_copy};
 
 use crate::directory::advice::Deployment;
+use crate::directory::moved::Place;
 use crate::directory::networks::{Host, ListenAddress, Network};
 use crate::directory::{config_file, postgres};
 
@@ -164,17 +165,22 @@ pub struct StoreLocation {
     pub tenant_id: TenantId,
     /// See [`Settings::object_store`].
     pub object_store: String,
+    /// Where the cluster's directory was at its last start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    dir: Option<PathBuf>,
 }
 
 impl StoreLocation {
     /// From `cluster.toml` in `dir`, or else from `store.toml` there.
     pub fn read(dir: &Path) -> anyhow::Result<StoreLocation> {
-        match read_text(dir).and_then(|toml| Ok(toml.parse()?)) {
+        let mut location: StoreLocation = match read_text(dir).and_then(|toml| Ok(toml.parse()?)) {
             Err(_) if dir.join(STORE_FILE).exists() => {
-                Ok(Toml::read(&dir.join(STORE_FILE))?.parse()?)
+                Toml::read(&dir.join(STORE_FILE))?.parse()?
             }
-            outcome => outcome,
-        }
+            outcome => outcome?,
+        };
+        follow_move(dir, location.tenant_id, &mut location.object_store);
+        Ok(location)
     }
 
     fn write(&self, dir: &Path) -> anyhow::Result<()> {
@@ -182,7 +188,7 @@ impl StoreLocation {
         config_file::update(
             &file,
             &format!(
-                "# For 'varve archive'. Varve writes this file anew at each start.\n{}",
+                "# Where the cluster is. Varve writes this file anew at each start.\n{}",
                 toml::to_string(self)?
             ),
         )?;
@@ -198,12 +204,13 @@ pub fn exist(dir: &Path) -> bool {
 
 /// The settings that count: those in the file, or its good copy while the file has a mistake.
 pub fn read(dir: &Path) -> anyhow::Result<Settings> {
-    match read_for_running_cluster(dir) {
+    let written = match read_for_running_cluster(dir) {
         Ok((settings, _)) => Ok(settings),
         // Earlier versions kept no copy. Then use the file itself, provided that its mistake is one
         // that only a role would refuse.
         Err(mistake) => read_copy(dir).or_else(|| read_text(dir).ok()?.parse().ok()).ok_or(mistake),
-    }
+    };
+    Ok(in_dir(dir, written?))
 }
 
 /// As [`read`], for a process that is about to start: an edit without a mistake becomes the good
@@ -215,7 +222,7 @@ pub fn read_and_keep(dir: &Path) -> anyhow::Result<Settings> {
     if let Err(error) = config_file::update(&copy_in(dir), &toml.text) {
         tracing::warn!("cannot keep a copy of {SETTINGS_FILE}: {error:#}");
     }
-    Ok(settings)
+    Ok(in_dir(dir, settings))
 }
 
 /// Fails if a running cluster cannot use the file as it is.
@@ -225,7 +232,49 @@ pub fn check(dir: &Path) -> anyhow::Result<()> {
 
 /// The settings in the file, for a start of the whole cluster.
 pub fn read_as_edited(dir: &Path) -> anyhow::Result<Settings> {
+    Ok(in_dir(dir, read_as_written(dir)?))
+}
+
+/// The same, with the object store that the file names even if the directory has moved.
+pub fn read_as_written(dir: &Path) -> anyhow::Result<Settings> {
     config_file::parse(&read_text(dir)?)
+}
+
+fn place<'a>(dir: &'a Path, tenant_id: TenantId, object_store: &'a str) -> Place<'a> {
+    let recorded = Toml::read(&dir.join(STORE_FILE)).and_then(|toml| toml.parse::<StoreLocation>());
+    Place { dir, recorded_dir: recorded.ok().and_then(|last| last.dir), tenant_id, object_store }
+}
+
+/// Replaces `object_store` by the objects that came along, if `dir` was renamed or copied.
+fn follow_move(dir: &Path, tenant_id: TenantId, object_store: &mut String) {
+    let place = place(dir, tenant_id, object_store);
+    if let Some(own) = place.former_dir(exist).and_then(|former| place.own_store(&former)) {
+        *object_store = own;
+    }
+}
+
+fn in_dir(dir: &Path, mut settings: Settings) -> Settings {
+    follow_move(dir, settings.tenant_id, &mut settings.object_store);
+    settings
+}
+
+/// Fails if `dir` is a copy of a cluster that still exists, and both have the same object store.
+/// Copies of a node's directory are recognised by their registration instead.
+pub fn check_not_shared(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
+    let Settings { tenant_id, object_store, node, .. } = settings;
+    if node.is_none()
+        && let Some(former) = place(dir, *tenant_id, object_store).former_dir(exist)
+        && let Ok(original) = StoreLocation::read(&former)
+        && (original.tenant_id, &original.object_store) == (*tenant_id, object_store)
+    {
+        let (dir, former) = (dir.display(), former.display());
+        bail!(
+            "{dir} is a copy of the cluster in {former}, and both would write to {object_store}. \
+             Give the copy objects of its own with 'varve store move --dir {dir} {dir}/objects'. \
+             If the copy replaces the original, remove the directory {former} instead"
+        );
+    }
+    Ok(())
 }
 
 /// Puts the file into effect as it is, including keys that cannot change while the cluster runs.
@@ -234,7 +283,9 @@ pub fn adopt(dir: &Path) -> anyhow::Result<()> {
     let toml = read_text(dir)?;
     let Settings { tenant_id, object_store, .. } = config_file::parse(&toml)?;
     config_file::update(&copy_in(dir), &toml.text)?;
-    StoreLocation { tenant_id, object_store }.write(dir)
+    // TOML holds only text. Without the path, a move is noticed as for an earlier version.
+    let recorded = Some(dir.canonicalize()?).filter(|path| path.to_str().is_some());
+    StoreLocation { tenant_id, object_store, dir: recorded }.write(dir)
 }
 
 fn copy_in(dir: &Path) -> PathBuf {
@@ -418,8 +469,7 @@ mod tests {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o644);
 
         std::fs::copy(file, elsewhere.path().join(STORE_FILE)).unwrap();
-        let location =
-            StoreLocation { tenant_id: TenantId([1; 16]), object_store: "file:///o".into() };
-        assert_eq!(StoreLocation::read(elsewhere.path()).unwrap(), location);
+        let location = StoreLocation::read(elsewhere.path()).unwrap();
+        assert_eq!((location.tenant_id, &*location.object_store), (TenantId([1; 16]), "file:///o"));
     }
 }

@@ -10,8 +10,8 @@ use catalog::roles::{self, EndpointKind};
 use catalog::store::roster_store;
 
 use crate::directory::cluster::{
-    AUDIT_FILES, AUTHORITY_KEY_FILE, Cluster, KEY_FILE, MOVING_FILE, OBJECTS_DIR, PROXY_PORTS_FILE,
-    PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR,
+    AUDIT_FILES, AUTHORITY_KEY_FILE, Cluster, GITIGNORE, KEY_FILE, MOVING_FILE, OBJECTS_DIR,
+    PROXY_PORTS_FILE, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR,
 };
 use crate::directory::local_dirs;
 use crate::directory::password;
@@ -46,6 +46,10 @@ pub fn delete(cluster: &Cluster) -> anyhow::Result<Vec<PathBuf>> {
     }
 
     for name in LAST {
+        remove(&cluster.dir.join(name))?;
+    }
+    let (name, text) = GITIGNORE;
+    if std::fs::read_to_string(cluster.dir.join(name)).is_ok_and(|found| found == text) {
         remove(&cluster.dir.join(name))?;
     }
     // The directory stays if something else is in it.

@@ -1,0 +1,69 @@
+//! What people do with a cluster's directory: copy it, rename it, and keep it in a checkout.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use harness::Cluster;
+
+fn copy_of(cluster: &Cluster) -> PathBuf {
+    cluster.varve(&["down"]);
+    let copy = cluster.dir.with_file_name("copy");
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&cluster.dir, &copy])
+            .status()
+            .expect("cp runs")
+            .success()
+    );
+    copy
+}
+
+fn git(dir: &Path, arguments: &[&str]) -> String {
+    let output = Command::new("git").current_dir(dir).args(arguments).output().expect("git runs");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
+    let mut cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1");
+    cluster.varve(&["branch", "create", "dev"]);
+    let checkout = cluster.dir.parent().expect("a directory").to_owned();
+    git(&checkout, &["init", "--quiet"]);
+    assert_eq!(git(&checkout, &["ls-files", "--others", "--exclude-standard"]), "");
+
+    let copy = copy_of(&cluster);
+    let original = std::mem::replace(&mut cluster.dir, copy);
+    cluster.varve(&["up"]);
+    cluster.sql("main", "DROP TABLE t");
+    cluster.varve(&["branch", "delete", "dev", "--yes"]);
+    cluster.varve(&["down", "--delete", "--yes"]);
+    assert!(!cluster.dir.exists());
+
+    cluster.dir = checkout.join("renamed");
+    std::fs::rename(original, &cluster.dir).expect("a new name");
+    cluster.varve(&["up"]);
+    assert_eq!([cluster.sql("main", "TABLE t"), cluster.sql("dev", "TABLE t")], ["1", "1"]);
+}
+
+#[test]
+fn a_copy_does_not_start_on_the_store_of_its_original() {
+    let store = tempfile::tempdir().expect("a directory");
+    let mut cluster = Cluster::start(&["--object-store", &store.path().display().to_string()]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1");
+
+    let copy = copy_of(&cluster);
+    let original = std::mem::replace(&mut cluster.dir, copy);
+    let (_, refusal) = cluster.refused(&["up"]);
+    assert!(refusal.contains("varve store move"), "{refusal}");
+    cluster.varve(&["store", "move", &cluster.dir.join("objects").display().to_string()]);
+    cluster.varve(&["up"]);
+    cluster.sql("main", "UPDATE t SET \"?column?\" = 2");
+    cluster.varve(&["down"]);
+
+    cluster.dir = original;
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("main", "TABLE t"), "1");
+}
