@@ -1,6 +1,6 @@
 //! `varve config`
 
-use catalog::{DEFAULT_PROJECT, branch_name};
+use catalog::branch_name;
 use clap::{Args, Subcommand};
 use control::endpoints::config::{ConfigChanged, SetConfig, Setting};
 
@@ -64,7 +64,9 @@ impl Config {
 
         let (name, whom) = (
             &change.name,
-            change.branch.map_or_else(|| in_words(&project), |branch| format!("'{branch}'")),
+            change
+                .branch
+                .map_or_else(|| format!("the project '{project}'"), |branch| format!("'{branch}'")),
         );
         match (&change.value, &changed.previous) {
             (Some(value), _) => print(format_args!("{name} is {value} for {whom}."))?,
@@ -95,14 +97,6 @@ fn project_of(branch: Option<&str>, options: &Options) -> String {
     branch_name::project(&options.branch(branch.unwrap_or_default())).into()
 }
 
-fn in_words(project: &str) -> String {
-    if project == DEFAULT_PROJECT {
-        "the cluster".into()
-    } else {
-        format!("the project '{project}'")
-    }
-}
-
 fn list(session: &Session, branch: Option<String>, options: &Options) -> anyhow::Result<()> {
     let project = project_of(branch.as_deref(), options);
     let query: Vec<(&str, String)> = branch.into_iter().map(|branch| ("branch", branch)).collect();
@@ -112,9 +106,8 @@ fn list(session: &Session, branch: Option<String>, options: &Options) -> anyhow:
         return print_json(&settings);
     }
 
-    let all = if project == DEFAULT_PROJECT { "(cluster)" } else { "(project)" };
     let rows = settings.into_iter().map(|setting| {
-        vec![setting.name, setting.value, setting.branch.unwrap_or_else(|| all.into())]
+        vec![setting.name, setting.value, setting.branch.unwrap_or_else(|| "(project)".into())]
     });
     print_table(&["SETTING", "VALUE", "SET FOR"], &rows.collect::<Vec<_>>())
 }

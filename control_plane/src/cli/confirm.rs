@@ -55,6 +55,8 @@ pub fn shorter_history(whom: &str, old: u64, new: u64) -> Option<String> {
 }
 
 /// What is lost when the cluster's retention period changes.
-pub fn shorter_cluster_history(old: u64, new: u64) -> Option<String> {
-    shorter_history("all branches without a retention period of their own", old, new)
+pub fn shorter_project_history(project: &str, old: u64, new: u64) -> Option<String> {
+    let branches =
+        format!("all branches of the project '{project}' without a retention period of their own");
+    shorter_history(&branches, old, new)
 }

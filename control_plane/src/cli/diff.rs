@@ -43,13 +43,16 @@ impl Diff {
             query.extend(At::read_and_tell(at.as_deref())?.for_api().map(|at| (name, at)));
         }
         let diff: schemas::Diff = session.wait(session.api.get(&path, &query))?;
-        match diff.diff.strip_suffix('\n') {
-            _ if options.json => print_json(&diff),
-            Some(text) => print(text),
-            None => {
-                warn("the schemas are the same");
-                Ok(())
-            }
+        if options.json {
+            return print_json(&diff);
         }
+
+        let database = format!("the database '{}' (--database names another)", diff.database);
+        let Some(text) = diff.diff.strip_suffix('\n') else {
+            warn(format_args!("the schemas are the same in {database}"));
+            return Ok(());
+        };
+        warn(format_args!("comparing {database}"));
+        print(text)
     }
 }

@@ -29,7 +29,9 @@ impl History {
         // Standard output has only the value, for scripts.
         if self.seconds.is_some() {
             warn(format_args!(
-                "branches without a retention period of their own keep {} of history",
+                "in the project '{}', branches without a retention period of their own keep {} of \
+                 history",
+                options.project(),
                 duration::in_words(period.seconds)
             ));
         }
@@ -49,7 +51,7 @@ pub fn set(
     options: &Options,
 ) -> anyhow::Result<Period> {
     confirm::ask(options, || {
-        Ok(confirm::shorter_cluster_history(get(session, project)?.seconds, seconds))
+        Ok(confirm::shorter_project_history(project, get(session, project)?.seconds, seconds))
     })?;
     session.wait(session.api.put(&path_in(project, "history")?, &Period { seconds }))
 }

@@ -340,7 +340,11 @@ impl Up {
         let old = process_start::last_configuration(cluster, PAGESERVER)?
             .map_or(in_file, |last| history_in(&last));
         let new = if cluster.settings.profile().has_retention_in_file { in_file } else { old };
-        Ok(confirm::shorter_cluster_history(old, self.history.unwrap_or(new)))
+        Ok(confirm::shorter_project_history(
+            catalog::DEFAULT_PROJECT,
+            old,
+            self.history.unwrap_or(new),
+        ))
     }
 
     /// Writes the given Postgres directory and hydration mode into `cluster.toml`.

@@ -62,6 +62,9 @@ pub type Version<'a> = (&'a Branch, Option<&'a str>);
 pub struct Diff {
     /// A unified diff of what `pg_dump --schema-only` prints; empty if they are the same.
     pub diff: String,
+    /// The one database that was compared.
+    #[serde(default)]
+    pub database: String,
 }
 
 /// The turn lasts until this is dropped.
@@ -131,11 +134,12 @@ pub async fn compare(
         Some(at) => format!("{} at {at}", branch.short_name()),
         None => branch.short_name().into(),
     });
+    let database = database.to_owned();
     let comparing = blocking::run(move || {
         let _turn = turn;
         Ok(old.lines().chain(new.lines()).nth(LINES_MAX).is_none().then(|| {
             let lines = TextDiff::configure().timeout(DIFF_TIME).diff_lines(&old, &new);
-            Diff { diff: lines.unified_diff().header(&from, &to).to_string() }
+            Diff { diff: lines.unified_diff().header(&from, &to).to_string(), database }
         }))
     });
     comparing.await?.ok_or_else(|| {
