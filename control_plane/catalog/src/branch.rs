@@ -230,8 +230,12 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore, value_type = Object)]
     pub password: Option<Password>,
-    /// Its data may have other passwords than `password`. Until a start has confirmed it, each
-    /// start gives the owner that one, and takes theirs from all other roles.
+    /// The verifier of its owner's newest known password, if that has replaced `password`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore)]
+    pub owner_verifier: Option<String>,
+    /// Its data may have other passwords than its own. Until a start has confirmed it, each start
+    /// gives the owner [the newest](Branch::newest_verifier), and takes theirs from all other roles.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub resets_passwords: bool,
@@ -341,6 +345,7 @@ impl Branch {
             first_start: None,
             protected: false,
             password: None,
+            owner_verifier: None,
             resets_passwords: false,
             has_own_passwords: false,
             settings: BTreeMap::new(),
@@ -430,6 +435,11 @@ impl Branch {
         self.password.as_ref() != password
             || self.resets_passwords
             || (self.has_own_passwords && is_past)
+    }
+
+    /// The verifier that its owner gets when its passwords are replaced.
+    pub fn newest_verifier(&self) -> Option<&String> {
+        self.owner_verifier.as_ref().or(self.password.as_ref().map(|first| &first.verifier))
     }
 
     /// The port that an endpoint keeps from its first start on; 0 before that.

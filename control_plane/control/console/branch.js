@@ -1,7 +1,7 @@
 // The page of one branch and its endpoint.
 
 import { ApiError, call, endpointPath, get, url } from "./api.js";
-import { chooseMoment, createBranch, deleteBranch, pageOf, reset } from "./dialogs.js";
+import { chooseMoment, createBranch, deleteBranch, pageOf, reset, stopProtected } from "./dialogs.js";
 import { box, button, card, element, facts, fill, hint, live, notify } from "./elements.js";
 import { refresh, stateBadge } from "./elements.js";
 import { layersTab } from "./layers.js";
@@ -60,10 +60,11 @@ function drawEndpoint(place) {
   const { state } = place.branch;
   const order = (/** @type {string} */ verb) => () =>
     call("POST", `${endpointPath(place)}/${verb}`).finally(refresh);
+  const stop = place.branch.protected ? () => stopProtected(place) : order("stop");
   const buttons = box(
     "buttons",
     state !== "running" && button("Start", order("start")),
-    state !== "stopped" && button("Stop", order("stop")),
+    state !== "stopped" && button(place.branch.protected ? "Stop…" : "Stop", stop),
   );
   return card("Endpoint", element("p", {}, stateBadge(state), " ", STATES[state]), buttons);
 }

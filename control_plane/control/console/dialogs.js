@@ -1,6 +1,6 @@
 // The dialogs that change something. Each says beforehand what would be lost.
 
-import { branchPath, call, get, url } from "./api.js";
+import { branchPath, call, endpointPath, get, url } from "./api.js";
 import { box, button, choice, element, failure, field, fill, hint } from "./elements.js";
 import { notify, refresh } from "./elements.js";
 import { count, duration, inputTime, moment } from "./words.js";
@@ -157,6 +157,16 @@ export function deleteBranch(place, children) {
     await call("DELETE", `${branchPath(place)}?keep_children=true`);
     location.hash = url`#/projects/${place.project}`;
     return `The branch ${name} is deleted.`;
+  });
+}
+
+/** @param {Place} place */
+export function stopProtected(place) {
+  const { name } = place.branch;
+  const content = [loss(`${name} is protected. All its sessions end, and no client can connect.`)];
+  ask(`Stop ${name}`, content, ["Stop endpoint", "danger"], async () => {
+    await call("POST", `${endpointPath(place)}/stop`);
+    return `The endpoint of ${name} is stopped.`;
   });
 }
 

@@ -141,6 +141,8 @@ fn roles_databases_and_schemas_are_managed_by_command() {
     varve(&["endpoint", "restart", "empty"]);
     assert_eq!([&main, &empty].map(|way| way.sql("SELECT name FROM users")), ["a", "b"]);
     assert!(varve(&["branch", "diff", "main", "empty"]).contains("\n+    age integer\n"));
+    let said = cluster.output(&["branch", "diff", "shop:main", "main"]).stderr;
+    assert!(String::from_utf8_lossy(&said).contains("the same in the database '"));
     assert!(varve(&["branch", "list"]).contains("main (schema only)"));
 
     // Only the branch itself is emptied, and only once, whatever becomes of the comments.
@@ -205,6 +207,25 @@ fn a_key_gets_nothing_of_what_an_administrator_has_made() {
     cluster.sql("shop:main", "ALTER ROLE neondb_owner PASSWORD 'its own'");
     let refusal = cluster.refused(&["psql", "shop:main", "-c", "SELECT"]).1;
     assert!(refusal.contains("password authentication failed"), "{refusal}");
+}
+
+#[test]
+fn a_protected_branch_keeps_its_endpoint_and_its_password() {
+    let cluster = Cluster::start(&[]);
+    let made = create_project(&cluster.api("/api/v2", &["admin", "--cluster"]), "shop");
+    let api = cluster.api("/api/v2/projects/shop", &["team", "--project", "shop"]);
+    cluster.varve(&["branch", "set", "shop:main", "--protected"]);
+
+    let child = json!({ "branch": { "name": "preview" }, "endpoints": [{ "type": "read_write" }] });
+    api.call("POST /branches", child);
+    let [main, preview] = ["shop:main", "shop:preview"].map(|branch| cluster.way(branch));
+    assert_ne!(main.login(), preview.login());
+    assert_eq!(preview.sql("SELECT 1"), "1");
+
+    let deletion = format!("DELETE /endpoints/{}", text(&made["endpoints"][0]["id"]));
+    let (_, refusal) = api.send(&deletion, Value::Null).expect("an answer");
+    assert!(refusal.to_string().contains("is protected"), "{refusal}");
+    assert_eq!(main.sql("SELECT 1"), "1");
 }
 
 #[test]

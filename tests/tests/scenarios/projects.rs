@@ -48,6 +48,8 @@ fn every_operation_stays_in_its_project() {
     within("shop", &["branch", "reset", "dev"]);
     within("shop", &["branch", "restore", "main", "--at", &moments[1], "--keep-as", "old"]);
     within("shop", &["config", "set", "work_mem", "7MB"]);
+    let said = cluster.varve(&["config", "unset", "work_mem"]);
+    assert_eq!(said, "work_mem was not set for the project 'default'.");
     within("blog", &["branch", "rename", "dev", "qa"]);
     assert_eq!(cluster.sql_at("blog:main", &moments[2], "TABLE t"), "blog");
     cluster.varve(&["down"]);
@@ -176,6 +178,29 @@ fn a_branch_with_new_passwords_never_has_those_of_its_parent() {
     check("child", 1);
     check("ci", 1);
     assert_eq!(passwords("main"), of_main);
+
+    // Neither a restore nor a reset brings a replaced password back.
+    let first = cluster.url("ci");
+    cluster.varve(&["role", "reset-password", "postgres", "--branch", "ci"]);
+    let second = cluster.url("ci");
+    cluster.varve(&[
+        "branch",
+        "create",
+        "past",
+        "--from",
+        "ci",
+        "--at",
+        &cluster.varve(&["lsn", "ci"]),
+    ]);
+    assert_eq!(passwords("past"), passwords("ci"));
+    cluster.varve(&["branch", "restore", "ci", "--at", &cluster.varve(&["lsn", "ci"])]);
+    assert_eq!([query(&first, "SELECT 1"), query(&second, "SELECT 1")], ["", "1"]);
+
+    query(&second, "ALTER ROLE postgres PASSWORD 'third'");
+    let third =
+        format!("postgresql://postgres:third@{}", first.split_once('@').expect("a login").1);
+    cluster.varve(&["branch", "reset", "ci"]);
+    assert_eq!([first, second, third].map(|url| query(&url, "SELECT 1")), ["", "", "1"]);
 }
 
 #[test]

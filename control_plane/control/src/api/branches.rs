@@ -132,7 +132,11 @@ pub async fn restore_branch(
     State(state): Shared,
     Json(body): Json<Restore>,
 ) -> Answer<Switched> {
-    to_the_end(async move { restore::restore(&state, &name, &body).await }).await.map(switched)
+    let switching = async move {
+        roles::keep_owners_password(&state, &name, None).await?;
+        restore::restore(&state, &name, &body).await
+    };
+    to_the_end(switching).await.map(switched)
 }
 
 /// Resets a branch to its parent's current state, in the same way as a restore.
@@ -148,7 +152,11 @@ pub async fn reset_branch(
     State(state): Shared,
     Json(body): Json<Reset>,
 ) -> Answer<Switched> {
-    to_the_end(async move { restore::reset(&state, &name, &body).await }).await.map(switched)
+    let switching = async move {
+        roles::keep_owners_password(&state, &name, None).await?;
+        restore::reset(&state, &name, &body).await
+    };
+    to_the_end(switching).await.map(switched)
 }
 
 /// Gives a branch another name. Endpoints that run are restarted on the same ports.

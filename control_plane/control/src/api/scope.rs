@@ -76,7 +76,8 @@ impl FromRequestParts<AppState> for InBranch {
 
 /// A branch as answers have it: with its short name, and without secrets.
 pub fn shown(branch: Branch) -> Branch {
-    Branch { name: branch.short_name().into(), password: None, first_start: None, ..branch }
+    let name = branch.short_name().into();
+    Branch { name, password: None, owner_verifier: None, first_start: None, ..branch }
 }
 
 /// Which part of a listing is wanted; all of it without parameters. Listings are sorted by name.

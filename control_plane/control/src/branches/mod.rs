@@ -223,6 +223,7 @@ pub async fn create(
             resets_passwords: parent.needs_password_reset(password.as_ref(), moment.is_some()),
             has_own_passwords: new.new_passwords || parent.has_own_passwords,
             password,
+            owner_verifier: if new.new_passwords { None } else { present.owner_verifier },
             ..next
         };
         catalog.branches.put(branch.clone());

@@ -68,7 +68,10 @@ pub async fn repeat(
     let password = is_lost.then(|| state.node.generate_password()).transpose().map_err(refused)?;
     let change = |catalog: &mut Catalog| {
         if let Some((main, (_, password))) = main.zip(password.clone()) {
-            catalog.change_branch(main, |main| main.password = Some(password))?;
+            catalog.change_branch(main, |main| {
+                main.password = Some(password);
+                main.owner_verifier = None;
+            })?;
         }
         catalog.change_source(name, source.clone(), true)?;
         catalog.main_of(name).inspect(|main| _ = state.followers.lock().remove(&main.timeline_id));

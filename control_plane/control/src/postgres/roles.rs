@@ -4,6 +4,8 @@
 //! verifier. So it can be told again on every branch and after every restore that has this
 //! verifier, and only as long as it fits (hazard H-V15).
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::Branch;
@@ -15,6 +17,9 @@ use wire::http::{ApiError, ErrorCode};
 
 use super::tasks::{self, name_in, quoted, sql};
 use crate::endpoints::{self, Login};
+
+/// Longest that a restore waits to learn the owner's present password.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// All roles but Postgres's and Varve's own. The last column says whether one may have rights
 /// that the owner lacks: the owner does not administer it, or it reaches beyond its databases.
@@ -176,19 +181,59 @@ pub async fn reset_password(
     name: &str,
 ) -> Result<Role, ApiError> {
     let role = unprotected(state, branch, name).await?;
-    // This comes first. If the rest does not follow, it costs only time.
-    if role.is_owner && !state.catalog.get().await?.clients_of(branch.project()).has_reset_owner {
+    let (password, verifier) = new_password(state, branch).await?;
+    // This comes first. If the rest does not follow, a later restore may give the owner a password
+    // that nobody has seen yet, and that Varve can tell.
+    if role.is_owner {
         let note = |catalog: &mut Catalog| {
-            Ok(catalog
-                .change_clients(branch.project(), |clients| clients.has_reset_owner = true)?)
+            catalog.change_clients(branch.project(), |clients| clients.has_reset_owner = true)?;
+            note_verifier(catalog, branch, &verifier)
         };
         state.catalog.update(note).await?;
     }
 
-    let (password, verifier) = new_password(state, branch).await?;
     let statement = format!("ALTER ROLE {} PASSWORD '{verifier}'", quoted(name)?);
     tasks::run(state, branch, &sql([statement])).await?;
     Ok(Role { password: Some(password), ..role })
+}
+
+fn note_verifier(
+    catalog: &mut Catalog,
+    branch: &Branch,
+    verifier: &Verifier,
+) -> Result<(), ApiError> {
+    catalog.change_branch(branch, |branch| branch.owner_verifier = Some(verifier.to_string()))?;
+    Ok(())
+}
+
+/// Call this before the branch `name` gets the data of `source`, or of its own past or its parent.
+/// If its passwords will be replaced then, its owner keeps the one that SQL has set meanwhile.
+///
+/// A restore must also work on a branch that does not start. Its owner then gets the newest
+/// password that Varve knows.
+pub async fn keep_owners_password(
+    state: &SharedState,
+    name: &str,
+    source: Option<&Branch>,
+) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let branch = catalog.live_branch(name)?;
+    let is_replaced =
+        branch.has_own_passwords || source.is_some_and(|source| source.has_own_passwords);
+    if !is_replaced || branch.resets_passwords || branch.is_followed {
+        return Ok(());
+    }
+
+    let asking = get(state, branch, catalog.owner_of(branch.project()));
+    let Ok(Ok(owner)) = tokio::time::timeout(OWNER_TIMEOUT, asking).await else { return Ok(()) };
+    if owner.verifier.as_ref() == branch.newest_verifier() {
+        return Ok(());
+    }
+    // An owner without a SCRAM password gets one that nobody knows.
+    let verifier = owner.verifier.as_deref().and_then(Verifier::parse).unwrap_or_else(|| {
+        Verifier::new(password::generate().as_bytes(), &rand::random::<[u8; 16]>())
+    });
+    state.catalog.update(|catalog| note_verifier(catalog, branch, &verifier)).await
 }
 
 /// The password of a `role`, if Varve has generated its present one.

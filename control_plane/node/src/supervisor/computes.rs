@@ -213,7 +213,10 @@ pub fn superuser(catalog: &Catalog, branch: &Branch) -> String {
 
 /// The password that the next start has to put in the place of all others, if any.
 fn new_password(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassword> {
-    let verifier = branch.password.as_ref().filter(|_| branch.resets_passwords)?.verifier.clone();
+    if !branch.resets_passwords {
+        return None;
+    }
+    let verifier = branch.newest_verifier()?.clone();
     Some(compute_ctl::NewPassword { role: catalog.owner_of(branch.project()).into(), verifier })
 }
 

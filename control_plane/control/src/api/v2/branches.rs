@@ -16,6 +16,7 @@ use super::operations::{Action, done};
 use super::scope::InProject;
 use super::{Answer, Created, created, endpoints, ids};
 use crate::branches::{self, Expiry, Extras, NewBranch, Protection, restore};
+use crate::postgres::roles;
 
 /// Each change of a branch stores its annotations again.
 const ANNOTATION_BYTES_MAX: usize = 16 << 10;
@@ -216,14 +217,16 @@ fn plan(scope: &InProject, request: &CreateRequest) -> Result<NewBranch, ApiErro
     }
 
     let parent = fields.parent_id.as_ref().map(|id| scope.branch_with(id)).transpose()?;
+    let parent = parent.as_ref().map_or_else(|| scope.default_branch(), Ok)?;
     let random_name = || format!("branch-{:08x}", rand::random::<u32>());
     Ok(NewBranch {
         name: fields.name.clone().unwrap_or_else(random_name),
-        from: Some(parent.as_ref().map_or_else(|| scope.default_branch(), Ok)?.name.clone()),
+        from: Some(parent.name.clone()),
         at: moment(fields.parent_lsn, fields.parent_timestamp)?,
         expires_seconds: seconds_until(fields.expires_at)?,
-        // The holder of such a key must not get the passwords of the parent.
-        new_passwords: scope.rights.own_branches.is_some(),
+        // The holder of a key for own branches must not get the passwords of the parent. And Neon's
+        // clients tell their users that the child of a protected branch has its own.
+        new_passwords: scope.rights.own_branches.is_some() || parent.protected,
         schema_only: match fields.init_source.as_deref() {
             None | Some("parent-data") => false,
             Some("schema-only" | "parent-schema") => true,
@@ -293,6 +296,7 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
         return Err(malformed(format!("preserve_under_name is needed, since the branch {why}")));
     }
 
+    roles::keep_owners_password(&scope.state, &branch.name, Some(&source)).await?;
     let restoring = restore::restore_from(
         &scope.state,
         &branch.name,

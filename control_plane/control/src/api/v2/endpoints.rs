@@ -206,6 +206,7 @@ pub async fn change(scope: InProject, Json(Request { endpoint }): Json<Request>)
 
 pub async fn delete(scope: InProject) -> Answer {
     let (branch, kind) = scope.own_endpoint()?;
+    branch.check_unprotected()?;
     if kind == EndpointKind::Replica {
         endpoints::set_standby(&scope.state, &branch.name, false).await?;
     }
