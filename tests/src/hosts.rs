@@ -16,8 +16,11 @@ use bucket::testing::Weed;
 use serde_json::Value;
 
 use crate::delay::Delay;
+use crate::logs::Logs;
 use crate::namespaces::{Namespace, run_network_tool};
-use crate::{Cluster, TIMEOUT, Way, eventually, lock_machine, postgres_dir, varve_binary};
+use crate::{
+    Cluster, TIMEOUT, Way, eventually, lock_machine, output_of, postgres_dir, varve_binary,
+};
 
 /// Where clients and the object store are.
 pub const OUTSIDE: &str = "10.74.0.254";
@@ -52,6 +55,7 @@ pub struct Hosts {
     namespaces: BTreeMap<usize, Arc<Namespace>>,
     running: BTreeMap<usize, Child>,
     has_own_disks: bool,
+    logs: Logs,
     scratch: tempfile::TempDir,
     _lock: File,
 }
@@ -137,6 +141,7 @@ impl Hosts {
             namespaces,
             running,
             has_own_disks: false,
+            logs: Logs::default(),
             scratch,
             _lock: lock,
         }
@@ -258,6 +263,11 @@ impl Hosts {
         std::fs::read_to_string(self.dir(host).with_extension("log")).unwrap_or_default()
     }
 
+    /// Allows errors in the logs that contain one of these texts.
+    pub fn expect_errors(&self, texts: &[&'static str]) {
+        self.logs.expect(texts);
+    }
+
     /// The connection string of `main` through one host.
     pub fn url(&self, host: usize) -> String {
         format!("postgresql://postgres:{}@{}:5432/postgres", self.password, self.address(host))
@@ -317,7 +327,7 @@ impl Hosts {
 
     /// Runs a `varve` command on a host to its end, whether it succeeds or not.
     pub fn output(&self, host: usize, arguments: &[&str]) -> Output {
-        self.command(host, arguments).output().expect("varve runs")
+        output_of(self.command(host, arguments))
     }
 
     /// Runs a `varve` command that must succeed, and returns what it printed.
@@ -629,17 +639,18 @@ impl Drop for Hosts {
             self.signal(host, libc::SIGKILL);
             let _ = self.running.get_mut(&host).map(Child::wait);
         }
-        unmount_below(self.scratch.path());
-
         if std::thread::panicking() {
-            for (host, log) in
-                (1..10).map(|host| (host, self.log(host))).filter(|(_, log)| !log.is_empty())
-            {
-                let lines: Vec<&str> = log.lines().collect();
-                eprintln!("--- n{host}\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
-            }
             eprintln!("all logs stay in {}", self.scratch.path().display());
             self.scratch.disable_cleanup(true);
         }
+
+        // A host's own disk has its logs, so it is unmounted last, also if the check fails.
+        let dirs = (1..10)
+            .map(|host| self.dir(host))
+            .chain([self.scratch.path().into()])
+            .collect::<Vec<_>>();
+        let checked = std::panic::catch_unwind(|| self.logs.check(&dirs));
+        unmount_below(self.scratch.path());
+        checked.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     }
 }

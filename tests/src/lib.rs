@@ -2,7 +2,8 @@
 //! that real systems fail.
 //!
 //! A [`Cluster`] lives in a directory of its own and is stopped when it is dropped; a failing test
-//! prints the end of every log. [`Cluster::start`] waits for a lock, so a machine has one cluster
+//! prints the end of every log. A panic in a log fails the test, and so does an error that
+//! [`Cluster::expect_errors`] has not announced. [`Cluster::start`] waits for a lock, so a machine has one cluster
 //! at a time, or as many as nextest allows.
 
 mod browser;
@@ -12,6 +13,7 @@ pub mod histories;
 mod hosts;
 mod ledger;
 mod line;
+mod logs;
 mod namespaces;
 mod pgbouncer;
 mod slow_store;
@@ -38,6 +40,7 @@ pub use disk::{Disk, disk_bytes};
 pub use hosts::{FrozenDisk, Hosts, OUTSIDE};
 pub use ledger::Ledger;
 pub use line::line;
+use logs::Logs;
 pub use namespaces::{Namespace, in_own_network, isolate, run_network_tool};
 pub use pgbouncer::PgBouncer;
 pub use slow_store::SlowStore;
@@ -95,6 +98,7 @@ pub struct Cluster {
     environment: Vec<(String, String)>,
     /// The disk that `dir` is on, if it can lose power.
     disk: Option<Disk>,
+    logs: Logs,
     _scratch: tempfile::TempDir,
     _lock: File,
 }
@@ -148,13 +152,13 @@ impl Cluster {
         tar::Archive::new(content)
             .unpack(cluster.dir.parent().expect("a directory"))
             .expect("room for its files");
-        cluster.move_here();
+        cluster.use_own_postgres();
         cluster.varve(&["up"]);
         cluster
     }
 
-    /// Tells a cluster that was copied where it is now, and where this machine's Postgres is.
-    fn move_here(&self) {
+    /// Tells a cluster that was copied where this machine's Postgres is.
+    fn use_own_postgres(&self) {
         let settings = std::fs::read_to_string(self.dir.join("cluster.toml")).expect("settings");
         let value = |name: &str| {
             settings
@@ -163,13 +167,7 @@ impl Cluster {
                 .expect("a setting")
         };
 
-        let store = value("object_store");
         let postgres = value("postgres_dir");
-        let home = store
-            .strip_prefix("file://")
-            .and_then(|path| path.strip_suffix("/objects"))
-            .expect("a folder");
-        let here = self.dir.display().to_string();
         let postgres_here = postgres_dir().display().to_string();
 
         let runs = std::fs::read_dir(self.dir.join("run"))
@@ -177,8 +175,7 @@ impl Cluster {
             .map(|entry| entry.expect("a file").path());
         for file in runs.chain([self.dir.join("cluster.toml")]) {
             let text = std::fs::read_to_string(&file).expect("a file of text");
-            std::fs::write(&file, text.replace(home, &here).replace(postgres, &postgres_here))
-                .expect("a file of text");
+            std::fs::write(&file, text.replace(postgres, &postgres_here)).expect("a file of text");
         }
     }
 
@@ -195,6 +192,7 @@ impl Cluster {
             dir: scratch.path().join("cluster"),
             environment,
             disk: None,
+            logs: Logs::default(),
             _scratch: scratch,
             _lock: lock,
         }
@@ -270,7 +268,7 @@ impl Cluster {
 
     /// Runs a `varve` command to its end, whether it succeeds or not.
     pub fn output(&self, arguments: &[&str]) -> Output {
-        self.command(arguments).output().expect("varve runs")
+        output_of(self.command(arguments))
     }
 
     /// Runs a `varve` command that must succeed, and returns what it printed.
@@ -478,33 +476,28 @@ impl Cluster {
         });
     }
 
-    fn print_logs(&self) {
-        for entry in std::fs::read_dir(&self.dir).into_iter().flatten().flatten() {
-            let path = entry.path();
-            let log = if path.is_dir() { path.join("log") } else { path };
-            if log.file_name().is_some_and(|name| name.to_string_lossy().ends_with("log")) {
-                let text = std::fs::read_to_string(&log).unwrap_or_default();
-                let lines: Vec<&str> = text.lines().collect();
-                eprintln!(
-                    "--- {}\n{}",
-                    log.display(),
-                    lines[lines.len().saturating_sub(40)..].join("\n")
-                );
-            }
-        }
+    /// Allows errors in the logs that contain one of these texts.
+    pub fn expect_errors(&self, texts: &[&'static str]) {
+        self.logs.expect(texts);
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.print_logs();
-        }
-        let output = self.output(&["down"]);
+        let output = self.command(&["down"]).output().expect("varve runs");
         if !output.status.success() {
             eprintln!("varve down failed: {}", String::from_utf8_lossy(&output.stderr));
         }
+        self.logs.check(std::slice::from_ref(&self.dir));
     }
+}
+
+/// Runs a `varve` command to its end. It may fail, but not by a panic.
+fn output_of(mut command: Command) -> Output {
+    let output = command.output().expect("varve runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!logs::has_panic(&stderr), "{:?}:\n{stderr}", command.get_args());
+    output
 }
 
 /// Waits until `done` holds; fails the test if that does not happen in time.
