@@ -537,8 +537,8 @@ pub fn new_nodes(node_ids: impl Iterator<Item = u32>) -> anyhow::Result<Vec<Node
     Ok(nodes.collect())
 }
 
-/// Writes [`GITIGNORE`], unless the user has such a file, or `dir` is the top of a checkout, where it
-/// would hide all the user's files.
+/// Writes [`GITIGNORE`], unless the user has such a file, or `dir` is the top of a checkout, where
+/// it would hide all the user's files.
 fn hide_from_git(dir: &Path) -> anyhow::Result<()> {
     let (name, text) = GITIGNORE;
     if dir.join(name).exists() || dir.join(".git").exists() {

@@ -33,7 +33,8 @@ impl Place<'_> {
             // A directory that exists and holds no cluster may be the mount point of a store to
             // which the objects were moved.
             let parent = self.folder().filter(|folder| folder.ends_with(OBJECTS_DIR))?.parent()?;
-            (is_cluster(parent) || !parent.exists()).then(|| parent.to_owned())
+            let is_former = is_cluster(parent) || !parent.exists();
+            (is_former && self.dir.join(OBJECTS_DIR).exists()).then(|| parent.to_owned())
         })?;
         (!is_same_dir(&former, self.dir)).then_some(former)
     }
