@@ -33,11 +33,12 @@ const ADDED_KEYS: [&str; 8] = [
 
 /// The value that `toml` describes, if the roles would take their keys in it too.
 pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
-    check_place_of_keys(toml)?;
+    let root = &root_of(toml);
+    check_place_of_keys(toml, root)?;
     for name in ["cache_mib", "max_endpoints"] {
-        check_not_zero(toml, &[name], "is too little: give at least 1, or remove the line")?;
+        check_not_zero(toml, root, &[name], "is too little: give at least 1, or remove the line")?;
     }
-    check_monitoring_address(toml)?;
+    check_monitoring_address(toml, root)?;
     let value = match toml.parse() {
         Ok(value) => value,
         // A key that seems to be missing may be misspelt, and that mistake has a line.
@@ -47,23 +48,23 @@ pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
         Err(mistake) => return Err(mistake.into()),
     };
 
-    check::<compute_ctl::Hydrate>(toml, &["hydrate"])?;
-    check::<compute_ctl::Config>(toml, &COMPUTE)?;
-    check::<pageserver::Config>(toml, &["configuration", "pageserver"])?;
-    check::<safekeeper::Config>(toml, &["configuration", "safekeeper"])?;
+    check::<compute_ctl::Hydrate>(toml, root, &["hydrate"])?;
+    check::<compute_ctl::Config>(toml, root, &COMPUTE)?;
+    check::<pageserver::Config>(toml, root, &["configuration", "pageserver"])?;
+    check::<safekeeper::Config>(toml, root, &["configuration", "safekeeper"])?;
     // People may take a retention period of zero for "no limit", and it would delete all history.
     let history = ["configuration", "pageserver", "history_seconds"];
-    check_not_zero(toml, &history, "would keep no history: give at least 1")?;
+    check_not_zero(toml, root, &history, "would keep no history: give at least 1")?;
     Ok(value)
 }
 
 /// Fails if the section `[pageserver]` has a key that is ignored.
 pub fn check_pageserver_keys(toml: &Toml) -> anyhow::Result<()> {
-    check::<NodeKeys>(toml, &["pageserver"])
+    check::<NodeKeys>(toml, &root_of(toml), &["pageserver"])
 }
 
 /// A line that is appended to a file belongs to its last section.
-fn check_place_of_keys(toml: &Toml) -> anyhow::Result<()> {
+fn check_place_of_keys(toml: &Toml, root: &Root) -> anyhow::Result<()> {
     fn misplaced<'a>(table: &'a DeTable, is_section: bool) -> Option<(usize, &'a str)> {
         table.iter().find_map(|(key, value)| match (value.get_ref(), &**key.get_ref()) {
             (DeValue::Table(section), _) => misplaced(section, true),
@@ -72,13 +73,13 @@ fn check_place_of_keys(toml: &Toml) -> anyhow::Result<()> {
         })
     }
 
-    let Ok(root) = DeTable::parse(&toml.text) else { return Ok(()) };
-    let Some((offset, name)) = misplaced(root.get_ref(), false) else { return Ok(()) };
+    let Some(DeValue::Table(root)) = root.as_ref().map(Spanned::get_ref) else { return Ok(()) };
+    let Some((offset, name)) = misplaced(root, false) else { return Ok(()) };
     Err(toml.mistake(Some(offset), format!("{name} belongs above the first [section]")).into())
 }
 
-fn check_monitoring_address(toml: &Toml) -> anyhow::Result<()> {
-    let Some(value) = find(toml, &["monitoring_address"]) else { return Ok(()) };
+fn check_monitoring_address(toml: &Toml, root: &Root) -> anyhow::Result<()> {
+    let Some(value) = find(root, &["monitoring_address"]) else { return Ok(()) };
     let offset = value.span().start;
     if std::net::SocketAddr::deserialize(ValueDeserializer::from(value)).is_err() {
         let reason = "monitoring_address is an IP address with a port, such as '127.0.0.1:7429'";
@@ -88,8 +89,8 @@ fn check_monitoring_address(toml: &Toml) -> anyhow::Result<()> {
 }
 
 /// Fails with this `reason` if the value at `path` is zero.
-fn check_not_zero(toml: &Toml, path: &[&str], reason: &str) -> anyhow::Result<()> {
-    let (Some(value), Some(name)) = (find(toml, path), path.last()) else { return Ok(()) };
+fn check_not_zero(toml: &Toml, root: &Root, path: &[&str], reason: &str) -> anyhow::Result<()> {
+    let (Some(value), Some(name)) = (find(root, path), path.last()) else { return Ok(()) };
     let offset = value.span().start;
     if u64::deserialize(ValueDeserializer::from(value)).is_ok_and(|number| number == 0) {
         return Err(toml.mistake(Some(offset), format!("{name} = 0 {reason}")).into());
@@ -98,8 +99,8 @@ fn check_not_zero(toml: &Toml, path: &[&str], reason: &str) -> anyhow::Result<()
 }
 
 /// Fails unless the value at `path` can be a `T`, or a part of one.
-fn check<T: DeserializeOwned>(toml: &Toml, path: &[&str]) -> anyhow::Result<()> {
-    let Some(part) = find(toml, path) else { return Ok(()) };
+fn check<T: DeserializeOwned>(toml: &Toml, root: &Root, path: &[&str]) -> anyhow::Result<()> {
+    let Some(part) = find(root, path) else { return Ok(()) };
     let whole = part.span();
 
     match T::deserialize(ValueDeserializer::from(part)) {
@@ -131,15 +132,21 @@ fn explain_for_compute(toml: &Toml, error: &toml::de::Error) -> std::io::Error {
     toml.mistake(error.span().map(|span| span.start), reason)
 }
 
-fn find<'a>(toml: &'a Toml, path: &[&str]) -> Option<Spanned<DeValue<'a>>> {
+/// A whole file with the places of its values; `None` if it is not TOML.
+type Root<'a> = Option<Spanned<DeValue<'a>>>;
+
+fn root_of(toml: &Toml) -> Root<'_> {
     let root = DeTable::parse(&toml.text).ok()?;
-    let root = Spanned::new(root.span(), DeValue::Table(root.into_inner()));
-    path.iter().try_fold(&root, |table, key| table.get_ref().get(*key)).cloned()
+    Some(Spanned::new(root.span(), DeValue::Table(root.into_inner())))
+}
+
+fn find<'a>(root: &Root<'a>, path: &[&str]) -> Option<Spanned<DeValue<'a>>> {
+    path.iter().try_fold(root.as_ref()?, |table, key| table.get_ref().get(*key)).cloned()
 }
 
 /// A mistake in the value of the top-level `key`.
 pub fn mistake_at(toml: &Toml, key: &str, reason: &str) -> anyhow::Error {
-    toml.mistake(find(toml, &[key]).map(|value| value.span().start), reason).into()
+    toml.mistake(find(&root_of(toml), &[key]).map(|value| value.span().start), reason).into()
 }
 
 /// Makes `text` the content of `file`, durably. Nothing is written if it is that already.
