@@ -235,7 +235,8 @@ pub struct Branch {
     #[schema(ignore)]
     pub owner_verifier: Option<String>,
     /// Its data may have other passwords than its own. Until a start has confirmed it, each start
-    /// gives the owner [the newest](Branch::newest_verifier), and takes theirs from all other roles.
+    /// gives the owner [the newest](Branch::newest_verifier), and takes theirs from all other
+    /// roles.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub resets_passwords: bool,

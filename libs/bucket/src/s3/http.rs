@@ -33,8 +33,8 @@ use parking_lot::Mutex;
 /// How long an exchange may make no progress before it is abandoned. Busy stores delay their
 /// answers by some seconds.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// A pool is replaced when it has been silent for this fraction of the timeout. If it was only slow,
-/// its exchanges go on, and a few connections are made in vain.
+/// A pool is replaced when it has been silent for this fraction of the timeout. If it was only
+/// slow, its exchanges go on, and a few connections are made in vain.
 const POOL_SILENCE_DIVISOR: u32 = 20;
 /// Bodies are handed over in pieces of this many bytes. Each piece that is taken shows that the
 /// exchange goes on.
