@@ -16,7 +16,7 @@ use bucket::testing::Weed;
 use serde_json::Value;
 
 use crate::delay::Delay;
-use crate::logs::Logs;
+use crate::logs::{AFTER_FAULTS, Logs};
 use crate::namespaces::{Namespace, run_network_tool};
 use crate::{
     Cluster, TIMEOUT, Way, eventually, lock_machine, output_of, postgres_dir, varve_binary,
@@ -179,6 +179,7 @@ impl Hosts {
     /// Lets all writes to a host's [own disk](Hosts::start_on_own_disks) hang, until the result is
     /// dropped.
     pub fn freeze_disk(&self, host: usize) -> FrozenDisk {
+        self.expect_errors(AFTER_FAULTS);
         let frozen = FrozenDisk(self.dir(host).display().to_string());
         run_network_tool(&["fsfreeze", "--freeze", &frozen.0]).expect("a file system of its own");
         frozen
@@ -462,6 +463,7 @@ impl Hosts {
 
     /// Sends a signal to a host's node, and to all processes below it.
     pub fn signal(&self, host: usize, signal: i32) {
+        self.expect_errors(AFTER_FAULTS);
         let mut pids = vec![self.running[&host].id() as i32];
         let mut next = 0;
         while let Some(pid) = pids.get(next) {
@@ -495,12 +497,14 @@ impl Hosts {
 
     /// Sends a signal to a host's node alone.
     pub fn signal_node(&self, host: usize, signal: i32) {
+        self.expect_errors(AFTER_FAULTS);
         // SAFETY: a plain system call on our own child.
         unsafe { libc::kill(self.running[&host].id() as i32, signal) };
     }
 
     /// Sends a signal to a host's safekeeper alone.
     pub fn signal_safekeeper(&self, host: usize, signal: i32) {
+        self.expect_errors(AFTER_FAULTS);
         let files = std::fs::read_dir(self.dir(host).join("run")).expect("a folder").flatten();
         let mut files = files.map(|file| file.path().display().to_string());
         let file = files.find(|path| path.contains("run/safekeeper-") && path.ends_with(".json"));
@@ -526,6 +530,7 @@ impl Hosts {
     /// Loses all packets that reach `host` from these others; 0 stands for clients and the object
     /// store.
     pub fn cut(&self, host: usize, others: &[usize]) {
+        self.expect_errors(AFTER_FAULTS);
         let sources: Vec<String> = others
             .iter()
             .map(|other| if *other == 0 { OUTSIDE.into() } else { self.address(*other) })
@@ -541,6 +546,7 @@ impl Hosts {
 
     /// Loses the packets that reach `host` from the object store, but not those of clients.
     pub fn cut_store(&self, host: usize) {
+        self.expect_errors(AFTER_FAULTS);
         let rule = format!("ip saddr {OUTSIDE} tcp dport != {{ 5432, 7430 }} drop;");
         self.namespaces[&host].run(&[
             "nft",

@@ -3,8 +3,8 @@
 //!
 //! A [`Cluster`] lives in a directory of its own and is stopped when it is dropped; a failing test
 //! prints the end of every log. A panic in a log fails the test, and so does an error that
-//! [`Cluster::expect_errors`] has not announced. [`Cluster::start`] waits for a lock, so a machine has one cluster
-//! at a time, or as many as nextest allows.
+//! [`Cluster::expect_errors`] has not announced. [`Cluster::start`] waits for a lock, so a machine
+//! has one cluster at a time, or as many as nextest allows.
 
 mod browser;
 mod delay;
@@ -40,6 +40,7 @@ pub use disk::{Disk, disk_bytes};
 pub use hosts::{FrozenDisk, Hosts, OUTSIDE};
 pub use ledger::Ledger;
 pub use line::line;
+pub use logs::AFTER_FAULTS;
 use logs::Logs;
 pub use namespaces::{Namespace, in_own_network, isolate, run_network_tool};
 pub use pgbouncer::PgBouncer;
@@ -105,7 +106,7 @@ pub struct Cluster {
 
 /// Waits until no other test's cluster exists on this machine, or in this one of nextest's slots.
 fn lock_machine() -> File {
-    let slot = std::env::var("NEXTEST_TEST_GROUP_SLOT").unwrap_or_default();
+    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").unwrap_or_default();
     let file = std::env::temp_dir().join(format!("varve-scenarios{slot}.lock"));
     let file = File::create(file).expect("a lock file");
     // SAFETY: flock on a descriptor that `file` owns.
@@ -403,6 +404,7 @@ impl Cluster {
 
     /// `kill -9` of one process, which has to come back by itself.
     pub fn crash(&self, id: &str) {
+        self.expect_errors(AFTER_FAULTS);
         let process = self.process(id);
         let pid = process["pid"].as_i64().expect("a process id") as i32;
         assert_eq!(process["running"], true, "{id} is not running");
@@ -449,6 +451,7 @@ impl Cluster {
 
     /// Sends a signal to all of [`Cluster::processes_in`] a part of the cluster's directory.
     pub fn signal_all(&self, part: &str, signal: i32) {
+        self.expect_errors(AFTER_FAULTS);
         for pid in self.processes_in(part) {
             // SAFETY: a plain system call on a process of this test's cluster. It may have ended by
             // itself.
@@ -502,10 +505,12 @@ fn output_of(mut command: Command) -> Output {
 
 /// Waits until `done` holds; fails the test if that does not happen in time.
 pub fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    let started = Instant::now();
     while !done() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        assert!(started.elapsed() < TIMEOUT, "not in time: {what}");
+        // A check often starts a program, so a long wait must not repeat it at full speed.
+        let pause = started.elapsed() / 4;
+        std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(500)));
     }
 }
 

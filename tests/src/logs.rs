@@ -7,6 +7,23 @@ use std::sync::Mutex;
 /// Lines that are shown of each log when a test fails.
 const TAIL_LINES: usize = 40;
 
+/// The errors that follow, depending on the moment, when a process is killed, stopped or cut off.
+/// The functions of the harness that do so announce them.
+pub const AFTER_FAULTS: &[&str] = &[
+    "no quorum",
+    "another compute has taken over",
+    "stopped writing",
+    "hangs, and is killed",
+    "is running already",
+    "does not start",
+    "compute is exiting",
+    "Transport endpoint is not connected",
+    "a page could not be read",
+    "WAL is not archived",
+];
+/// The FUSE library logs this if a request is under way when its mount ends.
+const UNMOUNTED: &str = "Failed to send FUSE reply";
+
 /// The logs of one cluster.
 #[derive(Default)]
 pub struct Logs {
@@ -57,7 +74,8 @@ pub fn has_panic(text: &str) -> bool {
 /// Postgres's level `ERROR` only ends a client's statement. Its `PANIC` counts.
 fn is_unexpected(line: &str, expected: &[&str]) -> bool {
     let is_error = line.split_whitespace().nth(1) == Some("ERROR") || line.contains(" PANIC:  ");
-    has_panic(line) || (is_error && !expected.iter().any(|text| line.contains(text)))
+    let is_expected = expected.iter().chain([&UNMOUNTED]).any(|text| line.contains(text));
+    has_panic(line) || (is_error && !is_expected)
 }
 
 #[cfg(test)]

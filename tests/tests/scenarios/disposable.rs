@@ -60,6 +60,8 @@ fn any_subset_of_the_harmless_files_may_be_lost() {
     let mut random = StdRng::seed_from_u64(seed);
 
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["page file system failed", "cannot read", "PANIC"]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     cluster
         .sql("main", "CREATE TABLE t AS SELECT i, 0 AS round FROM generate_series(1, 20000) AS i");
     cluster.sql("main", "ALTER SYSTEM SET work_mem = '64kB'");

@@ -399,6 +399,7 @@ impl Drop for Twin {
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_computes_one_can_commit() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     let url = cluster.url("main");
     let ledger = Ledger::start(&url, 2).await;
     ledger.progress(50).await;
@@ -420,6 +421,7 @@ async fn of_two_computes_one_can_commit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compute_that_was_cut_off_promises_nothing_that_its_successor_lacks() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     let (cut, silent) = tokio::sync::watch::channel(false);
     let mut nodes_toml = std::fs::read_to_string(cluster.dir.join("safekeepers.toml"))
         .expect("where the safekeepers are");

@@ -127,6 +127,7 @@ fn the_source_never_waits_for_varve_and_is_taken_over_only_when_it_has_stopped()
 fn a_source_that_has_run_unseen_is_not_taken_over_and_a_failed_promotion_costs_nothing() {
     let source = Source::new(LIMITED);
     let cluster = source.follow();
+    cluster.expect_errors(&["no quorum"]);
     let promote = ["promote", "--project", "prod"];
     let refusal = || cluster.refused(&promote).1;
 
@@ -543,6 +544,7 @@ fn a_restored_copy_of_the_cluster_leaves_the_slot_of_the_original_alone() {
     drop(original);
 
     let copy = Cluster::start(&["--object-store", &objects, "--restore", "--force"]);
+    copy.expect_errors(&["lacks the key to the source's password"]);
     copy.await_problem("its follower is stopped");
     assert_eq!(copy.rows_of_new("prod:test"), "1");
     assert_eq!(source.sql(SLOTS), "0");

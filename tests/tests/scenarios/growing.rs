@@ -163,6 +163,8 @@ fn a_first_host_changes_its_address_and_does_not_delete_the_store_of_the_others(
 #[test]
 fn a_cluster_that_still_runs_is_not_restored_and_ends_if_that_is_forced() {
     let old = Cluster::start(&[]);
+    old.expect_errors(&["is exiting", "ingest has ended"]);
+    old.expect_errors(harness::AFTER_FAULTS);
     let (store, dir) = (old.dir.join("objects"), old.dir.with_file_name("new"));
     let varve = |arguments: &[&str]| {
         let mut command = std::process::Command::new(harness::varve_binary());

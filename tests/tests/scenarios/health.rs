@@ -17,6 +17,7 @@ fn has_problem(status: &serde_json::Value, code: &str) -> bool {
 #[test]
 fn a_postmaster_that_hangs_is_named_and_replaced() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     let url = format!("{}?connect_timeout=2", cluster.url("main"));
     let pid = cluster.sql("main", "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)");
     // SAFETY: a plain system call on a process of this test's cluster.
@@ -56,6 +57,7 @@ fn a_safekeeper_that_hangs_delays_nothing_and_two_are_named_soon() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compute_that_refuses_its_probes_is_not_taken_for_hung() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["cannot read"]);
     let session = Cluster::connect(&cluster.url("main")).await.expect("a connection");
 
     let (key, away) = (cluster.dir.join("auth.key"), cluster.dir.with_file_name("key"));
@@ -69,6 +71,7 @@ async fn a_compute_that_refuses_its_probes_is_not_taken_for_hung() {
 #[test]
 fn a_role_serves_although_its_log_cannot_be_written() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["no quorum"]);
     cluster.varve(&["down", "safekeeper-1", "safekeeper-2"]);
 
     let config = cluster.dir.join("safekeeper-1/config.toml");

@@ -125,6 +125,7 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
     source.sql("CREATE SEQUENCE counter; SELECT lo_create(4242)");
     source.sql("DROP DATABASE postgres");
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["a page with a wrong checksum"]);
 
     let dump = ["import", &source.url_of("reader", "app"), "--project", "dumped", "--dump"];
     let refusal = cluster.command(&dump).env("PGPASSWORD", "r").output().unwrap().stderr;
@@ -295,6 +296,7 @@ fn a_branch_script_hides_old_values_in_statistics_and_in_the_past() {
     source.sql("INSERT INTO pg_shdescription SELECT generate_series(1, 20), 1, 'other marks'");
     source.sql("BEGIN; INSERT INTO people VALUES ('late secret'); PREPARE TRANSACTION 'p'");
     let cluster = source.follow();
+    cluster.expect_errors(&["division by zero"]);
     let script = source.path("mask.sql");
     let set_script = |sql| {
         fs::write(&script, sql).unwrap();
@@ -334,6 +336,11 @@ fn a_branch_script_hides_old_values_in_statistics_and_in_the_past() {
 #[test]
 fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&[
+        "SQLSTATE",
+        "the branch script has failed",
+        "compute is exiting: line",
+    ]);
     cluster.varve(&["project", "create", "shop"]);
     cluster.varve(&["database", "create", "app", "--project", "shop"]);
     let psql = |branch, sql| cluster.varve(&["psql", branch, "--", "-d", "app", "-XAtqc", sql]);
@@ -402,6 +409,7 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
 #[test]
 fn a_restore_that_loses_a_first_start_does_not_open_the_parents_data() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["may have undone its masking"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 'secret' AS a; CREATE ROLE app PASSWORD 'p'");
     let dir = tempfile::tempdir().unwrap();
     let [script, copy] =

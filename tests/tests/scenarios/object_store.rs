@@ -72,6 +72,7 @@ async fn a_further_piece_of_wal_needs_no_listing() {
 #[test]
 fn an_outage_is_one_problem_and_a_deletion_that_it_fails_does_not_happen() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["cannot be used"]);
     cluster.varve(&["branch", "create", "dev"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1");
     let store = cluster.dir.join("objects");
@@ -102,6 +103,7 @@ fn an_outage_is_one_problem_and_a_deletion_that_it_fails_does_not_happen() {
 #[test]
 fn a_store_that_is_not_mounted_gets_no_writes() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["cannot be used"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1");
     let store = cluster.dir.join("objects");
     let away = cluster.dir.join("away");

@@ -24,6 +24,7 @@ fn await_archive(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_disks_lose_no_commit() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["this disk is an old copy"]);
     let disk = |node: u32| cluster.dir.join(format!("safekeeper-{node}"));
     let old = |node: u32| cluster.dir.join(format!("old-{node}"));
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS i");

@@ -439,6 +439,7 @@ fn a_project_neither_reads_nor_starves_its_neighbour() {
     // SAFETY: a plain system call on a descriptor that `left_open` owns.
     let inherited = unsafe { libc::fcntl(left_open.as_raw_fd(), libc::F_DUPFD, 200) };
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["has reached its limit"]);
     cluster.varve(&["project", "create", "shop", "--extensions", "bloom"]);
     cluster.varve(&["project", "create", "hog", "--superuser", "--max-local-disk", "128MB"]);
     cluster.varve(&["project", "set", "hog", "--max-connections", "7"]);

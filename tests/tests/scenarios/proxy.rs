@@ -31,6 +31,7 @@ fn answer_to(way: &Way, bytes: &[u8]) -> String {
 #[test]
 fn a_client_reaches_the_endpoint_that_it_names_or_learns_why_not() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     cluster.varve(&["project", "create", "shop"]);
     let authority = cluster.authority_file();
     let main = Way(cluster.url("shop:main")).verifying(&authority);

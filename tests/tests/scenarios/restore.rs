@@ -129,6 +129,7 @@ fn a_restore_reaches_a_lone_replica_and_a_safekeeper_that_was_down() {
 #[test]
 fn storage_that_a_branch_has_lost_is_noticed() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["its storage cannot be completed"]);
     insert(&cluster, "main", 1);
     let [pages, wal] = ["pages", "wal"].map(|name| {
         cluster.json(&["branch", "create", name])["timeline_id"].as_str().expect("an id").to_owned()

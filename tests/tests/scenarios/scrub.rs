@@ -29,6 +29,7 @@ fn flip_a_bit(file: &Path) {
 #[test]
 fn damage_is_found_remembered_and_forgotten_once_it_is_undone() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["damaged"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 10000)");
     cluster.sql("main", "SELECT pg_switch_wal()");
     cluster.varve(&["branch", "create", "dev"]);
@@ -84,6 +85,7 @@ fn layers(cluster: &Cluster) -> Vec<PathBuf> {
 fn a_layer_is_made_again_from_the_archived_wal() {
     const DIGEST: &str = "SELECT md5(string_agg(t::text, '' ORDER BY i)) FROM t";
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["damaged"]);
     let imported = layers(&cluster);
     for sql in [
         "CREATE DATABASE copy STRATEGY file_copy",

@@ -59,6 +59,7 @@ fn a_clean_restart_of_a_subscriber_loses_nothing() {
 #[test]
 fn only_a_library_that_prevents_the_start_is_left_out_and_the_command_says_so() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["postgres exited unexpectedly"]);
     cluster
         .sql("main", "ALTER SYSTEM SET shared_preload_libraries = auto_explain, no_such_library");
 

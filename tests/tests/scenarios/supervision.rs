@@ -72,6 +72,7 @@ fn whatever_dies_comes_back_and_what_was_stopped_stays_so() {
 #[test]
 fn a_process_that_fails_again_and_again_is_named() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["pageserver does not start"]);
 
     // Its configuration cannot be written while a directory is in the way.
     let obstacle = cluster.dir.join("pageserver/config.toml");
@@ -112,6 +113,7 @@ fn a_process_that_fails_again_and_again_is_named() {
 #[test]
 fn a_start_that_waits_says_what_for() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["no disk space for more WAL"]);
     cluster.varve(&["down"]);
     let file = cluster.dir.join("cluster.toml");
     let section = "[configuration.safekeeper]\n";

@@ -162,6 +162,7 @@ fn at_a_terminal_what_deletes_data_asks_first() {
 #[test]
 fn a_typo_stops_neither_commands_nor_restarts() {
     let cluster = Cluster::start(&["--history", "30d"]);
+    cluster.expect_errors(&["the last known list of safekeepers"]);
     let files = ["cluster.toml", "safekeepers.toml"].map(|name| cluster.dir.join(name));
     for file in &files {
         let text = std::fs::read_to_string(file).expect("settings");
@@ -273,6 +274,7 @@ fn a_branch_has_a_name_from_git_and_a_time_from_postgres() {
 fn a_node_survives_a_typo_and_serves_names_from_git() {
     in_own_network(async {
         let mut hosts = Hosts::start_on_loopback(3);
+        hosts.expect_errors(&["Continuing with the last good version"]);
         let file = hosts.config_file(1);
         let good = std::fs::read_to_string(&file).expect("settings");
         std::fs::write(&file, format!("{good}hydrate = eager\n")).expect("settings");

@@ -139,6 +139,7 @@ fn damaged_pages_are_fetched_and_one_damaged_file_empties_all_unlogged_tables() 
 #[test]
 fn a_stop_needs_no_pageserver_and_says_what_it_has_lost_without_a_quorum() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["no quorum"]);
     for sql in [TABLE, "VACUUM t", UNLOGGED] {
         cluster.sql("main", sql);
     }
@@ -164,6 +165,7 @@ fn a_stop_needs_no_pageserver_and_says_what_it_has_lost_without_a_quorum() {
 #[test]
 fn a_stop_during_a_start_keeps_the_unlogged_tables() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["ended while it started"]);
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
     let seal = cluster.seal_of_main().join("seal");
     cluster.varve(&["endpoint", "stop"]);
@@ -182,6 +184,7 @@ fn a_stop_during_a_start_keeps_the_unlogged_tables() {
 #[test]
 fn a_start_that_is_given_up_after_its_boot_record_keeps_the_unlogged_tables() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["ended while it started"]);
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
     let (seal, pid) = (cluster.seal_of_main(), |id| cluster.process(id)["pid"].as_i64());
     let safekeepers = ["safekeeper-1", "safekeeper-2"].map(pid);
@@ -336,6 +339,7 @@ fn a_start_on_a_full_disk_waits_and_keeps_the_unlogged_tables() {
     let store = store.path().display().to_string();
     let cluster =
         Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
+    cluster.expect_errors(&["too full to start", "no disk space for more WAL"]);
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
     cluster.varve(&["endpoint", "stop"]);
 

@@ -52,6 +52,8 @@ async fn compare_replica(replica: &str, primary: &str) {
 async fn run(length: Duration, mut random: StdRng) {
     let started = Instant::now();
     let cluster = Cluster::start_on_own_disk();
+    // Random faults cause all kinds of errors. Panics still count.
+    cluster.expect_errors(&[""]);
     // Nearly every read follows an eviction.
     cluster.limit_caches(4);
     let _lines = network::put_between_roles(&cluster);

@@ -108,6 +108,8 @@ pub async fn run(length: Duration, seed: u64, with_projects: bool) {
     println!("seed {seed}");
     let started = Instant::now();
     let hosts = Hosts::start_on_own_disks(3).await;
+    // Random faults cause all kinds of errors. Panics still count.
+    hosts.expect_errors(&[""]);
     let mut chaos = Chaos {
         projects: with_projects.then(|| Projects::create(&hosts)),
         hosts,
