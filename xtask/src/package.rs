@@ -9,6 +9,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 
+use crate::programs;
+
 /// Where each shell looks for completions, below the prefix.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/varve"),
@@ -123,7 +125,7 @@ pub fn make(root: &Path, arguments: &Args) -> anyhow::Result<Packages> {
     let given = match &arguments.program {
         Some(program) => std::path::absolute(program)?,
         None => {
-            crate::run("cargo", &["build", "--release", "--locked", "--bin", "varve"])?;
+            programs::run("cargo", &["build", "--release", "--locked", "--bin", "varve"])?;
             root.join("target/release/varve")
         }
     };
@@ -154,8 +156,8 @@ pub fn try_out(root: &Path, arguments: &TrialArgs) -> anyhow::Result<()> {
     let Packages { program, deb, tar } = make(root, &arguments.package)?;
     let earlier = arguments.earlier.as_ref().map_or(Ok(program), fs::canonicalize)?;
     let [deb, tar, earlier] = [deb, tar, earlier].map(|file| file.display().to_string());
-    crate::run("deploy/debian/try", &[&deb, &tar, &earlier])?;
-    crate::run("deploy/container/try", &[])
+    programs::run("deploy/debian/try", &[&deb, &tar, &earlier])?;
+    programs::run("deploy/container/try", &[])
 }
 
 /// Puts into `tree` what both packages have, at the places that it has on Debian.
@@ -254,7 +256,8 @@ fn make_deb(root: &Path, build: &Build, work: &Path, target: &Path) -> anyhow::R
 fn third_party_licenses() -> anyhow::Result<String> {
     let platform = format!("--filter-platform={}-unknown-linux-gnu", std::env::consts::ARCH);
     let arguments = ["metadata", "--locked", "--format-version=1", &platform];
-    let metadata: Value = serde_json::from_str(&output(&mut crate::command("cargo", &arguments))?)?;
+    let metadata: Value =
+        serde_json::from_str(&output(&mut programs::command("cargo", &arguments))?)?;
 
     let mut list = String::from(
         "The program is built with these libraries, unchanged. Cargo fetches their source by name\n\
@@ -315,7 +318,7 @@ mod tests {
     use super::*;
 
     fn lines_of(file: &str) -> Vec<String> {
-        let text = fs::read_to_string(crate::root().join("deploy").join(file)).unwrap();
+        let text = fs::read_to_string(programs::root().join("deploy").join(file)).unwrap();
         text.lines().map(|line| line.trim().to_owned()).collect()
     }
 
