@@ -82,6 +82,8 @@ pub struct Contents {
     /// The pageserver has the evicted blocks from this LSN on.
     evicted_lsn: Lsn,
     has_changed: bool,
+    /// The file has shrunk in this mount.
+    was_truncated: bool,
     run: Run,
 }
 
@@ -365,6 +367,7 @@ impl Contents {
     /// again, it has zeros there.
     pub fn resized(&mut self, size: u64, now: Millis) {
         if size < self.size {
+            self.was_truncated = true;
             // The rest of a block that is cut in two is no longer the pageserver's.
             self.note_written(&(size..size.next_multiple_of(BLOCK)), now);
 

@@ -17,10 +17,14 @@ use std::collections::BTreeMap;
 use pgformat::{Cursor, Page, Short, page};
 use types::{BLOCK_SIZE, BlockNumber, Lsn};
 
-/// Pages with different LSNs are evicted only if their difference is no longer than this.
+/// A page with a lower LSN than the pageserver's is evicted only if their difference is no longer
+/// than this.
 const SMALL_BYTES: usize = 512;
 /// Lower LSNs are no positions in the WAL: index builds use them until they log their pages.
 const FIRST_LSN: Lsn = Lsn(1 << 20);
+/// The LSN of a page that a GiST build has made (`GistBuildLSN`, access/gist.h). Before Postgres
+/// 17, a sorted build writes each page before it logs it, so the file keeps this LSN for good.
+const GIST_BUILD_LSN: Lsn = Lsn(1);
 /// What the special space of a sequence's page contains (`SEQ_MAGIC`, commands/sequence.c).
 const SEQUENCE_MAGIC: u32 = 0x1717;
 
@@ -56,12 +60,18 @@ pub enum Candidate {
 impl Candidate {
     /// Looks at a page of the main fork of a logged relation. The pageserver gets the WAL up to
     /// `commit_lsn` without any further step of Postgres (hazard H-S27).
-    pub fn of(written: &Page, commit_lsn: Lsn) -> Candidate {
+    ///
+    /// A page of a GiST build does not say where its WAL is. But the build logs each block once, so
+    /// any version that the pageserver has is the final one. That does not hold if the file
+    /// `was_truncated`: the version may then be from before the truncation (hazard H-S24).
+    pub fn of(written: &Page, commit_lsn: Lsn, was_truncated: bool) -> Candidate {
         let lsn = page::lsn(written);
         if *written == [0; BLOCK_SIZE] {
             Candidate::Zeros
         } else if (FIRST_LSN..=commit_lsn).contains(&lsn) && !is_sequence(written) {
             Candidate::Logged(lsn)
+        } else if lsn == GIST_BUILD_LSN && !was_truncated {
+            Candidate::Logged(commit_lsn)
         } else {
             // A sequence's log runs ahead of its page, so its difference could never be forgotten.
             Candidate::Stays
@@ -91,7 +101,10 @@ impl Verdict {
         let mut bits = *written;
         xor(&mut bits, stored);
         let packed = lz4_flex::block::compress(&bits);
-        let is_same_version = page::lsn(written) == page::lsn(stored);
+        // With data checksums, Postgres logs that it sets hint bits, in a record that changes no
+        // page and moves the LSN only of its own copy. So the written page may have the higher LSN.
+        // The pageserver has read all WAL up to there, and has found no later version.
+        let is_same_version = (page::lsn(stored)..=lsn).contains(&page::lsn(written));
         (is_same_version || packed.len() <= SMALL_BYTES)
             .then(|| Verdict::Differs(Difference { lsn, sum: crc32c::crc32c(written), packed }))
     }
@@ -202,17 +215,60 @@ mod tests {
     /// Hazards H-S24 and H-S25.
     #[test]
     fn only_pages_whose_wal_is_committed_are_compared() {
-        assert_eq!(Candidate::of(&page_at(LSN), LSN), Candidate::Logged(LSN));
-        assert_eq!(Candidate::of(&page_at(Lsn(LSN.0 + 8)), LSN), Candidate::Stays);
-        assert_eq!(Candidate::of(&page_at(Lsn(1)), LSN), Candidate::Stays, "a GiST build");
-        assert_eq!(Candidate::of(&[0; BLOCK_SIZE], LSN), Candidate::Zeros);
+        assert_eq!(Candidate::of(&page_at(LSN), LSN, false), Candidate::Logged(LSN));
+        assert_eq!(Candidate::of(&page_at(Lsn(LSN.0 + 8)), LSN, false), Candidate::Stays);
+        assert_eq!(Candidate::of(&page_at(Lsn(0)), LSN, false), Candidate::Stays, "a GIN build");
+        assert_eq!(Candidate::of(&[0; BLOCK_SIZE], LSN, false), Candidate::Zeros);
 
         let mut sequence = page_at(LSN);
         sequence[16..18].copy_from_slice(&(BLOCK_SIZE as u16 - 8).to_le_bytes());
         sequence[BLOCK_SIZE - 8..][..4].copy_from_slice(&SEQUENCE_MAGIC.to_le_bytes());
-        assert_eq!(Candidate::of(&sequence, LSN), Candidate::Stays);
+        assert_eq!(Candidate::of(&sequence, LSN, false), Candidate::Stays);
 
         assert_eq!(Verdict::of(&page_at(LSN), &page_at(Lsn(2 * LSN.0)), LSN), None);
+    }
+
+    /// `stored` at another LSN, with a hint bit in each of many rows of unequal length.
+    fn hinted(stored: &Page, lsn: Lsn) -> Page {
+        let mut written = *stored;
+        page::set_lsn(&mut written, lsn);
+        (0..250).for_each(|row| written[100 + 32 * row + usize::from(stored[row] % 24)] ^= 1);
+        written
+    }
+
+    #[test]
+    fn a_page_whose_lsn_only_a_hint_has_moved_is_evicted_and_comes_back_exactly() {
+        let (stored, later) = (page_at(LSN), Lsn(2 * LSN.0));
+        let written = hinted(&stored, later);
+        let Some(Verdict::Differs(difference)) = Verdict::of(&written, &stored, later) else {
+            panic!("it stays")
+        };
+        assert!(difference.packed.len() > SMALL_BYTES);
+        assert_eq!(difference.apply(&stored), Some(written));
+
+        assert_eq!(Verdict::of(&written, &stored, LSN), None, "its WAL was not read");
+        assert_eq!(Verdict::of(&stored, &written, later), None, "Postgres has a newer one");
+    }
+
+    /// Hazard H-S24.
+    #[test]
+    fn a_page_that_a_gist_build_wrote_before_it_logged_it_is_evicted() {
+        let stored = page_at(LSN);
+        let mut written = stored;
+        page::set_lsn(&mut written, GIST_BUILD_LSN);
+        assert_eq!(Candidate::of(&written, LSN, false), Candidate::Logged(LSN));
+        assert_eq!(Candidate::of(&written, LSN, true), Candidate::Stays);
+
+        let Some(Verdict::Differs(difference)) = Verdict::of(&written, &stored, LSN) else {
+            panic!("it stays")
+        };
+        assert_eq!(difference.apply(&stored), Some(written));
+        assert_eq!(Verdict::of(&page_at(GIST_BUILD_LSN), &stored, LSN), None, "other content");
+
+        let mut contents = crate::Contents::handed_over(2 * BLOCK_SIZE as u64, &[]);
+        assert!(!contents.begin_comparison(0).unwrap().was_truncated);
+        contents.resized(BLOCK_SIZE as u64, 0);
+        assert!(contents.begin_comparison(0).unwrap().was_truncated);
     }
 
     /// Hazard H-S25.

@@ -43,6 +43,8 @@ pub struct Comparison {
     pub chunk: Unused,
     /// They are wholly local.
     pub blocks: Vec<BlockNumber>,
+    /// The pageserver may still have versions of them from before a truncation.
+    pub was_truncated: bool,
 }
 
 /// What has to be done to the local files before their lock is released.
@@ -105,7 +107,8 @@ impl Contents {
             bytes_of_block(*block).end <= self.size && self.is_local(bytes_of_block(*block))
         };
         let blocks = chunk::blocks(number, written).filter(is_whole).collect();
-        Some(Comparison { chunk: Unused { number, stamp: chunk.stamp }, blocks })
+        let chunk = Unused { number, stamp: chunk.stamp };
+        Some(Comparison { chunk, blocks, was_truncated: self.was_truncated })
     }
 
     /// Evicts the blocks that have a verdict, if their chunk is still unused. The pageserver has

@@ -226,7 +226,7 @@ impl World {
         for block in &comparison.blocks {
             let written: Page =
                 *self.file[bytes_of_block(*block).start as usize..].first_chunk().unwrap();
-            match Candidate::of(&written, self.commit_lsn()) {
+            match Candidate::of(&written, self.commit_lsn(), comparison.was_truncated) {
                 Candidate::Zeros => verdicts.push((*block, Verdict::Zeros)),
                 Candidate::Logged(lsn) => logged.push((*block, written, lsn)),
                 Candidate::Stays => {}

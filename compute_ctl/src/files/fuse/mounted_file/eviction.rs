@@ -42,7 +42,8 @@ impl MountedFile {
         let mut lsn = self.contents().evicted_lsn();
         let read_lsn = self.store.read_lsn();
         for block in comparison.blocks.iter().copied() {
-            match Candidate::of(&written.as_chunks().0[index_of(block)], read_lsn) {
+            let page = &written.as_chunks().0[index_of(block)];
+            match Candidate::of(page, read_lsn, comparison.was_truncated) {
                 Candidate::Zeros => verdicts.push((block, Verdict::Zeros)),
                 Candidate::Logged(page_lsn) => {
                     logged.push(block);
@@ -73,7 +74,7 @@ impl MountedFile {
 
     fn end_comparison(
         &self,
-        Comparison { chunk, blocks }: &Comparison,
+        Comparison { chunk, blocks, .. }: &Comparison,
         verdicts: Vec<(BlockNumber, Verdict)>,
         lsn: Lsn,
     ) -> Result<(), ReadError> {
