@@ -30,7 +30,8 @@ pub fn wal_keep_size(effective: &Settings) -> Option<String> {
     (!is_enough).then(|| format!("wal_keep_size={WAL_KEEP_MEGABYTES}MB"))
 }
 
-fn parse_megabytes(size: &str) -> Option<f64> {
+/// A size as Postgres reads it for a setting whose unit is the megabyte.
+pub fn parse_megabytes(size: &str) -> Option<f64> {
     let size = size.trim();
     let (number, unit) =
         size.split_at(size.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(size.len()));
@@ -85,7 +86,7 @@ fn connection_settings(requirements: Requirements, instance: &Instance) -> Setti
 fn value(name: &str, handling: Handling, run: &Run<'_>) -> Option<String> {
     let asked = run.user.get(name).map(String::as_str);
     match handling {
-        Handling::Fixed(value) => Some(value.to_owned()),
+        Handling::Fixed(value) | Handling::Enforced(value) => Some(value.to_owned()),
         Handling::OfInstance(value) => Some(value(run.instance)),
         Handling::Room { default, own, needed } => {
             let wanted = asked.map_or(Some(default), parse_count)?;

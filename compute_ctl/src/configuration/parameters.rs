@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use pgformat::control;
 use types::Major::{self, V15, V16, V17, V18, V19};
 
-use self::Handling::{Fixed, OfInstance, OwnSessions, PrimaryOnly, Room, Stored};
+use self::Handling::{Enforced, Fixed, OfInstance, OwnSessions, PrimaryOnly, Room, Stored};
 
 /// Settings by name. Postgres ignores case in names: they are kept in lower case.
 pub type Settings = BTreeMap<String, String>;
@@ -47,6 +47,8 @@ pub struct Parameter {
 pub enum Handling {
     /// Every run has this value. The user cannot change it.
     Fixed(&'static str),
+    /// Every run has this value. The user's stays in its file, and Varve enforces it.
+    Enforced(&'static str),
     /// The value depends on where this Postgres runs. The user cannot change it.
     OfInstance(fn(&Instance) -> String),
     /// Stored state depends on the value, so every run has the user's.
@@ -141,8 +143,8 @@ pub const PARAMETERS: &[Parameter] = &[
     entry("archive_mode", ALL, Fixed("off")),
     entry("summarize_wal", V17..=V19, Fixed("off")),
     // If the proposer's slot were invalidated, the quorum would never get some WAL. The supervisor
-    // watches the disk instead.
-    entry("max_slot_wal_keep_size", ALL, Fixed("-1")),
+    // watches the disk instead, and applies the user's limit to all other slots.
+    entry("max_slot_wal_keep_size", ALL, Enforced("-1")),
     entry("idle_replication_slot_timeout", V18..=V19, Fixed("0")),
     // Logical slots made with `failover` wait for these. This is the proposer's slot, and no other
     // physical slot outlives its compute.

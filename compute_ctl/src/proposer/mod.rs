@@ -68,6 +68,7 @@ use crate::endpoint::backpressure::Backpressure;
 use crate::endpoint::status::Board;
 
 pub use leader::{Leader, elect};
+pub use postgres::SLOT;
 
 /// What a proposer needs to know.
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ use wire::replication::{HotStandbyFeedback, StandbyStatus};
 use super::ProposerError;
 
 /// Name of the slot that keeps Postgres from recycling WAL that the quorum does not have.
-const SLOT: &str = "varve";
+pub const SLOT: &str = "varve";
 
 /// Asks the proposer to stream from a Postgres: see [`Leader::stream`](super::Leader::stream).
 #[derive(Debug)]

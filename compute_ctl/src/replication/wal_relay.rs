@@ -4,22 +4,31 @@
 //! and it cannot reach the cluster's private sockets. So it connects to a socket in its own `run/`
 //! directory, without a password. Its `primary_conninfo` then never changes, however safekeepers
 //! come and go and tokens are renewed.
+//!
+//! The relay also ends a stream that is too far ahead of the replay: see `backlog`.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional_with_sizes};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use types::DiskSpace;
 use wire::auth::read_token;
+use wire::cache::disk_space;
 use wire::client::{Address, Stream};
 use wire::nodes::Nodes;
+use wire::problems::{ProblemCode, Problems};
+use wire::replication::StandbyStatus;
 use wire::sockets::Sockets;
 
 use crate::Config;
 use crate::postgres::local_dir::LocalDir;
+use crate::replication::backlog::Backlog;
 
 /// The number in the name of the socket. Postgres's own socket is named after its port, which is
 /// never this one.
@@ -35,7 +44,7 @@ const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Postgres has one WAL receiver, and starts the next when that has ended. Further connections are
 /// a superuser's.
 const CONNECTIONS_MAX: usize = 4;
-/// `MAX_STARTUP_PACKET_LENGTH`, libpq/pqcomm.h.
+/// `MAX_STARTUP_PACKET_LENGTH`, libpq/pqcomm.h. The later messages of a WAL receiver are shorter.
 const STARTUP_BYTES_MAX: usize = 10_000;
 /// What is copied in one go towards Postgres: the longest message of a WAL sender.
 const BUFFER_BYTES: usize = 128 << 10;
@@ -63,11 +72,20 @@ struct Safekeepers {
     nodes: Nodes,
     sockets: Sockets,
     token_file: PathBuf,
+    /// Where Postgres writes what it receives.
+    wal_dir: PathBuf,
+    backlog: Arc<Mutex<Backlog>>,
+    problems: Problems,
 }
 
 impl WalRelay {
     /// Makes the socket in `local`.
-    pub fn bind(config: &Config, nodes: &Nodes, local: &LocalDir) -> anyhow::Result<WalRelay> {
+    pub fn bind(
+        config: &Config,
+        nodes: &Nodes,
+        local: &LocalDir,
+        problems: &Problems,
+    ) -> anyhow::Result<WalRelay> {
         let Address::Unix(path) = local.socket(PORT) else {
             unreachable!("Postgres's sockets are files")
         };
@@ -80,6 +98,9 @@ impl WalRelay {
             nodes: nodes.clone(),
             sockets: config.sockets(),
             token_file: config.token_file.clone(),
+            wal_dir: local.join("wal"),
+            backlog: Arc::default(),
+            problems: problems.clone(),
         };
         Ok(WalRelay { listener, path, safekeepers })
     }
@@ -120,21 +141,22 @@ impl Safekeepers {
     /// the list. Returns where the next connection should begin.
     async fn relay(self, mut postgres: UnixStream, first: usize) -> anyhow::Result<usize> {
         let startup = timeout(LOGIN_TIMEOUT, read_startup(&mut postgres)).await??;
+        self.backlog.lock().begin_stream();
+        self.problems.clear(ProblemCode::ReplicaStuck, "");
         let nodes = self.nodes.all();
         let mut errors = Vec::new();
 
         for (number, node) in nodes.iter().enumerate().cycle().skip(first).take(nodes.len()) {
             match timeout(LOGIN_TIMEOUT, self.log_in(&node.listen_pg, &startup)).await {
-                Ok(Ok(mut safekeeper)) => {
+                Ok(Ok(safekeeper)) => {
                     let started = Instant::now();
+                    let (from_postgres, to_postgres) = postgres.split();
+                    let (from_safekeeper, to_safekeeper) = tokio::io::split(safekeeper);
                     // Postgres logs why its stream has ended.
-                    let _ = copy_bidirectional_with_sizes(
-                        &mut postgres,
-                        &mut safekeeper,
-                        8 << 10,
-                        BUFFER_BYTES,
-                    )
-                    .await;
+                    let _ = tokio::select! {
+                        ended = self.pass_messages(from_postgres, to_safekeeper) => ended,
+                        ended = self.pass_wal(from_safekeeper, to_postgres) => ended,
+                    };
                     return Ok(if started.elapsed() < CONNECTION_AGE_MIN { number + 1 } else { 0 });
                 }
                 Ok(Err(error)) => errors.push(format!("safekeeper {}: {error:#}", node.node_id)),
@@ -142,6 +164,61 @@ impl Safekeepers {
             }
         }
         Err(anyhow!(errors.join("; ")))
+    }
+
+    /// Passes on what Postgres says, and notes how far it is, until a connection ends.
+    async fn pass_messages(
+        &self,
+        postgres: impl AsyncRead + Unpin,
+        mut safekeeper: impl AsyncWrite + Unpin,
+    ) -> anyhow::Result<()> {
+        let (mut postgres, mut message) = (BufReader::new(postgres), Vec::new());
+        loop {
+            let (tag, len) = (postgres.read_u8().await?, postgres.read_u32().await?);
+            ensure!((4..=STARTUP_BYTES_MAX).contains(&(len as usize)), "a message of {len} bytes");
+            message.resize(1 + len as usize, 0);
+            message[0] = tag;
+            message[1..5].copy_from_slice(&len.to_be_bytes());
+            postgres.read_exact(&mut message[5..]).await?;
+
+            if let Some(status) = StandbyStatus::decode(&message[5..]).filter(|_| tag == b'd') {
+                self.backlog.lock().note_status(status);
+            }
+            safekeeper.write_all(&message).await?;
+            safekeeper.flush().await?;
+        }
+    }
+
+    /// Passes on what the safekeeper sends, until a connection ends or the backlog is too large.
+    /// Postgres ignores a message of which it gets only a part.
+    async fn pass_wal(
+        &self,
+        mut safekeeper: impl AsyncRead + Unpin,
+        mut postgres: impl AsyncWrite + Unpin,
+    ) -> anyhow::Result<()> {
+        // If the disk cannot be asked, its trouble will show soon enough.
+        let disk =
+            || disk_space(&self.wal_dir).unwrap_or(DiskSpace { size: u64::MAX, free: u64::MAX });
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let backlog = loop {
+            let len = safekeeper.read(&mut buffer).await?;
+            ensure!(len > 0, "the safekeeper has ended the stream");
+            postgres.write_all(&buffer[..len]).await?;
+            if let Some(bytes) = self.backlog.lock().note_sent(len as u64, disk) {
+                break bytes;
+            }
+        };
+
+        let message = format!(
+            "it serves stale data, and gets no more WAL until it has replayed the {} MiB that it \
+             has, because the disk has no room for more. It then continues by itself. If its \
+             replay is paused or waits for a query, resume it or end that query, or restart the \
+             replica",
+            backlog >> 20
+        );
+        tracing::warn!("{message}");
+        self.problems.set(ProblemCode::ReplicaStuck, "", message);
+        Ok(())
     }
 
     /// Sends Postgres's start-up packet and the token. The safekeeper's answer to that is left for

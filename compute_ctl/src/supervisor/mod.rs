@@ -29,6 +29,7 @@ mod replica;
 mod report;
 mod running;
 mod script;
+mod slot_limit;
 mod start;
 mod tasks;
 mod unlogged;

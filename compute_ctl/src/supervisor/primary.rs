@@ -20,7 +20,7 @@ use super::compute::Compute;
 use super::outcome::Fenced;
 use super::start::{Started, start};
 use super::unlogged::{self, note_unclean_stop};
-use super::{collations, disk_guard, lease, limits, report, script, working_set};
+use super::{collations, disk_guard, lease, limits, report, script, slot_limit, working_set};
 use crate::Config;
 use crate::configuration::locale;
 use crate::endpoint::notes::Notes;
@@ -213,6 +213,9 @@ async fn accompany(compute: &Compute, started: &Started, working_set: &mut Worki
         () = compute.count_pages() => {}
         () = limits::limit_size(compute, started.local.owner()) => {}
         () = limits::limit_local_disk(compute, &started.local, started.segment_size) => {}
+        () = slot_limit::enforce(
+            compute, &started.local, started.segment_size, &started.page_client
+        ) => {}
         () = unlogged::keep_noting(compute) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}

@@ -28,7 +28,7 @@ use wire::task::spawn_blocking;
 
 use super::compute::Compute;
 use super::start::auto_conf;
-use super::{disk_guard, lease, limits, report, working_set};
+use super::{disk_guard, lease, limits, report, slot_limit, working_set};
 use crate::Config;
 use crate::configuration::access::{self, Socket};
 use crate::configuration::parameters::{Requirements, Settings};
@@ -66,7 +66,9 @@ pub async fn live(
         let root = compute.config.local_dir.clone();
         let local = spawn_blocking(move || LocalDir::prepare(&root, owner)).await??;
         limits::create_cgroup(compute);
-        let Some(reason) = follow(compute, &local, &mut requests).await? else { return Ok(()) };
+        let Some(reason) = Box::pin(follow(compute, &local, &mut requests)).await? else {
+            return Ok(());
+        };
 
         tracing::warn!("this replica is restarting: {reason}");
         compute.end().await;
@@ -86,7 +88,8 @@ async fn follow(
     let data = local.data();
     let owner = local.owner();
     // Postgres may need WAL before it accepts connections.
-    let mut relaying = std::pin::pin!(WalRelay::bind(&compute.config, &nodes, local)?.run());
+    let relay = WalRelay::bind(&compute.config, &nodes, local, &compute.board.problems)?;
+    let mut relaying = std::pin::pin!(relay.run());
 
     let started = tokio::select! {
         started = start(compute, &nodes, local) => match started? {
@@ -121,6 +124,9 @@ async fn follow(
             bail!("the disk that holds pg_wal is full")
         }
         () = limits::limit_local_disk(compute, local, started.segment_size) => {
+            unreachable!("the limit always holds")
+        }
+        () = slot_limit::enforce(compute, local, started.segment_size, &started.pages) => {
             unreachable!("the limit always holds")
         }
         reason = relaying => return Ok(Some(format!("{reason:#}"))),

@@ -69,16 +69,18 @@ fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &
 
 /// Replication slots that the last compute had and this one has not.
 pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
-    for LostSlot { name, reason } in lost {
-        let message = format!(
-            "the replication slot '{name}' is lost: {reason}. Create it again, and resynchronize \
-             its consumer"
-        );
-        tracing::warn!("{message}");
-        board.problems.set(ProblemCode::SlotLost, name, message);
-    }
-
+    lost.iter().for_each(|slot| lost_slot(board, slot));
     board.update(|status| status.lost_slots = lost.to_vec());
+}
+
+/// A replication slot that its consumer will not find any more.
+pub fn lost_slot(board: &Board, LostSlot { name, reason }: &LostSlot) {
+    let message = format!(
+        "the replication slot '{name}' is lost: {reason}. Create it again, and resynchronize its \
+         consumer"
+    );
+    tracing::warn!("{message}");
+    board.problems.set(ProblemCode::SlotLost, name, message);
 }
 
 /// The unlogged tables are empty, as after a crash of stock Postgres.

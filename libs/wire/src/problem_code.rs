@@ -70,7 +70,8 @@ problem_codes! {
             "commits wait: the WAL cannot be read from Postgres",
             "see the endpoint's log; restart the endpoint";
         ReplicaStuck = "replica-stuck":
-            "a replica serves stale data, and blocks `remote_apply`",
+            "a replica serves stale data. It blocks `remote_apply`, unless it [gets no more \
+             WAL](replicas.md#a-replica-that-falls-behind)",
             "see its log; restart it";
     }
 
@@ -324,7 +325,8 @@ problem_codes! {
 
     "Replication slots and subscriptions" {
         SlotLost = "slot-lost":
-            "a logical slot could not be restored on the new compute",
+            "a logical slot could not be restored on the new compute, or a slot has exceeded \
+             `max_slot_wal_keep_size`",
             "create it again, and resynchronize its consumer";
         SlotMissing = "slot-missing":
             "a stock standby names a slot that the safekeepers do not have, so no WAL is kept \

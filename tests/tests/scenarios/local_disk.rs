@@ -139,6 +139,38 @@ async fn a_statement_that_fills_the_disk_fails_and_no_other_session_notices() {
     }
 }
 
+/// Hazard H-S83.
+#[test]
+fn neither_a_paused_replica_nor_an_idle_slot_keeps_wal_without_end() {
+    let store = tempfile::tempdir().expect("a directory");
+    let store = store.path().display().to_string();
+    let cluster =
+        Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
+    cluster.varve(&["config", "set", "max_slot_wal_keep_size", "64MB"]);
+    cluster.varve(&["endpoint", "restart"]);
+    cluster.sql("main", "SELECT pg_create_physical_replication_slot('idle', true)");
+    let replica = cluster.start_replica();
+    query(&replica, "SELECT pg_wal_replay_pause()");
+
+    // Postgres writes every segment that it switches away from, and sends it whole.
+    let is_named = |problems: String| {
+        problems.contains("gets no more WAL") && problems.contains("slot 'idle' is lost")
+    };
+    let mut segments = 0;
+    while !is_named(cluster.problems()) {
+        segments += 1;
+        assert!(segments < 60, "{}", cluster.problems());
+        cluster.sql("main", "SELECT pg_switch_wal(), pg_logical_emit_message(true, 'a', 'b')");
+        cluster.sql("main", "CHECKPOINT");
+    }
+    assert_eq!(cluster.sql("main", "SELECT slot_name FROM pg_replication_slots"), "varve");
+
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS i");
+    query(&replica, "SELECT pg_wal_replay_resume()");
+    eventually("the replica catches up", || query(&replica, "SELECT to_regclass('t')") == "t");
+    eventually("it is no problem any more", || !cluster.problems().contains("gets no more WAL"));
+}
+
 #[test]
 fn a_bulk_load_waits_for_a_slow_quorum_and_that_is_named() {
     let cluster = Cluster::start(&[]);
