@@ -588,6 +588,28 @@ async fn a_survivor_says_what_it_has_and_that_it_is_too_little() {
     assert_eq!((status, &state["generation"]), (200, &json!(2)));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_keeps_a_recovered_log_whose_last_term_has_written_nothing() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    let (wal, end) = records(&[100]);
+    let (mut first, _) = Proposer::connect(node, 1).await;
+    first.lead().await;
+    first.append(START, &wal, end).await;
+    let history = History::new(START).succeeded_by(Term(1), START).succeeded_by(Term(2), end);
+    let elected = Request::Elected { generation: GENERATION, term: Term(2), history };
+    Proposer::connect(node, 2).await.0.flushed(elected, &[]).await;
+
+    let body = json!({
+        "configuration": { "generation": 2, "members": cluster.members().await },
+        "term": 0,
+        "applied": { "lsn": end, "prev_record_lsn": START, "term": 2 },
+    });
+    let path = format!("timelines/{TIMELINE}/membership");
+    let (status, state) = node.call(reqwest::Method::PUT, &path, Some(&body)).await;
+    assert_eq!((status, &state["flush_lsn"]), (200, &json!(end)), "{state}");
+}
+
 /// Waits until `what` is true.
 async fn eventually(what: impl AsyncFn() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(90);

@@ -19,7 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use archive::{Archive, ArchiveError};
+use archive::ArchiveError;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use consensus::{Event, HISTORY_LEN_MAX, History, HistoryError, TermStart};
@@ -34,7 +34,7 @@ use crate::storage::record_boundary;
 use crate::storage::wal_archive::{WalArchive, expired_before};
 use crate::storage::wal_reader::WalReader;
 use crate::storage::wal_segments::WalSegments;
-use crate::timeline::Timeline;
+use crate::timeline::{Published, Timeline};
 use crate::timelines::{Timelines, on_disk, step_on_disk};
 
 /// A log that is left somewhere.
@@ -97,11 +97,13 @@ fn newest_earlier_copy(timelines: &Timelines, id: TimelineId) -> Option<Survivin
 /// The archived log. If the archive notes no terms, the leader of `applied_term` is taken for the
 /// writer, because the pageserver has followed that leader.
 async fn find_in_archive(
-    archive: &Archive,
+    timelines: &Timelines,
     id: TimelineId,
     identity: &Identity,
     applied_term: Term,
 ) -> Result<FromArchive, ArchiveError> {
+    let Some(archive) = &timelines.context.archive else { return Ok(FromArchive::default()) };
+    let archive = archive.open().await?;
     let (terms, mut segments) = futures::future::try_join(
         archive.terms(id),
         archive.segments(id, identity.wal_segment_size),
@@ -171,7 +173,8 @@ fn resumed_history(
 }
 
 /// Rebuilds the timeline, and returns it in use. Repeating it changes nothing. Refuses if this disk
-/// has kept the timeline, but with less than the pageserver has.
+/// has kept the timeline, but damaged, or with less than the pageserver or the archive has. Another
+/// member can then rebuild it.
 pub async fn recover(
     timelines: &Arc<Timelines>,
     id: TimelineId,
@@ -180,6 +183,9 @@ pub async fn recover(
     let _copying = timelines.copying.lock().await;
     match timelines.get(id) {
         Ok(survivor) => return keep_survivor(timelines, survivor, lost.applied).await,
+        Err(error) if error.code == ErrorCode::TimelineQuarantined => {
+            return Err(ApiError { status: StatusCode::CONFLICT, ..error });
+        }
         Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
         Err(_) => {}
     }
@@ -196,16 +202,8 @@ pub async fn recover(
     let failed = move |error: &dyn std::fmt::Display| {
         ApiError::internal(format!("cannot recover timeline {id}: {error}"))
     };
-    let from_archive = match &timelines.context.archive {
-        Some(archive) => {
-            let found = async {
-                find_in_archive(archive.open().await?, id, &control.identity, lost.applied.term)
-                    .await
-            };
-            found.await.map_err(|error| failed(&error))?
-        }
-        None => FromArchive::default(),
-    };
+    let from_archive = find_in_archive(timelines, id, &control.identity, lost.applied.term).await;
+    let from_archive = from_archive.map_err(|error| failed(&error))?;
 
     let timelines = timelines.clone();
     on_disk(move || {
@@ -215,20 +213,37 @@ pub async fn recover(
 }
 
 /// Goes on with a timeline that this disk has kept, if it has at least what the pageserver has
-/// applied.
+/// applied, and the archive has no newer log. No compute would start on a log that lacks archived
+/// WAL (hazard H-N3).
 async fn keep_survivor(
     timelines: &Timelines,
     survivor: Arc<Timeline>,
     applied: Applied,
 ) -> Result<Arc<Timeline>, ApiError> {
-    let published = survivor.published();
-    if !published.history.contains_committed(published.peer_state.flush_lsn, applied.into()) {
-        let node_id = timelines.member().node_id;
-        let message = format!(
-            "safekeeper {node_id} has less of timeline {} than the page store has applied",
-            survivor.id
-        );
-        return Err(ApiError::conflict(ErrorCode::WalBehind, message));
+    let (id, node_id) = (survivor.id, timelines.member().node_id);
+    let has_less_than = |other: &str| {
+        let message = format!("safekeeper {node_id} has less of timeline {id} than {other}");
+        Err(ApiError::conflict(ErrorCode::WalBehind, message))
+    };
+
+    let Published { history, peer_state: own, .. } = survivor.published();
+    if !history.contains_committed(own.flush_lsn, applied.into()) {
+        return has_less_than("the page store has applied");
+    }
+    let archived = match find_in_archive(timelines, id, &survivor.identity, applied.term).await {
+        Ok(found) => found.log,
+        // No member could rebuild a log from it.
+        Err(error) if error.needs_another_copy() => {
+            tracing::warn!(timeline = %id, "the end of the archive cannot be used: {error}");
+            None
+        }
+        Err(error) => {
+            let message = format!("cannot compare timeline {id} with the archive: {error}");
+            return Err(ApiError::unavailable(ErrorCode::ObjectStore, message));
+        }
+    };
+    if archived.is_some_and(|log| log.position() > (own.last_log_term, own.flush_lsn)) {
+        return has_less_than("the archive");
     }
 
     // The others copy only what is committed, and can win an election without this member. So all

@@ -171,11 +171,13 @@ pub async fn reconfigure(
 }
 
 /// After the loss of a quorum: whether a log from before `configuration` lacks WAL that the
-/// pageserver has applied.
+/// recovery has kept. The kept log may end in a term that has written nothing.
 fn needs_new_copy(timeline: &Timeline, configuration: &Configuration, applied: Applied) -> bool {
     let published = timeline.published();
-    let is_old = published.peer_state.generation < configuration.generation;
-    is_old && !published.history.contains_committed(published.peer_state.flush_lsn, applied.into())
+    let own = published.peer_state;
+    let has_all = (own.last_log_term, own.flush_lsn) == (applied.term, applied.lsn)
+        || published.history.contains_committed(own.flush_lsn, applied.into());
+    own.generation < configuration.generation && !has_all
 }
 
 /// Copies a timeline's committed WAL from `donor`, and takes the timeline into use.

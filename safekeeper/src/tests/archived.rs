@@ -177,6 +177,38 @@ async fn a_lost_quorum_is_recovered_from_a_trimmed_archive() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_that_lacks_archived_wal_leaves_the_recovery_to_another_member() {
+    let mut cluster = Cluster::start(2).await;
+    let (wal, end) = records(&[100, 100]);
+    let (first, first_end) = records(&[100]);
+    cluster.nodes[1].commit(&first).await;
+    cluster.nodes[0].commit(&wal).await;
+    // A member goes to sleep only when all its WAL is archived.
+    cluster.nodes[0].config.idle_seconds = 0;
+    cluster.nodes[0].restart().await;
+    eventually(async || cluster.nodes[0].sleeps().await).await;
+    assert_eq!(cluster.verify().await.unwrap().end_lsn, end);
+
+    let recover = async |cluster: &Cluster, index: usize| {
+        let lost = json!({
+            "timeline": new_timeline(Term(1), &cluster.members().await),
+            "applied": { "lsn": first_end, "prev_record_lsn": START, "term": 1 },
+        });
+        let path = format!("timelines/{TIMELINE}/recovery");
+        cluster.nodes[index].call(reqwest::Method::PUT, &path, Some(&lost)).await
+    };
+    let (status, refusal) = recover(&cluster, 1).await;
+    assert_eq!((status, &refusal["code"]), (409, &json!("wal_behind")), "{refusal}");
+    assert_eq!(recover(&cluster, 0).await.1["commit_lsn"], json!(end));
+
+    // So does a member whose copy is damaged.
+    cluster.nodes[0].stop().await;
+    std::fs::write(cluster.nodes[0].file("control"), "damaged").unwrap();
+    cluster.nodes[0].restart().await;
+    assert_eq!(recover(&cluster, 0).await.0, 409);
+}
+
 /// Hazard H-S40.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_lacks_expired_wal_skips_ahead() {

@@ -310,15 +310,17 @@ async fn recover_branch(
     let mut made = Err(ApiError::internal("there is no safekeeper"));
     for (_, node_id) in candidates {
         made = state.storage.recover_timeline(node_id, planned, branch, applied).await;
-        // A disk that was not lost may have less than the page store: then the next one makes a
-        // newer log.
+        // A disk that was not lost may have a damaged copy, or less than the page store or the
+        // archive: then the next one makes a newer log.
         if !made.as_ref().is_err_and(|error| error.status == StatusCode::CONFLICT) {
             break;
         }
     }
     let made = made?;
 
-    let reports = announce(state, quorum, branch, Some(applied)).await;
+    // All of this log counts as committed, so no member may go on with a shorter one.
+    let kept = Applied { lsn: made.flush_lsn, term: made.last_log_term, ..applied };
+    let reports = announce(state, quorum, branch, Some(kept)).await;
     let knows = |member| knows_quorum(&reports, member, quorum);
     let mut is_recovered = quorum.has_majority(knows);
     for member in quorum.voters().into_iter().filter(|member| !knows(*member)) {
