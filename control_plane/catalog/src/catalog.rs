@@ -1,6 +1,8 @@
 //! What the cluster consists of, as a value: projects, branches, their endpoints, the quorum's
 //! members. No IO: `catalog_store` keeps it in the object store.
 
+use std::collections::BTreeSet;
+
 use consensus::{Configuration, ConfigurationError, Member};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -56,6 +58,11 @@ pub struct Catalog {
     /// A recovery has begun and has not ended. No endpoint runs meanwhile (hazard H-D90).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_recovering: bool,
+    /// The timelines that a change of the quorum could not hand over, because too many of their
+    /// copies were damaged or lost. No safekeeper is told their quorum before a recovery (hazard
+    /// H-D91).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub left_behind: BTreeSet<TimelineId>,
     /// The highest number that a branch or project ever got, so that none is used twice.
     pub pg_timeline_id_last: PgTimelineId,
     /// The port that an endpoint got last. Absent in catalogs of earlier versions.
@@ -92,6 +99,7 @@ impl Catalog {
             quorum,
             recovery_generation: None,
             is_recovering: false,
+            left_behind: BTreeSet::new(),
             pg_timeline_id_last: main.pg_timeline_id,
             port_last: Some(FIRST_BRANCH_PORT - 1),
             service: Service::default(),
@@ -222,6 +230,12 @@ impl Catalog {
     /// All branches that [are needed](Catalog::is_needed).
     pub fn needed_branches(&self) -> impl Iterator<Item = &Branch> {
         self.branches.all().filter(|branch| self.is_needed(branch))
+    }
+
+    /// Those of them that were [left behind](Catalog::left_behind), and so wait for a recovery.
+    pub fn branches_left_behind(&self) -> impl Iterator<Item = &Branch> {
+        let branches = self.left_behind.iter().filter_map(|id| self.branches.get(*id));
+        branches.filter(|branch| self.is_needed(branch))
     }
 
     /// Refuses a branch that others stand on, or were made from.

@@ -128,11 +128,14 @@ problem_codes! {
             "a safekeeper has a different disk, or an old copy of its disk",
             "[`varve safekeeper replace`](operate.md#a-safekeepers-disk-is-lost)";
         QuorumLost = "quorum-lost":
-            "too few of the disks are left to tell what was committed",
+            "too few of the disks, or too few intact copies of one branch, are left to tell what \
+             was committed",
             "[bring them back, or recover](operate.md#most-safekeepers-disks-are-lost)";
         Quarantined = "quarantined":
-            "a safekeeper's files for one branch are damaged; the other safekeepers continue",
-            "treat its disk as [lost](operate.md#a-safekeepers-disk-is-lost)";
+            "a safekeeper's files for one branch are damaged; it still votes for all other \
+             branches",
+            "[replace its disk](operate.md#a-safekeepers-files-for-one-branch-are-damaged), but \
+             only when the message says that the others can do without it";
         SafekeepersChanging = "safekeepers-changing":
             "adding, removing or replacing a safekeeper was interrupted",
             "`varve up`";

@@ -93,6 +93,50 @@ async fn restored_disks_lose_no_commit() {
     assert_eq!(cluster.sql("main", "SELECT count(*), max(i) FROM t"), "201|201");
 }
 
+/// Hazard H-D91.
+#[test]
+fn a_branch_with_damaged_files_does_not_hold_up_the_replacement_of_a_disk() {
+    let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["quarantined", "its storage cannot be completed"]);
+    cluster.varve(&["branch", "create", "idle"]);
+    cluster.sql("idle", "CREATE TABLE t AS SELECT 1 AS i");
+    cluster.varve(&["endpoint", "stop", "idle"]);
+    let idle = cluster.timeline_of("idle");
+    cluster.varve(&["down"]);
+
+    let control = cluster.dir.join(format!("safekeeper-2/data/timelines/{idle}/control"));
+    std::fs::write(control, "damaged").expect("a control file");
+    std::fs::remove_dir_all(cluster.dir.join("safekeeper-3/data")).expect("a disk to lose");
+    cluster.varve(&["up"]);
+    eventually("the damaged disk is needed", || cluster.problems().contains("Keep this disk"));
+
+    cluster.varve(&["safekeeper", "replace", "3"]);
+    cluster.varve(&["up"]);
+    let problems = cluster.problems();
+    assert!(problems.contains("'idle' does not start"), "{problems}");
+    let generations = |branch: &str| {
+        let status = cluster.json(&["status"]);
+        let mut timelines = status["timelines"].as_array().expect("a list").iter();
+        let timeline = timelines.find(|timeline| timeline["branch"] == branch).expect("a branch");
+        let copies = timeline["safekeepers"].as_array().expect("a list").iter();
+        copies.filter_map(|copy| copy["generation"].as_u64()).max()
+    };
+    assert_eq!([generations("main"), generations("idle")], [Some(3), Some(2)]);
+
+    let recovered = cluster.json(&["safekeeper", "recover"]);
+    assert!(recovered[0]["branch"] == "idle" && recovered[1].is_null(), "{recovered}");
+    let problems = cluster.problems();
+    assert!(
+        problems.contains("treat it as lost") && !problems.contains("'idle' does"),
+        "{problems}"
+    );
+
+    // Both branches now commit with the new disk.
+    cluster.kill("safekeeper-2");
+    cluster.sql("main", "CREATE TABLE t ()");
+    assert_eq!(cluster.sql("idle", "UPDATE t SET i = i + 1 RETURNING i").lines().next(), Some("2"));
+}
+
 /// Without the object store a safekeeper cannot tell whether its disk is the newest. But the
 /// votes of all members together suffice.
 #[tokio::test(flavor = "multi_thread")]

@@ -17,6 +17,10 @@
 //! catalog names yet, and the catalog comes last. A repeated recovery finds those timelines. Disks
 //! may have changed by then, so each attempt's quorum has its own generation, which the catalog
 //! records before any safekeeper sees it.
+//!
+//! If the quorum is intact and only some timelines were left behind by its last changes, just those
+//! are recovered, into the quorum that the catalog has. They count as left behind until the last
+//! put, so this recovery can be repeated after a crash too.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,6 +41,7 @@ use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Applied;
 use wire::safekeeper::{Boundary, TimelineState};
 
+use crate::safekeepers::damage::Damage;
 use crate::safekeepers::membership::{announce, knows_quorum};
 
 /// Longest that a recovery waits for the nodes to kill their endpoints.
@@ -96,11 +101,10 @@ pub async fn check(state: &SharedState, quorum: &Configuration) -> Result<(), Ap
     loss.map_or(Ok(()), |message| Err(ApiError::conflict(ErrorCode::QuorumLost, message)))
 }
 
-/// Makes a quorum of the disks that are there, with what is left of every branch.
-pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
-    let _changing = state.locks.all().await;
-    let catalog = state.catalog.get().await?;
-    if check(state, &catalog.quorum).await.is_ok() {
+/// Refuses a recovery of the branches that were left behind if it is not needed, or if it could not
+/// end. It would stop all endpoints until it is repeated.
+async fn check_left_behind(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
+    if catalog.branches_left_behind().next().is_none() {
         let advice = state.cluster.deployment().start_storage();
         let message = format!(
             "the safekeepers have not lost anything for good. 'varve safekeeper replace' admits a \
@@ -109,9 +113,46 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
         return Err(ApiError::conflict(ErrorCode::QuorumNotLost, message));
     }
 
-    let planned = plan_quorum(state).await?;
+    let (quorum, reports) = (&catalog.quorum, state.storage.safekeeper_reports().await);
+    let answers = |member: &Member| reports.iter().any(|report| report.member() == Some(*member));
+    if !quorum.successors.is_empty() || !quorum.members.iter().all(answers) {
+        let message = "a recovery needs all safekeepers of the quorum: start or replace those that \
+                       'varve status' names, and repeat the command";
+        return Err(ApiError::unavailable(ErrorCode::NoQuorum, message));
+    }
+
+    let damage = Damage::of(&reports);
+    for branch in catalog.branches_left_behind() {
+        if !quorum.has_majority(|member| damage.is_intact(member, branch.timeline_id)) {
+            let message = format!(
+                "most safekeepers have damaged files of '{}': replace one of their disks as \
+                 'varve status' says, and repeat the command",
+                branch.name_for_users()
+            );
+            return Err(ApiError::conflict(ErrorCode::NoQuorum, message));
+        }
+    }
+    Ok(())
+}
+
+/// Makes a quorum of the disks that are there, with what is left of every branch. If the quorum is
+/// not lost, recovers the branches that it has left behind.
+pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
+    let _changing = state.locks.all().await;
+    let catalog = state.catalog.get().await?;
+    let is_lost = check(state, &catalog.quorum).await.is_err();
+    let planned = if is_lost {
+        plan_quorum(state).await?
+    } else {
+        check_left_behind(state, &catalog).await?;
+        let begin = |catalog: &mut Catalog| {
+            catalog.begin_recovery()?;
+            Ok(catalog.clone())
+        };
+        state.catalog.update(begin).await?
+    };
     await_no_endpoints(state).await;
-    let Remains { mut recovered, kept, lost } = recover_all(state, &planned).await?;
+    let Remains { mut recovered, kept, lost } = recover_all(state, &planned, is_lost).await?;
     let mut new_starts = Vec::new();
     for (branch, at) in lost.into_iter().filter(|(branch, _)| !branch.deleting) {
         tracing::warn!(branch = branch.name, lsn = %at.lsn, "its branch point is lost");
@@ -126,7 +167,8 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
         .catalog
         .update(|catalog| {
             if !catalog.is_recovering
-                || catalog.next_generation().0 != planned.quorum.generation.0 + 1
+                || catalog.next_generation() != planned.next_generation()
+                || !(is_lost || catalog.quorum == planned.quorum)
             {
                 let message = "the safekeepers were changed from another control plane meanwhile: \
                                'varve safekeeper list' shows them";
@@ -141,6 +183,9 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
             }
             for (branch, id, ancestor, start) in &new_starts {
                 catalog.begin_again(branch, *id, *ancestor, *start, Timestamp::now())?;
+            }
+            for branch in planned.branches_left_behind() {
+                catalog.left_behind.remove(&branch.timeline_id);
             }
             catalog.is_recovering = false;
             Ok(())
@@ -169,9 +214,11 @@ struct Remains<'a> {
     lost: Vec<(&'a Branch, Position)>,
 }
 
+/// Recovers every branch if the quorum `is_lost`, and otherwise those that were left behind.
 async fn recover_all<'a>(
     state: &SharedState,
     planned: &'a Catalog,
+    is_lost: bool,
 ) -> Result<Remains<'a>, ApiError> {
     let mut branches = Vec::from_iter(planned.needed_branches());
     // Ancestors first.
@@ -188,6 +235,9 @@ async fn recover_all<'a>(
         if let Some((_, instead)) = branch.ancestor.and_then(beyond) {
             ends.insert(timeline_id, (Lsn::INVALID, instead));
             remains.lost.push((branch, instead));
+            continue;
+        }
+        if !is_lost && !planned.left_behind.contains(&timeline_id) {
             continue;
         }
 
@@ -242,8 +292,9 @@ async fn await_no_endpoints(state: &SharedState) {
 }
 
 /// Lets endpoints run again if a recovery was interrupted, and the real disks have come back since.
+/// Branches that were left behind still need it.
 pub async fn end_needless_recovery(state: &SharedState, seen: &Catalog) -> Result<(), ApiError> {
-    if !seen.is_recovering {
+    if !seen.is_recovering || seen.branches_left_behind().next().is_some() {
         return Ok(());
     }
 

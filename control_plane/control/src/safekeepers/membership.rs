@@ -8,6 +8,11 @@
 //! the catalog has a timeline that was not handed over, and the change goes round again for those
 //! (hazard H-V8).
 //!
+//! A timeline whose damaged copies rule out a handover is left behind, so that it holds up no other
+//! (hazard H-D91). The put that settles the quorum also notes that. After a crash before it, the
+//! timeline is examined again. After it, no member is told the timeline's new quorum, so no compute
+//! is elected from a log that may lack commits.
+//!
 //! A safekeeper that was removed, or not admitted yet, is noted as disposable on this machine, and
 //! is deleted. Any other that the catalog does not know stays, and is a problem: the catalog may be
 //! an old one, from a restored object store, and the newest WAL be on that safekeeper.
@@ -38,6 +43,7 @@ use wire::problems::ProblemCode;
 use wire::safekeeper::TimelineState;
 
 use crate::endpoints;
+use crate::safekeepers::damage::Damage;
 
 /// Longest that one branch may take until its new members have its WAL.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -46,6 +52,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Only a leader can settle where some logs end. If there is none after this time, the branch's
 /// compute is started for that.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a timeline with damaged copies waits for the members that leave, before it is left
+/// behind.
+const DAMAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A removed safekeeper holds nothing that is needed: if it does not end by itself in this time, it
 /// is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,6 +66,15 @@ const PARALLEL: usize = 16;
 /// ones out for its last round, unless that round takes longer than [`LOCK_TIMEOUT`].
 const FREE_ROUNDS: usize = 3;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How a timeline comes out of a change of the quorum.
+#[derive(Clone, Copy)]
+enum Handover {
+    /// It can do without the old members. The settled quorum must come with this term.
+    Done(Term),
+    /// It waits for a recovery.
+    LeftBehind,
+}
 
 /// Whether a safekeeper counts in the quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -256,6 +274,7 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     // Every timeline was made with the first generation.
     if quorum.generation.0 > 1 {
         let safekeepers = state.storage.safekeeper_reports().await;
+        let damage = Damage::of(&safekeepers);
         let branches: Vec<&Branch> =
             in_quorum(&catalog).filter(|branch| !is_known(&safekeepers, quorum, branch)).collect();
         for some in branches.chunks(PARALLEL) {
@@ -263,7 +282,12 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
             let answers =
                 join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await;
             for (branch, reports) in some.iter().zip(answers) {
-                if !quorum.has_majority(|member| knows_quorum(&reports, member, quorum))
+                // A damaged copy can never be told, and is reported as a problem of its own.
+                let is_done = |member| {
+                    knows_quorum(&reports, member, quorum)
+                        || damage.is_damaged(member, branch.timeline_id)
+                };
+                if !quorum.has_majority(is_done)
                     && state.catalog.get().await?.same_branch(branch).is_ok()
                 {
                     let message = format!(
@@ -291,7 +315,8 @@ fn in_quorum(catalog: &Catalog) -> impl Iterator<Item = &Branch> {
 }
 
 fn needs_quorum(catalog: &Catalog, branch: &Branch) -> bool {
-    branch.stage == Stage::Draft || catalog.is_needed(branch)
+    (branch.stage == Stage::Draft || catalog.is_needed(branch))
+        && !catalog.left_behind.contains(&branch.timeline_id)
 }
 
 /// The lock under which a timeline's storage is made or deleted. A creation that came after the
@@ -332,57 +357,57 @@ pub fn knows_quorum(reports: &[Report], member: Member, quorum: &Configuration) 
 /// Waits until every branch can do without the old members of the joint quorum, and decides that
 /// the successors go on alone.
 async fn settle(state: &SharedState, joint: &Configuration) -> Result<(), ApiError> {
-    let mut terms = BTreeMap::new();
+    let mut done = BTreeMap::new();
     for round in 0.. {
         let mut no_new_branches = None;
         if round >= FREE_ROUNDS {
             let locked_round = async {
                 let lock = state.locks.all_projects().await;
-                hand_over_new(state, joint, &mut terms).await.map(|()| lock)
+                hand_over_new(state, joint, &mut done).await.map(|()| lock)
             };
             no_new_branches = timeout(LOCK_TIMEOUT, locked_round).await.ok().transpose()?;
         }
         if no_new_branches.is_none() {
-            hand_over_new(state, joint, &mut terms).await?;
+            hand_over_new(state, joint, &mut done).await?;
         }
 
-        if try_to_settle(state, joint, &terms).await? {
+        if try_to_settle(state, joint, &done).await? {
             break;
         }
     }
     Ok(())
 }
 
-/// Waits until the timelines that are not in `terms` can do without the old members, and adds the
-/// terms that the settled quorum must come with.
+/// Waits until the timelines that are not in `done` can do without the old members, or are left
+/// behind, and adds them.
 async fn hand_over_new(
     state: &SharedState,
     joint: &Configuration,
-    terms: &mut BTreeMap<TimelineId, Term>,
+    done: &mut BTreeMap<TimelineId, Handover>,
 ) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if catalog.quorum != *joint {
         return Err(changed_elsewhere());
     }
 
-    let new = in_quorum(&catalog).filter(|branch| !terms.contains_key(&branch.timeline_id));
+    let new = in_quorum(&catalog).filter(|branch| !done.contains_key(&branch.timeline_id));
     for some in Vec::from_iter(new).chunks(PARALLEL) {
         create_pending_timelines(state, &catalog, some).await;
         let outcomes =
             join_all(some.iter().map(|branch| await_handover(state, joint, branch.timeline_id)));
-        for (branch, term) in some.iter().zip(outcomes.await) {
-            terms.extend(term?.map(|term| (branch.timeline_id, term)));
+        for (branch, outcome) in some.iter().zip(outcomes.await) {
+            done.extend(outcome?.map(|handover| (branch.timeline_id, handover)));
         }
     }
     Ok(())
 }
 
-/// Settles the quorum, unless the catalog has a timeline that is not in `terms`. Returns whether it
+/// Settles the quorum, unless the catalog has a timeline that is not in `done`. Returns whether it
 /// did.
 async fn try_to_settle(
     state: &SharedState,
     joint: &Configuration,
-    terms: &BTreeMap<TimelineId, Term>,
+    done: &BTreeMap<TimelineId, Handover>,
 ) -> Result<bool, ApiError> {
     let stays = |old: &Member| joint.successors.iter().any(|new| new.node_id == old.node_id);
     let own = state.own_safekeepers();
@@ -399,14 +424,20 @@ async fn try_to_settle(
         if catalog.quorum != *joint {
             return Err(changed_elsewhere());
         }
-        if in_quorum(catalog).any(|branch| !terms.contains_key(&branch.timeline_id)) {
+        if in_quorum(catalog).any(|branch| !done.contains_key(&branch.timeline_id)) {
             return Err(ApiError::conflict(ErrorCode::BranchChanged, ""));
         }
 
         catalog.quorum = catalog.quorum.settled();
-        for (id, term) in terms {
-            catalog.branches.change(*id, |branch| branch.quorum_term = *term);
+        for (id, handover) in done {
+            match handover {
+                Handover::Done(term) => {
+                    catalog.branches.change(*id, |branch| branch.quorum_term = *term);
+                }
+                Handover::LeftBehind => _ = catalog.left_behind.insert(*id),
+            }
         }
+        catalog.left_behind.retain(|id| catalog.branches.get(*id).is_some());
         Ok(())
     });
     match settling.await {
@@ -415,13 +446,13 @@ async fn try_to_settle(
     }
 }
 
-/// Waits until a timeline can do without its old members, and returns the term that the settled
-/// quorum must come with; `None` if the timeline is no longer needed.
+/// Waits until a timeline can do without its old members, or has to be left behind. Returns `None`
+/// if the timeline is no longer needed.
 async fn await_handover(
     state: &SharedState,
     joint: &Configuration,
     id: TimelineId,
-) -> Result<Option<Term>, ApiError> {
+) -> Result<Option<Handover>, ApiError> {
     let started = Instant::now();
     // While the branch's compute runs for this: its project's lock, and its name if it is to stop.
     let (mut running, mut to_stop) = (None, None);
@@ -436,7 +467,7 @@ async fn await_handover(
 
         let reports = announce(state, joint, branch, None).await;
         let missing = match check_handover(joint, &reports) {
-            Ok(term) => break Ok(Some(term)),
+            Ok(term) => break Ok(Some(Handover::Done(term))),
             Err(missing) => missing,
         };
 
@@ -448,7 +479,13 @@ async fn await_handover(
                 || (branch.stage == Stage::Reduced && started.elapsed() > LEADER_TIMEOUT))
         {
             let terms = reports.iter().map(|report| report.term);
-            break Ok(Some(terms.fold(branch.quorum_term, Term::max)));
+            break Ok(Some(Handover::Done(terms.fold(branch.quorum_term, Term::max))));
+        }
+        if missing == NotYet::OldMajority
+            && started.elapsed() > DAMAGE_TIMEOUT
+            && is_too_damaged(state, joint, branch, &reports).await
+        {
+            break Ok(Some(Handover::LeftBehind));
         }
 
         if started.elapsed() > HANDOVER_TIMEOUT {
@@ -492,6 +529,23 @@ async fn await_handover(
     outcome
 }
 
+/// Whether a branch has to be left behind. Its members have just given these `reports`.
+async fn is_too_damaged(
+    state: &SharedState,
+    joint: &Configuration,
+    branch: &Branch,
+    reports: &[Report],
+) -> bool {
+    let id = branch.timeline_id;
+    let damage = Damage::of(&state.storage.safekeeper_reports_on(Some(&[id])).await);
+    let answered = Vec::from_iter(reports.iter().map(|report| report.member));
+    let is_too_damaged = damage.prevents_handover(joint, id, &answered);
+    if is_too_damaged {
+        tracing::warn!(branch = branch.name, "too few copies are intact: it is left behind");
+    }
+    is_too_damaged
+}
+
 /// Starts a primary for the sake of its election. Its script comes later, and may fail or take
 /// hours.
 async fn start_leader(
@@ -528,13 +582,20 @@ fn has_wal_for_children(catalog: &Catalog, branch: &Branch, reports: &[Report]) 
 /// be reached.
 ///
 /// `applied` is for the time after the loss of a quorum: then a member whose WAL ends before that
-/// copies the timeline, too.
+/// copies the timeline, too. Without it, nothing is announced for a timeline that was left behind.
 pub async fn announce(
     state: &SharedState,
     quorum: &Configuration,
     branch: &Branch,
     applied: Option<Applied>,
 ) -> Vec<Report> {
+    // This catalog is at least as new as the one from which the caller has `quorum`.
+    let catalog = state.catalog.get().await;
+    let may_tell = catalog.is_ok_and(|catalog| !catalog.left_behind.contains(&branch.timeline_id));
+    if !may_tell && applied.is_none() {
+        return Vec::new();
+    }
+
     let tell = |members: Vec<Member>, donor: Option<NodeId>| async move {
         let call = |member: Member| async move {
             let answer =
@@ -592,6 +653,10 @@ pub async fn create_missing_timelines(
     catalog: &Catalog,
     branch: &Branch,
 ) -> Result<(), ApiError> {
+    if catalog.left_behind.contains(&branch.timeline_id) {
+        return Ok(());
+    }
+
     let members = &catalog.quorum.members;
     if catalog.quorum.generation.0 > 1 {
         let ask = |member: &Member| {

@@ -37,6 +37,7 @@ use wire::{pageserver, safekeeper};
 
 use crate::endpoints::sleep::{self, SleepStatus};
 use crate::imports::{ImportInfo, progress};
+use crate::safekeepers::damage::Damage;
 use crate::safekeepers::lost_quorum::describe_loss;
 use crate::status::plan::PlanStatus;
 use crate::status::proxy::ProxyStatus;
@@ -476,6 +477,8 @@ fn check_safekeepers(
         findings.add(CONTROL_PLANE, ProblemCode::QuorumLost, "", message);
     }
 
+    check_damage(state, catalog, &reports, findings);
+
     for SafekeeperReport { node_id, status, .. } in reports {
         let id = safekeeper_id(node_id);
         match status {
@@ -490,21 +493,6 @@ fn check_safekeepers(
                         status.incarnation
                     );
                     findings.add(&id, ProblemCode::DiskLost, "", message);
-                }
-
-                for timeline in status.quarantined {
-                    let message = format!(
-                        "files of this branch are damaged here, and the other safekeepers \
-                         continue without them: {}. Treat the disk as lost: {}",
-                        timeline.reason,
-                        state.cluster.deployment().wipe_safekeeper(node_id, &state.cluster.dir)
-                    );
-                    findings.add(
-                        &id,
-                        ProblemCode::Quarantined,
-                        &timeline.timeline_id.to_string(),
-                        message,
-                    );
                 }
                 findings.add_all(&id, status.problems);
             }
@@ -525,6 +513,49 @@ fn check_safekeepers(
                 state.cluster.deployment().retry_repair()
             ),
         );
+    }
+}
+
+/// Reports damaged copies of branches, and the branches that wait for a recovery because of them.
+fn check_damage(
+    state: &SharedState,
+    catalog: &Catalog,
+    reports: &[SafekeeperReport],
+    findings: &mut Findings,
+) {
+    for branch in catalog.branches_left_behind() {
+        let message = format!(
+            "'{}' does not start: when the safekeepers changed, too few had intact files of it to \
+             tell what was committed. 'varve safekeeper recover' continues it without the commits \
+             that only the damaged and lost files had, and interrupts all endpoints. Run it \
+             before you remove another safekeeper",
+            branch.name_for_users()
+        );
+        findings.add(CONTROL_PLANE, ProblemCode::QuorumLost, &branch.name, message);
+    }
+
+    let damage = Damage::of(reports);
+    for report in reports {
+        let (Some(member), Ok(status)) = (report.member(), &report.status) else { continue };
+        for safekeeper::Quarantined { timeline_id, reason } in &status.quarantined {
+            // This disk may have the newest log of a branch that waits for a recovery.
+            let has_remains = |branch: &Branch| damage.is_intact(member, branch.timeline_id);
+            let is_needed = catalog.branches_left_behind().any(has_remains);
+            let advice = if !is_needed && damage.can_spare(&catalog.quorum, member) {
+                let deployment = state.cluster.deployment();
+                let steps = deployment.wipe_safekeeper(member.node_id, &state.cluster.dir);
+                format!(
+                    "The other safekeepers can do without this disk, so treat it as lost: {steps}"
+                )
+            } else {
+                "Keep this disk's data for now, because other branches need it. First solve the \
+                 problems of the other safekeepers, or add one"
+                    .to_owned()
+            };
+            let message = format!("files of this branch are damaged here: {reason}. {advice}");
+            let (process, subject) = (safekeeper_id(member.node_id), timeline_id.to_string());
+            findings.add(&process, ProblemCode::Quarantined, &subject, message);
+        }
     }
 }
 
