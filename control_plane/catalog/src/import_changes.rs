@@ -238,7 +238,7 @@ impl Catalog {
     pub(crate) fn begin_import(&mut self, id: TimelineId, import: &Import) {
         self.format_min = self.format_min.max(Some(FORMAT_WITH_IMPORTS));
         self.branches.change(id, |main| {
-            debug_assert_eq!(main.stage, Stage::Empty);
+            assert_eq!(main.stage, Stage::Empty);
             (main.is_followed, main.pg_timeline_id) = (true, import.timeline);
             main.placement.should_run = import.source.is_some();
         });

@@ -59,6 +59,18 @@ fn simulated_clusters_keep_all_invariants() {
     assert!(found.is_empty(), "VARVE_SEED replays these: {found:?}");
 }
 
+/// A world that has shown a rare flaw. It is tried first, which saves the search as long as the
+/// simulation draws the same numbers.
+fn known_seed(flaw: Flaw) -> Option<u64> {
+    match flaw {
+        Flaw::GenerationIsNotLearned => Some(411),
+        Flaw::MissingMajorIsUnseen => Some(84),
+        Flaw::OtherMajorsAreUnseen => Some(501),
+        Flaw::QuorumChangesBlindly => Some(203),
+        _ => None,
+    }
+}
+
 #[test]
 fn each_flaw_breaks_its_invariant() {
     let mut unseen = Vec::new();
@@ -66,7 +78,7 @@ fn each_flaw_breaks_its_invariant() {
         let breaks = |seed: &u64| {
             simulate(*seed, Some(flaw)).violations.iter().any(|found| found.invariant == invariant)
         };
-        match (0..FLAW_SEEDS).find(breaks) {
+        match known_seed(flaw).into_iter().chain(0..FLAW_SEEDS).find(breaks) {
             Some(seed) => println!("{flaw:?} breaks {invariant:?} in world {seed}"),
             None => unseen.push(flaw),
         }
