@@ -29,13 +29,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest that other hosts are waited for once one has answered.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest wait for a source to close a session that has ended.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CANNOT_CONNECT_NOW: &str = "57P03";
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
 /// What a connection is for.
 #[derive(Clone, Copy)]
 pub enum Purpose<'a> {
-    /// SQL in this database.
+    /// SQL in this database. It may go through a pooler, so it must not change its session.
     Sql(&'a str),
     /// Physical replication.
     Replication,
@@ -170,11 +172,13 @@ async fn log_in(
         *has_answered = true;
         login.answer(kind, &data)
     };
-    let mut client = Client::start_up_with(stream, &parameters, answer).await?;
-    if matches!(purpose, Purpose::Sql(_)) {
-        client.query("SET search_path = pg_catalog").await?;
-    }
-    Ok(client)
+    Ok(Client::start_up_with(stream, &parameters, answer).await?)
+}
+
+/// Ends a connection in an orderly way.
+pub async fn close(client: Client) {
+    // A source that does not answer finds the connection closed later.
+    let _ = timeout(CLOSE_TIMEOUT, client.terminate()).await;
 }
 
 /// A stream, and whether others cannot read it.

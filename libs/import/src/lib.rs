@@ -19,6 +19,8 @@ pub mod overlap;
 
 pub mod base_backup;
 pub mod needs;
+pub mod session;
+
 pub mod slot;
 pub mod survey;
 

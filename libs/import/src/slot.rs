@@ -10,7 +10,8 @@ use types::Lsn;
 use wire::client::Client;
 
 use crate::address::Address;
-use crate::connection::{self, Purpose, row, rows};
+use crate::connection::{row, rows};
+use crate::session;
 
 /// A temporary slot that holds back more than this is made anew.
 const HELD_BYTES_MAX: u64 = 10 << 30;
@@ -66,7 +67,7 @@ pub async fn drop_elsewhere(address: &Address, name: &str, spared: Option<&str>)
 impl Slot {
     /// Connects, and makes no slot yet.
     pub async fn connect(address: &Address, name: &str, lasting: Lasting) -> anyhow::Result<Slot> {
-        let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
+        let mut client = session::open(address, &address.database).await?;
         let sql = "SET idle_session_timeout = '1min'; SHOW max_slot_wal_keep_size";
         let [limit] = row(&mut client, sql).await?;
         let is_lasting =

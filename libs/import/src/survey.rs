@@ -2,6 +2,7 @@
 //! (hazard H-I17). It only reads.
 
 use anyhow::{Context as _, anyhow, ensure};
+use futures::future::try_join_all;
 use types::Major;
 use wire::client::Client;
 
@@ -10,6 +11,7 @@ use crate::collation::{Collation, SAMPLE};
 use crate::connection::{self, Purpose, row, rows};
 use crate::course::Identity;
 use crate::needs::Needs;
+use crate::session;
 use crate::settings::{self, Settings};
 
 /// What Postgres must have been built with, in the units of `pg_settings`.
@@ -98,7 +100,7 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
     // The host that the follower will choose. If none lets it in, the checks say why.
     let chosen = connection::choose(address, 0).await.ok().map(|host| host.address);
     let address = chosen.as_ref().unwrap_or(address);
-    let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
+    let mut client = session::open(address, &address.database).await?;
     let (major, superuser) = check_role(&mut client, &address.user).await?;
 
     let mut all: Vec<[String; 4]> = rows(&mut client, SETTINGS).await?;
@@ -145,7 +147,7 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
     let [is_intel] = row(&mut client, "SELECT version() ~ ' on (x86_64|amd64|i.86)'").await?;
     needs.has_signed_char = (major < Major::V18).then_some(is_intel == "t");
     for [name] in rows(&mut client, "SELECT datname FROM pg_database WHERE datallowconn").await? {
-        match connection::connect(address, Purpose::Sql(&name)).await {
+        match session::open(address, &name).await {
             Ok(mut client) => add_database(&mut needs, &mut client).await?,
             Err(_) => needs.unexamined.push(name),
         }
@@ -202,9 +204,27 @@ async fn check_passwords(client: &mut Client) -> anyhow::Result<Option<String>> 
     }))
 }
 
-/// Fails if `pg_dump` could not read all rows. Returns the number of the source's major.
+/// Opens a session on the first host that lets us in. `pg_dump` may choose another, so this fails
+/// if any of them is a pooler.
+async fn open_for_dump(address: &Address) -> anyhow::Result<Client> {
+    let database = &address.database;
+    if address.hosts.len() > 1 {
+        let check = async |host: Address| {
+            if let Ok(mut client) = connection::connect(&host, Purpose::Sql(database)).await {
+                session::claim(&mut client, &host, database).await?;
+                connection::close(client).await;
+            }
+            anyhow::Ok(())
+        };
+        try_join_all(address.each_host().map(check)).await?;
+    }
+    session::open(address, database).await
+}
+
+/// Fails if `pg_dump` could not read all rows, or would change sessions that other clients share.
+/// Returns the number of the source's major.
 pub async fn check_for_dump(address: &Address) -> anyhow::Result<u32> {
-    let mut client = connection::connect(address, Purpose::Sql(&address.database)).await?;
+    let mut client = open_for_dump(address).await?;
     let (user, role) = (&address.user, address.user.replace('"', "\"\""));
     let mut lacks = Vec::new();
     for [table, has_row_security] in rows(&mut client, UNREADABLE).await? {

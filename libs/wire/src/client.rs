@@ -82,6 +82,7 @@ pub enum Answer {
 pub struct Client {
     reader: MessageReader<ReadHalf<Box<dyn Stream>>>,
     writer: MessageWriter<WriteHalf<Box<dyn Stream>>>,
+    announced_pid: Option<u32>,
 }
 
 /// The receiving half during CopyBoth.
@@ -127,8 +128,11 @@ impl Client {
         mut answer: impl FnMut(u32, Bytes) -> Result<Option<Bytes>, WireError>,
     ) -> Result<Client, WireError> {
         let (reader, writer) = tokio::io::split(stream);
-        let mut client =
-            Client { reader: MessageReader::new(reader), writer: MessageWriter::new(writer) };
+        let mut client = Client {
+            reader: MessageReader::new(reader),
+            writer: MessageWriter::new(writer),
+            announced_pid: None,
+        };
 
         // The start-up packet: its length, protocol version 3.0, and the parameters.
         let mut packet = BytesMut::new();
@@ -157,7 +161,8 @@ impl Client {
                     }
                 }
                 b'Z' => return Ok(client),
-                b'S' | b'K' | b'N' | b'v' => {}
+                b'K' => client.announced_pid = message.body.try_get_u32().ok(),
+                b'S' | b'N' | b'v' => {}
                 tag => {
                     return Err(WireError::Protocol(format!(
                         "'{}' during start-up",
@@ -165,6 +170,20 @@ impl Client {
                     )));
                 }
             }
+        }
+    }
+
+    /// The process id that the server has given for cancel requests. Proxies make one up.
+    pub const fn announced_pid(&self) -> Option<u32> {
+        self.announced_pid
+    }
+
+    /// Ends the session, and waits until the server has closed the connection. Postgres has then
+    /// freed the session's place, and does not log or count the session as abandoned.
+    pub async fn terminate(mut self) {
+        self.writer.put(b'X', |_| {});
+        if self.writer.flush().await.is_ok() {
+            while let Ok(Some(_)) = self.reader.next().await {}
         }
     }
 

@@ -6,7 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use harness::source::{NOISE, ROWS, SLOTS, Source, send_signal};
-use harness::{Cluster, as_postgres, disk_bytes, eventually, postgres_dir, postgres_user};
+use harness::{
+    Cluster, PgBouncer, as_postgres, disk_bytes, eventually, postgres_dir, postgres_user, query,
+};
 
 /// Hazards H-I11, H-I17 and H-I19.
 #[test]
@@ -25,6 +27,15 @@ fn what_this_host_lacks_is_named_before_anything_is_copied() {
         let all = ["extension rare is missing", "locale xx_XX is missing", "C.UTF-8 differs"];
         assert!(all.iter().all(|words| text.contains(words)), "{text}");
     };
+
+    let server = format!("host=127.0.0.1 port={} user=admin dbname=app", source.port);
+    let pooler = PgBouncer::start("127.0.0.1", &format!("{server} pool_mode=transaction"), "");
+    let (_, of_dump) = cluster.refused(&["import", &pooler.url, "--project", "prod", "--dump"]);
+    for said in [of_dump, refusal(&pooler.url)] {
+        assert!(said.contains("is a pooler"), "{said}");
+    }
+    assert_eq!(query(&pooler.url, ROWS), "1");
+    drop(pooler);
 
     assert!(refusal(&source.url_of("mover:wrong", "app")).contains("password"));
     assert!(refusal(&source.url_of("reader:r", "app")).contains("--dump"));
