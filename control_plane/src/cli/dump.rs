@@ -6,9 +6,11 @@
 //! restores it again.
 
 use std::fs::File;
-use std::io::{Read as _, Seek as _, Write as _};
+use std::io::{self, PipeReader, Read, Seek as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread::{self, JoinHandle};
 
 use anyhow::{Context as _, bail, ensure};
 use control::imports::{ImportInfo, NewImport};
@@ -27,6 +29,10 @@ const DATA: &[&str] =
     &["--create", "--clean", "--if-exists", "--no-subscriptions", "--no-tablespaces"];
 /// Few roles may read passwords.
 const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
+/// How far `pg_dump` may be ahead of the restore. The statements that follow the rows fit in, even
+/// with 100,000 indexes, so `pg_dump` ends and frees its locks before the indexes are built.
+const AHEAD_BYTES: usize = 64 << 20;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Makes the project, and returns once it has the roles and the database of `address`.
 pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Result<()> {
@@ -155,13 +161,37 @@ fn copy_database(
 ) -> anyhow::Result<()> {
     let mut child = interrupt::spawn_dependent(dumper.args(DATA))?;
     let output = child.stdout.take().context("pg_dump has no output")?;
-    let restored = target.run(output, compute_ctl::ANALYZE_ALL);
+    let (script, reading) = read_ahead(output)?;
+    let restored = target.run(script, compute_ctl::ANALYZE_ALL);
     let dumped = session.block_on(interrupt::wait_for_child(&mut child))?;
     // If psql gives up first, pg_dump ends by a signal.
     ensure!(dumped.code().is_none_or(|code| code == 0), "pg_dump has failed, and has said why");
     restored?;
     ensure!(dumped.success(), "pg_dump was killed");
-    Ok(())
+    let read = reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    read.context("cannot pass the dump on to psql")
+}
+
+/// A pipe with the bytes of `input`, which is read up to [`AHEAD_BYTES`] ahead. The pipe also ends
+/// after an error, so only the thread's result tells whether it has had all bytes.
+fn read_ahead(
+    mut input: impl Read + Send + 'static,
+) -> io::Result<(PipeReader, JoinHandle<io::Result<()>>)> {
+    let (pipe, mut output) = io::pipe()?;
+    let (sender, chunks) = mpsc::sync_channel::<Vec<u8>>(AHEAD_BYTES / CHUNK_BYTES);
+    let writing = thread::spawn(move || chunks.iter().try_for_each(|own| output.write_all(&own)));
+    let reading = thread::spawn(move || {
+        loop {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            input.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+            if chunk.is_empty() || sender.send(chunk).is_err() {
+                break;
+            }
+        }
+        drop((input, sender));
+        writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    });
+    Ok((pipe, reading))
 }
 
 #[cfg(test)]

@@ -128,9 +128,16 @@ fn a_dump_ends_with_its_command_and_a_suspended_one_drops_no_finished_database()
 fn a_dump_that_has_lost_its_lock_neither_restores_nor_ends_the_import() {
     let (source, cluster) = (Source::new("max_prepared_transactions = 1"), Cluster::start(&[]));
     source.sql(
-        "CREATE FUNCTION slow(int) RETURNS int IMMUTABLE LANGUAGE sql AS
-             $$SELECT count(pg_sleep(600)) FROM pg_roles WHERE rolname = 'brake'$$;
-         CREATE INDEX ON t (slow(a))",
+        "CREATE FUNCTION await_release() RETURNS int LANGUAGE plpgsql AS $$BEGIN
+             WHILE EXISTS (SELECT FROM pg_roles WHERE rolname = 'brake') LOOP
+                 PERFORM pg_sleep(0.2);
+             END LOOP;
+             RETURN 0;
+         END$$;
+         CREATE FUNCTION slow(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS
+             $$BEGIN RETURN public.await_release(); END$$;
+         CREATE INDEX slowly ON t (slow(a));
+         DO $$BEGIN EXECUTE format('COMMENT ON INDEX slowly IS %L', repeat('x', 2000000)); END$$",
     );
     let import = ["import", &source.admin(), "--project", "prod", "--dump"];
     let blocked_by = |table: &str| {
@@ -159,16 +166,19 @@ fn a_dump_that_has_lost_its_lock_neither_restores_nor_ends_the_import() {
     sql("CREATE ROLE brake");
     let mut killed = spawn(&cluster, &import);
     eventually("it builds the index", || sessions("wait_event = 'PgSleep'") == "1");
+    // The source is free by then, although the index's comment does not fit into a pipe.
+    source.await_answer("SELECT count(*) FROM pg_locks WHERE relation = 't'::regclass", "0");
+    source.sql("COMMENT ON INDEX slowly IS NULL");
+    let orphan = sql("SELECT pid FROM pg_stat_activity WHERE query LIKE 'CREATE INDEX%'");
     killed.kill().and_then(|()| killed.wait()).unwrap();
-    sql("DROP ROLE brake");
 
-    // Its programs restore everything while it is suspended.
-    let before_end = blocked_by("t");
-    eventually("psql waits", || {
-        sessions("application_name = 'varve import' AND state = 'idle'") == "1"
+    // Its psql restores the rest while it is suspended.
+    let before_end = spawn(&cluster, &import);
+    eventually("it builds the index", || {
+        sessions(&format!("wait_event = 'PgSleep' AND pid <> {orphan}")) == "1"
     });
     send_signal(&before_end.id().to_string(), SIGSTOP);
-    unblock();
+    sql("DROP ROLE brake");
     eventually("psql has ended", || sessions("application_name = 'varve import'") == "0");
     restart();
     let mut last = blocked_by("t");
