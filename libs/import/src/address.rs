@@ -45,6 +45,9 @@ pub struct Address {
     /// Among several hosts a standby is taken before the primary.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prefers_standby: bool,
+    /// libpq's `target_session_attrs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_attrs: Option<String>,
     /// What is demanded of TLS.
     pub ssl_mode: SslMode,
     /// The file that the URL names as `sslrootcert`.
@@ -107,10 +110,16 @@ impl Address {
             ("PGPASSWORD", self.password.clone()),
             ("PGDATABASE", Some(self.database.clone())),
             ("PGOPTIONS", self.options.clone()),
+            ("PGTARGETSESSIONATTRS", self.session_attrs.clone()),
             ("PGSSLMODE", mode.as_str().map(String::from)),
             ("PGSSLROOTCERT", self.authorities_file.clone().or(system)),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    }
+
+    /// Whether the URL rules the primary out, and does not only prefer a standby.
+    pub fn demands_standby(&self) -> bool {
+        self.session_attrs.as_deref() == Some("standby")
     }
 
     /// The address of each of its hosts alone.
@@ -142,6 +151,7 @@ impl Address {
             }
             "target_session_attrs" => {
                 self.prefers_standby = value.ends_with("standby") || value == "read-only";
+                self.session_attrs = Some(value);
             }
             "application_name" | "connect_timeout" | "gssencmode" => {}
             "channel_binding" if value != "require" => {}
@@ -176,6 +186,7 @@ impl FromStr for Address {
             database: decode(database)?,
             options: None,
             prefers_standby: false,
+            session_attrs: None,
             ssl_mode: SslMode::Prefer,
             authorities_file: None,
             authorities: None,

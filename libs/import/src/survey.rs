@@ -97,8 +97,7 @@ pub struct Survey {
 
 /// Fails with the reason, and with what to do, if no host could import this source.
 pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
-    // The host that the follower will choose. If none lets it in, the checks say why.
-    let chosen = connection::choose(address, 0).await.ok().map(|host| host.address);
+    let chosen = choose_host(address).await?;
     let address = chosen.as_ref().unwrap_or(address);
     let mut client = session::open(address, &address.database).await?;
     let (major, superuser) = check_role(&mut client, &address.user).await?;
@@ -163,6 +162,17 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
         needs,
         warnings: warnings.into_iter().flatten().collect(),
     })
+}
+
+/// The host that the follower will choose. If none lets it in, the other checks say why.
+async fn choose_host(address: &Address) -> anyhow::Result<Option<Address>> {
+    let Ok(host) = connection::choose(address, 0).await else { return Ok(None) };
+    ensure!(
+        host.is_standby || !address.demands_standby(),
+        "the URL has target_session_attrs=standby, and no standby on the newest timeline answers. \
+         Start one, or allow the primary with prefer-standby"
+    );
+    Ok(Some(host.address))
 }
 
 /// Adds the settings that applications have made up, or returns a warning. Only one view has them,

@@ -37,6 +37,11 @@ fn what_this_host_lacks_is_named_before_anything_is_copied() {
     assert_eq!(query(&pooler.url, ROWS), "1");
     drop(pooler);
 
+    let of_standby = format!("{}?target_session_attrs=standby", source.admin());
+    assert!(refusal(&of_standby).contains("no standby"));
+    let (_, said) = cluster.refused(&["import", &of_standby, "--project", "prod", "--dump"]);
+    assert!(said.contains("not in hot standby mode"), "{said}");
+
     assert!(refusal(&source.url_of("mover:wrong", "app")).contains("password"));
     assert!(refusal(&source.url_of("reader:r", "app")).contains("--dump"));
     names_all(refusal(&source.url()));
