@@ -4,21 +4,33 @@
 //! WAL as flushed, and cannot become a synchronous standby (hazard H-I3). It must not fill the
 //! source's disk either (hazard H-I4): a temporary slot ends with its session, and that ends after
 //! a minute of silence.
+//!
+//! An open session blocks a smart shutdown, and whatever needs its database to be unused. So a
+//! lasting slot gets a short session for each move, and the session of a temporary one ends when
+//! the source begins to shut down. Both keep out of the application's database if they can.
 
+use anyhow::Context as _;
 use futures::future::join_all;
 use types::Lsn;
 use wire::client::Client;
 
 use crate::address::Address;
-use crate::connection::{row, rows};
+use crate::connection::{self, NoConnection, Purpose, rows};
 use crate::session;
 
 /// A temporary slot that holds back more than this is made anew.
 const HELD_BYTES_MAX: u64 = 10 << 30;
+/// The database that exists for utilities, and that is rarely copied, renamed or dropped.
+const MAINTENANCE_DATABASE: &str = "postgres";
 
-/// A slot, and the session that moves it.
+/// A slot, and the way to move it.
 pub struct Slot {
-    client: Client,
+    /// Names the database of its sessions.
+    address: Address,
+    /// Stays open between statements only if the slot is not lasting.
+    client: Option<Client>,
+    /// Whether `client` was prepared to own a temporary slot.
+    is_claimed: bool,
     /// Of letters, digits and underscores.
     name: String,
     is_lasting: bool,
@@ -67,19 +79,80 @@ pub async fn drop_elsewhere(address: &Address, name: &str, spared: Option<&str>)
 impl Slot {
     /// Connects, and makes no slot yet.
     pub async fn connect(address: &Address, name: &str, lasting: Lasting) -> anyhow::Result<Slot> {
-        let mut client = session::open(address, &address.database).await?;
-        let sql = "SET idle_session_timeout = '1min'; SHOW max_slot_wal_keep_size";
-        let [limit] = row(&mut client, sql).await?;
-        let is_lasting =
+        let mut own = Address { database: MAINTENANCE_DATABASE.into(), ..address.clone() };
+        let client = match connection::connect(&own, Purpose::Sql(&own.database)).await {
+            Err(NoConnection { is_open: true, .. }) if own != *address => {
+                own = address.clone();
+                connection::connect(&own, Purpose::Sql(&own.database)).await?
+            }
+            connected => connected?,
+        };
+        let mut slot = Slot {
+            address: own,
+            client: Some(client),
+            is_claimed: false,
+            name: name.into(),
+            is_lasting: false,
+        };
+        let limit = slot.value("SHOW max_slot_wal_keep_size").await?;
+        slot.is_lasting =
             lasting == Lasting::Always || (lasting == Lasting::IfLimited && limit != "-1");
-        Ok(Slot { client, name: name.into(), is_lasting })
+        Ok(slot)
+    }
+
+    /// Runs statements as one transaction, which leaves no setting behind.
+    async fn run<const N: usize>(&mut self, sql: &str) -> anyhow::Result<Vec<[String; N]>> {
+        let mut client = match self.client.take() {
+            Some(client) => client,
+            None => {
+                self.is_claimed = false;
+                connection::connect(&self.address, Purpose::Sql(&self.address.database)).await?
+            }
+        };
+        let answer = rows(&mut client, &format!("SET LOCAL search_path = pg_catalog; {sql}")).await;
+        if self.is_lasting {
+            connection::close(client).await;
+        } else {
+            self.client = Some(client);
+        }
+        answer
+    }
+
+    async fn value(&mut self, sql: &str) -> anyhow::Result<String> {
+        let [value] =
+            self.run(sql).await?.pop().context("the source has answered without a row")?;
+        Ok(value)
+    }
+
+    /// Prepares the session to own a temporary slot. Fails once the source is shutting down, which
+    /// only a new connection can find out.
+    async fn check_session(&mut self) -> anyhow::Result<()> {
+        let database = &self.address.database;
+        let client = self.client.as_mut().context("its session has ended")?;
+        if !self.is_claimed {
+            session::claim(client, &self.address, database).await?;
+            rows::<0>(client, "SET idle_session_timeout = '1min'").await?;
+            self.is_claimed = true;
+            return Ok(());
+        }
+        match connection::connect(&self.address, Purpose::Sql(database)).await {
+            Ok(trial) => connection::close(trial).await,
+            Err(stopping @ NoConnection { is_alive: true, is_open: false, .. }) => {
+                return Err(stopping.into());
+            }
+            // The session outlasts a full server, or a change of the password.
+            Err(_) => {}
+        }
+        Ok(())
     }
 
     /// Lets the slot keep the WAL from `lsn` on, or from where it stands if that is later. One that
-    /// is missing, or has lost its WAL, is made again.
+    /// is missing, or has lost its WAL, is made again. After an error the caller must drop this
+    /// value, which ends its session.
     pub async fn keep_from(&mut self, lsn: Lsn) -> anyhow::Result<()> {
         let mut useless = "restart_lsn IS NULL OR wal_status = 'lost'".to_owned();
         if !self.is_lasting {
+            self.check_session().await?;
             let end = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE \
                        pg_current_wal_lsn() END";
             useless += &format!(" OR NOT temporary OR {end} - restart_lsn > {HELD_BYTES_MAX}");
@@ -92,13 +165,12 @@ impl Slot {
              WHERE NOT EXISTS (SELECT {own}); \
              SELECT pg_replication_slot_advance(slot_name, '{lsn}') {own} AND restart_lsn < '{lsn}'"
         );
-        rows::<0>(&mut self.client, &sql).await.map(drop)
+        self.run::<0>(&sql).await.map(drop)
     }
 
     /// When its server has started. That tells servers apart, under whatever name they are reached.
     pub async fn server_started_at(&mut self) -> anyhow::Result<String> {
-        let sql = "SELECT extract(epoch FROM pg_postmaster_start_time())";
-        row(&mut self.client, sql).await.map(|[time]| time)
+        self.value("SELECT extract(epoch FROM pg_postmaster_start_time())").await
     }
 
     /// Whether it outlasts its session.
@@ -109,7 +181,7 @@ impl Slot {
     /// Drops the slot, if it is there.
     pub async fn remove(mut self) -> anyhow::Result<()> {
         let sql = format!("SELECT pg_drop_replication_slot(slot_name) {}", self.own_row());
-        rows::<0>(&mut self.client, &sql).await.map(drop)
+        self.run::<0>(&sql).await.map(drop)
     }
 
     fn own_row(&self) -> String {

@@ -60,6 +60,11 @@ fn no_branch_acts_on_the_source() {
     assert_eq!(seen, [""; 0]);
     let read = format!("SELECT pg_read_file('{}')", cluster.files_with("", PASSWORD)[0]);
     assert!(cluster.refused(&["psql", "prod:test", "--", "-c", &read]).1.contains("could not"));
+
+    // The slot is temporary here, so it has a session.
+    source.await_answer(SLOTS, "1");
+    source.sql("CREATE DATABASE copy TEMPLATE app");
+    source.stop("smart");
 }
 
 /// Hazards H-I3, H-I9 and H-I14.
@@ -69,6 +74,8 @@ fn the_source_never_waits_for_varve_and_is_taken_over_only_when_it_has_stopped()
     let cluster = source.follow();
     let promote = ["promote", "--project", "prod"];
 
+    // A lasting slot needs no session between its moves.
+    source.await_answer("SELECT count(*) FROM pg_stat_activity WHERE usename = 'mover'", "1");
     source.configure("synchronous_standby_names = '*'");
     source.sql("SELECT pg_reload_conf()");
     source.await_answer("SHOW synchronous_standby_names", "*");
