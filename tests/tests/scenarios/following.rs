@@ -276,10 +276,23 @@ fn a_deletion_that_has_crashed_before_it_dropped_the_slot_can_be_repeated() {
 /// Hazard H-I14.
 #[test]
 fn the_lag_includes_the_time_in_which_no_follower_ran() {
-    let source = Source::new(LIMITED);
+    let source = Source::new(&format!("{LIMITED}\nmax_wal_senders = 3"));
     let cluster = source.follow();
     source.sql("INSERT INTO t VALUES (2)");
-    cluster.varve(&["branch", "create", "prod:before"]);
+
+    // Branches that are created at once do not each take a walsender.
+    let log = || fs::read_to_string(source.path("log")).unwrap();
+    let refusals = log().matches("max_wal_senders").count();
+    source.configure("post_auth_delay = 1");
+    source.sql("SELECT pg_reload_conf()");
+    std::thread::scope(|scope| {
+        for name in ["prod:a", "prod:b", "prod:c", "prod:d"] {
+            let cluster = &cluster;
+            scope.spawn(move || cluster.varve(&["branch", "create", name]));
+        }
+    });
+    assert_eq!(log().matches("max_wal_senders").count(), refusals);
+    source.configure("post_auth_delay = 0");
     cluster.varve(&["endpoint", "stop", "prod:main"]);
     source.stop("fast");
     std::thread::sleep(Duration::from_secs(3));

@@ -101,7 +101,15 @@ async fn await_source(state: &SharedState, branch: &Branch) -> anyhow::Result<()
     anyhow::ensure!(branch.placement.should_run, "its follower is stopped");
     let address = state.node.address_of(source.context("it has no source")?)?;
     let system_id = catalog.system_of(branch).system_id;
-    let theirs = connection::choose(&address, system_id).await?.identity;
+    let question = async {
+        let host = connection::choose(&address, system_id).await;
+        let host = host.map_err(|error| format!("{error:#}"))?;
+        connection::close(host.client).await;
+        Ok(host.identity)
+    };
+    // Each question takes one of the source's few walsenders, which its standbys need.
+    let answer = state.source_positions.ask(branch.project(), Box::pin(question)).await;
+    let theirs = answer.map_err(anyhow::Error::msg)?;
     anyhow::ensure!(theirs.system_id == system_id, "another server answers there");
 
     loop {

@@ -9,20 +9,46 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::sync::{MutexGuard, OwnedMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Locks by name, each of which exists while it is held or waited for.
 #[derive(Default)]
-pub struct NamedLocks(Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>);
+pub struct NamedLocks<T = ()>(Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<T>>>>);
 
-impl NamedLocks {
+impl<T: Default> NamedLocks<T> {
     /// The lock with this name.
-    pub fn get(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
+    pub fn get(&self, name: &str) -> Arc<tokio::sync::Mutex<T>> {
         let mut locks = self.0.lock();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         locks.entry(name.into()).or_default().clone()
+    }
+}
+
+/// Questions by name, each of which is asked by one task at a time. Tasks that wait meanwhile share
+/// the next answer.
+pub struct SharedQuestions<T>(NamedLocks<Option<(Instant, T)>>);
+
+impl<T> Default for SharedQuestions<T> {
+    fn default() -> Self {
+        SharedQuestions(NamedLocks::default())
+    }
+}
+
+impl<T: Clone> SharedQuestions<T> {
+    /// The answer to `question`, or to another of this name that was asked after this call began.
+    pub async fn ask(&self, name: &str, question: impl Future<Output = T>) -> T {
+        let wanted_at = Instant::now();
+        let mut last = self.0.get(name).lock_owned().await;
+        if let Some((_, answer)) = last.as_ref().filter(|(asked_at, _)| *asked_at > wanted_at) {
+            return answer.clone();
+        }
+        let asked_at = Instant::now();
+        let answer = question.await;
+        *last = Some((asked_at, answer.clone()));
+        answer
     }
 }
 
@@ -96,5 +122,21 @@ mod tests {
         drop(shop);
         let _all = locks.all().await;
         assert!(locks.try_project("blog").is_none());
+    }
+
+    #[tokio::test]
+    async fn waiting_tasks_share_one_question_that_is_asked_after_they_came() {
+        let questions = SharedQuestions::default();
+        let count = std::cell::Cell::new(0);
+        let ask = || {
+            questions.ask("prod", async {
+                count.set(count.get() + 1);
+                let number = count.get();
+                tokio::task::yield_now().await;
+                number
+            })
+        };
+        assert_eq!(futures::future::join_all([ask(), ask(), ask(), ask()]).await, [1, 2, 2, 2]);
+        assert_eq!(ask().await, 3);
     }
 }

@@ -9,6 +9,7 @@ use catalog::branch::Branch;
 use catalog::roster::NodeEntry;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::{Catalog, addresses};
+use import::course::Identity;
 use parking_lot::Mutex;
 use planner::observed::usage::Meter;
 use types::{PageserverId, TimelineId};
@@ -20,7 +21,7 @@ use crate::directory::cluster::{Cluster, history_in};
 use crate::directory::settings::{self, Profile};
 use crate::processes::Processes;
 use crate::shared::lag::Lags;
-use crate::shared::locks::{ChangeLocks, NamedLocks};
+use crate::shared::locks::{ChangeLocks, NamedLocks, SharedQuestions};
 use crate::shared::node::Node;
 use crate::shared::pageserver_client::PageserverClient;
 use crate::shared::public_side::MadeCertificate;
@@ -58,6 +59,8 @@ pub struct SharedState {
     pub caches: Mutex<Vec<wire::cache::ProcessCache>>,
     /// What each follower or importing command has last told this node, and when.
     pub followers: Mutex<BTreeMap<TimelineId, (Progress, Instant)>>,
+    /// Asks the source of each project where its WAL ends. The error is a reason for people.
+    pub source_positions: SharedQuestions<Result<Identity, String>>,
     /// When this node has noticed that an importing command does not report.
     pub silent_imports: Mutex<BTreeMap<TimelineId, Instant>>,
     /// This node's own certificate for clients.
@@ -90,6 +93,7 @@ impl SharedState {
             meter: Mutex::default(),
             caches: Mutex::default(),
             followers: Mutex::default(),
+            source_positions: SharedQuestions::default(),
             silent_imports: Mutex::default(),
             made_certificate: Mutex::default(),
             process_locks: NamedLocks::default(),
