@@ -18,11 +18,11 @@ use anyhow::Context as _;
 use futures::future::LocalBoxFuture;
 use import::files::CONTROL_FILE;
 use tokio::sync::watch;
-use types::{Lsn, Term};
+use types::{Lsn, Major, Term};
 use wire::problems::Problems;
 
 use crate::Config;
-use crate::configuration::parameters;
+use crate::configuration::parameters::{self, Handling, Settings};
 use crate::configuration::settings::{self, AUTO_CONF};
 use crate::files::boot::Boot;
 use crate::files::data_directory::DataDirectory;
@@ -41,7 +41,8 @@ host replication all ::1/128 scram-sha-256
 ";
 
 /// Writes the branch of `config`, whose log ends at `lsn`, into the empty directory `target`. That
-/// will stand at `place` in the end.
+/// will stand at `place` in the end. Returns all settings that users have made for the branch, of
+/// which the directory has only some.
 ///
 /// The future is boxed so that this crate compiles it: see the release profile in `Cargo.toml`.
 pub fn export<'a>(
@@ -49,11 +50,11 @@ pub fn export<'a>(
     lsn: Lsn,
     target: &'a Path,
     place: &'a Path,
-) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+) -> LocalBoxFuture<'a, anyhow::Result<Settings>> {
     Box::pin(write(config, lsn, target, place))
 }
 
-async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Result<()> {
+async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Result<Settings> {
     let (term, read_lsn) = (watch::Sender::new(Term(0)), watch::Sender::new(lsn));
     let client =
         PageClient::new(config, term.subscribe(), read_lsn.subscribe(), Problems::default());
@@ -66,9 +67,11 @@ async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow
     let altered =
         altered.map(|(_, text)| settings::parse_auto_conf(&String::from_utf8_lossy(text)));
 
+    let own = settings_of_users(&config.settings, altered.unwrap_or_default(), boot.control.major);
+
     // The data needs the room that the last start has had.
     let mut all = parameters::last_values(&boot.control.settings);
-    all.extend(config.settings.clone().into_iter().chain(altered.unwrap_or_default()));
+    all.extend(own.clone());
     let mut kept = import::settings::kept_by(&config.postgres_dir, all)?;
     kept.extend(import::settings::room_for_wal(boot.segment_size()));
     let configuration = [
@@ -98,5 +101,18 @@ async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow
             chown(path, Some(owner.uid), Some(owner.gid))?;
         }
     }
-    sync()
+    sync().map(|()| own)
+}
+
+/// The `configured` settings, overridden by those that `ALTER SYSTEM` has `altered`. Of the latter,
+/// those that replicas skip are left out, since replicas do take a configured setting.
+fn settings_of_users(configured: &Settings, mut altered: Settings, major: Major) -> Settings {
+    altered.retain(|name, _| {
+        !matches!(
+            parameters::handling(&name.to_ascii_lowercase(), major),
+            Some(Handling::PrimaryOnly)
+        )
+    });
+    let all = configured.clone().into_iter().chain(altered);
+    all.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect()
 }

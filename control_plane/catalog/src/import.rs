@@ -11,6 +11,8 @@ pub const FORMAT_WITH_IMPORTS: u64 = 7;
 /// The Postgres timeline ids of branches lie this far above the source's, which leaves room for its
 /// failovers (hazard H-I13).
 pub const TIMELINE_GAP: u32 = 65_536;
+/// The superuser that each branch of an imported project gets.
+pub const OWNER: &str = "varve_admin";
 /// With a number, the name of a branch that keeps the commits which a source has lost.
 pub const LOST_BY_FAILOVER: &str = "lost-by-failover-";
 

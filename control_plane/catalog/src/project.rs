@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use types::{Major, PageserverId};
 
 use crate::clients::{Clients, is_default};
-use crate::import::Import;
+use crate::import::{Import, OWNER};
 
 /// Longest name of a project. With the name of a branch it still fits into a label of a host name.
 const NAME_LEN_MAX: usize = 40;
@@ -160,7 +160,7 @@ pub struct Project {
     pub system: DatabaseSystem,
     /// How its first data is made.
     pub origin: Origin,
-    /// Present if that data is imported. Its owner is then made at the first start of each branch.
+    /// Present if that data is imported. See [`Origin::has_import_owner`] for its owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<Import>,
     /// A database that its first data has beside `postgres`.
@@ -192,6 +192,14 @@ pub struct Origin {
     pub data_checksums: bool,
     /// The locale of its databases; absent if text sorts by code point.
     pub locale: Option<String>,
+}
+
+impl Origin {
+    /// Whether the owner is the superuser that Varve adds to imported data, at the first start of
+    /// each branch. An upgraded project may have another, which its data has already.
+    pub fn has_import_owner(&self) -> bool {
+        self.owner == OWNER && self.owner_is_superuser
+    }
 }
 
 /// All projects but the first, by name. Cheap to copy.

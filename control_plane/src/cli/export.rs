@@ -14,6 +14,7 @@ use clap::Args;
 use compute_ctl::Config;
 use control::api::BranchLsn;
 use control::endpoints::Endpoint;
+use import::settings::Settings;
 use types::Lsn;
 use wire::auth::Scope;
 
@@ -41,7 +42,7 @@ impl Export {
     /// Returns once the directory is on disk.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let (branch, place) = (options.branch(&self.branch), std::path::absolute(&self.directory)?);
-        let lsn = export(options, &branch, self.at.as_deref(), &place)?;
+        let (lsn, _) = export(options, &branch, self.at.as_deref(), &place)?;
         // Relative links would break pg_upgrade and pg_dumpall there.
         if fs::read_dir(place.join("pg_tblspc"))?.next().is_some() {
             warn(
@@ -63,13 +64,14 @@ impl Export {
     }
 }
 
-/// Writes `branch` into a directory at the absolute path `place`. Returns the position that it has.
+/// Writes `branch` into a directory at the absolute path `place`. Returns the position that it has,
+/// and all settings that users have made for it.
 pub fn export(
     options: &Options,
     branch: &str,
     at: Option<&str>,
     place: &Path,
-) -> anyhow::Result<Lsn> {
+) -> anyhow::Result<(Lsn, Settings)> {
     let target = if place.exists() {
         check_empty(place)?;
         place.to_owned()
@@ -95,9 +97,9 @@ pub fn export(
         let end: BranchLsn =
             session.wait(session.api.get(&format!("{}/lsn", path_of(name)?), &[]))?;
         let (config, _token) = storage::open(&session, name, Scope::Replica)?;
-        write(&config, end.lsn, &target, place)
+        let settings = write(&config, end.lsn, &target, place)
             .with_context(|| format!("cannot export into {}", place.display()))?;
-        Ok(created.branch.start_lsn)
+        Ok((created.branch.start_lsn, settings))
     });
     if outcome.is_ok() && has_unlogged_tables(place) {
         warn("unlogged tables come along empty. To keep the rows of one: ALTER TABLE … SET LOGGED");
@@ -106,7 +108,7 @@ pub fn export(
 }
 
 /// Fills `target`, and gives it the name `place`. After an error, nothing of the export is left.
-fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Result<()> {
+fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Result<Settings> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(target)?;
     let _lock = lock_dir(target)?;
     check_empty(target)?;
@@ -114,8 +116,8 @@ fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Resu
     // This has a runtime of its own, whose end waits for the threads that write.
     let mut outcome =
         block_on(async { interrupt::wait(compute_ctl::export(config, lsn, target, place)).await? });
-    if outcome.is_ok() && target != place {
-        outcome = fs::rename(target, place).map_err(Into::into);
+    if target != place {
+        outcome = outcome.and_then(|settings| Ok(fs::rename(target, place).map(|()| settings)?));
     }
     if outcome.is_err() {
         empty_dir(target);
@@ -125,7 +127,7 @@ fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Resu
         return outcome;
     }
     place.parent().map(wire::durable_file::sync_dir).transpose()?;
-    Ok(())
+    outcome
 }
 
 fn check_empty(dir: &Path) -> anyhow::Result<()> {

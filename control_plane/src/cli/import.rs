@@ -10,6 +10,7 @@ use control::imports::promotion::{self, Promoted};
 use control::imports::{Files, ImportInfo, ImportState, NewImport, Server, checks};
 use import::address::{self, Address};
 use import::folder::Folder;
+use import::settings::Settings;
 use node::directory::settings::postgres_for;
 use wire::auth::Scope;
 
@@ -156,14 +157,23 @@ impl Import {
     }
 }
 
-/// Imports the data directory or the base backup at `path`, or goes on with that. It may be what
-/// has become of an `upgraded` project, whose clients have used a certain database.
+/// The branch from which an upgrade has made a data directory.
+pub struct Upgraded<'a> {
+    /// Its full name.
+    pub branch: &'a str,
+    /// The database that its clients use.
+    pub database: &'a str,
+    /// All settings that users have made for it.
+    pub settings: &'a Settings,
+}
+
+/// Imports the data directory or the base backup at `path`, or goes on with that.
 pub fn import_files(
     session: &Session,
     project: &str,
     path: &Path,
     accepts_collations: bool,
-    upgraded: Option<(&str, &str)>,
+    upgraded: Option<&Upgraded<'_>>,
 ) -> anyhow::Result<()> {
     let (cluster, folder) = (session.cluster()?, Arc::new(Folder::open(path)?));
     if !folder.has_configuration() {
@@ -175,12 +185,13 @@ pub fn import_files(
     }
     let (control, host) = (&folder.control, cluster.current_settings()?);
     let postgres_dir = postgres_for(&host, control.major)?;
-    let settings = import::settings::kept_by(&postgres_dir, folder.settings()?)?;
+    let mut settings = import::settings::kept_by(&postgres_dir, folder.settings()?)?;
+    settings.extend(upgraded.into_iter().flat_map(|old| old.settings.clone()));
     let needs = compute_ctl::needs_of(&folder, &settings)?;
     let checked = checks::check_needs(&needs, &host, Some(&postgres_dir), accepts_collations);
     checked.map_err(anyhow::Error::msg)?.iter().for_each(warn);
 
-    let database = upgraded.map_or("postgres", |(_, database)| database);
+    let database = upgraded.map_or("postgres", |old| old.database);
     let files = Files {
         system_id: control.system_id,
         postgres_version: control.major,
@@ -198,7 +209,8 @@ pub fn import_files(
     let new = NewImport {
         name: project.into(),
         files: Some(files),
-        upgrades: upgraded.map(|(project, _)| project.into()),
+        upgrades: upgraded.map(|old| branch_name::project(old.branch).into()),
+        upgrades_branch: upgraded.map(|old| branch_name::short(old.branch).into()),
         ..NewImport::default()
     };
     let _signals = interrupt::defer();

@@ -288,7 +288,7 @@ fn log_in_as_owner(command: &mut Command, Login { user, password, database, .. }
 
     // After an import, PGPASSWORD is likely to have the source's password.
     let password = match password.map(Into::into) {
-        Some(known) if user == control::imports::OWNER && !names_user => Some(known),
+        Some(known) if user == catalog::import::OWNER && !names_user => Some(known),
         known => given_password().or(known),
     };
 

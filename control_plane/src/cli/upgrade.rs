@@ -11,9 +11,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
+use catalog::branch::Branch;
 use catalog::project::{NAME_RULE, is_valid_name};
 use clap::Args;
 use control::api::BranchLsn;
+use control::branches::Protection;
 use control::branches::space::BranchSpace;
 use control::endpoints::Login;
 use control::imports::checks;
@@ -27,7 +29,7 @@ use pgformat::control::ControlFile;
 use types::{Lsn, Major};
 
 use crate::cli::branch::path_of;
-use crate::cli::import::{import_files, tell_subscriptions};
+use crate::cli::import::{Upgraded, import_files, tell_subscriptions};
 use crate::cli::{Options, Session, export, interrupt, print, print_json, project_path, warn};
 
 /// Only the user of the two servers can reach their sockets.
@@ -72,14 +74,20 @@ impl Upgrade {
         let scratch = self.prepare(&session, &branch)?;
 
         warn(format_args!("exporting '{}'", self.branch));
-        let lsn = export::export(options, &branch, None, &scratch.dir.join("old"))?;
+        let (lsn, settings) = export::export(options, &branch, None, &scratch.dir.join("old"))?;
         scratch.upgrade()?;
         warn(format_args!("importing it as '{name}'"));
         let login: Login =
             session.wait(session.api.get(&format!("{}/login", path_of(&branch)?), &[]))?;
-        let old = (catalog::branch_name::project(&branch), login.database.as_str());
-        import_files(&session, name, &scratch.dir.join("new"), true, Some(old))?;
+        let old = Upgraded { branch: &branch, database: &login.database, settings: &settings };
+        import_files(&session, name, &scratch.dir.join("new"), true, Some(&old))?;
         drop((scratch, signals));
+        copy_protection(&session, &branch, name).with_context(|| {
+            format!(
+                "'{name}' is complete, but not protected. If it should be, run 'varve branch set \
+                 {name}:main --protected true'"
+            )
+        })?;
 
         // Of the present time, this is the position of the last commit.
         let (path, now) = (format!("{}/lsn", path_of(&branch)?), jiff::Timestamp::now());
@@ -309,6 +317,18 @@ impl Drop for Scratch {
             warn(format_args!("{} cannot be deleted: {error}", self.dir.display()));
         }
     }
+}
+
+/// Protects the `main` of `project` if `old` is protected. This comes last, since a protected
+/// branch would keep a failed upgrade from deleting its project.
+fn copy_protection(session: &Session, old: &str, project: &str) -> anyhow::Result<()> {
+    let Branch { protected, .. } = session.wait(session.api.get(&path_of(old)?, &[]))?;
+    if protected {
+        let main = catalog::branch_name::full(project, catalog::MAIN);
+        let path = format!("{}/protection", path_of(&main)?);
+        session.wait(session.api.put::<Branch>(&path, &Protection { protected }))?;
+    }
+    Ok(())
 }
 
 /// With `--link`, both clusters share the files of their tables.

@@ -3,7 +3,7 @@
 use std::fs;
 
 use harness::source::{ROWS, Source};
-use harness::{Cluster, postgres_dir};
+use harness::{Cluster, postgres_dir, query};
 
 /// Hazard H-I12.
 #[test]
@@ -61,6 +61,7 @@ fn a_branch_is_upgraded_into_a_new_project_and_stays_as_it_is() {
     let (_, refusal) = cluster.refused(&upgrade);
     assert!(refusal.contains("prepared transactions") && refusal.contains("unlogged"), "{refusal}");
     cluster.sql("main", "COMMIT PREPARED 'p'");
+    cluster.sql("main", "ALTER SYSTEM SET log_lock_waits = on");
 
     let script = cluster.dir.join("../mask.sql").display().to_string();
     fs::write(&script, "UPDATE t SET a = 0").unwrap();
@@ -80,4 +81,33 @@ fn a_branch_is_upgraded_into_a_new_project_and_stays_as_it_is() {
     assert_eq!(cluster.sql("next:main", facts), "18|1");
     assert_eq!(["main", "next:main"].map(|branch| cluster.sql(branch, ROWS)), ["1,2"; 2]);
     assert_eq!(cluster.rows_of_new("next:masked"), "0,0");
+    assert_eq!(cluster.sql("next:main", "SHOW log_lock_waits"), "on");
+}
+
+/// Hazard H-I20.
+#[test]
+fn an_upgraded_project_has_the_same_owner_settings_and_protection() {
+    const FACTS: &str = "SELECT current_user, current_setting('is_superuser'),
+        current_setting('log_statement'), current_setting('temp_file_limit')";
+    let newer = std::env::var("VARVE_TEST_OTHER_POSTGRES").expect("./test sets it");
+    let cluster = Cluster::start(&["--postgres-dir", &postgres_dir().display().to_string()]);
+    cluster.varve(&["project", "create", "shop", "--owner", "app"]);
+    cluster.varve(&["config", "set", "log_statement", "ddl", "--project", "shop"]);
+    cluster.varve(&["config", "set", "temp_file_limit", "1GB", "--branch", "shop:main"]);
+    cluster.varve(&["branch", "set", "shop:main", "--protected", "true"]);
+    cluster.varve(&[
+        "upgrade",
+        "shop:main",
+        "--to",
+        "18",
+        "--postgres-dir",
+        &newer,
+        "--name",
+        "next",
+    ]);
+
+    let [old, new] = ["shop:main", "next:main"].map(|branch| cluster.way(branch).plain().0);
+    assert_eq!(query(&new, FACTS), "app|off|ddl|1GB");
+    assert_eq!(old.split('@').next(), new.split('@').next());
+    assert!(cluster.refused(&["project", "delete", "next"]).1.contains("protected"));
 }

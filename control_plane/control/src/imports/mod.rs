@@ -13,10 +13,11 @@ pub mod script;
 
 use std::collections::BTreeMap;
 
-use catalog::Catalog;
 use catalog::branch::Branch;
-use catalog::import::{Import, Source};
+use catalog::clients::Clients;
+use catalog::import::{Import, OWNER, Source};
 use catalog::project::{DatabaseSystem, Project};
+use catalog::{Catalog, branch_name};
 use import::address::Address;
 use import::survey;
 use jiff::Timestamp;
@@ -33,8 +34,6 @@ use self::progress::describe;
 use crate::branches::{branch_reconciler, history};
 use crate::projects::{self, NewProject};
 
-/// The superuser that each branch of an imported project gets.
-pub const OWNER: &str = "varve_admin";
 /// Leaves room for the timelines of all branches above a source's.
 const TIMELINE_MAX: u32 = 1 << 31;
 
@@ -57,6 +56,10 @@ pub struct NewImport {
     /// The project whose branch script, limits, retention period and rules for clients it gets.
     #[serde(default)]
     pub upgrades: Option<String>,
+    /// The branch of that project which `files` were made from. The new project then also gets the
+    /// owner with its password, and the allowed extensions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrades_branch: Option<String>,
 }
 
 /// A running Postgres that is to be imported.
@@ -222,6 +225,7 @@ pub(crate) fn find<'a>(
 /// Checks a source, and makes its project. The planner starts the follower of a server. An import
 /// of the same files, or of a dump, that has not ended goes on.
 pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, ApiError> {
+    let upgraded = upgraded_branch(&new)?;
     let (catalog, name) = (state.catalog.get().await?, new.name);
     let plain = NewProject {
         name: name.clone(),
@@ -291,9 +295,24 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
             timeline_id,
             password.clone(),
         )?;
+        if let Some(old) = &upgraded {
+            let old = catalog.live_branch(old)?.clone();
+            catalog.succeed(&name, &old)?;
+        }
         describe(state, catalog, &name)
     };
     Ok(ImportInfo { warnings, ..state.catalog.update(add).await? })
+}
+
+/// The full name of [`NewImport::upgrades_branch`].
+fn upgraded_branch(new: &NewImport) -> Result<Option<String>, ApiError> {
+    match (&new.upgrades, &new.upgrades_branch) {
+        (_, None) => Ok(None),
+        (Some(project), Some(branch)) if new.files.is_some() && !branch.contains(':') => {
+            Ok(Some(branch_name::full(project, branch)))
+        }
+        _ => Err(refused("upgrades_branch needs files, and its project in upgrades")),
+    }
 }
 
 fn address_of(server: &Server) -> Result<Address, ApiError> {
@@ -310,7 +329,8 @@ fn address_of(server: &Server) -> Result<Address, ApiError> {
 fn take_rules(state: &SharedState, catalog: &Catalog, old: &str, project: &mut Project) {
     let DatabaseSystem { branch_script, limits, .. } = catalog.system(old).clone();
     (project.system.branch_script, project.system.limits) = (branch_script, limits);
-    project.clients = catalog.clients_of(old).clone();
+    // The old project's branches are not in the new one.
+    project.clients = Clients { default_branch: None, ..catalog.clients_of(old).clone() };
     let of_cluster = state.node.roster.get().history_seconds;
     project.history_seconds =
         catalog.projects.get(old).map_or(of_cluster, |old| old.history_seconds);

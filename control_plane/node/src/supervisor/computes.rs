@@ -222,7 +222,9 @@ fn new_password(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPa
 
 /// The owner that the first start on a source's data has to make.
 fn new_owner(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassword> {
-    let is_due = branch.may_inherit_subscriptions && catalog.begins_with_source(branch);
+    let is_due = branch.may_inherit_subscriptions
+        && catalog.projects.get(branch.project())?.origin.has_import_owner()
+        && catalog.begins_with_source(branch);
     let verifier = branch.password.as_ref().filter(|_| is_due)?.verifier.clone();
     Some(compute_ctl::NewPassword { role: catalog.owner_of(branch.project()).into(), verifier })
 }
