@@ -176,6 +176,7 @@ pub fn import_files(
     upgraded: Option<&Upgraded<'_>>,
 ) -> anyhow::Result<()> {
     let (cluster, folder) = (session.cluster()?, Arc::new(Folder::open(path)?));
+    folder.warnings.iter().for_each(warn);
     if !folder.has_configuration() {
         warn(format_args!(
             "{} has no postgresql.conf, so its time zone, its libraries and other settings do \

@@ -20,7 +20,9 @@ use wire::import::FilePart;
 use wire::safekeeper::{Ancestor, Boundary};
 
 use crate::files::{self, CONTROL_FILE};
+use crate::manifest::{self, Manifest};
 use crate::records::{self, MINIMAL};
+use crate::recovery::{self, Mode};
 use crate::settings::{self, Settings};
 use crate::{Fatal, course};
 
@@ -60,6 +62,10 @@ struct Index {
 pub struct Folder {
     path: PathBuf,
     index: Index,
+    /// Empty unless it is a backup that has one.
+    manifest: Manifest,
+    /// What Postgres would do differently with these files.
+    pub warnings: Vec<String>,
     /// Its control file.
     pub control: ControlFile,
     /// Whether it was copied while Postgres ran.
@@ -73,6 +79,13 @@ pub struct Folder {
 }
 
 impl Index {
+    fn add_file(&mut self, path: String, file: PathBuf) -> anyhow::Result<()> {
+        let metadata = file.metadata()?;
+        let (len, version) = (metadata.len(), version(&metadata));
+        self.files.insert(path, Place { file, offset: 0, len, version });
+        Ok(())
+    }
+
     fn add_directory(&mut self, directory: &Path, prefix: &str) -> anyhow::Result<()> {
         let entries = fs::read_dir(directory)
             .with_context(|| format!("cannot read {}", directory.display()))?;
@@ -90,9 +103,7 @@ impl Index {
             }
 
             if file.is_file() {
-                let metadata = file.metadata()?;
-                let (len, version) = (metadata.len(), version(&metadata));
-                self.files.insert(path, Place { file, offset: 0, len, version });
+                self.add_file(path, file)?;
             } else if file.is_dir() && path.split('/').count() < DEPTH_MAX {
                 self.add_directory(&file, &format!("{path}/"))?;
             }
@@ -134,6 +145,10 @@ impl Index {
     /// Adds `base`, and the archives beside it that belong to it.
     fn add_backup(&mut self, base: &Path) -> anyhow::Result<()> {
         self.add_archive(base, "")?;
+        let beside = base.with_file_name(manifest::FILE);
+        if beside.is_file() && !self.files.contains_key(manifest::FILE) {
+            self.add_file(manifest::FILE.into(), beside)?;
+        }
 
         let map = self.text("tablespace_map").unwrap_or_default();
         self.tablespaces
@@ -210,14 +225,38 @@ impl Folder {
         let mut folder = Folder {
             path: path.into(),
             index,
+            manifest: Manifest::default(),
+            warnings: Vec::new(),
             control,
             is_backup: label.is_some(),
             timeline,
             start,
             end_lsn: lsn,
         };
+        folder.check_recovery()?;
+        folder.check_manifest(start_lsn)?;
         let has_end_record = folder.scan_wal(start_lsn)?;
         folder.check_wal(label.as_deref(), has_end_record).map(|()| folder)
+    }
+
+    fn check_recovery(&mut self) -> anyhow::Result<()> {
+        let has = |name: &str| self.index.files.contains_key(name);
+        // As in Postgres, the first of these wins.
+        let mode = [Mode::Standby, Mode::Archive].into_iter().find(|mode| has(mode.signal_file()));
+        self.warnings = recovery::check(mode, &self.settings()?, self.timeline)?;
+        Ok(())
+    }
+
+    /// Checks the lengths of a backup's files. [`Folder::parts`] checks their content.
+    fn check_manifest(&mut self, start_lsn: Lsn) -> anyhow::Result<()> {
+        if self.is_backup && self.index.files.contains_key(manifest::FILE) {
+            let bytes = self.index.read(manifest::FILE, 0, manifest::BYTES_MAX)?;
+            self.manifest = Manifest::parse(&bytes, start_lsn)?;
+        }
+        self.manifest.check_lengths(
+            |path| files::is_imported(path, self.control.major),
+            |path| self.index.files.get(path).map(|place| place.len),
+        )
     }
 
     /// Fails if Postgres was started in it since it was opened.
@@ -393,9 +432,15 @@ impl Folder {
         len: u64,
     ) -> anyhow::Result<impl Iterator<Item = anyhow::Result<FilePart>>> {
         let step = files::part_len(path, len)?;
+        let mut checksum = 0;
         Ok((0..len.max(1)).step_by(step).map(move |offset| {
             let bytes = self.index.read(path, offset, step as u64)?;
-            Ok(FilePart { path: path.into(), offset, is_last: offset + step as u64 >= len, bytes })
+            checksum = crc32c::crc32c_append(checksum, &bytes);
+            let is_last = offset + step as u64 >= len;
+            if is_last {
+                self.manifest.check_content(path, checksum)?;
+            }
+            Ok(FilePart { path: path.into(), offset, is_last, bytes })
         }))
     }
 }

@@ -8,9 +8,12 @@
 pub mod address;
 pub mod course;
 pub mod files;
+mod manifest;
 pub mod records;
 pub mod settings;
 mod tls;
+
+mod recovery;
 
 pub mod collation;
 pub mod connection;
