@@ -85,7 +85,7 @@ impl Upgrade {
         copy_protection(&session, &branch, name).with_context(|| {
             format!(
                 "'{name}' is complete, but not protected. If it should be, run 'varve branch set \
-                 {name}:main --protected true'"
+                 {name}:main --protected'"
             )
         })?;
 

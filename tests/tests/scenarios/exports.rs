@@ -94,7 +94,7 @@ fn an_upgraded_project_has_the_same_owner_settings_and_protection() {
     cluster.varve(&["project", "create", "shop", "--owner", "app"]);
     cluster.varve(&["config", "set", "log_statement", "ddl", "--project", "shop"]);
     cluster.varve(&["config", "set", "temp_file_limit", "1GB", "--branch", "shop:main"]);
-    cluster.varve(&["branch", "set", "shop:main", "--protected", "true"]);
+    cluster.varve(&["branch", "set", "shop:main", "--protected"]);
     cluster.varve(&[
         "upgrade",
         "shop:main",
