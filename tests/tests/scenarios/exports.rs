@@ -54,6 +54,7 @@ fn a_branch_is_upgraded_into_a_new_project_and_stays_as_it_is() {
     let cluster = Cluster::start(&["--postgres-dir", &postgres_dir().display().to_string()]);
     let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
     cluster.varve(&["config", "set", "max_prepared_transactions", "2"]);
+    cluster.sql("main", "ALTER SYSTEM SET log_lock_waits = on");
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
     cluster.sql("main", "BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'p'");
@@ -61,7 +62,6 @@ fn a_branch_is_upgraded_into_a_new_project_and_stays_as_it_is() {
     let (_, refusal) = cluster.refused(&upgrade);
     assert!(refusal.contains("prepared transactions") && refusal.contains("unlogged"), "{refusal}");
     cluster.sql("main", "COMMIT PREPARED 'p'");
-    cluster.sql("main", "ALTER SYSTEM SET log_lock_waits = on");
 
     let script = cluster.dir.join("../mask.sql").display().to_string();
     fs::write(&script, "UPDATE t SET a = 0").unwrap();

@@ -63,6 +63,8 @@ fn no_branch_acts_on_the_source() {
 
     // The slot is temporary here, so it has a session.
     source.await_answer(SLOTS, "1");
+    source.sql("ALTER SUBSCRIPTION feed DISABLE");
+    source.await_answer("SELECT count(*) FROM pg_stat_activity WHERE datname = 'app'", "1");
     source.sql("CREATE DATABASE copy TEMPLATE app");
     source.stop("smart");
 }
