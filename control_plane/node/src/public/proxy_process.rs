@@ -12,7 +12,7 @@ use wire::auth::Scope;
 use wire::problems::ProblemCode;
 use wire::proxy::{PROXY_API, Status};
 
-use crate::processes::api_client::ApiClient;
+use crate::processes::api_client::{ApiClient, CallError};
 use crate::processes::wants_to_run;
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
@@ -48,7 +48,9 @@ async fn watch(state: Arc<SharedState>) {
         sleep(PROBE_INTERVAL).await;
         let running = state.processes.find(PROXY).filter(|process| process.running);
         let answer = api(&state).get::<Status>("/v1/status", &[]).await;
-        let hangs = answer.is_err() && running.is_some_and(|own| !wants_to_run(own.record.pid));
+        // A refusal is an answer too, for example while this node cannot read its signing key.
+        let is_silent = matches!(answer, Err(CallError::Unreachable { .. }));
+        let hangs = is_silent && running.is_some_and(|own| !wants_to_run(own.record.pid));
         silent_for =
             if hangs { silent_for + PROBE_INTERVAL + CALL_TIMEOUT } else { Duration::ZERO };
         if silent_for >= HUNG {
