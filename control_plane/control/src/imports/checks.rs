@@ -39,6 +39,23 @@ pub fn require_format(state: &SharedState, catalog: &mut Catalog) -> Result<(), 
     Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
 }
 
+/// Fails unless all nodes run this version. At the first start of an upgraded project, an earlier
+/// one would make the owner a superuser.
+pub fn require_one_version(state: &SharedState) -> Result<(), ApiError> {
+    let (roster, own) = (state.node.roster.get(), node::version::get());
+    let mut others = roster.nodes.iter().filter(|node| node.node_id != state.node.id());
+    let Some(node) = others.find(|node| node.version.as_deref().is_some_and(|its| its != own))
+    else {
+        return Ok(());
+    };
+    let message = format!(
+        "an upgrade of Postgres needs one version of Varve on all nodes, and '{}' does not run \
+         {own}: finish upgrading the nodes, and repeat the command",
+        node.name
+    );
+    Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
+}
+
 /// This node's installation of `major`; `None` if only other nodes have one.
 pub async fn check_major(state: &SharedState, major: Major) -> Result<Option<PathBuf>, ApiError> {
     match first_data::find_postgres(state, major).await {

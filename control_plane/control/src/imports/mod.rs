@@ -226,6 +226,9 @@ pub(crate) fn find<'a>(
 /// of the same files, or of a dump, that has not ended goes on.
 pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, ApiError> {
     let upgraded = upgraded_branch(&new)?;
+    if upgraded.is_some() {
+        checks::require_one_version(state)?;
+    }
     let (catalog, name) = (state.catalog.get().await?, new.name);
     let plain = NewProject {
         name: name.clone(),
