@@ -39,7 +39,10 @@ impl Clients {
     /// Starts two clients for each way. One of them only reads, and so stays with a primary that
     /// cannot commit any more.
     pub fn start(ways: &[Way]) -> Clients {
-        ways[0].sql("CREATE TABLE lists (key int PRIMARY KEY, list bigint[])");
+        // The first connection waits for the project's first data.
+        ways[0]
+            .with("connect_timeout=60")
+            .sql("CREATE TABLE lists (key int PRIMARY KEY, list bigint[])");
         let (history, last_value, commits, is_paused, is_over) = Default::default();
         let started = Instant::now();
         let shared = Arc::new(Shared { started, history, last_value, commits, is_paused, is_over });

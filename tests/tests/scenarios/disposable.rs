@@ -312,6 +312,7 @@ fn jobs_of_pg_cron_stay_on_their_branch() {
 fn a_stopped_role_does_not_outlive_its_node() {
     harness::in_own_network(async {
         let mut hosts = harness::Hosts::start_on_loopback(3);
+        hosts.expect_errors(harness::AFTER_FAULTS);
         let record = std::fs::read(hosts.dir(1).join("run/safekeeper-1.json")).expect("a record");
         let pid = serde_json::from_slice::<serde_json::Value>(&record).expect("JSON")["pid"]
             .as_i64()

@@ -257,6 +257,7 @@ fn the_slot_does_not_fill_the_sources_disk_and_goes_with_its_project() {
 fn a_deletion_that_has_crashed_before_it_dropped_the_slot_can_be_repeated() {
     let source = Source::new(LIMITED);
     let cluster = source.follow();
+    cluster.expect_errors(harness::AFTER_FAULTS);
     let delete = ["project", "delete", "prod", "--now"];
 
     // The deletion waits ten seconds for it.
@@ -363,9 +364,12 @@ fn following_goes_on_if_the_last_segment_is_damaged_in_the_archive() {
         copies().iter().all(|path| path.contains("/objects/"))
     });
     assert!(!copies().is_empty());
+    // Safekeepers that go on running may still have the WAL in memory.
+    cluster.varve(&["down"]);
     for path in copies() {
         fs::write(&path, vec![7; fs::read(&path).unwrap().len()]).unwrap();
     }
+    cluster.varve(&["up"]);
 
     source.sql("INSERT INTO t VALUES (3)");
     cluster.varve(&["endpoint", "start", "prod:main"]);

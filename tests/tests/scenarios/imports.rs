@@ -452,7 +452,6 @@ fn an_owner_who_is_no_superuser_corrects_a_script_by_the_line_of_its_error() {
 #[test]
 fn a_restore_that_loses_a_first_start_does_not_open_the_parents_data() {
     let cluster = Cluster::start(&[]);
-    cluster.expect_errors(&["may have undone its masking"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 'secret' AS a; CREATE ROLE app PASSWORD 'p'");
     let dir = tempfile::tempdir().unwrap();
     let [script, copy] =
@@ -486,6 +485,7 @@ fn a_restore_that_loses_a_first_start_does_not_open_the_parents_data() {
     drop(cluster);
 
     let restored = Cluster::start(&["--object-store", &copy, "--restore", "--force"]);
+    restored.expect_errors(&["may have undone its masking"]);
     restored.varve(&["branch", "create", "child", "--from", "masked"]);
     for branch in ["masked", "child"] {
         assert!(restored.refused(&["endpoint", "start", branch]).1.contains("undone its masking"));

@@ -174,6 +174,7 @@ fn neither_a_paused_replica_nor_an_idle_slot_keeps_wal_without_end() {
 #[test]
 fn a_bulk_load_waits_for_a_slow_quorum_and_that_is_named() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     let url = cluster.url("main");
     let load = "CREATE TABLE t AS SELECT repeat('x', 1900) || generate_series(1, 70000)";
     let safekeepers =

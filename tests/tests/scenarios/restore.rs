@@ -175,6 +175,7 @@ fn an_interrupted_restore_leaves_the_branch_as_it_was() {
 #[test]
 fn a_compute_that_nobody_knows_of_commits_nothing_after_a_restore() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     let first = insert(&cluster, "main", 1);
     let url = cluster.url("main");
     cluster.varve(&["endpoint", "stop"]);

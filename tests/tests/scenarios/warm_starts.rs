@@ -165,7 +165,7 @@ fn a_stop_needs_no_pageserver_and_says_what_it_has_lost_without_a_quorum() {
 #[test]
 fn a_stop_during_a_start_keeps_the_unlogged_tables() {
     let cluster = Cluster::start(&[]);
-    cluster.expect_errors(&["ended while it started"]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
     let seal = cluster.seal_of_main().join("seal");
     cluster.varve(&["endpoint", "stop"]);
@@ -184,7 +184,7 @@ fn a_stop_during_a_start_keeps_the_unlogged_tables() {
 #[test]
 fn a_start_that_is_given_up_after_its_boot_record_keeps_the_unlogged_tables() {
     let cluster = Cluster::start(&[]);
-    cluster.expect_errors(&["ended while it started"]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
     let (seal, pid) = (cluster.seal_of_main(), |id| cluster.process(id)["pid"].as_i64());
     let safekeepers = ["safekeeper-1", "safekeeper-2"].map(pid);
@@ -197,7 +197,7 @@ fn a_start_that_is_given_up_after_its_boot_record_keeps_the_unlogged_tables() {
     cluster.varve(&["endpoint", "stop"]);
     let flush_lsn =
         format!("varve_safekeeper_flush_lsn{{timeline_id=\"{}\"}}", cluster.timeline_of("main"));
-    let processes = ["safekeeper-1", "safekeeper-3"].map(|id| cluster.process(id));
+    let processes = [1, 2, 3].map(|number| cluster.process(&format!("safekeeper-{number}")));
     let end_of = |index: usize| metric(&metrics_of(&processes[index]), &flush_lsn);
 
     // After its election, the start reads this pipe as its seal, and so waits for the test.
@@ -209,15 +209,16 @@ fn a_start_that_is_given_up_after_its_boot_record_keeps_the_unlogged_tables() {
         let mut pipe = std::fs::File::create(seal.join("seal")).expect("a reader");
         std::fs::remove_file(seal.join("seal")).expect("a pipe");
         std::fs::write(seal.join("seal"), &bytes).expect("a seal");
-        let sealed_end = end_of(0);
+        let sealed_end = end_of(0).max(end_of(1));
         signal(libc::SIGSTOP);
         pipe.write_all(&bytes).expect("a reader");
         drop(pipe);
 
-        eventually("one safekeeper has the boot record", || end_of(1) > sealed_end);
+        eventually("one safekeeper has the boot record", || end_of(2) > sealed_end);
         cluster.varve(&["down", MAIN]);
         signal(libc::SIGCONT);
-        eventually("a majority has the boot record", || end_of(0) > sealed_end);
+        // The election may have ended without one of the two.
+        eventually("a majority has the boot record", || end_of(0).max(end_of(1)) > sealed_end);
     });
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM u"), "1");
@@ -360,6 +361,7 @@ fn a_start_on_a_full_disk_fails_at_once_if_nothing_can_be_lost() {
     let store = store.path().display().to_string();
     let cluster =
         Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
+    cluster.expect_errors(&["too full to start", "no disk space for more WAL"]);
     cluster.varve(&["endpoint", "stop"]);
 
     let filler = fill_disk(&cluster);
