@@ -70,13 +70,13 @@ pub fn ci() -> anyhow::Result<()> {
                 let arguments = [&["-n", "19", "cargo"], &NEXTEST[..], &["--profile", "models"]];
                 run_aside(linting("nice", &arguments.concat()).env("TMPDIR", scratch))
             });
+            let mut outcome = run_command(&mut nextest(scratch, "without-models"));
+
             // This shows that the benchmarks still work; their figures mean nothing here.
             let tools = scope.spawn(|| {
                 let bench = run_aside(&mut tool(scratch, "bench", &["--tiny"]));
                 bench.and(run_aside(&mut tool(scratch, "soak", &["--tiny"])))
             });
-
-            let mut outcome = run_command(&mut nextest(scratch, "without-models"));
             for (profile, postgres) in [("other-major", &other), ("distribution", &distribution)] {
                 if !postgres.is_empty() {
                     let mut tests = nextest(scratch, profile);
