@@ -300,6 +300,7 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
 fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
     in_own_network(async {
         let mut hosts = Hosts::start(3).await;
+        hosts.expect_errors(&["this disk is an old copy"]);
         let ledger = start_load(&hosts).await;
         let members = |hosts: &Hosts| json(hosts, hosts.running()[0], &["safekeeper", "list"]);
         let copy = hosts.copy_disk(2);

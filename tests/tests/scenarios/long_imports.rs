@@ -279,6 +279,7 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
 #[test]
 fn a_command_waits_for_a_branch_script_that_takes_longer_than_a_start_may() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["division by zero"]);
     cluster.varve(&["project", "create", "shop"]);
     let file = cluster.dir.with_file_name("mask.sql").display().to_string();
     std::fs::write(&file, "CREATE TABLE t AS SELECT 7 FROM pg_sleep(150)").unwrap();
@@ -375,6 +376,7 @@ fn a_branch_script_counts_only_once_the_quorum_has_it() {
 #[test]
 fn a_restore_names_a_branch_that_is_not_masked_yet_and_does_not_run_its_script() {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["division by zero"]);
     let [file, objects] =
         ["mask.sql", "objects"].map(|name| cluster.dir.with_file_name(name).display().to_string());
     std::fs::write(&file, "SELECT 1 / 0").unwrap();
