@@ -112,29 +112,49 @@ impl Guarded {
         older.map_or(Ok(()), |sentence| Err(BucketError::Unavailable(sentence).counted()))
     }
 
-    /// A folder may be unmounted between the check and the write. The second check then makes the
-    /// outcome unknown, so the caller repeats the write.
-    async fn write<T>(
+    /// A folder may be mounted or unmounted at any moment, so the outcome of a request counts only
+    /// if the store was the right one before and after it. If the second check fails, the outcome
+    /// of a write is unknown, and the caller repeats it.
+    async fn between_checks<T>(
         &self,
-        write: impl Future<Output = Result<T, BucketError>>,
+        request: impl Future<Output = Result<T, BucketError>>,
     ) -> Result<T, BucketError> {
         self.check().await?;
-        let outcome = write.await?;
-        self.check().await?;
-        Ok(outcome)
-    }
-
-    /// An object is the same in every copy of the store, so only its absence is in doubt.
-    async fn read(&self, outcome: Result<Bytes, BucketError>) -> Result<Bytes, BucketError> {
-        if matches!(outcome, Err(BucketError::NotFound(_))) {
+        let outcome = request.await;
+        if matches!(outcome, Ok(_) | Err(BucketError::NotFound(_))) {
             self.check().await?;
         }
         outcome
     }
 
-    async fn listing<T>(&self, names: Vec<T>) -> Result<Vec<T>, BucketError> {
-        let is_unchecked = self.checked_at.lock().is_none();
-        if names.is_empty() || is_unchecked || self.bucket.is_local() {
+    /// Whether an answer that comes before the next check may be from another store.
+    fn needs_check_before(&self) -> bool {
+        self.bucket.is_local() || self.checked_at.lock().is_none()
+    }
+
+    /// An object is the same in every copy of the store, so only its absence is in doubt.
+    async fn read<F: Future<Output = Result<Bytes, BucketError>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<Bytes, BucketError> {
+        match request().await {
+            Err(BucketError::NotFound(_)) if self.needs_check_before() => {
+                self.between_checks(request()).await
+            }
+            absent @ Err(BucketError::NotFound(_)) => self.check().await.and(absent),
+            outcome => outcome,
+        }
+    }
+
+    async fn listing<T>(
+        &self,
+        request: impl Future<Output = Result<Vec<T>, BucketError>>,
+    ) -> Result<Vec<T>, BucketError> {
+        if self.needs_check_before() {
+            return self.between_checks(request).await;
+        }
+        let names = request.await?;
+        if names.is_empty() {
             self.check().await?;
         }
         Ok(names)
@@ -144,7 +164,7 @@ impl Guarded {
 #[async_trait]
 impl Bucket for Guarded {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
-        self.write(self.bucket.put_if_absent(key, bytes)).await
+        self.between_checks(self.bucket.put_if_absent(key, bytes)).await
     }
 
     async fn put_file_if_absent(
@@ -153,42 +173,42 @@ impl Bucket for Guarded {
         file: Arc<File>,
         len: u64,
     ) -> Result<Option<Put>, BucketError> {
-        self.write(self.bucket.put_file_if_absent(key, file, len)).await
+        self.between_checks(self.bucket.put_file_if_absent(key, file, len)).await
     }
 
     async fn get(&self, key: &str) -> Result<Bytes, BucketError> {
-        self.read(self.bucket.get(key).await).await
+        self.read(|| self.bucket.get(key)).await
     }
 
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
-        self.read(self.bucket.get_range(key, range).await).await
+        self.read(|| self.bucket.get_range(key, range.clone())).await
     }
 
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {
-        self.listing(self.bucket.list(prefix, limit).await?).await
+        self.listing(self.bucket.list(prefix, limit)).await
     }
 
     async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError> {
-        self.listing(self.bucket.folders(folder).await?).await
+        self.listing(self.bucket.folders(folder)).await
     }
 
     async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, BucketError> {
-        self.listing(self.bucket.sizes(folder).await?).await
+        self.listing(self.bucket.sizes(folder)).await
     }
 
     async fn remove_empty_folders(&self, folder: &str) -> Result<(), BucketError> {
-        self.write(self.bucket.remove_empty_folders(folder)).await
+        self.between_checks(self.bucket.remove_empty_folders(folder)).await
     }
 
     async fn delete(&self, key: &str) -> Result<(), BucketError> {
-        self.write(self.bucket.delete(key)).await
+        self.between_checks(self.bucket.delete(key)).await
     }
 
     async fn delete_all(&self, keys: &[String]) -> Result<(), BucketError> {
         if keys.is_empty() {
             return Ok(());
         }
-        self.write(self.bucket.delete_all(keys)).await
+        self.between_checks(self.bucket.delete_all(keys)).await
     }
 
     fn is_local(&self) -> bool {

@@ -2,7 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bucket::{Bucket, BucketError, Folder, Put, open, probe, put_once};
 use bytes::Bytes;
@@ -221,6 +223,70 @@ async fn a_folder_that_is_older_than_was_seen_is_an_outage() {
     is_guarded(Arc::new(Folder::open(dir.path()).await.unwrap())).await;
 }
 
+/// A folder that is mounted just after its empty mount point has answered the first request.
+struct MountedLate {
+    mount_point: Folder,
+    disk: Folder,
+    is_mounted: AtomicBool,
+}
+
+impl MountedLate {
+    fn folder(&self) -> &Folder {
+        if self.is_mounted.swap(true, Ordering::Relaxed) { &self.disk } else { &self.mount_point }
+    }
+}
+
+#[async_trait::async_trait]
+impl Bucket for MountedLate {
+    async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
+        self.folder().put_if_absent(key, bytes).await
+    }
+
+    async fn get(&self, key: &str) -> Result<Bytes, BucketError> {
+        self.folder().get(key).await
+    }
+
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
+        self.folder().get_range(key, range).await
+    }
+
+    async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {
+        self.folder().list(prefix, limit).await
+    }
+
+    async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError> {
+        self.folder().folders(folder).await
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), BucketError> {
+        self.folder().delete(key).await
+    }
+
+    fn is_local(&self) -> bool {
+        true
+    }
+}
+
+#[tokio::test]
+async fn the_answer_of_an_empty_mount_point_never_counts() {
+    let [own, mount_point, disk] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let file = own.path().join(bucket::guard::VERSION_FILE);
+    std::fs::write(&file, "5").unwrap();
+    let key = format!("t/catalog/{:016x}", u64::MAX - 5);
+    let open = async || {
+        let store = MountedLate {
+            mount_point: Folder::open(mount_point.path()).await.unwrap(),
+            disk: Folder::open(disk.path()).await.unwrap(),
+            is_mounted: false.into(),
+        };
+        store.disk.put_if_absent(&key, "{}".into()).await.unwrap();
+        bucket::guard::Guard::new("t", &file).protect(Arc::new(store))
+    };
+
+    assert_eq!(open().await.get(&key).await, Ok("{}".into()));
+    assert_eq!(open().await.list("t/catalog/", 1).await, Ok(vec![key.clone()]));
+}
+
 /// A store that breaks its promise, as some did (hazard H-D11). It ignores the condition of a put
 /// for one in `one_in` keys.
 struct Careless {
@@ -249,11 +315,7 @@ impl Bucket for Careless {
     async fn get(&self, key: &str) -> Result<Bytes, BucketError> {
         self.store.get(key).await
     }
-    async fn get_range(
-        &self,
-        key: &str,
-        range: std::ops::Range<u64>,
-    ) -> Result<Bytes, BucketError> {
+    async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
         self.store.get_range(key, range).await
     }
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {
