@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::io::{AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use wire::client::Stream;
 use wire::proxy::Refusal;
 
@@ -123,6 +123,13 @@ impl Direction {
             self.needs_flush = false;
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+/// Tells the server that no more requests come, and drops its answers until it ends the session.
+pub async fn await_end(server: &mut (impl AsyncRead + AsyncWrite + Unpin + ?Sized)) {
+    if server.shutdown().await.is_ok() {
+        let _ = tokio::io::copy(server, &mut tokio::io::sink()).await;
     }
 }
 

@@ -3,9 +3,11 @@
 use std::future::pending;
 use std::io::{self, Cursor};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, Chain, ReadHalf, WriteHalf};
+use tokio::time::sleep;
 use wire::client::Stream;
 use wire::proxy::{Location, Refusal};
 
@@ -20,7 +22,7 @@ use crate::places::{Place, Waiting};
 use crate::reach::{self, Begun, Origin};
 use crate::sessions::Session;
 use crate::shared::Proxy;
-use crate::{messages, passwords};
+use crate::{copy, messages, passwords};
 
 /// The longest row or error.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
@@ -28,6 +30,8 @@ const MESSAGE_BYTES_MAX: usize = 32 << 20;
 const COPIES: usize = 4;
 /// How often Postgres checks, while it runs a statement, whether the proxy has closed the session.
 const CLOSE_CHECK_INTERVAL: &str = "250ms";
+/// Longest that a closed session on another node is waited for. That node may be gone.
+const REMOTE_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One session. Dropping it aborts a running statement, unless that is committing already.
 ///
@@ -87,6 +91,8 @@ impl Connection {
         let (endpoint, project) = (name.id.clone(), project.clone());
         let mut startup = startup.clone();
         startup.set(b"client_connection_check_interval", CLOSE_CHECK_INTERVAL.into());
+        // Postgres only warns of a commit that the quorum lacks, so no default may hide warnings.
+        startup.set(b"client_min_messages", "notice".into());
         let login =
             Login { endpoint, project, is_pooled: false, startup, keys, address, is_shared: true };
         let Begun { server, greeting, session, place } =
@@ -105,6 +111,22 @@ impl Connection {
         }
         let requests = Requests { stream, session, has_sent_all: false, _place: place };
         Ok(Connection { requests, answers, verifier })
+    }
+
+    /// Closes the session, and waits until Postgres has ended it.
+    pub async fn close(self) {
+        let Connection { requests: Requests { stream, session, _place, .. }, answers, .. } = self;
+        let is_lost = async {
+            match &session {
+                Some(session) => _ = session.closed().await,
+                None => sleep(REMOTE_CLOSE_TIMEOUT).await,
+            }
+        };
+        let mut stream = tokio::io::join(answers.stream, stream);
+        tokio::select! {
+            () = copy::await_end(&mut stream) => {}
+            () = is_lost => {}
+        }
     }
 }
 

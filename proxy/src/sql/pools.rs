@@ -89,7 +89,7 @@ pub enum State {
 pub struct Borrowed {
     pool: Arc<Pool>,
     pooled: Option<Pooled>,
-    _turn: OwnedSemaphorePermit,
+    turn: Option<OwnedSemaphorePermit>,
 }
 
 impl Pools {
@@ -112,7 +112,7 @@ impl Pools {
             Refusal::new(TOO_MANY, message).with_hint("The statement was not run")
         })?;
 
-        let mut borrowed = Borrowed { pool, pooled: None, _turn: turn };
+        let mut borrowed = Borrowed { pool, pooled: None, turn: Some(turn) };
         loop {
             let Some(mut pooled) = borrowed.pool.idle.lock().pop() else { break };
             if timeout(CHECK_TIMEOUT, pooled.check(proxy)).await == Ok(Some(())) {
@@ -214,8 +214,16 @@ impl Drop for Borrowed {
     fn drop(&mut self) {
         let Some(mut pooled) = self.pooled.take() else { return };
         match pooled.state {
-            // If it is busy, the client has left or will not get the rest.
-            State::Busy | State::Spoiled => {}
+            // The client has left, or will not get the rest. A commit goes on, and so counts until
+            // it ends: otherwise impatient clients would take all of Postgres's connections.
+            State::Busy => {
+                let held = (self.turn.take(), self.pool.clone());
+                wire::task::spawn(async move {
+                    pooled.connection.close().await;
+                    drop(held);
+                });
+            }
+            State::Spoiled => {}
             _ if pooled.watch.is_none() || pooled.opened_at.elapsed() > AGE_MAX => {}
             State::Ready | State::Resetting => {
                 pooled.used_at = Instant::now();

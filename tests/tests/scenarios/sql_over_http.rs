@@ -148,19 +148,24 @@ fn a_websocket_wakes_the_endpoint_and_carries_a_session() {
 fn a_commit_that_the_quorum_lacks_is_never_reported_as_done() {
     let cluster = Cluster::start(&[]);
     let (way, direct) = (cluster.way("main"), cluster.url("main"));
+    query(&direct, "ALTER DATABASE postgres SET client_min_messages = error");
     let web = client(&way);
     rows(&web, "CREATE TABLE orders (id int PRIMARY KEY)");
     let waiting = |event: &str| {
         format!("FROM pg_stat_activity WHERE wait_event = '{event}' AND query LIKE 'INSERT%'")
     };
     let has_waiter = |event| query(&direct, &format!("SELECT count(*) {}", waiting(event))) == "1";
-    // Sends a request, and leaves as soon as Postgres waits for `event`.
-    let abandon = |sql: &str, event| {
+    let send = |sql: &str| {
         let body = json!({ "query": sql }).to_string();
         let mut socket = TcpStream::connect(way.address()).expect("a connection");
         let head = format!("POST /sql HTTP/1.1\r\nHost: x\r\nNeon-Connection-String: {}", way.0);
         write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
             .expect("a request");
+        socket
+    };
+    // Sends a request, and leaves as soon as Postgres waits for `event`.
+    let abandon = |sql: &str, event| {
+        let _socket = send(sql);
         eventually("the statement waits", || has_waiter(event));
     };
 
@@ -180,7 +185,17 @@ fn a_commit_that_the_quorum_lacks_is_never_reported_as_done() {
         eventually("the commit is cancelled", || query(&direct, &cancel) == "t");
         insert.join()
     });
+
+    // Each commit that waits keeps one of the 20 sessions, also after its client has left.
+    let commits = || query(&direct, &format!("SELECT count(*) {}", waiting("SyncRep")));
+    for id in 10..35 {
+        let socket = send(&format!("INSERT INTO orders VALUES ({id})"));
+        eventually("it waits", || commits() == (id - 8).min(20).to_string());
+        drop(socket);
+    }
+    let most = commits();
     cluster.signal_all("", libc::SIGCONT);
+    assert_eq!(most, "20");
     assert_eq!(visible, "0", "the first commit still waits");
     assert_eq!(code.expect("an error"), "08007");
 }
