@@ -22,6 +22,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
 use node::directory::cluster::{Cluster, MOVING_FILE, object_store_url};
 use node::directory::private_files::{make_private_dir, write_private};
+use node::directory::settings;
 use node::processes::{CLUSTER, Processes};
 use serde_json::json;
 
@@ -66,6 +67,7 @@ impl Store {
              and change those files"
         );
 
+        let original = settings::original_with_same_store(&cluster.dir, &cluster.settings);
         let mut bytes = block_on(copy(&cluster, &new, false))?;
         let processes = Processes::new(&cluster.dir);
         if processes.is_running(CONTROL_PLANE) {
@@ -102,10 +104,13 @@ impl Store {
             "The cluster keeps its data in {new} now; {} were copied.",
             BinaryBytes(bytes)
         ))?;
-        warn(format_args!(
-            "{old}/{} is no longer used, and can be deleted",
-            cluster.settings.tenant_id
-        ));
+        let objects = format!("{old}/{}", cluster.settings.tenant_id);
+        match original {
+            Some(dir) => {
+                warn(format_args!("keep {objects}: the cluster in {} uses it", dir.display()))
+            }
+            None => warn(format_args!("{objects} is no longer used, and can be deleted")),
+        }
         Ok(())
     }
 }

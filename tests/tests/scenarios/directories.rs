@@ -27,7 +27,7 @@ fn git(dir: &Path, arguments: &[&str]) -> String {
 
 #[test]
 fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
-    let mut cluster = Cluster::start(&[]);
+    let mut cluster = Cluster::start_with(&[], Vec::new());
     cluster.sql("main", "CREATE TABLE t AS SELECT 1");
     cluster.varve(&["branch", "create", "dev"]);
     let checkout = cluster.dir.parent().expect("a directory").to_owned();
@@ -36,6 +36,12 @@ fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
 
     let copy = copy_of(&cluster);
     let original = std::mem::replace(&mut cluster.dir, copy);
+    // As if the original had this folder on another disk.
+    let (link, aside) = (cluster.dir.join("safekeeper-1"), cluster.dir.join("aside"));
+    std::fs::rename(&link, &aside).expect("a folder");
+    std::os::unix::fs::symlink(original.join("safekeeper-1"), &link).expect("a link");
+    assert!(cluster.refused(&["up"]).1.contains("safekeeper-1 is a link"));
+    std::fs::remove_file(&link).and_then(|()| std::fs::rename(aside, link)).expect("its own");
     cluster.varve(&["up"]);
     cluster.sql("main", "DROP TABLE t");
     cluster.varve(&["branch", "delete", "dev", "--yes"]);
@@ -58,7 +64,9 @@ fn a_copy_does_not_start_on_the_store_of_its_original() {
     let original = std::mem::replace(&mut cluster.dir, copy);
     let (_, refusal) = cluster.refused(&["up"]);
     assert!(refusal.contains("varve store move"), "{refusal}");
-    cluster.varve(&["store", "move", &cluster.dir.join("objects").display().to_string()]);
+    let own = cluster.dir.join("objects").display().to_string();
+    let said = String::from_utf8(cluster.output(&["store", "move", &own]).stderr).expect("text");
+    assert!(said.contains("uses it") && !said.contains("can be deleted"), "{said}");
     cluster.varve(&["up"]);
     cluster.sql("main", "UPDATE t SET \"?column?\" = 2");
     cluster.varve(&["down"]);

@@ -54,6 +54,15 @@ impl Place<'_> {
     }
 }
 
+/// A folder of a role that `dir` has in common with `original`: a link to another disk is copied as
+/// a link.
+pub fn shared_folder(dir: &Path, original: &Path) -> Option<PathBuf> {
+    let names = dir.read_dir().ok()?.flatten().map(|entry| PathBuf::from(entry.file_name()));
+    let mut folders = names.flat_map(|name| [name.clone(), name.join("data")]);
+    folders
+        .find(|name| dir.join(name).is_dir() && is_same_dir(&dir.join(name), &original.join(name)))
+}
+
 /// Links and mounts can give one directory several paths.
 fn is_same_dir(one: &Path, other: &Path) -> bool {
     let identity = |dir: &Path| dir.metadata().ok().map(|found| (found.dev(), found.ino()));

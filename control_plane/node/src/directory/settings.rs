@@ -18,7 +18,7 @@ use wire::nodes::Node;
 use wire::text_file::{Toml, good_copy};
 
 use crate::directory::advice::Deployment;
-use crate::directory::moved::Place;
+use crate::directory::moved::{self, Place};
 use crate::directory::networks::{Host, ListenAddress, Network};
 use crate::directory::{config_file, postgres};
 
@@ -258,20 +258,38 @@ fn in_dir(dir: &Path, mut settings: Settings) -> Settings {
     settings
 }
 
-/// Fails if `dir` is a copy of a cluster that still exists, and both have the same object store.
-/// Copies of a node's directory are recognised by their registration instead.
+/// The directory of the cluster of which `dir` is a copy, if that still exists. Copies of a node's
+/// directory are recognised by their registration instead.
+fn original_of(dir: &Path, settings: &Settings) -> Option<PathBuf> {
+    let former = place(dir, settings.tenant_id, &settings.object_store).former_dir(exist);
+    former.filter(|former| settings.node.is_none() && exist(former))
+}
+
+/// That directory, if both have the same object store.
+pub fn original_with_same_store(dir: &Path, settings: &Settings) -> Option<PathBuf> {
+    let former = original_of(dir, settings)?;
+    let StoreLocation { tenant_id, object_store, .. } = StoreLocation::read(&former).ok()?;
+    (tenant_id == settings.tenant_id && object_store == settings.object_store).then_some(former)
+}
+
+/// Fails if `dir` is a copy that would write to the objects or the files of its original.
 pub fn check_not_shared(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
-    let Settings { tenant_id, object_store, node, .. } = settings;
-    if node.is_none()
-        && let Some(former) = place(dir, *tenant_id, object_store).former_dir(exist)
-        && let Ok(original) = StoreLocation::read(&former)
-        && (original.tenant_id, &original.object_store) == (*tenant_id, object_store)
-    {
-        let (dir, former) = (dir.display(), former.display());
+    if let Some(former) = original_with_same_store(dir, settings) {
+        let (dir, former, object_store) = (dir.display(), former.display(), &settings.object_store);
         bail!(
             "{dir} is a copy of the cluster in {former}, and both would write to {object_store}. \
              Give the copy objects of its own with 'varve store move --dir {dir} {dir}/objects'. \
              If the copy replaces the original, remove the directory {former} instead"
+        );
+    }
+    if let Some(former) = original_of(dir, settings)
+        && let Some(name) = moved::shared_folder(dir, &former)
+    {
+        bail!(
+            "{} is a link to a folder that the cluster in {} uses too. Replace it by a copy of \
+             that folder. If the copy replaces the original, remove the original instead",
+            dir.join(name).display(),
+            former.display()
         );
     }
     Ok(())
