@@ -49,7 +49,7 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
         );
     }
 
-    let number = session.block_on(survey::check_for_dump(address))?;
+    let (number, database) = session.block_on(survey::check_for_dump(address))?;
     let major = oldest_major_for(session, number)?;
     let bin = postgres_for(&session.cluster()?.settings, major)?.join("bin");
     check_connection(&bin, address)?;
@@ -62,9 +62,9 @@ pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Re
     let copy = || {
         warn("copying the roles, without their passwords");
         target.run(dump_roles(session, dumper(&bin.join("pg_dumpall"), address), address)?, "")?;
-        warn(format_args!("copying the database '{}'", address.database));
+        warn(format_args!("copying the database '{database}'"));
         copy_database(session, &target, dumper(&bin.join("pg_dump"), address))?;
-        target.end(&address.database)
+        target.end(&database)
     };
     copy().or_else(|error| {
         own.check_unfinished()?;

@@ -150,6 +150,10 @@ impl Address {
                 )?;
             }
             "target_session_attrs" => {
+                let known = "any, read-write, read-only, primary, standby, prefer-standby";
+                if !known.split(", ").any(|one| one == value) {
+                    return Err(format!("target_session_attrs is one of {known}"));
+                }
                 self.prefers_standby = value.ends_with("standby") || value == "read-only";
                 self.session_attrs = Some(value);
             }
@@ -252,6 +256,7 @@ mod tests {
             "postgresql://ann:hunter2/x@a",
             "postgresql://ann:1?hunter2@a",
             "postgresql://:hunter2@a",
+            "postgresql://ann:hunter2@a?target_session_attrs=stanby",
             "postgresql://ann:hunter2%00@a",
         ] {
             assert!(!url.parse::<Address>().unwrap_err().contains("hunter2"), "{url}");

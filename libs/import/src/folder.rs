@@ -249,10 +249,26 @@ impl Folder {
 
     /// Checks the lengths of a backup's files. [`Folder::parts`] checks their content.
     fn check_manifest(&mut self, start_lsn: Lsn) -> anyhow::Result<()> {
-        if self.is_backup && self.index.files.contains_key(manifest::FILE) {
-            let bytes = self.index.read(manifest::FILE, 0, manifest::BYTES_MAX)?;
-            self.manifest = Manifest::parse(&bytes, start_lsn)?;
+        if !self.index.files.contains_key(manifest::FILE) {
+            return Ok(());
         }
+        let read = || {
+            Manifest::parse(&self.index.read(manifest::FILE, 0, manifest::BYTES_MAX)?, start_lsn)
+        };
+        let Some(manifest) = self.is_backup.then(read).transpose()?.flatten() else {
+            let reason = if self.is_backup {
+                "it belongs to another backup"
+            } else {
+                "there is no backup_label"
+            };
+            self.warnings.push(format!(
+                "the files are not checked against {}, because {reason}. That is harmless only if \
+                 the server was once restored from the backup that it describes",
+                manifest::FILE
+            ));
+            return Ok(());
+        };
+        self.manifest = manifest;
         self.manifest.check_lengths(
             |path| files::is_imported(path, self.control.major),
             |path| self.index.files.get(path).map(|place| place.len),

@@ -45,14 +45,14 @@ struct WalRange {
 pub struct Manifest(BTreeMap<String, (u64, Option<u32>)>);
 
 impl Manifest {
-    /// Reads the manifest of the backup that began at `start_lsn`. That of another backup counts as
-    /// empty: a server that was restored from a backup keeps the file, and so do its copies.
-    pub fn parse(bytes: &[u8], start_lsn: Lsn) -> anyhow::Result<Manifest> {
+    /// Reads the manifest of the backup that began at `start_lsn`; `None` if it is that of another
+    /// backup. A server that was restored from a backup keeps the file, and so do its copies.
+    pub fn parse(bytes: &[u8], start_lsn: Lsn) -> anyhow::Result<Option<Manifest>> {
         let document: Document = serde_json::from_slice(bytes)
             .ok()
             .with_context(|| format!("{FILE} is damaged or cut off. {ADVICE}"))?;
         if !document.wal_ranges.iter().any(|own| own.start_lsn.parse().ok() == Some(start_lsn)) {
-            return Ok(Manifest::default());
+            return Ok(None);
         }
         let files = document.files.into_iter().filter_map(|entry| {
             let digits = entry.checksum.filter(|_| entry.algorithm.as_deref() == Some("CRC32C"));
@@ -60,7 +60,7 @@ impl Manifest {
             // Postgres prints the bytes in the order in which they lie in memory.
             Some((entry.path?, (entry.size, printed.map(u32::from_be))))
         });
-        Ok(Manifest(files.collect()))
+        Ok(Some(Manifest(files.collect())))
     }
 
     /// Fails if a listed file that `is_needed` is missing, or has another length.
@@ -101,15 +101,14 @@ mod tests {
 
     #[test]
     fn needed_files_must_be_as_their_own_backup_has_listed_them() {
-        let accepts = |start, len: Option<u64>| {
-            let manifest = Manifest::parse(TEXT.as_bytes(), Lsn(start)).unwrap();
+        let manifest = Manifest::parse(TEXT.as_bytes(), Lsn(0x28)).unwrap().unwrap();
+        let accepts = |len: Option<u64>| {
             manifest.check_lengths(|path| path.starts_with("base/"), |_| len).is_ok()
         };
-        assert_eq!([Some(9), Some(8), None].map(|len| accepts(0x28, len)), [true, false, false]);
-        assert!(accepts(0x30, None));
+        assert_eq!([Some(9), Some(8), None].map(accepts), [true, false, false]);
+        assert!(Manifest::parse(TEXT.as_bytes(), Lsn(0x30)).unwrap().is_none());
         assert!(Manifest::parse(&TEXT.as_bytes()[..100], Lsn(0x28)).is_err());
 
-        let manifest = Manifest::parse(TEXT.as_bytes(), Lsn(0x28)).unwrap();
         let check = |bytes| manifest.check_content("base/1/PG_VERSION", crc32c::crc32c(bytes));
         assert!(check(b"123456789").is_ok() && check(b"123456780").is_err());
     }

@@ -27,8 +27,8 @@ pub async fn claim(client: &mut Client, address: &Address, database: &str) -> an
         Some(backend_pid(client).await?) == client.announced_pid()
             || !Box::pin(is_pooled(client, address, database)).await?,
         "{address} is a pooler that shares sessions among its clients, so the settings of an \
-         import would break the source's applications. Use the direct address of Postgres, or a \
-         pooler in session mode"
+         import would break the source's applications. Use the direct address of Postgres. \
+         For --dump, a pooler in session mode works too"
     );
     connection::rows::<0>(client, "SET search_path = pg_catalog").await.map(drop)
 }

@@ -7,7 +7,7 @@
 //!
 //! An open session blocks a smart shutdown, and whatever needs its database to be unused. So a
 //! lasting slot gets a short session for each move, and the session of a temporary one ends when
-//! the source begins to shut down. Both keep out of the application's database if they can.
+//! a shutdown of the source waits for it. Both keep out of the application's database if they can.
 
 use anyhow::Context as _;
 use futures::future::join_all;
@@ -22,6 +22,9 @@ use crate::session;
 const HELD_BYTES_MAX: u64 = 10 << 30;
 /// The database that exists for utilities, and that is rarely copied, renamed or dropped.
 const MAINTENANCE_DATABASE: &str = "postgres";
+/// Finds a client that is not Varve. Only roles with `pg_read_all_stats` see those of other roles.
+const OTHER_CLIENT: &str = "SELECT pid FROM pg_stat_activity \
+    WHERE backend_type = 'client backend' AND application_name <> 'varve' LIMIT 1";
 
 /// A slot, and the way to move it.
 pub struct Slot {
@@ -125,7 +128,7 @@ impl Slot {
     }
 
     /// Prepares the session to own a temporary slot. Fails once the source is shutting down, which
-    /// only a new connection can find out.
+    /// only a new connection can find out, and no other client is seen to delay that.
     async fn check_session(&mut self) -> anyhow::Result<()> {
         let database = &self.address.database;
         let client = self.client.as_mut().context("its session has ended")?;
@@ -138,7 +141,10 @@ impl Slot {
         match connection::connect(&self.address, Purpose::Sql(database)).await {
             Ok(trial) => connection::close(trial).await,
             Err(stopping @ NoConnection { is_alive: true, is_open: false, .. }) => {
-                return Err(stopping.into());
+                // While others may write, the slot still protects their WAL.
+                if rows::<1>(client, OTHER_CLIENT).await?.is_empty() {
+                    return Err(stopping.into());
+                }
             }
             // The session outlasts a full server, or a change of the password.
             Err(_) => {}

@@ -232,8 +232,9 @@ async fn open_for_dump(address: &Address) -> anyhow::Result<Client> {
 }
 
 /// Fails if `pg_dump` could not read all rows, or would change sessions that other clients share.
-/// Returns the number of the source's major.
-pub async fn check_for_dump(address: &Address) -> anyhow::Result<u32> {
+/// Returns the number of the source's major, and the database's name: a pooler may know it by
+/// another.
+pub async fn check_for_dump(address: &Address) -> anyhow::Result<(u32, String)> {
     let mut client = open_for_dump(address).await?;
     let (user, role) = (&address.user, address.user.replace('"', "\"\""));
     let mut lacks = Vec::new();
@@ -251,8 +252,9 @@ pub async fn check_for_dump(address: &Address) -> anyhow::Result<u32> {
     }
     ensure!(lacks.is_empty(), "'{user}' may not read {}", lacks.join("\nIt may not read "));
 
-    let [version] = row(&mut client, "SHOW server_version_num").await?;
-    Ok(version.parse::<u32>()? / 10_000)
+    let sql = "SELECT current_setting('server_version_num'), current_database()";
+    let [version, database] = row(&mut client, sql).await?;
+    Ok((version.parse::<u32>()? / 10_000, database))
 }
 
 /// Returns the source's major and its first superuser.
