@@ -4,7 +4,9 @@
 //! # Crash story
 //! All work before the import lies in one directory, which the next upgrade to that name clears.
 
+use std::ffi::{OsStr, OsString};
 use std::fs;
+use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -34,6 +36,21 @@ use crate::cli::{Options, Session, export, interrupt, print, print_json, project
 
 /// Only the user of the two servers can reach their sockets.
 const HBA: &str = "local all all trust\n";
+/// Settings that a database's owner must not change for Varve's statements.
+const OWN_SESSION: &str = "-c search_path=pg_catalog -c role=none -c statement_timeout=0 \
+    -c default_transaction_read_only=off -c client_min_messages=error";
+/// The names of the databases, in hexadecimal digits.
+const DATABASES: &str =
+    "SELECT encode(namesend(datname), 'hex') FROM pg_database WHERE datallowconn";
+/// Makes a statement for each extension that the first superuser does not own. Postgres has no
+/// `ALTER EXTENSION ... OWNER`.
+const OWNERSHIPS: &str = "SELECT format($$\
+    WITH own AS (UPDATE pg_extension SET extowner = %1$s WHERE extname = %2$L AND extowner = 10 \
+                 RETURNING tableoid, oid) \
+    INSERT INTO pg_shdepend SELECT d.oid, own.tableoid, own.oid, 0, \
+                                   'pg_authid'::regclass, %1$s, 'o' \
+    FROM own, pg_database d WHERE datname = current_database();$$, extowner, extname) \
+    FROM pg_extension WHERE extowner <> 10";
 /// How many of a program's last lines an error shows.
 const LINES_MAX: usize = 25;
 
@@ -187,6 +204,9 @@ impl Scratch {
              or roll them back. pg_prepared_xacts shows them"
         );
         let superuser = self.make_new(&old)?;
+        self.start(&self.old_postgres, "old")?;
+        let ownerships = self.find_ownerships(&superuser)?;
+        run(self.stop_command("old", "fast"))?;
 
         let mut command = self.command(&self.new_postgres, "pg_upgrade");
         command.args(["--link", "--no-sync", "-d", "old", "-D", "new", "-U", &superuser]);
@@ -197,14 +217,11 @@ impl Scratch {
             anyhow::anyhow!("nothing was upgraded, because {error:#}{}", self.findings())
         })?;
 
+        self.start(&self.new_postgres, "new")?;
+        for (database, statements) in &ownerships {
+            self.query(&superuser, database, statements)?;
+        }
         warn("analyzing");
-        let mut start = self.command(&self.new_postgres, "pg_ctl");
-        let settings = "-c listen_addresses= -c fsync=off -c max_logical_replication_workers=0 \
-                        -c cron.launch_active_jobs=off";
-        start
-            .args(["start", "-w", "-D", "new", "-l", "new.log", "-o"])
-            .arg(format!("{settings} -k '{}'", self.dir.display()));
-        run(start)?;
         let mut analyze = self.command(&self.new_postgres, "vacuumdb");
         analyze.args(["--all", "--analyze-only", "-U", &superuser, "-h"]).arg(&self.dir);
         if let (Err(error), None) = (run(analyze), interrupt::signal()) {
@@ -213,6 +230,39 @@ impl Scratch {
             ));
         }
         run(self.stop_command("new", "fast")).map(drop)
+    }
+
+    fn start(&self, postgres_dir: &Path, data: &str) -> anyhow::Result<()> {
+        let mut start = self.command(postgres_dir, "pg_ctl");
+        let settings = "-c listen_addresses= -c fsync=off -c max_logical_replication_workers=0 \
+                        -c cron.launch_active_jobs=off";
+        start
+            .args(["start", "-w", "-D", data, "-l", &format!("{data}.log"), "-o"])
+            .arg(format!("{settings} -p 5432 -k '{}'", self.dir.display()));
+        run(start).map(drop)
+    }
+
+    /// Runs `sql` on the server that was started, whatever the database's owner has set, and
+    /// returns the rows.
+    fn query(&self, superuser: &str, database: &OsStr, sql: &str) -> anyhow::Result<String> {
+        let mut psql = self.command(&self.new_postgres, "psql");
+        psql.args(["-XAtqc", sql, "-U", superuser, "-h"]).arg(&self.dir);
+        psql.env("PGDATABASE", database).env("PGOPTIONS", OWN_SESSION);
+        run(psql)
+    }
+
+    /// For each database that needs them, the statements that give extensions back to their owners.
+    /// `pg_upgrade` gives them all to the first superuser, and keeps the oids of roles.
+    fn find_ownerships(&self, superuser: &str) -> anyhow::Result<Vec<(OsString, String)>> {
+        let mut found = Vec::new();
+        for name in self.query(superuser, "template1".as_ref(), DATABASES)?.lines() {
+            let database = OsString::from_vec(hex::decode(name)?);
+            let statements = self.query(superuser, &database, OWNERSHIPS)?;
+            if !statements.is_empty() {
+                found.push((database, statements));
+            }
+        }
+        Ok(found)
     }
 
     /// Runs `initdb` as it was run for `old`, and returns the first superuser.
@@ -357,9 +407,9 @@ fn last_lines(text: &str) -> String {
 fn run(mut command: Command) -> anyhow::Result<String> {
     let program = Path::new(command.get_program()).display().to_string();
     let output = interrupt::output(&mut command)?;
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if !output.status.success() {
-        bail!("{program} has failed:\n{}", last_lines(&text));
+        let text = [output.stdout, output.stderr].concat();
+        bail!("{program} has failed:\n{}", last_lines(&String::from_utf8_lossy(&text)));
     }
-    Ok(text)
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
