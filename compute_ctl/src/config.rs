@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use types::{Generation, PgTimelineId, TenantId, TimelineId};
+use wire::compute::StoredPassword;
 use wire::safekeeper::Ancestor;
 use wire::sockets::Sockets;
 
@@ -207,17 +208,20 @@ pub struct Script {
     pub mark: u32,
 }
 
-/// The only password that a branch is to have.
+/// The only passwords that a branch is to have.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewPassword {
-    /// The role that gets it, if that role exists. All other roles lose their passwords.
+    /// The role that gets it, if that role exists.
     pub role: String,
     /// The password as `pg_authid` stores it: `SCRAM-SHA-256$...`.
     pub verifier: String,
+    /// The passwords of other roles, by name. All further roles lose theirs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub others: BTreeMap<String, StoredPassword>,
 }
 
-/// Leaves out the verifier, which must reach no log.
+/// Leaves out the verifiers, which must reach no log.
 impl fmt::Debug for NewPassword {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("NewPassword").field("role", &self.role).finish_non_exhaustive()
@@ -366,7 +370,11 @@ mod tests {
 
         config.limits.connections = Some(5);
         config.project = Some(Project { number: 1, extensions: ["cube".into()].into() });
-        config.new_password = Some(NewPassword { role: "ann".into(), verifier: "hidden".into() });
+        config.new_password = Some(NewPassword {
+            role: "ann".into(),
+            verifier: "hidden".into(),
+            others: BTreeMap::new(),
+        });
         assert_eq!(toml::from_str::<Config>(&toml::to_string(&config).unwrap()).unwrap(), config);
         assert!(!format!("{:?}", config.new_password).contains("hidden"));
     }

@@ -5,6 +5,7 @@
 //! until a compute has reported that it is committed.
 
 use anyhow::{bail, ensure};
+use serde_json::json;
 
 use super::Launch;
 use crate::config::NewPassword;
@@ -15,7 +16,7 @@ use crate::postgres::single_user::Locked;
 const DONE: &str = "wrong passwords: 0.";
 
 impl Launch<'_> {
-    /// Gives the role of `password` its verifier, and removes the password of every other role.
+    /// Gives the roles of `password` their verifiers, and removes the password of every other role.
     pub async fn replace_passwords(&mut self, password: &NewPassword) -> anyhow::Result<()> {
         let output = match self.single_user(&[], &sql(password)?).await {
             Err(error) if error.is::<Locked>() => bail!(
@@ -31,7 +32,7 @@ impl Launch<'_> {
     /// Makes the roles that imported data lacks: Varve's own, and the project's owner.
     pub async fn make_owner(
         &mut self,
-        NewPassword { role, verifier }: &NewPassword,
+        NewPassword { role, verifier, .. }: &NewPassword,
     ) -> anyhow::Result<()> {
         check_verifier(verifier)?;
         ensure!(!role.contains(['"', '\'', '\n']), "new_owner.role needs quotes");
@@ -51,28 +52,34 @@ impl Launch<'_> {
 
 fn check_verifier(verifier: &str) -> anyhow::Result<()> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"+/=$:-".contains(&byte);
+    let is_known = ["SCRAM-SHA-256$", "md5"].iter().any(|kind| verifier.starts_with(kind));
     ensure!(
-        verifier.starts_with("SCRAM-SHA-256$") && verifier.bytes().all(is_plain),
-        "the configuration has a verifier that is not of SCRAM-SHA-256"
+        is_known && verifier.bytes().all(is_plain),
+        "the configuration has a verifier that is neither of SCRAM-SHA-256 nor of MD5"
     );
     Ok(())
 }
 
 /// The statements, one transaction a line.
 ///
-/// The first line keeps a failed statement, and so the verifier, out of Postgres's messages. The
-/// lock conflicts with a prepared transaction that has created or altered a role. The name is
-/// compared in hexadecimal digits, since it may hold anything, even the end of a line.
-fn sql(NewPassword { role, verifier }: &NewPassword) -> anyhow::Result<String> {
-    check_verifier(verifier)?;
-    let name: String = role.bytes().map(|byte| format!("{byte:02x}")).collect();
-    let wanted =
-        format!("CASE encode(namesend(rolname), 'hex') WHEN '{name}' THEN '{verifier}' END");
-    let wrong = format!("WHERE rolpassword IS DISTINCT FROM {wanted}");
+/// The first line keeps a failed statement, and so the verifiers, out of Postgres's messages. The
+/// lock conflicts with a prepared transaction that has created or altered a role. Names are
+/// compared in hexadecimal digits, since they may hold anything, even the end of a line.
+fn sql(NewPassword { role, verifier, others }: &NewPassword) -> anyhow::Result<String> {
+    let others = others.iter().map(|(name, own)| (name, &own.verifier, own.valid_until));
+    let mut all = serde_json::Map::new();
+    for (name, verifier, valid_until) in others.chain([(role, verifier, None)]) {
+        check_verifier(verifier)?;
+        let name = name.bytes().map(|byte| format!("{byte:02x}")).collect();
+        all.insert(name, json!([verifier, valid_until]));
+    }
+    let wanted = format!("'{}'::jsonb -> encode(namesend(rolname), 'hex')", json!(all));
+    let wrong = format!("WHERE rolpassword IS DISTINCT FROM {wanted} ->> 0");
     Ok(format!(
         "SET log_min_error_statement = panic;\n\
          LOCK pg_authid IN SHARE MODE; \
-         UPDATE pg_authid SET rolpassword = {wanted}, rolvaliduntil = NULL {wrong};\n\
+         UPDATE pg_authid SET rolpassword = {wanted} ->> 0, \
+         rolvaliduntil = to_timestamp(({wanted} ->> 1)::float8) {wrong};\n\
          SELECT 'wrong passwords: ' || count(*) || '.' FROM pg_authid {wrong};\n"
     ))
 }
@@ -80,6 +87,7 @@ fn sql(NewPassword { role, verifier }: &NewPassword) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use types::PgTimelineId;
+    use wire::compute::StoredPassword;
 
     use super::*;
     use crate::testing::Stock;
@@ -87,7 +95,7 @@ mod tests {
     const VERIFIER: &str = "SCRAM-SHA-256$4096:c2FsdA==$c3RvcmVk:c2VydmVy";
 
     fn password(role: &str, verifier: &str) -> NewPassword {
-        NewPassword { role: role.into(), verifier: verifier.into() }
+        NewPassword { role: role.into(), verifier: verifier.into(), others: Default::default() }
     }
 
     #[test]
@@ -99,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn one_role_of_any_name_gets_the_password_and_all_others_lose_theirs() {
+    async fn one_role_of_any_name_gets_the_password_and_all_that_are_not_named_lose_theirs() {
         let stock = Stock::prepare(PgTimelineId(1)).await;
         let mut launch = stock.launch("");
         let roles = "CREATE ROLE U&\"a'\\000a\"\"\" PASSWORD 'x'\nCREATE ROLE bob PASSWORD 'y'\n";
@@ -110,6 +118,16 @@ mod tests {
         launch.replace_passwords(&password("a'\n\"", VERIFIER)).await.unwrap();
         let output = launch.single_user(&[], list).await.unwrap();
         assert!(output.contains(&format!("<a'\n\"{VERIFIER}>")), "{output}");
+
+        let bob = StoredPassword { verifier: "md5abc".into(), valid_until: Some(86400) };
+        let others = [("bob".to_owned(), bob)].into();
+        launch
+            .replace_passwords(&NewPassword { others, ..password("gone", VERIFIER) })
+            .await
+            .unwrap();
+        let expired = list.replace("rolpassword", "rolpassword || (rolvaliduntil < now())");
+        let output = launch.single_user(&[], &expired).await.unwrap();
+        assert!(output.contains("<bobmd5abctrue>"), "{output}");
 
         launch.replace_passwords(&password("dropped", VERIFIER)).await.unwrap();
         assert!(launch.single_user(&[], list).await.unwrap().contains("<>"));

@@ -76,7 +76,11 @@ async fn shell(admin: &Client, script: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_password_replaces_all_others_and_survives_a_crash() {
     let storage = project_storage().await;
-    let password = NewPassword { role: "owner".into(), verifier: BRANCH_VERIFIER.into() };
+    let password = NewPassword {
+        role: "owner".into(),
+        verifier: BRANCH_VERIFIER.into(),
+        others: Default::default(),
+    };
     let config = Config { new_password: Some(password), ..project_config(&storage, 1) };
     start(&storage, config).await.crash().await;
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
+use wire::compute::StoredPassword;
 use wire::safekeeper::Boundary;
 
 use crate::branch_name::{self, DEFAULT_PROJECT, MAIN};
@@ -234,9 +235,14 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore)]
     pub owner_verifier: Option<String>,
+    /// The passwords that its other roles had just before a restore, by name. They are here only
+    /// until the next start has put them back.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(ignore, value_type = Object)]
+    pub kept_passwords: BTreeMap<String, StoredPassword>,
     /// Its data may have other passwords than its own. Until a start has confirmed it, each start
-    /// gives the owner [the newest](Branch::newest_verifier), and takes theirs from all other
-    /// roles.
+    /// gives the owner [the newest](Branch::newest_verifier), and all other roles their
+    /// `kept_passwords` or none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub resets_passwords: bool,
@@ -347,6 +353,7 @@ impl Branch {
             protected: false,
             password: None,
             owner_verifier: None,
+            kept_passwords: BTreeMap::new(),
             resets_passwords: false,
             has_own_passwords: false,
             settings: BTreeMap::new(),

@@ -314,7 +314,11 @@ impl Catalog {
         }
         self.branches.put(draft);
 
-        let unprotected = self.change_branch(seen, |branch| branch.protected = false)?;
+        let unprotected = self.change_branch(seen, |branch| {
+            branch.protected = false;
+            // A restore that failed may have left them, long ago.
+            branch.kept_passwords.clear();
+        })?;
         self.switch_timeline(&unprotected, id, None)?;
         self.branches
             .change(id, |new| (new.stage, new.protected) = (Stage::Incomplete, seen.protected));
@@ -374,6 +378,9 @@ impl Catalog {
             };
             new.set_placement(kind, stopped);
             old.set_placement(kind, Placement { last_node_id, ..Placement::default() });
+        }
+        if !old.resets_passwords {
+            old.kept_passwords.clear();
         }
         match keep_as {
             Some(name) => {

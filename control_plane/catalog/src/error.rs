@@ -45,6 +45,12 @@ pub enum CatalogError {
          it was interrupted, repeat 'varve safekeeper recover'"
     )]
     Recovering,
+    /// The branch with this name [was left behind](crate::Catalog::left_behind).
+    #[error(
+        "'{0}' waits for a recovery: when the safekeepers changed, too few had intact files of it. \
+         'varve safekeeper recover' continues it"
+    )]
+    LeftBehind(String),
     /// Every port belongs to an endpoint.
     #[error("all ports for endpoints belong to branches: delete some")]
     NoPort,
@@ -171,7 +177,7 @@ impl CatalogError {
             Error::MainStays | Error::ProjectMainStays(_) | Error::DefaultStays(_) => {
                 conflict(Code::BranchIsMain)
             }
-            Error::Recovering => conflict(Code::QuorumLost),
+            Error::Recovering | Error::LeftBehind(_) => conflict(Code::QuorumLost),
             Error::NoPort => conflict(Code::NoPort),
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
             Error::Protected(_) | Error::ProtectedInProject(_) => conflict(Code::BranchProtected),

@@ -253,6 +253,7 @@ impl Catalog {
         self.change_project(project, |new| {
             new.origin = Origin { data_checksums: new.origin.data_checksums, ..former.origin };
             new.extensions = former.extensions;
+            new.first_system_id = former.first_system_id.or(Some(former.system.system_id));
         })
     }
 

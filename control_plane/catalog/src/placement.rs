@@ -64,6 +64,17 @@ impl Catalog {
         placements.filter(|placement| placement.node_id == Some(node_id)).count()
     }
 
+    /// Fails if nothing may write to a branch until a recovery has ended.
+    pub fn check_no_recovery_due(&self, branch: &Branch) -> Result<(), CatalogError> {
+        if self.is_recovering {
+            Err(CatalogError::Recovering)
+        } else if self.left_behind.contains(&branch.timeline_id) {
+            Err(CatalogError::LeftBehind(branch.name_for_users().into()))
+        } else {
+            Ok(())
+        }
+    }
+
     /// Gives an endpoint to a node, and returns its branch.
     ///
     /// A primary gets a generation above all that the catalog knows, and above `generation_seen`.
@@ -78,9 +89,7 @@ impl Catalog {
         if branch.deleting {
             return Err(seen.changed());
         }
-        if self.is_recovering {
-            return Err(CatalogError::Recovering);
-        }
+        self.check_no_recovery_due(&branch)?;
 
         if branch.has_ports() && branch.port_of(seen.kind) == 0 {
             let is_main = branch.name == MAIN && seen.kind == EndpointKind::Primary;
@@ -194,6 +203,7 @@ impl Catalog {
         self.branches.change(seen.timeline_id, |branch| {
             (branch.first_start, branch.needs_script) = (first_start, false);
             (branch.may_inherit_subscriptions, branch.resets_passwords) = (false, false);
+            branch.kept_passwords.clear();
         });
         Ok(())
     }

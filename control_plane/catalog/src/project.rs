@@ -163,6 +163,10 @@ pub struct Project {
     /// Present if that data is imported. See [`Origin::has_import_owner`] for its owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<Import>,
+    /// The system identifier before its first upgrade of Postgres, if it was made by one. The
+    /// passwords that Varve generates follow from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_system_id: Option<u64>,
     /// A database that its first data has beside `postgres`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<String>,

@@ -312,6 +312,12 @@ impl Roster {
         self.nodes.iter().find(|node| node.key.is_some() && !node.encodes_names)
     }
 
+    /// A node besides `own_id` that last started with another version than `version`.
+    pub fn of_other_version(&self, own_id: NodeId, version: &str) -> Option<&NodeEntry> {
+        let mut others = self.nodes.iter().filter(|node| node.node_id != own_id);
+        others.find(|node| node.version.as_deref().is_some_and(|its| its != version))
+    }
+
     /// The public keys whose tokens count.
     pub fn token_keys(&self) -> Vec<String> {
         self.nodes
@@ -530,6 +536,16 @@ mod tests {
 
     use super::*;
     use crate::testing::{new_node, roster_of};
+
+    #[test]
+    fn only_another_node_that_has_started_can_have_another_version() {
+        let mut roster = roster_of(3);
+        for (node, version) in roster.nodes.iter_mut().zip([Some("old"), None, Some("new")]) {
+            node.version = version.map(str::to_owned);
+        }
+        let found = |own| roster.of_other_version(NodeId(own), "new").map(|node| node.node_id);
+        assert_eq!([found(1), found(3)], [None, Some(NodeId(1))]);
+    }
 
     #[test]
     fn two_votes_in_one_place_need_force() {

@@ -90,6 +90,7 @@ pub fn add_project_on(
         system: system(),
         origin,
         import: None,
+        first_system_id: None,
         database: None,
         history_seconds: 3600,
         extensions: Default::default(),

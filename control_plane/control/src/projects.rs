@@ -391,6 +391,7 @@ pub(crate) fn plan_project(
         system,
         origin,
         import: None,
+        first_system_id: None,
         database,
         history_seconds: new
             .history_seconds

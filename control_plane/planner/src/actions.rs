@@ -196,7 +196,9 @@ impl CatalogChange {
         };
 
         match outcome {
-            Err(CatalogError::Changed(_) | CatalogError::Recovering) => Ok(false),
+            Err(
+                CatalogError::Changed(_) | CatalogError::Recovering | CatalogError::LeftBehind(_),
+            ) => Ok(false),
             outcome => outcome.map(|()| true),
         }
     }

@@ -83,6 +83,16 @@ pub struct Status {
     pub problems: Vec<Problem>,
 }
 
+/// A role's password as `pg_authid` has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredPassword {
+    /// The column `rolpassword`.
+    pub verifier: String,
+    /// When it expires, in seconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub valid_until: Option<i64>,
+}
+
 /// A replication slot that could not be kept, and that its consumer will not find.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LostSlot {

@@ -241,6 +241,10 @@ pub struct LostTimeline {
     pub timeline: NewTimeline,
     /// The end of the WAL that the pageserver has applied.
     pub applied: Applied,
+    /// A copy from an earlier quorum that has less than the pageserver or the archive is deleted,
+    /// and the timeline is made from those. Otherwise such a copy makes the request fail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces_lagging_copy: bool,
 }
 
 /// `GET /v1/timelines/{id}/boundary`: a position between two WAL records, where a branch can begin.

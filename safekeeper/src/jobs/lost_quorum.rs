@@ -174,7 +174,7 @@ fn resumed_history(
 
 /// Rebuilds the timeline, and returns it in use. Repeating it changes nothing. Refuses if this disk
 /// has kept the timeline, but damaged, or with less than the pageserver or the archive has. Another
-/// member can then rebuild it.
+/// member can then rebuild it, or this one if it is told to replace its copy.
 pub async fn recover(
     timelines: &Arc<Timelines>,
     id: TimelineId,
@@ -182,7 +182,19 @@ pub async fn recover(
 ) -> Result<Arc<Timeline>, ApiError> {
     let _copying = timelines.copying.lock().await;
     match timelines.get(id) {
-        Ok(survivor) => return keep_survivor(timelines, survivor, lost.applied).await,
+        Ok(survivor) => {
+            let generation = survivor.published().peer_state.generation;
+            let may_go =
+                lost.replaces_lagging_copy && generation < lost.timeline.configuration.generation;
+            match keep_survivor(timelines, survivor, lost.applied).await {
+                // After a crash behind this step, the disk counts as one without the timeline.
+                Err(error) if may_go && error.code == ErrorCode::WalBehind => {
+                    let timelines = timelines.clone();
+                    on_disk(move || timelines.retire(id)).await?;
+                }
+                kept => return kept,
+            }
+        }
         Err(error) if error.code == ErrorCode::TimelineQuarantined => {
             return Err(ApiError { status: StatusCode::CONFLICT, ..error });
         }

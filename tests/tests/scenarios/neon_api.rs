@@ -215,12 +215,21 @@ fn a_protected_branch_keeps_its_endpoint_and_its_password() {
     let made = create_project(&cluster.api("/api/v2", &["admin", "--cluster"]), "shop");
     let api = cluster.api("/api/v2/projects/shop", &["team", "--project", "shop"]);
     cluster.varve(&["branch", "set", "shop:main", "--protected"]);
+    cluster.way("shop:main").sql("CREATE ROLE web LOGIN PASSWORD 'secret'");
 
     let child = json!({ "branch": { "name": "preview" }, "endpoints": [{ "type": "read_write" }] });
-    api.call("POST /branches", child);
+    let child = api.call("POST /branches", child);
     let [main, preview] = ["shop:main", "shop:preview"].map(|branch| cluster.way(branch));
     assert_ne!(main.login(), preview.login());
     assert_eq!(preview.sql("SELECT 1"), "1");
+    preview.with("user=web&password=secret").is_refused_with("authentication failed");
+
+    let restore = format!("POST /branches/{}/restore", text(&made["branch"]["id"]));
+    api.call(
+        &restore,
+        json!({ "source_branch_id": child["branch"]["id"], "preserve_under_name": "was" }),
+    );
+    assert_eq!(main.with("user=web&password=secret").sql("SELECT current_user"), "web");
 
     let deletion = format!("DELETE /endpoints/{}", text(&made["endpoints"][0]["id"]));
     let (_, refusal) = api.send(&deletion, Value::Null).expect("an answer");

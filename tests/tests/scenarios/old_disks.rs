@@ -99,9 +99,13 @@ fn a_branch_with_damaged_files_does_not_hold_up_the_replacement_of_a_disk() {
     let cluster = Cluster::start(&[]);
     cluster.expect_errors(&["quarantined", "its storage cannot be completed"]);
     cluster.varve(&["branch", "create", "idle"]);
-    cluster.sql("idle", "CREATE TABLE t AS SELECT 1 AS i");
-    cluster.varve(&["endpoint", "stop", "idle"]);
+    cluster.sql("idle", "CREATE TABLE t (i int)");
     let idle = cluster.timeline_of("idle");
+    // The only copy that stays intact lacks this row, which the pageserver has.
+    cluster.varve(&["down", "safekeeper-1"]);
+    cluster.sql("idle", "INSERT INTO t VALUES (1)");
+    cluster.varve(&["endpoint", "stop", "idle"]);
+    assert_eq!(cluster.sql_at("idle", "now", "TABLE t"), "1");
     cluster.varve(&["down"]);
 
     let control = cluster.dir.join(format!("safekeeper-2/data/timelines/{idle}/control"));
@@ -114,6 +118,14 @@ fn a_branch_with_damaged_files_does_not_hold_up_the_replacement_of_a_disk() {
     cluster.varve(&["up"]);
     let problems = cluster.problems();
     assert!(problems.contains("'idle' does not start"), "{problems}");
+    for command in [
+        &["endpoint", "start", "idle"][..],
+        &["branch", "reset", "idle"],
+        &["safekeeper", "remove", "1"],
+    ] {
+        let (_, refusal) = cluster.refused(command);
+        assert!(refusal.contains("waits for a recovery"), "{refusal}");
+    }
     let generations = |branch: &str| {
         let status = cluster.json(&["status"]);
         let mut timelines = status["timelines"].as_array().expect("a list").iter();

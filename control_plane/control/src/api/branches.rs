@@ -133,7 +133,7 @@ pub async fn restore_branch(
     Json(body): Json<Restore>,
 ) -> Answer<Switched> {
     let switching = async move {
-        roles::keep_owners_password(&state, &name, None).await?;
+        roles::keep_passwords(&state, &name, None).await?;
         restore::restore(&state, &name, &body).await
     };
     to_the_end(switching).await.map(switched)
@@ -153,7 +153,7 @@ pub async fn reset_branch(
     Json(body): Json<Reset>,
 ) -> Answer<Switched> {
     let switching = async move {
-        roles::keep_owners_password(&state, &name, None).await?;
+        roles::keep_passwords(&state, &name, None).await?;
         restore::reset(&state, &name, &body).await
     };
     to_the_end(switching).await.map(switched)

@@ -77,7 +77,15 @@ impl FromRequestParts<AppState> for InBranch {
 /// A branch as answers have it: with its short name, and without secrets.
 pub fn shown(branch: Branch) -> Branch {
     let name = branch.short_name().into();
-    Branch { name, password: None, owner_verifier: None, first_start: None, ..branch }
+    let kept_passwords = Default::default();
+    Branch {
+        name,
+        password: None,
+        owner_verifier: None,
+        kept_passwords,
+        first_start: None,
+        ..branch
+    }
 }
 
 /// Which part of a listing is wanted; all of it without parameters. Listings are sorted by name.

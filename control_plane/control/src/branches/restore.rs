@@ -160,6 +160,7 @@ async fn replace_timeline(
     let catalog = state.catalog.get().await?;
     catalog.same_branch(source)?;
     let present = catalog.same_branch(branch)?;
+    catalog.check_no_recovery_due(present)?;
     match keep_as {
         Some(name) => {
             catalog.check_new_name(name)?;

@@ -43,11 +43,7 @@ pub fn require_format(state: &SharedState, catalog: &mut Catalog) -> Result<(), 
 /// one would make the owner a superuser.
 pub fn require_one_version(state: &SharedState) -> Result<(), ApiError> {
     let (roster, own) = (state.node.roster.get(), node::version::get());
-    let mut others = roster.nodes.iter().filter(|node| node.node_id != state.node.id());
-    let Some(node) = others.find(|node| node.version.as_deref().is_some_and(|its| its != own))
-    else {
-        return Ok(());
-    };
+    let Some(node) = roster.of_other_version(state.node.id(), own) else { return Ok(()) };
     let message = format!(
         "an upgrade of Postgres needs one version of Varve on all nodes, and '{}' does not run \
          {own}: finish upgrading the nodes, and repeat the command",

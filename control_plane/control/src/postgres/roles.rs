@@ -4,6 +4,7 @@
 //! verifier. So it can be told again on every branch and after every restore that has this
 //! verifier, and only as long as it fits (hazard H-V15).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -13,15 +14,17 @@ use node::directory::password;
 use node::shared::state::SharedState;
 use proxy::parsers::scram::Verifier;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use wire::compute::StoredPassword;
 use wire::http::{ApiError, ErrorCode};
 
 use super::tasks::{self, name_in, quoted, sql};
 use crate::endpoints::{self, Login};
 
-/// Longest that a restore waits to learn the owner's present password.
-const OWNER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longest that a restore waits to learn the present passwords.
+const PASSWORDS_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// All roles but Postgres's and Varve's own. The last column says whether one may have rights
+/// All roles but Postgres's and Varve's own. The fourth column says whether one may have rights
 /// that the owner lacks: the owner does not administer it, or it reaches beyond its databases.
 const LIST: &str = "\
 SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpassword), 'hex'),
@@ -31,7 +34,9 @@ SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpasswor
                       OR p.rolname ~ '^pg_(execute|read|write)_server_')
                      AND pg_has_role(r.oid, p.oid, 'MEMBER'))
        OR NOT EXISTS (SELECT FROM pg_roles o WHERE encode(namesend(o.rolname), 'hex') = '{owner}'
-                      AND pg_has_role(o.oid, r.oid, 'MEMBER WITH ADMIN OPTION'))
+                      AND pg_has_role(o.oid, r.oid, 'MEMBER WITH ADMIN OPTION')),
+       CASE WHEN isfinite(rolvaliduntil) THEN extract(epoch FROM rolvaliduntil)::bigint
+            WHEN rolvaliduntil < now() THEN 0 END
 FROM pg_authid r
 WHERE rolname !~ '^pg_' AND rolname <> 'varve_compute'
 ORDER BY oid";
@@ -54,6 +59,9 @@ pub struct Role {
     pub password: Option<String>,
     #[serde(skip)]
     verifier: Option<String>,
+    /// See [`StoredPassword::valid_until`].
+    #[serde(skip)]
+    valid_until: Option<i64>,
 }
 
 /// What a new role should be.
@@ -77,7 +85,8 @@ pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, Api
     let query = sql([LIST.replace("{owner}", &hex::encode(owner))]);
     let rows = tasks::read(state, branch, None, &query).await?;
     let roles = rows.iter().filter_map(|row| {
-        let [Some(name), Some(can_login), verifier, Some(reaches_beyond)] = &row[..] else {
+        let [Some(name), Some(can_login), verifier, Some(reaches_beyond), valid_until] = &row[..]
+        else {
             return None;
         };
         let name = name_in(name);
@@ -87,6 +96,7 @@ pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, Api
             protected: reaches_beyond == "t" && !has_superuser && name != owner,
             password: None,
             verifier: verifier.as_deref().map(name_in),
+            valid_until: valid_until.as_ref().and_then(|seconds| seconds.parse().ok()),
             name,
         })
     });
@@ -119,8 +129,10 @@ pub async fn unprotected(
 /// its parent, even if a superuser finds the parent's verifiers in old pages.
 fn derive(state: &SharedState, catalog: &Catalog, branch: &Branch, salt: &[u8]) -> Option<String> {
     let of_owner = branch.password.as_ref().map_or("", |password| &password.verifier);
-    let source =
-        format!("{} {of_owner} {}", catalog.system_of(branch).system_id, hex::encode(salt));
+    let before_upgrade =
+        catalog.projects.get(branch.project()).and_then(|project| project.first_system_id);
+    let system_id = before_upgrade.unwrap_or(catalog.system_of(branch).system_id);
+    let source = format!("{system_id} {of_owner} {}", hex::encode(salt));
     state.node.password_key.lock().map(|key| key.derive(source.as_bytes()))
 }
 
@@ -155,7 +167,15 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
     tasks::run(state, branch, &sql([statement])).await?;
 
     let (name, can_login) = (new.name.clone(), !new.no_login);
-    Ok(Role { name, can_login, is_owner: false, protected: false, password, verifier: None })
+    Ok(Role {
+        name,
+        can_login,
+        is_owner: false,
+        protected: false,
+        password,
+        verifier: None,
+        valid_until: None,
+    })
 }
 
 /// Drops a role that owns nothing and has no privileges.
@@ -187,7 +207,8 @@ pub async fn reset_password(
     if role.is_owner {
         let note = |catalog: &mut Catalog| {
             catalog.change_clients(branch.project(), |clients| clients.has_reset_owner = true)?;
-            note_verifier(catalog, branch, &verifier)
+            let newest = |branch: &mut Branch| branch.owner_verifier = Some(verifier.to_string());
+            Ok(catalog.change_branch(branch, newest).map(drop)?)
         };
         state.catalog.update(note).await?;
     }
@@ -197,21 +218,12 @@ pub async fn reset_password(
     Ok(Role { password: Some(password), ..role })
 }
 
-fn note_verifier(
-    catalog: &mut Catalog,
-    branch: &Branch,
-    verifier: &Verifier,
-) -> Result<(), ApiError> {
-    catalog.change_branch(branch, |branch| branch.owner_verifier = Some(verifier.to_string()))?;
-    Ok(())
-}
-
 /// Call this before the branch `name` gets the data of `source`, or of its own past or its parent.
-/// If its passwords will be replaced then, its owner keeps the one that SQL has set meanwhile.
+/// If its passwords will be replaced then, its roles keep those that they have now.
 ///
 /// A restore must also work on a branch that does not start. Its owner then gets the newest
-/// password that Varve knows.
-pub async fn keep_owners_password(
+/// password that Varve knows, and the other roles none.
+pub async fn keep_passwords(
     state: &SharedState,
     name: &str,
     source: Option<&Branch>,
@@ -220,20 +232,35 @@ pub async fn keep_owners_password(
     let branch = catalog.live_branch(name)?;
     let is_replaced =
         branch.has_own_passwords || source.is_some_and(|source| source.has_own_passwords);
-    if !is_replaced || branch.resets_passwords || branch.is_followed {
+    if branch.resets_passwords || branch.is_followed {
         return Ok(());
     }
 
-    let asking = get(state, branch, catalog.owner_of(branch.project()));
-    let Ok(Ok(owner)) = tokio::time::timeout(OWNER_TIMEOUT, asking).await else { return Ok(()) };
-    if owner.verifier.as_ref() == branch.newest_verifier() {
+    let mut roles = Vec::new();
+    if is_replaced && let Ok(Ok(all)) = timeout(PASSWORDS_TIMEOUT, list(state, branch)).await {
+        roles = all;
+    }
+    let (owner, others): (Vec<Role>, Vec<Role>) = roles.into_iter().partition(|role| role.is_owner);
+    let stored = |Role { name, verifier, valid_until, .. }| {
+        Some((name, StoredPassword { verifier: verifier?, valid_until }))
+    };
+    let kept = BTreeMap::from_iter(others.into_iter().filter_map(stored));
+    let changed = owner.first().filter(|owner| owner.verifier.as_ref() != branch.newest_verifier());
+    // An owner without a password gets one that nobody knows.
+    let of_owner = changed.map(|owner| {
+        owner.verifier.clone().unwrap_or_else(|| {
+            Verifier::new(password::generate().as_bytes(), &rand::random::<[u8; 16]>()).to_string()
+        })
+    });
+    if of_owner.is_none() && kept == branch.kept_passwords {
         return Ok(());
     }
-    // An owner without a SCRAM password gets one that nobody knows.
-    let verifier = owner.verifier.as_deref().and_then(Verifier::parse).unwrap_or_else(|| {
-        Verifier::new(password::generate().as_bytes(), &rand::random::<[u8; 16]>())
-    });
-    state.catalog.update(|catalog| note_verifier(catalog, branch, &verifier)).await
+
+    let note = |branch: &mut Branch| {
+        branch.kept_passwords.clone_from(&kept);
+        branch.owner_verifier = of_owner.clone().or(branch.owner_verifier.take());
+    };
+    state.catalog.update(|catalog| Ok(catalog.change_branch(branch, note).map(drop)?)).await
 }
 
 /// The password of a `role`, if Varve has generated its present one.

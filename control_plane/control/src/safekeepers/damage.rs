@@ -23,6 +23,11 @@ impl Damage {
         Damage(reports.iter().filter_map(of_disk).collect())
     }
 
+    /// The disks that have a damaged copy.
+    pub fn disks(&self) -> impl Iterator<Item = Member> {
+        self.0.iter().filter(|(_, damaged)| !damaged.is_empty()).map(|(disk, _)| *disk)
+    }
+
     fn on(&self, member: Member) -> Option<&BTreeSet<TimelineId>> {
         self.0.iter().find(|(disk, _)| *disk == member).map(|(_, damaged)| damaged)
     }

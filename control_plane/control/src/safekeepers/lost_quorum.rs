@@ -20,7 +20,8 @@
 //!
 //! If the quorum is intact and only some timelines were left behind by its last changes, just those
 //! are recovered, into the quorum that the catalog has. They count as left behind until the last
-//! put, so this recovery can be repeated after a crash too.
+//! put, and none of their endpoints starts, so this recovery can be repeated too. All other
+//! branches may run again if it fails.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,7 +37,7 @@ use jiff::Timestamp;
 use node::shared::state::SharedState;
 use planner::observed::report::Report;
 use serde::{Deserialize, Serialize};
-use types::{Lsn, Term, TimelineId};
+use types::{Lsn, NodeId, Term, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Applied;
 use wire::safekeeper::{Boundary, TimelineState};
@@ -102,7 +103,7 @@ pub async fn check(state: &SharedState, quorum: &Configuration) -> Result<(), Ap
 }
 
 /// Refuses a recovery of the branches that were left behind if it is not needed, or if it could not
-/// end. It would stop all endpoints until it is repeated.
+/// end. It would stop all endpoints for nothing.
 async fn check_left_behind(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
     if catalog.branches_left_behind().next().is_none() {
         let advice = state.cluster.deployment().start_storage();
@@ -139,6 +140,14 @@ async fn check_left_behind(state: &SharedState, catalog: &Catalog) -> Result<(),
 /// not lost, recovers the branches that it has left behind.
 pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     let _changing = state.locks.all().await;
+    let outcome = try_to_recover(state).await;
+    if outcome.is_err() {
+        end_needless_recovery(state, &*state.catalog.get().await?).await?;
+    }
+    outcome
+}
+
+async fn try_to_recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     let catalog = state.catalog.get().await?;
     let is_lost = check(state, &catalog.quorum).await.is_err();
     let planned = if is_lost {
@@ -291,10 +300,10 @@ async fn await_no_endpoints(state: &SharedState) {
     }
 }
 
-/// Lets endpoints run again if a recovery was interrupted, and the real disks have come back since.
-/// Branches that were left behind still need it.
+/// Lets endpoints run again if a recovery has not ended, and the quorum has a majority of its real
+/// disks.
 pub async fn end_needless_recovery(state: &SharedState, seen: &Catalog) -> Result<(), ApiError> {
-    if !seen.is_recovering || seen.branches_left_behind().next().is_some() {
+    if !seen.is_recovering {
         return Ok(());
     }
 
@@ -358,16 +367,8 @@ async fn recover_branch(
     }
     candidates.sort_by_key(|(remains, _)| Reverse(*remains));
 
-    let mut made = Err(ApiError::internal("there is no safekeeper"));
-    for (_, node_id) in candidates {
-        made = state.storage.recover_timeline(node_id, planned, branch, applied).await;
-        // A disk that was not lost may have a damaged copy, or less than the page store or the
-        // archive: then the next one makes a newer log.
-        if !made.as_ref().is_err_and(|error| error.status == StatusCode::CONFLICT) {
-            break;
-        }
-    }
-    let made = made?;
+    let candidates = candidates.into_iter().map(|(_, node_id)| node_id).collect();
+    let made = make_timeline(state, planned, branch, applied, candidates).await?;
 
     // All of this log counts as committed, so no member may go on with a shorter one.
     let kept = Applied { lsn: made.flush_lsn, term: made.last_log_term, ..applied };
@@ -393,9 +394,40 @@ async fn recover_branch(
     Ok((made, reports.iter().map(|report| report.term).max().unwrap_or_default()))
 }
 
+/// Has the first of the `candidates` that can do so make the timeline.
+///
+/// A disk that was not lost may have a damaged copy, or less than the page store or the archive.
+/// Then the next one makes a newer log. If no other is left, a lagging copy has to give way.
+async fn make_timeline(
+    state: &SharedState,
+    planned: &Catalog,
+    branch: &Branch,
+    applied: Applied,
+    candidates: Vec<NodeId>,
+) -> Result<TimelineState, ApiError> {
+    let ask = |node_id, replaces_lagging_copy| {
+        state.storage.recover_timeline(node_id, planned, branch, applied, replaces_lagging_copy)
+    };
+    let mut refusals = Vec::new();
+    for node_id in candidates {
+        match ask(node_id, false).await {
+            Err(error) if error.status == StatusCode::CONFLICT => refusals.push((node_id, error)),
+            made => return made,
+        }
+    }
+
+    if let Some((node_id, _)) =
+        refusals.iter().find(|(_, error)| error.code == ErrorCode::WalBehind)
+    {
+        return ask(*node_id, true).await;
+    }
+    let first = refusals.into_iter().next().map(|(_, error)| error);
+    Err(first.unwrap_or_else(|| ApiError::internal("there is no safekeeper")))
+}
+
 #[cfg(test)]
 mod tests {
-    use types::{Generation, Incarnation, NodeId};
+    use types::{Generation, Incarnation};
 
     use super::*;
 

@@ -191,7 +191,20 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
         return Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message));
     }
 
-    let quorum = state.catalog.get().await?.quorum.clone();
+    let catalog = state.catalog.get().await?;
+    let quorum = catalog.quorum.clone();
+    // It may have the best copy of a branch that waits for a recovery.
+    if state
+        .storage
+        .answering_members()
+        .await
+        .iter()
+        .any(|disk| disk.node_id == node_id && quorum.contains(*disk))
+    {
+        catalog
+            .branches_left_behind()
+            .try_for_each(|branch| catalog.check_no_recovery_due(branch))?;
+    }
 
     if !has_node(&quorum, node_id) {
         // The catalog does not know this safekeeper: by removing it, the user has decided that

@@ -527,21 +527,24 @@ fn check_damage(
         let message = format!(
             "'{}' does not start: when the safekeepers changed, too few had intact files of it to \
              tell what was committed. 'varve safekeeper recover' continues it without the commits \
-             that only the damaged and lost files had, and interrupts all endpoints. Run it \
-             before you remove another safekeeper",
+             that only the damaged and lost files had, and interrupts all endpoints",
             branch.name_for_users()
         );
         findings.add(CONTROL_PLANE, ProblemCode::QuorumLost, &branch.name, message);
     }
 
     let damage = Damage::of(reports);
+    // This disk may have the newest log of a branch that waits for a recovery.
+    let is_needed = |disk: Member| {
+        catalog.branches_left_behind().any(|branch| damage.is_intact(disk, branch.timeline_id))
+    };
+    // Only one disk at a time, since each may rely on the other.
+    let spared =
+        damage.disks().find(|disk| !is_needed(*disk) && damage.can_spare(&catalog.quorum, *disk));
     for report in reports {
         let (Some(member), Ok(status)) = (report.member(), &report.status) else { continue };
         for safekeeper::Quarantined { timeline_id, reason } in &status.quarantined {
-            // This disk may have the newest log of a branch that waits for a recovery.
-            let has_remains = |branch: &Branch| damage.is_intact(member, branch.timeline_id);
-            let is_needed = catalog.branches_left_behind().any(has_remains);
-            let advice = if !is_needed && damage.can_spare(&catalog.quorum, member) {
+            let advice = if spared == Some(member) {
                 let deployment = state.cluster.deployment();
                 let steps = deployment.wipe_safekeeper(member.node_id, &state.cluster.dir);
                 format!(

@@ -466,9 +466,10 @@ impl Storage {
         catalog: &Catalog,
         branch: &Branch,
         applied: Applied,
+        replaces_lagging_copy: bool,
     ) -> Result<TimelineState, ApiError> {
-        let id = branch.timeline_id;
-        let body = LostTimeline { timeline: new_timeline(catalog, branch), applied };
+        let (id, timeline) = (branch.timeline_id, new_timeline(catalog, branch));
+        let body = LostTimeline { timeline, applied, replaces_lagging_copy };
         self.safekeeper(node_id)?
             .api
             .put(&format!("/v1/timelines/{id}/recovery"), &body)

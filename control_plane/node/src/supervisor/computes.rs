@@ -216,8 +216,9 @@ fn new_password(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPa
     if !branch.resets_passwords {
         return None;
     }
-    let verifier = branch.newest_verifier()?.clone();
-    Some(compute_ctl::NewPassword { role: catalog.owner_of(branch.project()).into(), verifier })
+    let (role, verifier) =
+        (catalog.owner_of(branch.project()).into(), branch.newest_verifier()?.clone());
+    Some(compute_ctl::NewPassword { role, verifier, others: branch.kept_passwords.clone() })
 }
 
 /// The owner that the first start on a source's data has to make.
@@ -226,7 +227,8 @@ fn new_owner(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassw
         && catalog.projects.get(branch.project())?.origin.has_import_owner()
         && catalog.begins_with_source(branch);
     let verifier = branch.password.as_ref().filter(|_| is_due)?.verifier.clone();
-    Some(compute_ctl::NewPassword { role: catalog.owner_of(branch.project()).into(), verifier })
+    let role = catalog.owner_of(branch.project()).into();
+    Some(compute_ctl::NewPassword { role, verifier, others: Default::default() })
 }
 
 /// The branch script that the next start has to make sure of, if any.

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::roster::SAFEKEEPERS_MIN;
-use catalog::{Catalog, CatalogError};
 use types::{Generation, NodeId};
 
 use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
@@ -79,8 +79,10 @@ pub fn plan_endpoint(
     let Some(node_id) = branch.placement(kind).node_id else {
         if view.is_in_operation(branch.timeline_id) {
             // A restore or a restart has stopped it, and starts it again.
-        } else if view.catalog.as_ref().is_some_and(|catalog| catalog.is_recovering) {
-            let (id, why_not) = (id_of(subject), CatalogError::Recovering.to_string());
+        } else if let Some(Err(error)) =
+            view.catalog.as_ref().map(|catalog| catalog.check_no_recovery_due(branch))
+        {
+            let (id, why_not) = (id_of(subject), error.to_string());
             plan.wait(ObstacleKind::Quorum, &id, format!("start {id}"), why_not);
         } else if kind == EndpointKind::Primary || has_checkpoint(view, branch) {
             plan_move(placer, subject, plan);

@@ -64,7 +64,14 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
 
     let drops_working_member =
         quorum.members.iter().any(|member| works(&member) && !wanted.contains(member));
-    let unknown = unknown_member(view, &wanted).filter(|_| drops_working_member);
+    // A member that leaves may have the best copy of a branch that waits for a recovery.
+    let unrecovered = || {
+        catalog.branches_left_behind().find_map(|branch| {
+            catalog.check_no_recovery_due(branch).err().map(|error| error.to_string())
+        })
+    };
+    let obstacle =
+        unknown_member(view, &wanted).or_else(unrecovered).filter(|_| drops_working_member);
 
     if !has_majority(&quorum.members) {
         let why_not =
@@ -73,7 +80,7 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     } else if quorum.successors.is_empty() && wanted.len() < SAFEKEEPERS_MIN {
         let why_not = format!("it needs {SAFEKEEPERS_MIN} members: add a node, or resume one");
         plan.wait(ObstacleKind::Quorum, "", what, why_not);
-    } else if let Some(why_not) = unknown.filter(|_| quorum.successors.is_empty()) {
+    } else if let Some(why_not) = obstacle.filter(|_| quorum.successors.is_empty()) {
         plan.wait(ObstacleKind::Quorum, "", what, why_not);
     } else if has_majority(&wanted) && quorum.successors.is_empty() {
         let action = Action::Catalog(CatalogChange::BeginQuorumChange(quorum.clone(), wanted));

@@ -296,7 +296,7 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
         return Err(malformed(format!("preserve_under_name is needed, since the branch {why}")));
     }
 
-    roles::keep_owners_password(&scope.state, &branch.name, Some(&source)).await?;
+    roles::keep_passwords(&scope.state, &branch.name, Some(&source)).await?;
     let restoring = restore::restore_from(
         &scope.state,
         &branch.name,

@@ -206,7 +206,13 @@ pub async fn change(scope: InProject, Json(Request { endpoint }): Json<Request>)
 
 pub async fn delete(scope: InProject) -> Answer {
     let (branch, kind) = scope.own_endpoint()?;
-    branch.check_unprotected()?;
+    if branch.protected {
+        let message = format!(
+            "the endpoint stays, because its branch '{}' is protected",
+            branch.short_name()
+        );
+        return Err(ApiError::conflict(ErrorCode::BranchProtected, message));
+    }
     if kind == EndpointKind::Replica {
         endpoints::set_standby(&scope.state, &branch.name, false).await?;
     }
