@@ -19,6 +19,7 @@ mod pgbouncer;
 mod slow_store;
 pub mod source;
 mod stock_files;
+mod template;
 mod way;
 mod web;
 
@@ -116,12 +117,23 @@ fn lock_machine() -> File {
 }
 
 impl Cluster {
-    /// `varve up` in a new directory, with further arguments.
+    /// `varve up` in a new directory, with further arguments. Without any, the cluster may be a
+    /// copy of one that has been started and stopped once.
     pub fn start(arguments: &[&str]) -> Cluster {
-        Cluster::start_with(arguments, Vec::new())
+        let cluster = Cluster::prepare(Vec::new());
+        if arguments.is_empty() {
+            template::copy_to(&cluster.dir, |original| {
+                for verb in ["up", "down"] {
+                    let output = output_of(cluster.command_in(original, &[verb]));
+                    assert!(output.status.success(), "{output:?}");
+                }
+            });
+        }
+        cluster.varve(&[&["up"], arguments].concat());
+        cluster
     }
 
-    /// As [`Cluster::start`], with environment variables for every `varve` command.
+    /// A cluster that is no copy, with environment variables for every `varve` command.
     pub fn start_with(arguments: &[&str], environment: Vec<(String, String)>) -> Cluster {
         let cluster = Cluster::prepare(environment);
         cluster.varve(&[&["up"], arguments].concat());
@@ -257,10 +269,14 @@ impl Cluster {
 
     /// A `varve` command for this cluster.
     pub fn command(&self, arguments: &[&str]) -> Command {
+        self.command_in(&self.dir, arguments)
+    }
+
+    fn command_in(&self, dir: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(varve_binary());
         command
             .arg("--dir")
-            .arg(&self.dir)
+            .arg(dir)
             .args(arguments)
             .env("VARVE_POSTGRES", postgres_dir())
             .envs(self.environment.iter().cloned());

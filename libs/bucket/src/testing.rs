@@ -102,6 +102,8 @@ impl Weed {
         command.args(["-s3.port.iceberg=0", "-s3.port.lance=0"]);
         command.args(PORTS.iter().zip(&ports).map(|(name, port)| format!("-{name}={port}")));
         command.env("AWS_ACCESS_KEY_ID", KEY).env("AWS_SECRET_ACCESS_KEY", SECRET);
+        // Fewer garbage collections and no spinning threads leave more CPU time to the test.
+        command.env("GOGC", "400").env("GOMAXPROCS", "1");
 
         let child = command
             .current_dir(dir.path())

@@ -101,6 +101,17 @@ fn a_seed_is_a_world() {
     assert_eq!((one.actions, one.world), (two.actions, two.world));
 }
 
+/// A world that has shown a rare loss. It is tried first, which saves the search as long as the
+/// simulation draws the same numbers.
+fn known_seed(mutation: Mutation) -> Option<u64> {
+    match mutation {
+        Mutation::WipedDiskVotes => Some(4379),
+        Mutation::AnyCopyCommits => Some(28173),
+        Mutation::NothingCompared => Some(5098),
+        _ => None,
+    }
+}
+
 /// Each rule is needed: without it some world loses committed WAL.
 #[test]
 fn without_any_rule_something_is_lost() {
@@ -143,8 +154,8 @@ fn without_any_rule_something_is_lost() {
             ..SIMULATED
         };
 
-        let found =
-            (0..200_000).find_map(|seed| loss(seed, &bounds).map(|failure| (seed, failure)));
+        let mut seeds = known_seed(mutation).into_iter().chain(0..200_000);
+        let found = seeds.find_map(|seed| loss(seed, &bounds).map(|failure| (seed, failure)));
         println!("{mutation:?}: {found:?}");
         assert!(
             found.is_some(),

@@ -117,6 +117,16 @@ fn use_a_branch(cluster: &Cluster, browser: &Browser) {
     assert!(!branch_names(cluster).contains("cart"));
 }
 
+fn stop_a_protected_branch(cluster: &Cluster, browser: &Browser) {
+    cluster.varve(&["branch", "set", "rescue", "--protected"]);
+    browser.click("rescue");
+    browser.click("Stop…");
+    browser.sees("rescue is protected");
+    assert!(cluster.process("endpoint-rescue")["pid"].is_number());
+    browser.click("Stop endpoint");
+    browser.sees("The endpoint of rescue is stopped");
+}
+
 fn look_at_the_cluster(cluster: &Cluster, browser: &Browser) {
     browser.click("Cluster");
     browser.sees("safekeeper-3");
@@ -183,6 +193,7 @@ fn each_page_and_action_works() {
     browser.enter("Find", "");
 
     use_a_branch(&cluster, &browser);
+    stop_a_protected_branch(&cluster, &browser);
     look_at_the_cluster(&cluster, &browser);
     use_a_project_key(&cluster, &browser);
     assert_eq!(json!(browser.complaints()), json!([]));

@@ -1,5 +1,6 @@
 //! Databases that are larger than the local disk, and statements that fill it.
 
+use std::process::Command;
 use std::time::Duration;
 
 use harness::{
@@ -146,23 +147,35 @@ fn neither_a_paused_replica_nor_an_idle_slot_keeps_wal_without_end() {
     let store = store.path().display().to_string();
     let cluster =
         Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
-    cluster.varve(&["config", "set", "max_slot_wal_keep_size", "64MB"]);
-    cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "SELECT pg_create_physical_replication_slot('idle', true)");
     let replica = cluster.start_replica();
     query(&replica, "SELECT pg_wal_replay_pause()");
 
     // Postgres writes every segment that it switches away from, and sends it whole.
-    let is_named = |problems: String| {
-        problems.contains("gets no more WAL") && problems.contains("slot 'idle' is lost")
-    };
-    let mut segments = 0;
-    while !is_named(cluster.problems()) {
-        segments += 1;
-        assert!(segments < 60, "{}", cluster.problems());
+    let write_segment = || {
         cluster.sql("main", "SELECT pg_switch_wal(), pg_logical_emit_message(true, 'a', 'b')");
         cluster.sql("main", "CHECKPOINT");
+    };
+    let mut segments = 0;
+    while segments < 6 || !cluster.problems().contains("gets no more WAL") {
+        segments += 1;
+        assert!(segments < 60, "{}", cluster.problems());
+        write_segment();
     }
+
+    // With less than 256 MiB free, the slot counts as filling the disk.
+    let ballast = cluster.dir.with_file_name("ballast");
+    let free = wire::cache::disk_space(&cluster.dir).expect("a disk").free;
+    let len = free.saturating_sub(200 << 20).to_string();
+    let allocated = Command::new("fallocate").args(["--length", &len]).arg(&ballast).status();
+    assert!(allocated.expect("fallocate runs").success());
+    query(&cluster.url("main"), "SELECT pg_logical_emit_message(false, 'a', 'b'); CHECKPOINT");
+    eventually("the slot is named", || cluster.problems().contains("slot 'idle' keeps"));
+    std::fs::remove_file(ballast).expect("a file");
+
+    cluster.sql("main", "ALTER SYSTEM SET max_slot_wal_keep_size = '64MB'");
+    write_segment();
+    eventually("the slot is given up", || cluster.problems().contains("slot 'idle' is lost"));
     assert_eq!(cluster.sql("main", "SELECT slot_name FROM pg_replication_slots"), "varve");
 
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS i");
