@@ -163,14 +163,18 @@ fn neither_a_paused_replica_nor_an_idle_slot_keeps_wal_without_end() {
         write_segment();
     }
 
-    // With less than 256 MiB free, the slot counts as filling the disk.
-    let ballast = cluster.dir.with_file_name("ballast");
-    let free = wire::cache::disk_space(&cluster.dir).expect("a disk").free;
-    let len = free.saturating_sub(200 << 20).to_string();
-    let allocated = Command::new("fallocate").args(["--length", &len]).arg(&ballast).status();
-    assert!(allocated.expect("fallocate runs").success());
-    query(&cluster.url("main"), "SELECT pg_logical_emit_message(false, 'a', 'b'); CHECKPOINT");
-    eventually("the slot is named", || cluster.problems().contains("slot 'idle' keeps"));
+    // With less than 256 MiB free, the slot counts as filling the disk. The roles make room
+    // meanwhile, so the ballast has to grow.
+    let (ballast, url) = (cluster.dir.with_file_name("ballast"), cluster.url("main"));
+    let mut len = 1;
+    eventually("the slot is named", || {
+        len +=
+            wire::cache::disk_space(&cluster.dir).expect("a disk").free.saturating_sub(220 << 20);
+        let grown = Command::new("fallocate").args(["-l", &len.to_string()]).arg(&ballast).status();
+        assert!(grown.expect("fallocate runs").success());
+        query(&url, "SELECT pg_logical_emit_message(true, 'a', 'b')");
+        cluster.problems().contains("slot 'idle' keeps")
+    });
     std::fs::remove_file(ballast).expect("a file");
 
     cluster.sql("main", "ALTER SYSTEM SET max_slot_wal_keep_size = '64MB'");

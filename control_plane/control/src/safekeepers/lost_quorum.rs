@@ -405,24 +405,22 @@ async fn make_timeline(
     applied: Applied,
     candidates: Vec<NodeId>,
 ) -> Result<TimelineState, ApiError> {
-    let ask = |node_id, replaces_lagging_copy| {
-        state.storage.recover_timeline(node_id, planned, branch, applied, replaces_lagging_copy)
-    };
-    let mut refusals = Vec::new();
-    for node_id in candidates {
-        match ask(node_id, false).await {
-            Err(error) if error.status == StatusCode::CONFLICT => refusals.push((node_id, error)),
-            made => return made,
+    let mut first_refusal = None;
+    for replaces_lagging_copy in [false, true] {
+        for node_id in &candidates {
+            let storage = &state.storage;
+            match storage
+                .recover_timeline(*node_id, planned, branch, applied, replaces_lagging_copy)
+                .await
+            {
+                Err(error) if error.status == StatusCode::CONFLICT => {
+                    first_refusal.get_or_insert(error);
+                }
+                made => return made,
+            }
         }
     }
-
-    if let Some((node_id, _)) =
-        refusals.iter().find(|(_, error)| error.code == ErrorCode::WalBehind)
-    {
-        return ask(*node_id, true).await;
-    }
-    let first = refusals.into_iter().next().map(|(_, error)| error);
-    Err(first.unwrap_or_else(|| ApiError::internal("there is no safekeeper")))
+    Err(first_refusal.unwrap_or_else(|| ApiError::internal("there is no safekeeper")))
 }
 
 #[cfg(test)]

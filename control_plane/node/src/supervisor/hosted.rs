@@ -474,7 +474,11 @@ impl Hosted {
             return pending().await;
         }
 
-        tracing::error!("{id} does not start: {error}");
+        if self.branch().is_ok() {
+            tracing::error!("{id} does not start: {error}");
+        } else {
+            tracing::info!("{id} is no longer wanted here: {error}");
+        }
         self.gate.fail(error.message.clone());
         if error.code == ErrorCode::ScriptFailed {
             state.problems.clear_subject(id);
