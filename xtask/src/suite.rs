@@ -62,34 +62,26 @@ pub fn ci() -> anyhow::Result<()> {
     let (own, other, distribution) = (own?, other?, distribution?);
     lint_and_build()?;
 
-    scratch::with_folder(|scratch| {
-        std::thread::scope(|scope| {
-            // Tests with servers mostly wait. The models only compute, and get the time that is
-            // left.
-            let models = scope.spawn(|| {
-                let arguments = [&["-n", "19", "cargo"], &NEXTEST[..], &["--profile", "models"]];
-                run_aside(linting("nice", &arguments.concat()).env("TMPDIR", scratch))
-            });
-            let mut outcome = run_command(&mut nextest(scratch, "without-models"));
-
-            // This shows that the benchmarks still work; their figures mean nothing here.
-            let tools = scope.spawn(|| {
-                let bench = run_aside(&mut tool(scratch, "bench", &["--tiny"]));
-                bench.and(run_aside(&mut tool(scratch, "soak", &["--tiny"])))
-            });
-            for (profile, postgres) in [("other-major", &other), ("distribution", &distribution)] {
-                if !postgres.is_empty() {
-                    let mut tests = nextest(scratch, profile);
-                    tests.env("VARVE_TEST_POSTGRES", postgres);
-                    outcome =
-                        outcome.and(run_command(tests.env("VARVE_TEST_OTHER_POSTGRES", &own)));
-                }
+    // One more test at a time fills the moments in which all of the main tests wait.
+    let aside = |scratch: &Path| {
+        let mut outcome = run_aside(&mut nextest(scratch, "models"));
+        for (profile, postgres) in [("other-major", &other), ("distribution", &distribution)] {
+            if !postgres.is_empty() {
+                let mut tests = nextest(scratch, profile);
+                tests.arg("--test-threads=1").env("VARVE_TEST_POSTGRES", postgres);
+                outcome = outcome.and(run_aside(tests.env("VARVE_TEST_OTHER_POSTGRES", &own)));
             }
-            for thread in [models, tools] {
-                outcome = outcome.and(thread.join().unwrap_or_else(|_| Err(anyhow!("a panic"))));
-            }
-            outcome
-        })
+        }
+        // This shows that the benchmarks still work; their figures mean nothing here.
+        for name in ["bench", "soak"] {
+            outcome = outcome.and(run_aside(&mut tool(scratch, name, &["--tiny"])));
+        }
+        outcome
+    };
+    std::thread::scope(|scope| {
+        let others = scope.spawn(|| scratch::with_folder(aside));
+        let main = |scratch: &Path| run_command(&mut nextest(scratch, "without-models"));
+        scratch::with_folder(main).and(others.join().unwrap_or_else(|_| Err(anyhow!("a panic"))))
     })?;
 
     if distribution.is_empty() {
