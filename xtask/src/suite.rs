@@ -64,7 +64,10 @@ pub fn ci() -> anyhow::Result<()> {
 
     // One more test at a time fills the moments in which all of the main tests wait.
     let aside = |scratch: &Path| {
-        let mut outcome = run_aside(&mut nextest(scratch, "models"));
+        // This shows that the benchmarks still work; their figures mean nothing here.
+        let [bench, soak] =
+            ["bench", "soak"].map(|name| run_aside(&mut tool(scratch, name, &["--tiny"])));
+        let mut outcome = bench.and(soak);
         for (profile, postgres) in [("other-major", &other), ("distribution", &distribution)] {
             if !postgres.is_empty() {
                 let mut tests = nextest(scratch, profile);
@@ -72,15 +75,11 @@ pub fn ci() -> anyhow::Result<()> {
                 outcome = outcome.and(run_aside(tests.env("VARVE_TEST_OTHER_POSTGRES", &own)));
             }
         }
-        // This shows that the benchmarks still work; their figures mean nothing here.
-        for name in ["bench", "soak"] {
-            outcome = outcome.and(run_aside(&mut tool(scratch, name, &["--tiny"])));
-        }
-        outcome
+        outcome.and(run_aside(&mut nextest(scratch, "aside")))
     };
     std::thread::scope(|scope| {
         let others = scope.spawn(|| scratch::with_folder(aside));
-        let main = |scratch: &Path| run_command(&mut nextest(scratch, "without-models"));
+        let main = |scratch: &Path| run_command(&mut nextest(scratch, "main"));
         scratch::with_folder(main).and(others.join().unwrap_or_else(|_| Err(anyhow!("a panic"))))
     })?;
 
@@ -110,7 +109,7 @@ pub fn long(words: &[String]) -> anyhow::Result<()> {
     const LEFT_OUT: &str = "package(scenarios) - default() - test(/_is_followed_over_tls$/)";
     build()?;
     scratch::with_folder(|scratch| {
-        let mut tests = nextest(scratch, "without-models");
+        let mut tests = nextest(scratch, "main");
         tests.args(["--test-threads=2", "--ignore-default-filter", "-E", LEFT_OUT]);
         run_command(tests.args(words))?;
         if words.is_empty() {

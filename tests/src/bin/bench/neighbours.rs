@@ -30,6 +30,8 @@ const HOGS: [(&str, usize, &str); 6] = [
 
 pub fn run(size: Size) {
     let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["has reached its limit"]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
     cluster.varve(&["project", "create", "shop"]);
     cluster.varve(&[&["project", "create", "hog"][..], &LIMITS].concat());
     pgbench(&cluster, &format!("-iq -s {}", size.scale.min(5)));
