@@ -216,6 +216,10 @@ fn a_protected_branch_keeps_its_endpoint_and_its_password() {
     let api = cluster.api("/api/v2/projects/shop", &["team", "--project", "shop"]);
     cluster.varve(&["branch", "set", "shop:main", "--protected"]);
     cluster.way("shop:main").sql("CREATE ROLE web LOGIN PASSWORD 'secret'");
+    // Postgres takes this for a verifier, in spite of the space.
+    let key = format!("{}=", "A".repeat(43));
+    let odd = format!("CREATE ROLE odd PASSWORD 'SCRAM-SHA-256$ 4096:c2FsdA==${key}:{key}'");
+    cluster.way("shop:main").sql(&odd);
 
     let child = json!({ "branch": { "name": "preview" }, "endpoints": [{ "type": "read_write" }] });
     let child = api.call("POST /branches", child);

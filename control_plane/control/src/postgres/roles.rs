@@ -242,13 +242,13 @@ pub async fn keep_passwords(
     }
     let (owner, others): (Vec<Role>, Vec<Role>) = roles.into_iter().partition(|role| role.is_owner);
     let stored = |Role { name, verifier, valid_until, .. }| {
-        Some((name, StoredPassword { verifier: verifier?, valid_until }))
+        Some((name, StoredPassword { verifier: in_plain_form(verifier?)?, valid_until }))
     };
     let kept = BTreeMap::from_iter(others.into_iter().filter_map(stored));
     let changed = owner.first().filter(|owner| owner.verifier.as_ref() != branch.newest_verifier());
     // An owner without a password gets one that nobody knows.
     let of_owner = changed.map(|owner| {
-        owner.verifier.clone().unwrap_or_else(|| {
+        owner.verifier.clone().and_then(in_plain_form).unwrap_or_else(|| {
             Verifier::new(password::generate().as_bytes(), &rand::random::<[u8; 16]>()).to_string()
         })
     });
@@ -261,6 +261,16 @@ pub async fn keep_passwords(
         branch.owner_verifier = of_owner.clone().or(branch.owner_verifier.take());
     };
     state.catalog.update(|catalog| Ok(catalog.change_branch(branch, note).map(drop)?)).await
+}
+
+/// A verifier as a compute takes it. Any role can store its own, and Postgres accepts odd
+/// spellings, which would keep the branch from starting.
+fn in_plain_form(verifier: String) -> Option<String> {
+    let is_hex = |digits: &str| digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    if verifier.strip_prefix("md5").is_some_and(is_hex) {
+        return Some(verifier);
+    }
+    Verifier::parse(&verifier).map(|parsed| parsed.to_string())
 }
 
 /// The password of a `role`, if Varve has generated its present one.
