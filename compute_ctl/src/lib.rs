@@ -37,7 +37,7 @@ mod testing;
 pub use config::{
     Config, Follow, Hydrate, Limits, NewPassword, Pageserver, Project, Script, Standby,
 };
-pub use configuration::access::OWN_ROLE;
+pub use configuration::access::{OWN_ROLE, exceeds_owner};
 pub use configuration::locale::initdb_locale_options;
 pub use configuration::settings::{check as check_setting, lines as settings_as_lines};
 pub use endpoint::notes::Notes;

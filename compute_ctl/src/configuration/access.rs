@@ -23,6 +23,25 @@ CREATE ROLE varve_compute;
 ALTER ROLE varve_compute SUPERUSER LOGIN REPLICATION CONNECTION LIMIT -1;
 ";
 
+/// A condition of SQL, on one line: the role `r` may have rights that `owner` lacks. The owner does
+/// not administer it, or it reaches beyond its databases.
+pub fn exceeds_owner(owner: &str) -> String {
+    format!(
+        "(EXISTS (SELECT FROM pg_roles p WHERE (p.rolsuper OR p.rolreplication OR p.rolbypassrls \
+         OR p.rolcreaterole AND current_setting('server_version_num')::int < 160000 \
+         OR p.rolname ~ '^pg_(execute|read|write)_server_') \
+         AND pg_has_role(r.oid, p.oid, 'MEMBER')) \
+         OR NOT EXISTS (SELECT FROM pg_roles o WHERE encode(namesend(o.rolname), 'hex') = '{}' \
+         AND pg_has_role(o.oid, r.oid, 'MEMBER WITH ADMIN OPTION')))",
+        in_hex(owner)
+    )
+}
+
+/// A name in hexadecimal digits. It may hold anything, even the end of a line.
+pub fn in_hex(name: &str) -> String {
+    name.bytes().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Where compute_ctl reaches its own Postgres.
 #[derive(Clone, Debug)]
 pub struct Socket {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::Launch;
 use crate::config::NewPassword;
-use crate::configuration::access::MAKE_OWN_ROLE;
+use crate::configuration::access::{MAKE_OWN_ROLE, exceeds_owner, in_hex};
 use crate::postgres::single_user::Locked;
 
 /// What Postgres prints if every role has the password that it should have.
@@ -63,24 +63,34 @@ fn check_verifier(verifier: &str) -> anyhow::Result<()> {
 /// The statements, one transaction a line.
 ///
 /// The first line keeps a failed statement, and so the verifiers, out of Postgres's messages. The
-/// lock conflicts with a prepared transaction that has created or altered a role. Names are
-/// compared in hexadecimal digits, since they may hold anything, even the end of a line.
+/// lock conflicts with a prepared transaction that has created or altered a role.
+///
+/// In the new data a name may belong to another role than the one whose password was kept. An owner
+/// who has made a role with the name of a superuser must not become that superuser.
 fn sql(NewPassword { role, verifier, others }: &NewPassword) -> anyhow::Result<String> {
-    let others = others.iter().map(|(name, own)| (name, &own.verifier, own.valid_until));
     let mut all = serde_json::Map::new();
-    for (name, verifier, valid_until) in others.chain([(role, verifier, None)]) {
-        check_verifier(verifier)?;
-        let name = name.bytes().map(|byte| format!("{byte:02x}")).collect();
-        all.insert(name, json!([verifier, valid_until]));
+    for (name, kept) in others {
+        check_verifier(&kept.verifier)?;
+        all.insert(in_hex(name), json!([kept.verifier, kept.is_trusted, kept.valid_until]));
     }
-    let wanted = format!("'{}'::jsonb -> encode(namesend(rolname), 'hex')", json!(all));
-    let wrong = format!("WHERE rolpassword IS DISTINCT FROM {wanted} ->> 0");
+    check_verifier(verifier)?;
+    all.insert(in_hex(role), json!([verifier, true]));
+
+    let entry = format!("('{}'::jsonb -> encode(namesend(r.rolname), 'hex'))", json!(all));
+    let password = format!(
+        "CASE WHEN ({entry} -> 1)::bool OR NOT {} THEN {entry} ->> 0 END",
+        exceeds_owner(role)
+    );
+    let expiry = format!("to_timestamp(({entry} ->> 2)::float8)");
+    let wrong = format!(
+        "WHERE r.rolpassword IS DISTINCT FROM {password} \
+         OR {entry} -> 2 IS NOT NULL AND r.rolvaliduntil IS DISTINCT FROM {expiry}"
+    );
     Ok(format!(
         "SET log_min_error_statement = panic;\n\
          LOCK pg_authid IN SHARE MODE; \
-         UPDATE pg_authid SET rolpassword = {wanted} ->> 0, \
-         rolvaliduntil = to_timestamp(({wanted} ->> 1)::float8) {wrong};\n\
-         SELECT 'wrong passwords: ' || count(*) || '.' FROM pg_authid {wrong};\n"
+         UPDATE pg_authid r SET rolpassword = {password}, rolvaliduntil = {expiry} {wrong};\n\
+         SELECT 'wrong passwords: ' || count(*) || '.' FROM pg_authid r {wrong};\n"
     ))
 }
 
@@ -119,18 +129,31 @@ mod tests {
         let output = launch.single_user(&[], list).await.unwrap();
         assert!(output.contains(&format!("<a'\n\"{VERIFIER}>")), "{output}");
 
-        let bob = StoredPassword { verifier: "md5abc".into(), valid_until: Some(86400) };
-        let others = [("bob".to_owned(), bob)].into();
-        launch
-            .replace_passwords(&NewPassword { others, ..password("gone", VERIFIER) })
-            .await
-            .unwrap();
-        let expired = list.replace("rolpassword", "rolpassword || (rolvaliduntil < now())");
-        let output = launch.single_user(&[], &expired).await.unwrap();
-        assert!(output.contains("<bobmd5abctrue>"), "{output}");
-
         launch.replace_passwords(&password("dropped", VERIFIER)).await.unwrap();
         assert!(launch.single_user(&[], list).await.unwrap().contains("<>"));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_kept_password_keeps_its_expiry_and_gives_the_owner_no_further_rights() {
+        let stock = Stock::prepare(PgTimelineId(1)).await;
+        let mut launch = stock.launch("");
+        let roles = "CREATE ROLE ann\nCREATE ROLE web ADMIN ann\nCREATE ROLE audit\n\
+                     CREATE ROLE dba SUPERUSER\nCREATE ROLE root SUPERUSER\n";
+        launch.single_user(&[], roles).await.unwrap();
+        let list = "SELECT '<' || string_agg(concat(rolname, rolvaliduntil < now()), ' ' \
+                    ORDER BY rolname) || '>' FROM pg_authid WHERE rolpassword = 'md5abc'\n";
+
+        for (valid_until, expected) in [(None, "<root web>"), (Some(86400), "<roott webt>")] {
+            let kept = |name: &str| {
+                let is_trusted = name == "root";
+                (name.into(), StoredPassword { verifier: "md5abc".into(), valid_until, is_trusted })
+            };
+            let others = ["web", "audit", "dba", "root"].map(kept).into();
+            let all = NewPassword { others, ..password("ann", VERIFIER) };
+            launch.replace_passwords(&all).await.unwrap();
+            let output = launch.single_user(&[], list).await.unwrap();
+            assert!(output.contains(expected), "{output}");
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]

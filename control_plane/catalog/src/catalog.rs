@@ -314,11 +314,7 @@ impl Catalog {
         }
         self.branches.put(draft);
 
-        let unprotected = self.change_branch(seen, |branch| {
-            branch.protected = false;
-            // A restore that failed may have left them, long ago.
-            branch.kept_passwords.clear();
-        })?;
+        let unprotected = self.change_branch(seen, |branch| branch.protected = false)?;
         self.switch_timeline(&unprotected, id, None)?;
         self.branches
             .change(id, |new| (new.stage, new.protected) = (Stage::Incomplete, seen.protected));

@@ -91,6 +91,10 @@ pub struct StoredPassword {
     /// When it expires, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub valid_until: Option<i64>,
+    /// Only somebody with a superuser's rights can have chosen it. Any other password is never
+    /// given to a role that has rights which the project's owner lacks.
+    #[serde(default)]
+    pub is_trusted: bool,
 }
 
 /// A replication slot that could not be kept, and that its consumer will not find.

@@ -215,7 +215,8 @@ fn a_protected_branch_keeps_its_endpoint_and_its_password() {
     let made = create_project(&cluster.api("/api/v2", &["admin", "--cluster"]), "shop");
     let api = cluster.api("/api/v2/projects/shop", &["team", "--project", "shop"]);
     cluster.varve(&["branch", "set", "shop:main", "--protected"]);
-    cluster.way("shop:main").sql("CREATE ROLE web LOGIN PASSWORD 'secret'");
+    let forever = "VALID UNTIL '294276-12-31 23:59:59.999999+00'";
+    cluster.way("shop:main").sql(&format!("CREATE ROLE web LOGIN PASSWORD 'secret' {forever}"));
     // Postgres takes this for a verifier, in spite of the space.
     let key = format!("{}=", "A".repeat(43));
     let odd = format!("CREATE ROLE odd PASSWORD 'SCRAM-SHA-256$ 4096:c2FsdA==${key}:{key}'");
@@ -239,6 +240,29 @@ fn a_protected_branch_keeps_its_endpoint_and_its_password() {
     let (_, refusal) = api.send(&deletion, Value::Null).expect("an answer");
     assert!(refusal.to_string().contains("is protected"), "{refusal}");
     assert_eq!(main.sql("SELECT 1"), "1");
+}
+
+#[test]
+fn a_branch_that_does_not_answer_is_restored_without_the_passwords_of_its_source() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["branch", "create", "ci", "--new-passwords"]);
+    cluster.sql("ci", "CREATE ROLE dev SUPERUSER LOGIN PASSWORD 'dev'");
+    let api = cluster.api("/api/v2/projects/default", &["admin", "--cluster"]);
+    let branches = api.call("GET /branches", Value::Null);
+    let [main, ci] = ["main", "ci"].map(|name| {
+        let mut all = branches["branches"].as_array().expect("a list").iter();
+        text(&all.find(|branch| branch["name"] == name).expect("a branch")["id"])
+    });
+
+    let url = cluster.url("main");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let locker = runtime.block_on(Cluster::connect(&url)).expect("a connection");
+    runtime.block_on(locker.batch_execute("BEGIN; LOCK pg_authid")).expect("a lock");
+    let body = json!({ "source_branch_id": ci, "preserve_under_name": "was" });
+    api.call(&format!("POST /branches/{main}/restore"), body);
+
+    let with_passwords = "SELECT rolname FROM pg_authid WHERE rolpassword <> ''";
+    assert_eq!(harness::query(&url, with_passwords), "postgres");
 }
 
 #[test]

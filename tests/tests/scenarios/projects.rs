@@ -173,7 +173,10 @@ fn a_branch_with_new_passwords_never_has_those_of_its_parent() {
     check("ci", 2);
     check("child", 2);
 
+    cluster.varve(&["endpoint", "stop", "child"]);
     cluster.varve(&["branch", "restore", "child", "--at", start.as_str().expect("an LSN")]);
+    cluster.varve(&["branch", "create", "grandchild", "--from", "child"]);
+    check("grandchild", 2);
     cluster.varve(&["branch", "reset", "ci"]);
     check("child", 2);
     check("ci", 2);

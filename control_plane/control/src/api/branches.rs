@@ -133,8 +133,8 @@ pub async fn restore_branch(
     Json(body): Json<Restore>,
 ) -> Answer<Switched> {
     let switching = async move {
-        roles::keep_passwords(&state, &name, None).await?;
-        restore::restore(&state, &name, &body).await
+        let passwords = roles::present_passwords(&state, &name, None).await?;
+        restore::restore(&state, &name, &body, passwords).await
     };
     to_the_end(switching).await.map(switched)
 }
@@ -153,8 +153,8 @@ pub async fn reset_branch(
     Json(body): Json<Reset>,
 ) -> Answer<Switched> {
     let switching = async move {
-        roles::keep_passwords(&state, &name, None).await?;
-        restore::reset(&state, &name, &body).await
+        let passwords = roles::present_passwords(&state, &name, None).await?;
+        restore::reset(&state, &name, &body, passwords).await
     };
     to_the_end(switching).await.map(switched)
 }

@@ -77,13 +77,14 @@ impl FromRequestParts<AppState> for InBranch {
 /// A branch as answers have it: with its short name, and without secrets.
 pub fn shown(branch: Branch) -> Branch {
     let name = branch.short_name().into();
-    let kept_passwords = Default::default();
     Branch {
         name,
         password: None,
         owner_verifier: None,
-        kept_passwords,
+        kept_passwords: Default::default(),
         first_start: None,
+        // A field of a newer version may be a secret, too.
+        unknown: Default::default(),
         ..branch
     }
 }

@@ -203,6 +203,9 @@ pub async fn create(
         } else {
             catalog.script_mark_for(&next, &present)
         };
+        if !new.new_passwords && moment.is_none() {
+            next.kept_passwords = present.kept_passwords;
+        }
         let branch = Branch {
             parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,

@@ -16,6 +16,8 @@
 //! catalog has that name, and deleted under the old name afterwards. Files that a crash leaves
 //! behind belong to no branch, and `varve up` deletes them.
 
+use std::collections::BTreeMap;
+
 use axum::http::StatusCode;
 use catalog::branch::{Branch, Position, Stage};
 use catalog::{Catalog, branch_name};
@@ -25,6 +27,7 @@ use node::shared::state::SharedState;
 use node::supervisor::endpoint_files;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
+use wire::compute::StoredPassword;
 use wire::http::{ApiError, ErrorBody, ErrorCode};
 use wire::safekeeper::Boundary;
 
@@ -63,15 +66,31 @@ pub struct Rename {
     pub name: String,
 }
 
+/// The passwords of a branch's roles just before a restore, in case its new data has others.
+pub enum Passwords {
+    /// The catalog has all that is needed.
+    Unchanged,
+    /// As Postgres has listed them.
+    Known {
+        /// The owner's verifier, unless that role is gone.
+        owner: Option<String>,
+        /// Those of the other roles, by name.
+        others: BTreeMap<String, StoredPassword>,
+    },
+    /// Why they could not be listed.
+    Unknown(String),
+}
+
 /// A branch that was restored, reset or renamed.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Switched {
     /// The branch as it is now.
     #[serde(flatten)]
     pub branch: Branch,
-    /// Why endpoints that ran before are not running yet. The change has taken effect regardless.
+    /// Why endpoints that ran before are not running yet, and what else was not done. The change
+    /// has taken effect regardless.
     pub warnings: Vec<String>,
-    /// The first of those reasons, with its code. Starts are retried, except after `script_failed`.
+    /// Why the first endpoint is not running. Starts are retried, except after `script_failed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_error: Option<ErrorBody>,
 }
@@ -92,10 +111,11 @@ pub async fn restore(
     state: &SharedState,
     name: &str,
     restore: &Restore,
+    passwords: Passwords,
 ) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;
-    replace_timeline(state, &branch, &branch, Some(restore.at.parse()?), restore.keep_as.as_deref())
-        .await
+    let at = Some(restore.at.parse()?);
+    replace_timeline(state, &branch, &branch, at, restore.keep_as.as_deref(), passwords).await
 }
 
 /// Makes a branch what a `source` in its project was `at` a moment, or is now.
@@ -105,13 +125,20 @@ pub async fn restore_from(
     source: &Branch,
     at: Option<&str>,
     keep_as: Option<&str>,
+    passwords: Passwords,
 ) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;
-    replace_timeline(state, &branch, source, at.map(str::parse).transpose()?, keep_as).await
+    let at = at.map(str::parse).transpose()?;
+    replace_timeline(state, &branch, source, at, keep_as, passwords).await
 }
 
 /// Makes a branch what its parent is now.
-pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Switched, ApiError> {
+pub async fn reset(
+    state: &SharedState,
+    name: &str,
+    reset: &Reset,
+    passwords: Passwords,
+) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;
     branch.check_unprotected()?;
     let parent = state.catalog.get().await?.branches.parent(&branch).cloned().ok_or_else(|| {
@@ -124,7 +151,7 @@ pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Swi
         ApiError::conflict(ErrorCode::BranchHasNoParent, message)
     })?;
 
-    replace_timeline(state, &branch, &parent, None, reset.keep_as.as_deref()).await
+    replace_timeline(state, &branch, &parent, None, reset.keep_as.as_deref(), passwords).await
 }
 
 /// The branch as its user sees it now. Call this before waiting for anything: after a concurrent
@@ -150,6 +177,7 @@ async fn replace_timeline(
     source: &Branch,
     at: Option<Moment>,
     keep_as: Option<&str>,
+    passwords: Passwords,
 ) -> Result<Switched, ApiError> {
     let keep_as = keep_as.map(|name| branch_name::full(branch.project(), name));
     let keep_as = keep_as.as_deref();
@@ -174,14 +202,25 @@ async fn replace_timeline(
     let (draft, operation) = make_draft(state, branch, source, at).await?;
 
     let paused = Paused::stop(state, &branch.name).await?;
-    let switched = switch(state, branch, draft, keep_as).await;
+    let switched = switch(state, branch, draft, keep_as, &passwords).await;
     drop(changing);
 
     let start_errors = paused.start_as(state, &branch.name).await;
     drop(operation);
     let switched = switched?;
     branch_reconciler::await_done(state, branch).await?;
-    Ok(Switched::new(switched, start_errors, staleness.clone()))
+
+    let mut switched = Switched::new(switched, start_errors, staleness.clone());
+    if let Passwords::Unknown(reason) = passwords
+        && switched.branch.resets_passwords
+    {
+        switched.warnings.push(format!(
+            "the passwords of '{}' were not kept, since {reason}. Its owner has the newest \
+             password that Varve has seen, and its other roles have none",
+            branch.name
+        ));
+    }
+    Ok(switched)
 }
 
 async fn make_draft(
@@ -254,13 +293,14 @@ async fn switch(
     branch: &Branch,
     draft: TimelineId,
     keep_as: Option<&str>,
+    passwords: &Passwords,
 ) -> Result<Branch, ApiError> {
     if let Some(kept) = keep_as {
         endpoint_files::copy_notes(state, &branch.name, kept).await?;
     }
 
     let fenced = fence::depose_computes(state, branch).await?;
-    state.catalog.update(|catalog| switch_in(catalog, &fenced, draft, keep_as)).await
+    state.catalog.update(|catalog| switch_in(catalog, &fenced, draft, keep_as, passwords)).await
 }
 
 fn switch_in(
@@ -268,6 +308,7 @@ fn switch_in(
     fenced: &Branch,
     draft: TimelineId,
     keep_as: Option<&str>,
+    passwords: &Passwords,
 ) -> Result<Branch, ApiError> {
     catalog.same_branch(fenced)?;
     if catalog.branches.get(draft).is_none_or(|draft| draft.stage != Stage::Draft) {
@@ -277,6 +318,16 @@ fn switch_in(
             fenced.name
         );
         return Err(ApiError::conflict(ErrorCode::BranchChanged, message));
+    }
+    if let Passwords::Known { owner, others } = passwords
+        && catalog.branches.get(draft).is_some_and(|draft| draft.resets_passwords)
+    {
+        catalog.change_branch(fenced, |branch| {
+            branch.kept_passwords.clone_from(others);
+            if owner.is_some() && owner.as_ref() != branch.newest_verifier() {
+                branch.owner_verifier.clone_from(owner);
+            }
+        })?;
     }
     Ok(catalog.switch_timeline(fenced, draft, keep_as)?)
 }
@@ -325,10 +376,12 @@ mod tests {
         let mut catalog = catalog();
         let main = catalog.branch(catalog::MAIN).unwrap().clone();
         let draft = add_draft(&mut catalog, 9);
-        assert_eq!(switch_in(&mut catalog.clone(), &main, draft, None).unwrap().timeline_id, draft);
+        let switch =
+            |catalog: &mut Catalog| switch_in(catalog, &main, draft, None, &Passwords::Unchanged);
+        assert_eq!(switch(&mut catalog.clone()).unwrap().timeline_id, draft);
 
         catalog.branches.change(draft, |draft| draft.stage = Stage::Incomplete);
-        let error = switch_in(&mut catalog, &main, draft, None).unwrap_err();
+        let error = switch(&mut catalog).unwrap_err();
         assert!(error.message.contains("given up"), "{error}");
     }
 }

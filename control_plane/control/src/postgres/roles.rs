@@ -19,24 +19,19 @@ use wire::compute::StoredPassword;
 use wire::http::{ApiError, ErrorCode};
 
 use super::tasks::{self, name_in, quoted, sql};
+use crate::branches::restore::Passwords;
 use crate::endpoints::{self, Login};
 
 /// Longest that a restore waits to learn the present passwords.
 const PASSWORDS_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// All roles but Postgres's and Varve's own. The fourth column says whether one may have rights
-/// that the owner lacks: the owner does not administer it, or it reaches beyond its databases.
+/// All roles but Postgres's and Varve's own. An expiry is cut to the years 1970 to 9999, since
+/// `to_timestamp` does not take every value back.
 const LIST: &str = "\
 SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpassword), 'hex'),
-       EXISTS (SELECT FROM pg_roles p
-               WHERE (p.rolsuper OR p.rolreplication OR p.rolbypassrls
-                      OR p.rolcreaterole AND current_setting('server_version_num')::int < 160000
-                      OR p.rolname ~ '^pg_(execute|read|write)_server_')
-                     AND pg_has_role(r.oid, p.oid, 'MEMBER'))
-       OR NOT EXISTS (SELECT FROM pg_roles o WHERE encode(namesend(o.rolname), 'hex') = '{owner}'
-                      AND pg_has_role(o.oid, r.oid, 'MEMBER WITH ADMIN OPTION')),
-       CASE WHEN isfinite(rolvaliduntil) THEN extract(epoch FROM rolvaliduntil)::bigint
-            WHEN rolvaliduntil < now() THEN 0 END
+       {exceeds_owner}, rolsuper,
+       CASE WHEN rolvaliduntil < 'infinity'
+            THEN least(greatest(extract(epoch FROM rolvaliduntil), 0), 253402300799)::bigint END
 FROM pg_authid r
 WHERE rolname !~ '^pg_' AND rolname <> 'varve_compute'
 ORDER BY oid";
@@ -58,10 +53,7 @@ pub struct Role {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
     #[serde(skip)]
-    verifier: Option<String>,
-    /// See [`StoredPassword::valid_until`].
-    #[serde(skip)]
-    valid_until: Option<i64>,
+    stored: Option<StoredPassword>,
 }
 
 /// What a new role should be.
@@ -82,24 +74,35 @@ pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, Api
         (catalog.owner_of(branch.project()), catalog.projects.get(branch.project()));
     let has_superuser = project.is_none_or(|project| project.origin.owner_is_superuser);
 
-    let query = sql([LIST.replace("{owner}", &hex::encode(owner))]);
+    let query = sql([LIST.replace("{exceeds_owner}", &compute_ctl::exceeds_owner(owner))]);
     let rows = tasks::read(state, branch, None, &query).await?;
-    let roles = rows.iter().filter_map(|row| {
-        let [Some(name), Some(can_login), verifier, Some(reaches_beyond), valid_until] = &row[..]
-        else {
-            return None;
-        };
-        let name = name_in(name);
-        Some(Role {
-            can_login: can_login == "t",
-            is_owner: name == owner,
-            protected: reaches_beyond == "t" && !has_superuser && name != owner,
-            password: None,
-            verifier: verifier.as_deref().map(name_in),
-            valid_until: valid_until.as_ref().and_then(|seconds| seconds.parse().ok()),
-            name,
-        })
-    });
+    let roles =
+        rows.iter().filter_map(|row| {
+            let [
+                Some(name),
+                Some(can_login),
+                verifier,
+                Some(exceeds_owner),
+                is_superuser,
+                valid_until,
+            ] = &row[..]
+            else {
+                return None;
+            };
+            let name = name_in(name);
+            Some(Role {
+                can_login: can_login == "t",
+                is_owner: name == owner,
+                protected: exceeds_owner == "t" && !has_superuser && name != owner,
+                password: None,
+                stored: verifier.as_deref().map(|verifier| StoredPassword {
+                    verifier: name_in(verifier),
+                    valid_until: valid_until.as_ref().and_then(|seconds| seconds.parse().ok()),
+                    is_trusted: has_superuser || is_superuser.as_deref() == Some("t"),
+                }),
+                name,
+            })
+        });
     Ok(roles.collect())
 }
 
@@ -167,15 +170,7 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
     tasks::run(state, branch, &sql([statement])).await?;
 
     let (name, can_login) = (new.name.clone(), !new.no_login);
-    Ok(Role {
-        name,
-        can_login,
-        is_owner: false,
-        protected: false,
-        password,
-        verifier: None,
-        valid_until: None,
-    })
+    Ok(Role { name, can_login, is_owner: false, protected: false, password, stored: None })
 }
 
 /// Drops a role that owns nothing and has no privileges.
@@ -218,49 +213,48 @@ pub async fn reset_password(
     Ok(Role { password: Some(password), ..role })
 }
 
-/// Call this before the branch `name` gets the data of `source`, or of its own past or its parent.
-/// If its passwords will be replaced then, its roles keep those that they have now.
+/// The passwords that the branch `name` keeps when it gets the data of `source`, or of its own past
+/// or its parent.
 ///
 /// A restore must also work on a branch that does not start. Its owner then gets the newest
 /// password that Varve knows, and the other roles none.
-pub async fn keep_passwords(
+pub async fn present_passwords(
     state: &SharedState,
     name: &str,
     source: Option<&Branch>,
-) -> Result<(), ApiError> {
+) -> Result<Passwords, ApiError> {
     let catalog = state.catalog.get().await?;
     let branch = catalog.live_branch(name)?;
-    let is_replaced =
-        branch.has_own_passwords || source.is_some_and(|source| source.has_own_passwords);
-    if branch.resets_passwords || branch.is_followed {
-        return Ok(());
+    let involved = [Some(branch), source.or_else(|| catalog.branches.parent(branch))];
+    let may_be_replaced =
+        involved.into_iter().flatten().any(|each| each.has_own_passwords || each.resets_passwords);
+    if !may_be_replaced || branch.resets_passwords || branch.is_followed {
+        return Ok(Passwords::Unchanged);
     }
-
-    let mut roles = Vec::new();
-    if is_replaced && let Ok(Ok(all)) = timeout(PASSWORDS_TIMEOUT, list(state, branch)).await {
-        roles = all;
+    // An earlier version would not put them back, and its API would show them.
+    let roster = state.node.roster.get();
+    if let Some(node) = roster.of_other_version(state.node.id(), node::version::get()) {
+        return Ok(Passwords::Unknown(format!("'{}' runs another version of Varve", node.name)));
     }
-    let (owner, others): (Vec<Role>, Vec<Role>) = roles.into_iter().partition(|role| role.is_owner);
-    let stored = |Role { name, verifier, valid_until, .. }| {
-        Some((name, StoredPassword { verifier: in_plain_form(verifier?)?, valid_until }))
+    let Ok(Ok(roles)) = timeout(PASSWORDS_TIMEOUT, list(state, branch)).await else {
+        return Ok(Passwords::Unknown("it did not answer".into()));
     };
-    let kept = BTreeMap::from_iter(others.into_iter().filter_map(stored));
-    let changed = owner.first().filter(|owner| owner.verifier.as_ref() != branch.newest_verifier());
-    // An owner without a password gets one that nobody knows.
-    let of_owner = changed.map(|owner| {
-        owner.verifier.clone().and_then(in_plain_form).unwrap_or_else(|| {
-            Verifier::new(password::generate().as_bytes(), &rand::random::<[u8; 16]>()).to_string()
-        })
-    });
-    if of_owner.is_none() && kept == branch.kept_passwords {
-        return Ok(());
-    }
 
-    let note = |branch: &mut Branch| {
-        branch.kept_passwords.clone_from(&kept);
-        branch.owner_verifier = of_owner.clone().or(branch.owner_verifier.take());
-    };
-    state.catalog.update(|catalog| Ok(catalog.change_branch(branch, note).map(drop)?)).await
+    let (mut owner, mut others) = (None, BTreeMap::new());
+    for Role { name, is_owner, stored, .. } in roles {
+        let stored = stored.and_then(|stored| {
+            Some(StoredPassword { verifier: in_plain_form(stored.verifier)?, ..stored })
+        });
+        if is_owner {
+            // An owner without a password gets one that nobody knows.
+            let salt: [u8; 16] = rand::random();
+            let unknown = || Verifier::new(password::generate().as_bytes(), &salt).to_string();
+            owner = Some(stored.map_or_else(unknown, |stored| stored.verifier));
+        } else if let Some(stored) = stored {
+            others.insert(name, stored);
+        }
+    }
+    Ok(Passwords::Known { owner, others })
 }
 
 /// A verifier as a compute takes it. Any role can store its own, and Postgres accepts odd
@@ -280,7 +274,7 @@ pub fn password_of(
     branch: &Branch,
     role: &Role,
 ) -> Option<String> {
-    let present = role.verifier.as_ref().filter(|_| !role.protected)?;
+    let present = &role.stored.as_ref().filter(|_| !role.protected)?.verifier;
     let first = match &branch.password {
         Some(own) => own.verifier.clone(),
         None => state.node.roster.get().password_verifier.clone(),
@@ -302,7 +296,10 @@ pub async fn reveal(state: &SharedState, branch: &Branch, name: &str) -> Result<
         return Ok(Role { password, ..role });
     }
     let reason = match *state.node.password_key.lock() {
-        Some(_) => "it has none, or SQL has set it. 'varve role reset-password' makes a new one",
+        Some(_) => {
+            "it has none, SQL has set it, or it came with an import or an upgrade. 'varve role \
+             reset-password' makes a new one"
+        }
         None => password::NO_KEY,
     };
     let message = format!("the password of '{name}' is not known: {reason}");

@@ -163,7 +163,7 @@ async fn spawn_compute(
             listen_http: replica.record.listen_http,
             local_dir: replica.record.local_dir,
         }),
-        new_password: new_password(catalog, branch),
+        new_password: new_password(state, catalog, branch),
         schema_only: branch.schema_only.filter(|_| branch.may_inherit_subscriptions).map(|id| id.0),
         project: catalog.projects.get(branch.project()).map(|project| compute_ctl::Project {
             number: project.number,
@@ -212,12 +212,22 @@ pub fn superuser(catalog: &Catalog, branch: &Branch) -> String {
 }
 
 /// The password that the next start has to put in the place of all others, if any.
-fn new_password(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassword> {
+fn new_password(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+) -> Option<compute_ctl::NewPassword> {
     if !branch.resets_passwords {
         return None;
     }
-    let (role, verifier) =
-        (catalog.owner_of(branch.project()).into(), branch.newest_verifier()?.clone());
+    let role = catalog.owner_of(branch.project()).into();
+    let of_cluster = state.node.roster.get().password_verifier.clone();
+    let verifier = match branch.newest_verifier() {
+        Some(own) => own.clone(),
+        // No password fits this one. Those that came with the data must go all the same.
+        None if of_cluster.is_empty() => format!("md5{:032x}", rand::random::<u128>()),
+        None => of_cluster,
+    };
     Some(compute_ctl::NewPassword { role, verifier, others: branch.kept_passwords.clone() })
 }
 

@@ -296,13 +296,14 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
         return Err(malformed(format!("preserve_under_name is needed, since the branch {why}")));
     }
 
-    roles::keep_passwords(&scope.state, &branch.name, Some(&source)).await?;
+    let passwords = roles::present_passwords(&scope.state, &branch.name, Some(&source)).await?;
     let restoring = restore::restore_from(
         &scope.state,
         &branch.name,
         &source,
         at.as_deref(),
         keep_as.as_deref(),
+        passwords,
     );
     let restored = restoring.await?.branch;
     let scope = scope.refreshed().await?;
