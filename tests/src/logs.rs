@@ -20,6 +20,7 @@ pub const AFTER_FAULTS: &[&str] = &[
     "Transport endpoint is not connected",
     "a page could not be read",
     "WAL is not archived",
+    "its storage cannot be completed",
 ];
 /// The FUSE library logs this if a request is under way when its mount ends.
 const UNMOUNTED: &str = "Failed to send FUSE reply";
