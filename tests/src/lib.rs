@@ -273,6 +273,10 @@ impl Cluster {
     }
 
     fn command_in(&self, dir: &Path, arguments: &[&str]) -> Command {
+        // An endpoint of the lost cluster may start before the recovery has begun, and is ended.
+        if arguments.contains(&"--restore") {
+            self.expect_errors(AFTER_FAULTS);
+        }
         let mut command = Command::new(varve_binary());
         command
             .arg("--dir")
