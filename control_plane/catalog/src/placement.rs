@@ -208,14 +208,22 @@ impl Catalog {
         Ok(())
     }
 
+    /// Whether `port` belongs to an endpoint. Nothing listens on it while that is stopped.
+    pub fn has_port(&self, port: u16) -> bool {
+        self.ports().any(|taken| taken == port)
+    }
+
+    fn ports(&self) -> impl Iterator<Item = u16> {
+        let branches = self.branches.of_project(DEFAULT_PROJECT, "");
+        branches.flat_map(|branch| [branch.port, branch.replica_port])
+    }
+
     /// The next port that no endpoint has and that `is_free`.
     ///
     /// Branches share passwords, so the port of a deleted branch would lead its clients into
     /// another one (hazard H-N85). Ports therefore count up, and begin again only after the last.
     pub fn take_port(&mut self, is_free: impl Fn(u16) -> bool) -> Result<u16, CatalogError> {
-        let ports = |branch: &Branch| [branch.port, branch.replica_port];
-        let taken: BTreeSet<u16> =
-            self.branches.of_project(DEFAULT_PROJECT, "").flat_map(ports).collect();
+        let taken: BTreeSet<u16> = self.ports().collect();
 
         // Earlier versions gave out the lowest free port, at most two for each branch.
         let used_before =
@@ -249,6 +257,7 @@ mod tests {
         let test = place(&mut catalog, "test");
         catalog.branches.remove(test.timeline_id);
         assert_eq!((test.port, place(&mut catalog, "dev").port), (7600, 7601));
+        assert!(catalog.has_port(7601) && !catalog.has_port(7600));
 
         catalog.port_last = Some(LAST_BRANCH_PORT);
         assert_eq!(catalog.take_port(|_| true), Ok(7600));

@@ -349,7 +349,10 @@ impl Cluster {
         nodes.push(self.settings.pageserver.clone());
         let mut addresses = nodes.iter().flat_map(|node| [&node.listen_pg, &node.listen_http]);
         let is_it = |address: &String| address.ends_with(&format!(":{port}"));
-        is_it(&self.settings.api) || addresses.any(is_it)
+        let of_proxy = std::fs::read_to_string(self.dir.join(PROXY_PORTS_FILE)).unwrap_or_default();
+        is_it(&self.settings.api)
+            || addresses.any(is_it)
+            || of_proxy.split_whitespace().any(|word| word.parse() == Ok(port))
     }
 
     /// A free port on loopback that the cluster does not [have](Cluster::has_port), and that
@@ -671,7 +674,8 @@ pub(crate) mod tests {
         let cluster = cluster_with(dir.path(), &[]);
         let (listen_pg, listen_http) = ("127.0.0.1:20001".into(), "127.0.0.1:20002".into());
         cluster.set_safekeepers(&[Node { node_id: NodeId(1), listen_pg, listen_http }]).unwrap();
-        let taken = [1, 20001, 20002, 20003].map(|port| cluster.has_port(port));
-        assert_eq!(taken, [false, true, true, false]);
+        std::fs::write(dir.path().join(PROXY_PORTS_FILE), "20004 20005\n").unwrap();
+        let taken = [1, 20001, 20002, 20003, 20005].map(|port| cluster.has_port(port));
+        assert_eq!(taken, [false, true, true, false, true]);
     }
 }

@@ -90,7 +90,7 @@ pub async fn launch(
     let address = |port| {
         if is_relayed { state.node.loopback.at(port) } else { format!("{DIRECT_HOST}:{port}") }
     };
-    let listen_pg = address(usable_port(&state.cluster, port, address).await?);
+    let listen_pg = address(usable_port(&state.cluster, &catalog, port, address).await?);
     spawn_compute(state, &catalog, branch, kind, listen_pg).await
 }
 
@@ -137,7 +137,7 @@ async fn spawn_compute(
         auth_keys_file: Some(cluster.public_keys_file()),
         token_file,
         listen_pg,
-        listen_http: format!("127.0.0.1:{}", cluster.free_port(|_| true)?),
+        listen_http: format!("127.0.0.1:{}", cluster.free_port(|port| !catalog.has_port(port))?),
         socket_dir: Some(cluster.socket_dir()),
         local_dir: local_dirs::of_compute(cluster, &id)?,
         endpoint_dir: Some(dir),
@@ -405,6 +405,7 @@ pub fn clean_up_after(cluster: &Cluster, Process { record, running, .. }: &Proce
 /// needs a moment to release its port.
 async fn usable_port(
     cluster: &Cluster,
+    catalog: &Catalog,
     assigned: u16,
     address: impl Fn(u16) -> String,
 ) -> Result<u16, ApiError> {
@@ -416,5 +417,7 @@ async fn usable_port(
         sleep(POLL_INTERVAL).await;
     }
 
-    cluster.free_port(|_| true).map_err(|error| ApiError::internal(format!("{error:#}")))
+    cluster
+        .free_port(|port| !catalog.has_port(port))
+        .map_err(|error| ApiError::internal(format!("{error:#}")))
 }
