@@ -16,7 +16,7 @@ pub const AFTER_FAULTS: &[&str] = &[
     "hangs, and is killed",
     "is running already",
     "does not start",
-    "compute is exiting",
+    " is exiting",
     "Transport endpoint is not connected",
     "a page could not be read",
     "WAL is not archived",

@@ -242,8 +242,9 @@ fn start_again(cluster_dir: &Path, processes: &Processes, own_id: &str) -> anyho
     let deadline = Instant::now() + ERROR_DELAY;
     while !processes.is_running(CONTROL_PLANE) && Instant::now() < deadline {
         if let Some(status) = child.try_wait()? {
+            // A stop of the cluster may have ended it.
             ensure!(
-                processes.is_running(CONTROL_PLANE),
+                processes.is_running(CONTROL_PLANE) || processes.is_stopped(CONTROL_PLANE),
                 "it exits immediately ({status}):\n{}",
                 log_tail(&log)
             );
