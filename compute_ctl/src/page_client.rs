@@ -24,10 +24,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use types::{Backoff, BlockNumber, FileTag, Lsn, Term};
+use types::{Backoff, BlockNumber, FileTag, Lsn, Priority, Term};
 use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Snapshot, Versions};
 use wire::problems::Problems;
 
+pub use self::connection::AnswerTimes;
 use self::connection::{Answer, Connection, Destination, Question};
 use crate::Config;
 use crate::endpoint::standstill::sleep_awake;
@@ -41,7 +42,7 @@ const DEADLINE_UNREACHABLE: Duration = Duration::from_secs(5);
 const DELAY_MIN: Duration = Duration::from_millis(5);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// A question for more pages than this is one of a scan or a prefetch.
-const FEW_PAGES: usize = 4;
+const FEW_PAGES: usize = 16;
 
 /// Why there are no pages.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -91,6 +92,26 @@ pub trait PageSource: Send + Sync {
         not_modified_since: Lsn,
     ) -> Result<Bytes, PageClientError>;
 
+    /// The same for warming, which all other reads overtake.
+    async fn get_pages_ahead(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        not_modified_since: Lsn,
+    ) -> Result<Bytes, PageClientError> {
+        self.get_pages(file, blocks, not_modified_since).await
+    }
+
+    /// How long all calls of [`PageSource::get_pages`] have taken.
+    fn answer_times(&self) -> AnswerTimes {
+        AnswerTimes::default()
+    }
+
+    /// How long pages have lately had to wait for the object store.
+    fn store_delay(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Stores the files of all replication slots for the next compute; see
     /// `crate::replication::slots`.
     async fn keep_slots(&self, files: Bytes) -> Result<(), PageClientError>;
@@ -134,6 +155,8 @@ pub struct PageClient {
     /// For comparisons and working sets. No query waits behind those, and a pageserver of an
     /// earlier version ends a connection on which it gets them. Opened when it is first needed.
     background: OnceLock<Connection>,
+    /// For warming, so that evictions do not wait behind it.
+    warming: OnceLock<Connection>,
 }
 
 /// Connections that questions take in turn.
@@ -143,8 +166,9 @@ struct Pool {
 }
 
 impl Pool {
-    fn start(pageserver: &Arc<Destination>, count: usize) -> Pool {
-        let connections = (0..count).map(|_| Connection::start(pageserver.clone())).collect();
+    fn start(pageserver: &Arc<Destination>, priority: Priority, count: usize) -> Pool {
+        let connections =
+            (0..count).map(|_| Connection::start(pageserver.clone(), priority)).collect();
         Pool { connections, questions: AtomicUsize::new(0) }
     }
 
@@ -176,10 +200,11 @@ impl PageClient {
     fn start(pageserver: Arc<Destination>) -> Arc<PageClient> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Arc::new(PageClient {
-            foreground: Pool::start(&pageserver, (cores / 2).clamp(1, 2)),
-            bulk: Pool::start(&pageserver, 2),
+            foreground: Pool::start(&pageserver, Priority::Query, (cores / 2).clamp(1, 2)),
+            bulk: Pool::start(&pageserver, Priority::Scan, 2),
             pageserver,
             background: OnceLock::new(),
+            warming: OnceLock::new(),
         })
     }
 
@@ -213,15 +238,43 @@ impl PageClient {
         self.ask(Question::KeepWorkingSet(list)).await.map(drop)
     }
 
+    async fn ask_for_pages(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        not_modified_since: Lsn,
+        priority: Priority,
+    ) -> Result<Bytes, PageClientError> {
+        if blocks.is_empty() {
+            return Ok(Bytes::new());
+        }
+
+        let question =
+            Question::Pages { file, blocks: blocks.to_vec(), not_modified_since, priority };
+        if blocks.len() > BLOCKS_PER_REQUEST_MAX {
+            return Err(invalid(
+                &question,
+                format!("{} pages are too many for one request", blocks.len()),
+            ));
+        }
+
+        match self.ask(question).await? {
+            Answer::Pages(pages) => Ok(pages),
+            _ => unreachable!("the answer was checked against the question when it came"),
+        }
+    }
+
     fn connection_for(&self, question: &Question) -> &Connection {
+        let start = || Connection::start(self.pageserver.clone(), Priority::Background);
         match question {
             Question::Versions { .. }
             | Question::PastPage { .. }
             | Question::KeepWorkingSet(_)
-            | Question::WorkingSet => {
-                self.background.get_or_init(|| Connection::start(self.pageserver.clone()))
+            | Question::WorkingSet => self.background.get_or_init(start),
+            Question::Pages { priority: Priority::Background, .. } => {
+                self.warming.get_or_init(start)
             }
-            Question::Pages { blocks, .. } if blocks.len() <= FEW_PAGES => self.foreground.next(),
+            Question::Pages { priority: Priority::Query, .. } => self.foreground.next(),
             Question::Pages { .. } | Question::Snapshot { .. } | Question::KeepSlots(_) => {
                 self.bulk.next()
             }
@@ -251,7 +304,6 @@ impl PageClient {
     async fn ask(&self, question: Question) -> Result<Answer, PageClientError> {
         let mut deadline = pin!(self.deadline(&question));
         let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
-        let mut is_separate = false;
         let mut was_expired = false;
 
         loop {
@@ -259,7 +311,7 @@ impl PageClient {
             let term = self.pageserver.term();
             let answer = tokio::select! {
                 biased;
-                answer = connection.ask(question.clone(), is_separate) => answer,
+                answer = connection.ask(question.clone()) => answer,
                 () = &mut deadline => {
                     return Err(PageClientError::Unreachable {
                         question: question.to_string(),
@@ -271,7 +323,7 @@ impl PageClient {
             match answer {
                 // The connection broke.
                 None => {}
-                Some(Answer::Refused { reason, message, was_merged }) => match reason {
+                Some(Answer::Refused { reason, message }) => match reason {
                     // The successor is this compute itself, after the quorum's members have
                     // changed.
                     Reason::Fenced if self.pageserver.term() > term => continue,
@@ -284,11 +336,6 @@ impl PageClient {
                         return Err(PageClientError::Expired(message));
                     }
                     Reason::Expired => was_expired = true,
-                    // Another question in the same request may be at fault.
-                    Reason::NotFound | Reason::Unreadable | Reason::Invalid if was_merged => {
-                        is_separate = true;
-                        continue;
-                    }
                     Reason::NotFound | Reason::Unreadable | Reason::Invalid => {
                         return Err(PageClientError::Refused {
                             question: question.to_string(),
@@ -321,22 +368,25 @@ impl PageSource for PageClient {
         blocks: &[BlockNumber],
         not_modified_since: Lsn,
     ) -> Result<Bytes, PageClientError> {
-        if blocks.is_empty() {
-            return Ok(Bytes::new());
-        }
+        let priority = if blocks.len() <= FEW_PAGES { Priority::Query } else { Priority::Scan };
+        self.ask_for_pages(file, blocks, not_modified_since, priority).await
+    }
 
-        let question = Question::Pages { file, blocks: blocks.to_vec(), not_modified_since };
-        if blocks.len() > BLOCKS_PER_REQUEST_MAX {
-            return Err(invalid(
-                &question,
-                format!("{} pages are too many for one request", blocks.len()),
-            ));
-        }
+    async fn get_pages_ahead(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        not_modified_since: Lsn,
+    ) -> Result<Bytes, PageClientError> {
+        self.ask_for_pages(file, blocks, not_modified_since, Priority::Background).await
+    }
 
-        match self.ask(question).await? {
-            Answer::Pages(pages) => Ok(pages),
-            _ => unreachable!("the answer was checked against the question when it came"),
-        }
+    fn answer_times(&self) -> AnswerTimes {
+        *self.pageserver.answer_times.lock()
+    }
+
+    fn store_delay(&self) -> Duration {
+        self.pageserver.store_delay()
     }
 
     async fn keep_slots(&self, files: Bytes) -> Result<(), PageClientError> {

@@ -9,6 +9,7 @@
 mod browser;
 mod delay;
 mod disk;
+mod far_store;
 pub mod histories;
 mod hosts;
 mod ledger;
@@ -38,6 +39,7 @@ use tokio_postgres::{Client, NoTls};
 pub use browser::{Browser, keys};
 pub use delay::{Delay, can_delay};
 pub use disk::{Disk, disk_bytes};
+pub use far_store::{Distance, FarStore};
 pub use hosts::{FrozenDisk, Hosts, OUTSIDE};
 pub use ledger::Ledger;
 pub use line::line;
@@ -240,6 +242,16 @@ impl Cluster {
         }
     }
 
+    /// Stops the cluster, and deletes the pageserver's cache and the seal of `main`, as if the next
+    /// start were on a new host.
+    pub fn stop_and_empty_caches(&self) {
+        let seal = self.seal_of_main();
+        self.varve(&["down"]);
+        for dir in [seal, self.dir.join("pageserver/data")].iter().filter(|dir| dir.exists()) {
+            std::fs::remove_dir_all(dir).expect("a cache");
+        }
+    }
+
     /// The directory in which the endpoint of `main` leaves its seal.
     pub fn seal_of_main(&self) -> PathBuf {
         let process = self.process("endpoint-main");
@@ -254,9 +266,17 @@ impl Cluster {
         self.varve(&["endpoint", "start"]);
     }
 
-    /// Sets the budget of all caches, once. It counts within a second.
+    /// Sets the budget of all caches. It counts within a second.
     pub fn limit_caches(&self, mib: u32) {
-        self.add_settings(&format!("cache_mib = {mib}"));
+        let file = self.dir.join("cluster.toml");
+        let settings = std::fs::read_to_string(&file).expect("settings");
+        let others = settings.split_inclusive('\n').filter(|line| !line.starts_with("cache_mib"));
+        std::fs::write(
+            file.with_extension("new"),
+            format!("cache_mib = {mib}\n{}", String::from_iter(others)),
+        )
+        .and_then(|()| std::fs::rename(file.with_extension("new"), &file))
+        .expect("settings");
     }
 
     /// A figure of the cache of a process in `varve status`; zero if that lists none.

@@ -19,6 +19,7 @@ pub mod eviction;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use types::{BlockNumber, Lsn};
 
@@ -27,7 +28,7 @@ use crate::chunk::{
     chunks_in, covered_halves, touched_blocks, touched_halves, whole_blocks,
 };
 use crate::ranges::RangeSet;
-use crate::read_ahead::Run;
+use crate::read_ahead::Runs;
 use crate::seal::SealedChunk;
 
 /// What has to happen before a range can be read from the local file.
@@ -84,7 +85,7 @@ pub struct Contents {
     has_changed: bool,
     /// The file has shrunk in this mount.
     was_truncated: bool,
-    run: Run,
+    runs: Runs,
 }
 
 impl Contents {
@@ -196,13 +197,20 @@ impl Contents {
         chunks.map(|(number, chunk)| (*number, touched_blocks(chunk.resident), chunk.used_at))
     }
 
+    /// Notes that Postgres has used a chunk `at` this time, without a read that reached the mount.
+    pub fn note_use(&mut self, number: ChunkNumber, at: Millis) {
+        if let Some(chunk) = self.chunks.get_mut(&number) {
+            chunk.used_at = at.max(chunk.used_at);
+        }
+    }
+
     /// Begins a read of `range`. Returns the whole blocks that it lies in: none of them is evicted
     /// until [`Contents::end_read`].
     pub fn begin_read(&mut self, range: Range<u64>, now: Millis) -> Range<u64> {
         let blocks = range.start / BLOCK * BLOCK..range.end.div_ceil(BLOCK).saturating_mul(BLOCK);
         self.stamp += 1;
         for (_, chunk) in self.chunks.range_mut(chunks_in(&blocks)) {
-            (chunk.used_at, chunk.stamp) = (now, self.stamp);
+            (chunk.used_at, chunk.stamp) = (now.max(chunk.used_at), self.stamp);
         }
 
         self.reading.push(blocks.clone());
@@ -290,14 +298,16 @@ impl Contents {
         }
     }
 
-    /// Those of `blocks` that are missing and not on their way. They count as being fetched, as
-    /// those of a [`Plan::Fetch`] do.
+    /// Whether a block is missing, and not on its way.
+    pub fn needs(&self, block: BlockNumber) -> bool {
+        let bytes = bytes_of_block(block);
+        self.remote.intersects(bytes.clone()) && !self.fetching.intersects(bytes)
+    }
+
+    /// Those of `blocks` that it [needs](Contents::needs). They count as being fetched, as those of
+    /// a [`Plan::Fetch`] do.
     pub fn plan_blocks(&mut self, blocks: impl Iterator<Item = BlockNumber>) -> Vec<BlockNumber> {
-        let is_needed = |block: &BlockNumber| {
-            let bytes = bytes_of_block(*block);
-            self.remote.intersects(bytes.clone()) && !self.fetching.intersects(bytes)
-        };
-        let blocks: Vec<BlockNumber> = blocks.filter(is_needed).collect();
+        let blocks: Vec<BlockNumber> = blocks.filter(|block| self.needs(*block)).collect();
         blocks.iter().for_each(|block| self.fetching.insert(bytes_of_block(*block)));
         blocks
     }
@@ -390,12 +400,17 @@ impl Contents {
     }
 
     /// Notes that `range` is being read, and returns what is worth fetching ahead of its reader, as
-    /// far as it fits into `room` bytes.
-    pub fn read_ahead(&mut self, range: Range<u64>, room: u64) -> Option<Range<u64>> {
+    /// far as it fits into `room` bytes. `delay` is that of the object store.
+    pub fn read_ahead(
+        &mut self,
+        range: Range<u64>,
+        room: u64,
+        delay: Duration,
+    ) -> Option<Range<u64>> {
         if self.remote.is_empty() {
             return None;
         }
-        let ahead = self.run.read(range, self.size, room)?;
+        let ahead = self.runs.read(range, self.size, room, delay)?;
         self.remote.intersects(ahead.clone()).then_some(ahead)
     }
 
@@ -433,7 +448,7 @@ impl Contents {
         self.stamp += 1;
         let stamp = self.stamp;
         self.change(number, |chunk| {
-            (chunk.used_at, chunk.stamp) = (now, stamp);
+            (chunk.used_at, chunk.stamp) = (now.max(chunk.used_at), stamp);
             change(chunk)
         });
     }

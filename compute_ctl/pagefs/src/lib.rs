@@ -4,6 +4,7 @@
 //! - [`Contents`]: which bytes of one file are local, which only the pageserver has, and how they
 //!   get from one to the other
 //! - [`Survey`]: which chunks of all files are evicted first
+//! - [`Buffers`]: which pages Postgres uses without reading them from the mount
 //! - [`Difference`]: what is kept of a written page that was evicted
 //! - [`Seal`] and [`WorkingSet`]: what a compute leaves for the next one
 //! - [`Tree`]: names, directories and links, in memory
@@ -28,6 +29,8 @@ mod ranges;
 mod tree;
 mod warm;
 
+mod buffers;
+
 mod difference;
 mod read_ahead;
 mod seal;
@@ -36,13 +39,15 @@ mod working_set;
 
 mod contents;
 
+pub use buffers::{Buffers, DESCRIPTOR_BYTES, Hottest};
 pub use chunk::{CHUNK_BYTES, ChunkNumber, Millis};
 pub use contents::eviction::{Comparison, Evicted, Unused};
 pub use contents::{Checks, Contents, Plan};
 pub use difference::{Candidate, Damaged, Difference, Differences, Verdict, is_sequence};
-pub use names::{BLOCKS_PER_SEGMENT, TABLESPACES_DIRECTORY, parse, path};
+pub use names::{BLOCKS_PER_SEGMENT, Segment, TABLESPACES_DIRECTORY, parse, path};
+pub use read_ahead::window;
 pub use seal::{LoggedFile, Seal, SealedChunk, UnloggedFile};
 pub use survey::{ChunkUse, Survey};
 pub use tree::{Entry, Inode, Node, Object, ROOT, Tree, TreeError};
 pub use warm::needed_first;
-pub use working_set::WorkingSet;
+pub use working_set::{REQUEST_BLOCKS, WorkingSet};

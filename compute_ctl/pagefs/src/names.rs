@@ -9,6 +9,9 @@ use types::{BlockNumber, FileTag, Fork, Major, Oid, SlruKind};
 /// refused.
 pub const BLOCKS_PER_SEGMENT: BlockNumber = 131_072;
 
+/// A file of pages, and the number of one of its segments.
+pub type Segment = (FileTag, u32);
+
 /// Where the files of user tablespaces really are. `pg_tblspc/OID` leads to `varve_tblspc/OID`
 /// below the same data directory and never outside, whatever `CREATE TABLESPACE` says: there a
 /// later compute would find an older one's files (hazard H-P9).

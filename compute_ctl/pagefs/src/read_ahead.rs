@@ -1,53 +1,95 @@
 //! Notices that a file is read in order, and says how far to fetch ahead of its reader.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use crate::chunk::BLOCK;
 
-/// Bytes that must be read in order before reading ahead begins: a few pages in a row may be a
-/// coincidence.
+/// Fewer bytes in order may be a coincidence.
 const RUN_MIN: u64 = 64 << 10;
-/// Reading ahead goes as far ahead as has been read in order, within these bounds. 16 MiB hide 2 ms
-/// of latency at 1 GB/s with room to spare.
+/// Bytes that must be read in order before reading ahead begins. The kernel reads almost as much
+/// ahead when a query reads a few neighbouring pages.
+const SCAN_MIN: u64 = 512 << 10;
+/// Reading ahead goes at least this far.
 const AHEAD_MIN: u64 = 1 << 20;
-const AHEAD_MAX: u64 = 16 << 20;
+/// A window reaches its full size when this much has been read in order. It is also the smallest
+/// full size, which hides 2 ms of latency at 1 GB/s with room to spare.
+const AHEAD_NEAR: u64 = 16 << 20;
+/// The most bytes that one reader has under way.
+const WINDOW_MAX: u64 = 96 << 20;
+/// Readers of one file that are told apart, such as the workers of a parallel scan.
+const RUNS_MAX: usize = 8;
 /// A smaller file is fetched whole when it is first read: one round trip instead of two or three.
 const SMALL_MAX: u64 = 16 * BLOCK;
 /// The kernel has several reads of this size under way at once, and they may come in any order.
 const DISORDER_MAX: u64 = 4 << 20;
 
-/// The bytes that were read in order lately.
+/// The bytes that have to be under way to read 1 GB/s although each request takes `delay`. Half a
+/// window is requested at a time (hazard H-S33).
+pub fn window(delay: Duration) -> u64 {
+    (2000 * delay.as_micros()).min(WINDOW_MAX.into()) as u64
+}
+
+/// The recent reads of one file, the newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Run {
+pub struct Runs(Vec<Run>);
+
+/// Bytes that were read in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Run {
     start: u64,
     end: u64,
     /// Up to here, reading ahead was proposed.
     ahead: u64,
 }
 
-impl Run {
+impl Runs {
     /// Notes that `range` of a file of `size` bytes is being read, and returns what is worth
     /// fetching ahead of its reader. More than `room` bytes would be evicted before they are read.
-    pub fn read(&mut self, range: Range<u64>, size: u64, room: u64) -> Option<Range<u64>> {
+    /// `delay` is that of the object store.
+    pub fn read(
+        &mut self,
+        range: Range<u64>,
+        size: u64,
+        room: u64,
+        delay: Duration,
+    ) -> Option<Range<u64>> {
         if size <= SMALL_MAX {
-            let is_first = self.ahead == 0;
-            self.ahead = size;
+            let is_first = self.0.is_empty();
+            self.0.resize(1, Run::default());
             return is_first.then_some(0..size);
         }
 
-        let near = self.end.saturating_sub(DISORDER_MAX)..=self.end.saturating_add(DISORDER_MAX);
-        let is_large = range.end - range.start >= RUN_MIN;
-        if range.start == self.end || is_large && self.end > 0 && near.contains(&range.start) {
-            self.end = self.end.max(range.end);
-        } else {
-            *self = Run { start: range.start, end: range.end, ahead: range.end };
+        let continued = self.0.iter().position(|run| run.is_continued_by(&range));
+        let new = Run { start: range.start, end: range.end, ahead: range.end };
+        let mut run = continued.map_or(new, |index| self.0.remove(index));
+        run.end = run.end.max(range.end);
+        let ahead = run.propose(size, room, delay);
+
+        if self.0.len() >= RUNS_MAX {
+            // Scattered reads replace each other, and leave the scans alone.
+            let short = self.0.iter().rposition(|run| run.end - run.start < RUN_MIN);
+            self.0.remove(short.unwrap_or(RUNS_MAX - 1));
         }
+        self.0.insert(0, run);
+        ahead
+    }
+}
+
+impl Run {
+    fn is_continued_by(&self, range: &Range<u64>) -> bool {
+        let are_large = (range.end - range.start).min(self.end - self.start) >= RUN_MIN;
+        range.start == self.end || are_large && range.start.abs_diff(self.end) <= DISORDER_MAX
+    }
+
+    fn propose(&mut self, size: u64, room: u64, delay: Duration) -> Option<Range<u64>> {
         let length = self.end - self.start;
-        if length < RUN_MIN || room < AHEAD_MIN {
+        if length < SCAN_MIN || room < AHEAD_MIN {
             return None;
         }
 
-        let window = length.clamp(AHEAD_MIN, AHEAD_MAX.min(room));
+        let full = window(delay).max(AHEAD_NEAR);
+        let window = length.saturating_mul(full / AHEAD_NEAR).clamp(AHEAD_MIN, full.min(room));
         let ahead = self.ahead.max(self.end)..(self.end + window).min(size);
         // Propose in large pieces, not a page at a time.
         let is_worthwhile =
@@ -69,8 +111,8 @@ mod tests {
     const SIZE: u64 = 10_000 * BLOCK;
 
     fn proposals(size: u64, room: u64, reads: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
-        let mut run = Run::default();
-        reads.filter_map(|range| run.read(range, size, room)).collect()
+        let mut run = Runs::default();
+        reads.filter_map(|range| run.read(range, size, room, Duration::ZERO)).collect()
     }
 
     #[test]
@@ -82,8 +124,31 @@ mod tests {
             "no gap, nothing twice: {ahead:?}"
         );
         let (first, last) = (ahead.first().unwrap(), ahead.last().unwrap());
-        assert!(first.start <= RUN_MIN && last.end >= 1000 * BLOCK + 4 * AHEAD_MIN, "{ahead:?}");
+        assert!(first.start <= SCAN_MIN && last.end >= 1000 * BLOCK + 4 * AHEAD_MIN, "{ahead:?}");
         assert!(ahead.len() < 40, "{} proposals", ahead.len());
+    }
+
+    #[test]
+    fn the_window_follows_the_delay() {
+        let lead = |millis| {
+            let mut runs = Runs::default();
+            let leads = (0..20_000).map(bytes_of_block).filter_map(|range| {
+                let ahead =
+                    runs.read(range.clone(), 1 << 30, u64::MAX, Duration::from_millis(millis))?;
+                Some(ahead.end - range.end)
+            });
+            leads.max().unwrap()
+        };
+        assert_eq!([0, 30, 5000].map(lead), [AHEAD_NEAR, 60_000_000, WINDOW_MAX]);
+    }
+
+    #[test]
+    fn two_scans_among_scattered_reads_are_both_met_ahead() {
+        let reads = (0..1000).flat_map(|step| [step, 4000 + step, 8000 + step * 719 % 2000]);
+        let ahead = proposals(SIZE, u64::MAX, reads.map(bytes_of_block));
+        for block in [1400, 5400] {
+            assert_eq!(ahead.iter().filter(|range| range.contains(&(block * BLOCK))).count(), 1);
+        }
     }
 
     #[test]
@@ -103,9 +168,12 @@ mod tests {
 
     #[test]
     fn a_small_file_is_fetched_whole_at_once() {
-        let mut run = Run::default();
-        assert_eq!(run.read(bytes_of_block(5), 7 * BLOCK, u64::MAX), Some(0..7 * BLOCK));
-        assert_eq!(run.read(bytes_of_block(2), 7 * BLOCK, u64::MAX), None);
+        let mut run = Runs::default();
+        assert_eq!(
+            run.read(bytes_of_block(5), 7 * BLOCK, u64::MAX, Duration::ZERO),
+            Some(0..7 * BLOCK)
+        );
+        assert_eq!(run.read(bytes_of_block(2), 7 * BLOCK, u64::MAX, Duration::ZERO), None);
     }
 
     #[test]

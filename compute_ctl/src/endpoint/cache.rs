@@ -2,13 +2,17 @@
 //! count, the node sets the share, and `files::fuse::evictor` makes the two agree.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pagefs::{Millis, Survey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use types::DiskSpace;
-use wire::cache::{AgedBytes, CacheStatus};
+use wire::cache::{AgedBytes, CacheStatus, Waits, Warming};
+
+/// A page that was sealed or is fetched ahead counts as last used this many milliseconds ago, until
+/// it is read. So a start displaces nothing that other endpoints are using.
+pub const AGE_OF_UNUSED: u64 = 300_000;
 
 /// The figures of one compute's cache.
 #[derive(Debug)]
@@ -31,6 +35,16 @@ pub struct Cache {
     evicted: AtomicU64,
     /// Wakes the evictor.
     pub needs_room: Notify,
+    /// The share with which it began: the node's whole budget.
+    pub first_share: u64,
+    /// How many shares it has got while it was not empty.
+    rounds: AtomicU64,
+    /// The time that misses have taken without the object store, and the object store's.
+    waits: Mutex<(Duration, Duration)>,
+    /// The newest run of warming.
+    pub warming: Mutex<Option<Warming>>,
+    /// Notified when a user asks for the whole branch.
+    pub wants_whole_branch: Notify,
 }
 
 impl Cache {
@@ -56,12 +70,17 @@ impl Cache {
             misses: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
             needs_room: Notify::new(),
+            first_share: share,
+            rounds: AtomicU64::new(0),
+            waits: Mutex::default(),
+            warming: Mutex::default(),
+            wants_whole_branch: Notify::new(),
         }
     }
 
     /// The time by which the use of pages is tracked.
     pub fn now(&self) -> Millis {
-        self.began.elapsed().as_millis() as Millis
+        AGE_OF_UNUSED + self.began.elapsed().as_millis() as Millis
     }
 
     /// What the node has given it.
@@ -72,9 +91,22 @@ impl Cache {
     /// Takes a new share.
     pub fn set_share(&self, bytes: u64) {
         let bytes = bytes.min(self.share_max);
+        self.rounds.fetch_add((self.bytes() > 0).into(), Relaxed);
         if self.share.swap(bytes, Relaxed) != bytes {
             self.needs_room.notify_one();
         }
+    }
+
+    /// Counts the shares that it gets.
+    pub fn rounds(&self) -> u64 {
+        self.rounds.load(Relaxed)
+    }
+
+    /// The space that warming may still fill. Until the node has seen this cache and shared out its
+    /// budget again, the limit is the whole budget, most of which may be taken.
+    pub fn room_for_warming(&self) -> u64 {
+        let share = if self.rounds() < 2 { self.first_share / 16 } else { self.share() };
+        self.limit().min(share).saturating_sub(self.bytes())
     }
 
     /// The space that it takes.
@@ -115,9 +147,25 @@ impl Cache {
         if is_hit { &self.hits } else { &self.misses }.fetch_add(1, Relaxed);
     }
 
-    /// How many reads of the kernel had to wait for the pageserver.
-    pub fn misses(&self) -> u64 {
-        self.misses.load(Relaxed)
+    /// Counts the `time` of a miss, of which the object store has caused `store_share`.
+    pub fn count_wait(&self, time: Duration, store_share: f64) {
+        let store = time.mul_f64(store_share);
+        let mut waits = self.waits.lock();
+        *waits = (waits.0 + time.saturating_sub(store), waits.1 + store);
+    }
+
+    /// Notes that Postgres has used pages without reading them from the mount.
+    pub fn note_use(&self) {
+        self.changes.fetch_add(1, Relaxed);
+    }
+
+    /// Has all pages of the branch fetched, unless that is under way.
+    pub fn ask_for_whole_branch(&self) {
+        let mut warming = self.warming.lock();
+        if !warming.as_ref().is_some_and(|warming| warming.running && warming.whole_branch) {
+            *warming = Some(Warming { running: true, whole_branch: true, ..Warming::default() });
+            self.wants_whole_branch.notify_one();
+        }
     }
 
     /// The space that all evictions so far have freed.
@@ -143,7 +191,14 @@ impl Cache {
 
     /// Its figures, for people and monitoring.
     pub fn status(&self) -> CacheStatus {
+        let (pageserver, store) = *self.waits.lock();
         CacheStatus {
+            waits: Some(Waits {
+                pageserver_millis: pageserver.as_millis() as u64,
+                store_millis: store.as_millis() as u64,
+                uptime_millis: self.began.elapsed().as_millis() as u64,
+            }),
+            warming: self.warming.lock().clone(),
             bytes: self.bytes(),
             // JSON's readers take no larger numbers.
             limit_bytes: self.limit().min(1 << 53),
@@ -162,6 +217,40 @@ impl Cache {
             age_millis: now.saturating_sub(*used_at),
             bytes: *bytes,
         };
-        CacheStatus { by_age: self.by_last_use.lock().iter().map(aged).collect(), ..self.status() }
+        let mut status = self.status();
+        status.by_age.extend(self.by_last_use.lock().iter().map(aged));
+        // The node makes room for all that warming will fetch at once, and not a little in each
+        // round. What has come since the last survey is mostly warming's too.
+        if let Some(warming) = status.warming.as_ref().filter(|warming| warming.running) {
+            let listed =
+                status.by_age.iter().map(|part| part.bytes).sum::<u64>() + status.unevictable_bytes;
+            let wanted = self.share_max.min(status.bytes + warming.remaining_bytes());
+            status.by_age.push(AgedBytes {
+                age_millis: AGE_OF_UNUSED,
+                bytes: wanted.saturating_sub(listed),
+            });
+        }
+        status
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warming_asks_for_no_more_than_it_may_have_and_waits_until_it_gets_that() {
+        let cache = Cache::bounded(5000, 1600);
+        *cache.warming.lock() =
+            Some(Warming { running: true, total_bytes: 9000, ..Warming::default() });
+        cache.resize(0, 10);
+        cache.set_share(5000);
+        assert_eq!(
+            cache.status_with_ages().by_age,
+            [AgedBytes { age_millis: AGE_OF_UNUSED, bytes: 1600 }]
+        );
+        assert_eq!(cache.room_for_warming(), 90);
+        cache.set_share(800);
+        assert_eq!(cache.room_for_warming(), 790);
     }
 }

@@ -1,8 +1,8 @@
 //! One connection to the pageserver. It carries many questions at once and reconnects whenever it
 //! breaks.
 //!
-//! Queued questions about pages of the same file go out as one request. A question that was in
-//! flight when the connection broke gets no answer, and its sender asks again.
+//! Each question is a request of its own, so that a hit does not wait for a miss. A question that
+//! was in flight when the connection broke gets no answer, and its sender asks again.
 //!
 //! The connection is also the compute's lease on history, and keeps its timeline awake. It reports
 //! the LSN at which the compute reads even while there are no questions.
@@ -17,12 +17,11 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use types::{BLOCK_SIZE, Backoff, BlockNumber, FileTag, Fork, Lsn, Term, TimelineId};
+use types::{BLOCK_SIZE, Backoff, BlockNumber, FileTag, Fork, Lsn, Priority, Term, TimelineId};
 use wire::client::{Address, Client, CopyReader, CopyWriter};
 use wire::frame::WireError;
 use wire::pages::{
-    BLOCKS_PER_REQUEST_MAX, Reason, Request, RequestBody, Response, ResponseBody, Snapshot,
-    Versions,
+    PRIORITY_PARAMETER, Reason, Request, RequestBody, Response, ResponseBody, Snapshot, Versions,
 };
 use wire::problems::{ProblemCode, Problems};
 
@@ -36,6 +35,8 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 const QUEUE_MAX: usize = 256;
 /// How often to check whether the lease can advance.
 const LEASE_INTERVAL: Duration = Duration::from_secs(1);
+/// For how long after a wait for the object store more such waits are expected.
+const STORE_DELAY_PERIOD: Duration = Duration::from_secs(10);
 
 /// The pageserver, and the state that all connections to it share.
 pub struct Destination {
@@ -51,6 +52,27 @@ pub struct Destination {
     /// Since when there is no connection.
     lost_at: Mutex<Option<Instant>>,
     problems: Problems,
+    /// How long queries and scans have waited for their pages.
+    pub answer_times: Mutex<AnswerTimes>,
+    /// When the pageserver has last waited for the object store, and for how long.
+    store_delay: Mutex<Option<(Instant, Duration)>>,
+}
+
+/// The time from questions to their answers, added up.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AnswerTimes {
+    /// All of it.
+    pub all: Duration,
+    /// The part that the pageserver has waited for the object store.
+    pub store: Duration,
+}
+
+impl AnswerTimes {
+    /// The object store's share of the time of the answers that came after `earlier`.
+    pub fn store_share_since(self, earlier: AnswerTimes) -> f64 {
+        (self.store - earlier.store)
+            .div_duration_f64((self.all - earlier.all).max(Duration::from_nanos(1)))
+    }
 }
 
 /// What a compute can ask.
@@ -64,6 +86,8 @@ pub enum Question {
         blocks: Vec<BlockNumber>,
         /// They have not changed after this LSN.
         not_modified_since: Lsn,
+        /// Decides which connection carries the question.
+        priority: Priority,
     },
     /// Everything but the pages.
     Snapshot {
@@ -116,28 +140,22 @@ pub enum Answer {
         reason: Reason,
         /// Why, for people.
         message: String,
-        /// The question was sent in one request with others, one of which may be at fault.
-        was_merged: bool,
     },
 }
 
 struct Call {
     question: Question,
-    /// Send the question as a request of its own.
-    is_separate: bool,
     answer: oneshot::Sender<Answer>,
 }
-
-/// The callers that wait for one request, each with the number of pages that it gets. The number is
-/// zero if the request is not for pages.
-type Waiting = Vec<(usize, oneshot::Sender<Answer>)>;
-/// A request to be sent, and the callers that wait for it.
-type Group = (Question, Waiting);
 
 /// One request that is under way.
 struct Sent {
     at: Instant,
-    waiting: Waiting,
+    /// How many pages the answer must have; zero if it is no [`Answer::Pages`].
+    pages: usize,
+    /// What the pageserver has said of its wait for the object store.
+    store_wait: Duration,
+    answer: oneshot::Sender<Answer>,
 }
 
 /// The requests that are under way on one connection, by id.
@@ -148,17 +166,16 @@ pub struct Connection(mpsc::Sender<Call>);
 
 impl Connection {
     /// Starts to connect and returns at once. Call it inside a tokio runtime.
-    pub fn start(pageserver: Arc<Destination>) -> Connection {
+    pub fn start(pageserver: Arc<Destination>, priority: Priority) -> Connection {
         let (sender, calls) = mpsc::channel(QUEUE_MAX);
-        wire::task::spawn(serve(pageserver, calls));
+        wire::task::spawn(serve(pageserver, priority, calls));
         Connection(sender)
     }
 
-    /// Asks once. `None`: the connection broke, so ask again. `is_separate`: do not merge this
-    /// question with others.
-    pub async fn ask(&self, question: Question, is_separate: bool) -> Option<Answer> {
+    /// Asks once. `None`: the connection broke, so ask again.
+    pub async fn ask(&self, question: Question) -> Option<Answer> {
         let (sender, answer) = oneshot::channel();
-        self.0.send(Call { question, is_separate, answer: sender }).await.ok()?;
+        self.0.send(Call { question, answer: sender }).await.ok()?;
         answer.await.ok()
     }
 }
@@ -206,6 +223,8 @@ impl Destination {
             slots_lsn,
             last_error,
             lost_at: Mutex::new(None),
+            answer_times: Mutex::default(),
+            store_delay: Mutex::default(),
             problems,
         })
     }
@@ -230,6 +249,12 @@ impl Destination {
         *self.last_error.lock() = error;
     }
 
+    /// The last wait for the object store; zero if there has been none lately.
+    pub fn store_delay(&self) -> Duration {
+        let recent = self.store_delay.lock().filter(|(at, _)| at.elapsed() < STORE_DELAY_PERIOD);
+        recent.map_or(Duration::ZERO, |(_, delay)| delay)
+    }
+
     /// How long there has been no connection.
     pub fn unreachable_for(&self) -> Duration {
         self.lost_at().map_or(Duration::ZERO, |since| since.elapsed())
@@ -239,21 +264,25 @@ impl Destination {
         self.lost_at.lock()
     }
 
-    async fn connect(&self) -> Result<(CopyReader, CopyWriter), WireError> {
+    async fn connect(&self, priority: Priority) -> Result<(CopyReader, CopyWriter), WireError> {
         let token = wire::auth::read_token(&self.token_file)?;
         let options = format!("timeline_id={}", self.timeline_id);
-        let parameters =
-            [("user", "varve"), ("application_name", "compute_ctl"), ("options", options.as_str())];
+        let parameters = [
+            ("user", "varve"),
+            ("application_name", "compute_ctl"),
+            ("options", options.as_str()),
+            (PRIORITY_PARAMETER, priority.name()),
+        ];
         let client = Client::connect(&self.address, &parameters, &token).await?;
         client.copy_both(&format!("pagestream {}", self.timeline_id)).await
     }
 }
 
 /// Keeps the connection open until its handle is dropped.
-async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
+async fn serve(pageserver: Arc<Destination>, priority: Priority, mut calls: mpsc::Receiver<Call>) {
     let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
     while !calls.is_closed() {
-        let ended = match timeout(SILENCE_MAX, pageserver.connect()).await {
+        let ended = match timeout(SILENCE_MAX, pageserver.connect(priority)).await {
             Ok(Ok((reader, writer))) => {
                 backoff.reset();
                 *pageserver.lost_at() = None;
@@ -263,7 +292,7 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
                 // again.
                 tokio::select! {
                     ended = send_calls(&pageserver, writer, &mut calls, &pending) => ended,
-                    ended = receive_answers(reader, &pending) => ended,
+                    ended = receive_answers(&pageserver, priority, reader, &pending) => ended,
                 }
             }
             Ok(Err(error)) => Err(error),
@@ -305,12 +334,12 @@ async fn send_calls(
     let mut lease = None;
 
     loop {
-        let groups = tokio::select! {
+        tokio::select! {
             count = calls.recv_many(&mut new_calls, QUEUE_MAX) => {
                 if count == 0 {
                     return Ok(());
                 }
-                merge(new_calls.drain(..).filter(|call| !call.answer.is_closed()))
+                new_calls.retain(|call| !call.answer.is_closed());
             }
             _ = lease_ticks.tick() => {
                 let read_lsn = pageserver.read_lsn();
@@ -318,11 +347,14 @@ async fn send_calls(
                 if lease.replace((read_lsn, slots_lsn)) == Some((read_lsn, slots_lsn)) {
                     continue;
                 }
-                vec![(lease_question(slots_lsn.unwrap_or_default().min(read_lsn)), Waiting::new())]
+                let question = lease_question(slots_lsn.unwrap_or_default().min(read_lsn));
+                new_calls.push(Call { question, answer: oneshot::channel().0 });
             }
-        };
+        }
 
-        for (question, waiting) in groups {
+        for Call { question, answer } in new_calls.drain(..) {
+            let pages =
+                if let Question::Pages { blocks, .. } = &question { blocks.len() } else { 0 };
             id += 1;
             // Read before the request is encoded: while the commit LSN is borrowed, the proposer
             // waits.
@@ -330,7 +362,9 @@ async fn send_calls(
             body.clear();
             request(id, question, term, commit_lsn).encode(&mut body);
             writer.copy_data(&body);
-            pending.lock().insert(id, Sent { at: Instant::now(), waiting });
+            pending
+                .lock()
+                .insert(id, Sent { at: Instant::now(), pages, store_wait: Duration::ZERO, answer });
         }
 
         writer.flush().await?;
@@ -343,6 +377,7 @@ fn lease_question(slots_lsn: Lsn) -> Question {
         file: FileTag::new(0, 0, 0, Fork::Main),
         blocks: Vec::new(),
         not_modified_since: slots_lsn,
+        priority: Priority::Background,
     }
 }
 
@@ -354,7 +389,7 @@ fn request(id: u64, question: Question, term: Term, commit_lsn: Lsn) -> Request 
     let (not_modified_since, read_lsn, body) = match question {
         Question::Snapshot { at, .. } => (at, at, RequestBody::GetSnapshot),
         Question::KeepSlots(files) => (Lsn::INVALID, commit_lsn, RequestBody::KeepSlots(files)),
-        Question::Pages { file, blocks, not_modified_since } => (
+        Question::Pages { file, blocks, not_modified_since, .. } => (
             not_modified_since,
             commit_lsn.max(not_modified_since),
             RequestBody::GetPages { file, blocks },
@@ -375,45 +410,12 @@ fn request(id: u64, question: Question, term: Term, commit_lsn: Lsn) -> Request 
     Request { id, term, not_modified_since, read_lsn, body }
 }
 
-/// Puts questions about the same file together, as far as one request can hold them.
-fn merge(calls: impl Iterator<Item = Call>) -> Vec<Group> {
-    let (mut merged, mut separate): (Vec<Group>, Vec<Group>) = Default::default();
-
-    for Call { question, is_separate, answer } in calls {
-        let Question::Pages { file, blocks, not_modified_since } = &question else {
-            separate.push((question, vec![(0, answer)]));
-            continue;
-        };
-        let waiting = (blocks.len(), answer);
-        if is_separate {
-            separate.push((question, vec![waiting]));
-            continue;
-        }
-
-        let group = merged.iter_mut().find_map(|(other, others)| match other {
-            Question::Pages { file: other_file, blocks: all, not_modified_since: since }
-                if other_file == file
-                    && since == not_modified_since
-                    && all.len() + blocks.len() <= BLOCKS_PER_REQUEST_MAX =>
-            {
-                Some((all, others))
-            }
-            _ => None,
-        });
-        match group {
-            Some((all, others)) => {
-                all.extend(blocks);
-                others.push(waiting);
-            }
-            None => merged.push((question, vec![waiting])),
-        }
-    }
-
-    merged.append(&mut separate);
-    merged
-}
-
-async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<(), WireError> {
+async fn receive_answers(
+    pageserver: &Destination,
+    priority: Priority,
+    mut reader: CopyReader,
+    pending: &Pending,
+) -> Result<(), WireError> {
     loop {
         let message = match timeout(SILENCE_MAX, reader.next()).await {
             Ok(message) => message?.ok_or_else(|| {
@@ -436,44 +438,37 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
         let sent = sent.ok_or_else(|| {
             WireError::Protocol(format!("an answer to {}, which was not requested", response.id))
         })?;
-        deliver(sent.waiting, response.body)?;
+        if let ResponseBody::Waited(store_wait) = response.body {
+            *pageserver.store_delay.lock() = Some((Instant::now(), store_wait));
+            pending.lock().insert(response.id, Sent { store_wait, ..sent });
+            continue;
+        }
+        if sent.pages > 0 && priority != Priority::Background {
+            let time = sent.at.elapsed();
+            let mut times = pageserver.answer_times.lock();
+            times.all += time;
+            times.store += sent.store_wait.min(time);
+        }
+        deliver(sent, response.body)?;
     }
 }
 
-/// Hands an answer to the callers that wait for it. Some may have given up since.
-fn deliver(waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
-    let count: usize = waiting.iter().map(|(count, _)| count).sum();
-    match body {
-        // The lease was moved.
-        _ if waiting.is_empty() => {}
-        ResponseBody::Pages { mut pages, .. } if count > 0 && pages.len() == count * BLOCK_SIZE => {
-            for (count, answer) in waiting {
-                let _ = answer.send(Answer::Pages(pages.split_to(count * BLOCK_SIZE)));
-            }
+/// Hands an answer to its caller, which may have given up since.
+fn deliver(sent: Sent, body: ResponseBody) -> Result<(), WireError> {
+    let answer = match body {
+        _ if sent.answer.is_closed() => return Ok(()),
+        ResponseBody::Pages { pages, .. }
+            if sent.pages > 0 && pages.len() == sent.pages * BLOCK_SIZE =>
+        {
+            Answer::Pages(pages)
         }
-        ResponseBody::Snapshot(snapshot) if count == 0 => {
-            to_one(waiting, Answer::Snapshot(snapshot))
-        }
-        ResponseBody::Kept if count == 0 => to_one(waiting, Answer::Kept),
-        ResponseBody::Versions(versions) if count == 0 => {
-            to_one(waiting, Answer::Versions(versions))
-        }
-        ResponseBody::WorkingSet(list) if count == 0 => to_one(waiting, Answer::WorkingSet(list)),
-        ResponseBody::Error { reason, message } => {
-            let was_merged = waiting.len() > 1;
-            for (_, answer) in waiting {
-                let _ =
-                    answer.send(Answer::Refused { reason, message: message.clone(), was_merged });
-            }
-        }
+        ResponseBody::Snapshot(snapshot) if sent.pages == 0 => Answer::Snapshot(snapshot),
+        ResponseBody::Kept if sent.pages == 0 => Answer::Kept,
+        ResponseBody::Versions(versions) if sent.pages == 0 => Answer::Versions(versions),
+        ResponseBody::WorkingSet(list) if sent.pages == 0 => Answer::WorkingSet(list),
+        ResponseBody::Error { reason, message } => Answer::Refused { reason, message },
         _ => return Err(WireError::Protocol("a response that does not match its request".into())),
-    }
+    };
+    let _ = sent.answer.send(answer);
     Ok(())
-}
-
-/// Hands over the answer to a question that is never merged with others.
-fn to_one(mut waiting: Waiting, answer: Answer) {
-    if let Some((_, caller)) = waiting.pop() {
-        let _ = caller.send(answer);
-    }
 }

@@ -124,6 +124,12 @@ impl Compute {
         }
     }
 
+    /// Counts the pages in Postgres's buffers as used, until the caller drops the future.
+    pub async fn watch_buffers(&self) {
+        let Some(mount) = &self.mount else { return std::future::pending().await };
+        mount.watch_buffers(self.postmaster().pid().unsigned_abs()).await;
+    }
+
     /// Publishes the number of fetched pages on the board, until the caller drops the future.
     pub async fn count_pages(&self) {
         loop {

@@ -170,7 +170,18 @@ async fn list_extensions(
 #[utoipa::path(get, path = "/v1/activity", responses((status = 200, body = Activity)))]
 async fn get_activity(_: Admin, State(state): State<AppState>) -> Result<Json<Activity>, ApiError> {
     let has_unlogged = state.board.has_unlogged.load(Ordering::Relaxed);
-    activity::find(&*state.postgres()?, has_unlogged).await.map(Json).map_err(unavailable)
+    let mut activity =
+        activity::find(&*state.postgres()?, has_unlogged).await.map_err(unavailable)?;
+    if state
+        .board
+        .cache
+        .status()
+        .warming
+        .is_some_and(|warming| warming.running && warming.whole_branch)
+    {
+        activity.work.push("its pages are being fetched".into());
+    }
+    Ok(Json(activity))
 }
 
 /// For a proxy: how a role logs in now.
@@ -212,7 +223,8 @@ async fn run_task(
     Json(task): Json<Task>,
 ) -> Result<Json<Vec<Vec<Option<String>>>>, ApiError> {
     let postgres = state.postgres()?;
-    let running = wire::task::spawn(async move { tasks::run(&postgres, &task).await });
+    let running =
+        wire::task::spawn(async move { tasks::run(&postgres, &state.board.cache, &task).await });
     running.await.map_err(|error| ApiError::internal(error.to_string()))?.map(Json)
 }
 

@@ -104,7 +104,8 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         stopping.clone()
     ));
 
-    let mut working_set = WorkingSet::default();
+    // Until the stored set has been fetched, the local pages must not replace it.
+    let mut working_set = None;
     let reason = tokio::select! {
         () = stop.cancelled() => None,
         outcome = &mut streaming => {
@@ -154,7 +155,7 @@ async fn stop_cleanly(
     started: &Started,
     mut streaming: Pin<&mut impl Future<Output = Result<Lsn, ProposerError>>>,
     stopping: &CancellationToken,
-    working_set: &mut WorkingSet,
+    working_set: &mut Option<WorkingSet>,
     reason: Option<&'static str>,
 ) -> anyhow::Result<()> {
     tracing::info!(reason, "stopping postgres");
@@ -183,7 +184,7 @@ async fn stop_cleanly(
     postmaster.stop();
 
     let storing = async {
-        if let Some(mount) = compute.mount.as_ref().filter(|_| !compute.config.ephemeral) {
+        if let (Some(mount), Some(working_set)) = (&compute.mount, working_set) {
             working_set::store(mount, &started.page_client, working_set).await;
         }
     };
@@ -208,9 +209,10 @@ async fn stop_cleanly(
 }
 
 /// Does all that goes on beside a running Postgres, and cannot end it. Never returns.
-async fn accompany(compute: &Compute, started: &Started, working_set: &mut WorkingSet) {
+async fn accompany(compute: &Compute, started: &Started, working_set: &mut Option<WorkingSet>) {
     tokio::select! {
         () = compute.count_pages() => {}
+        () = compute.watch_buffers() => {}
         () = limits::limit_size(compute, started.local.owner()) => {}
         () = limits::limit_local_disk(compute, &started.local, started.segment_size) => {}
         () = slot_limit::enforce(
@@ -351,13 +353,14 @@ async fn seal_pages(
 }
 
 /// Fetches the stored working set, and then stores this primary's, until the future is dropped.
-async fn follow_working_set(compute: &Compute, started: &Started, stored: &mut WorkingSet) {
+async fn follow_working_set(compute: &Compute, started: &Started, stored: &mut Option<WorkingSet>) {
     let Some(mount) = &compute.mount else { return pending().await };
-    *stored = working_set::fetch(mount, &started.page_client).await;
+    let fetched = working_set::fetch(mount, &started.page_client).await;
     if compute.config.ephemeral {
-        return pending().await;
+        return mount.warm_on_request().await;
     }
-    working_set::keep_storing(mount, &started.page_client, stored).await;
+    let storing = working_set::keep_storing(mount, &started.page_client, stored.insert(fetched));
+    tokio::join!(storing, mount.warm_on_request());
 }
 
 /// Notes for the endpoint's next compute if Postgres crashed right after it was ready. A worker of

@@ -116,6 +116,7 @@ async fn follow(
             bail!("the replica's postgres exited unexpectedly ({status}): see its log")
         }
         () = compute.count_pages() => unreachable!("counting never ends"),
+        () = compute.watch_buffers() => unreachable!("sampling never ends"),
         () = warm_up(compute, &started) => unreachable!("it fetches once and stays"),
         () = compute.forget_differences(&started.socket, started.role.as_deref()) => {
             unreachable!("differences may always come")

@@ -10,7 +10,8 @@ use wire::http::ErrorCode;
 use wire::problems::{Problem, ProblemCode};
 
 use crate::cli::{
-    Options, Session, duration, path_among, path_in, print, print_json, print_table, warn, word,
+    Options, Session, duration, path_among, path_in, print, print_json, print_table, warm, warn,
+    word,
 };
 
 /// Names one endpoint.
@@ -38,6 +39,14 @@ pub enum Endpoint {
     Stop(EndpointName),
     /// Stop and start it. If something is missing that a start needs, it goes on running.
     Restart(EndpointName),
+    /// Start it, and fetch the branch's pages to its disk ahead of their use, as far as they fit.
+    ///
+    /// Clients can work meanwhile. After Ctrl-C the endpoint goes on fetching.
+    Warm {
+        /// The branch; --branch BRANCH says the same.
+        #[arg(default_value = "main")]
+        branch: String,
+    },
     /// Set after how long without work a branch's endpoints sleep. The next client wakes them.
     Set {
         /// The branch; --branch BRANCH says the same.
@@ -82,6 +91,15 @@ impl Endpoint {
             Endpoint::Restart(name) => (name, "restart"),
             Endpoint::Set { branch, sleep_after } => {
                 return set_sleep(&session, &options.branch(&branch), sleep_after, options);
+            }
+            Endpoint::Warm { branch } => {
+                let branch = options.branch(&branch);
+                let endpoint = start(&session, &branch, EndpointKind::Primary)?;
+                for problem in problems_of(&session, &path_among("endpoints", &branch)?, &endpoint)
+                {
+                    warn(&problem.message);
+                }
+                return warm::run(&session, &branch, options);
             }
             Endpoint::List => return list(&session, options),
         };

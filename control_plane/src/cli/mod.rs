@@ -52,6 +52,7 @@ mod timestamp;
 pub mod up;
 pub mod upgrade;
 mod waiting;
+mod warm;
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write as _};

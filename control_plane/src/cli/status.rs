@@ -79,6 +79,15 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         )?;
     }
 
+    let waits = Vec::from_iter(status.caches.iter().filter_map(waits_row));
+    if !waits.is_empty() {
+        print("")?;
+        print_table(
+            &["READS OF", "UPTIME", "WAITED FOR PAGESERVER", "FOR OBJECT STORE", "WARMING"],
+            &waits,
+        )?;
+    }
+
     print_sleep(&status.sleep)?;
     // One that has stopped is among the problems.
     for import in status.imports.iter().filter(|import| !import_state::is_stopped(import)) {
@@ -177,6 +186,30 @@ fn cache_row(ProcessCache { process, node, running, status }: &ProcessCache) -> 
         if_running(size(status.evicted_bytes)),
         hit_rate.map_or_else(|| "-".into(), |percent| format!("{percent}%")),
     ]
+}
+
+fn waits_row(ProcessCache { process, status, .. }: &ProcessCache) -> Option<Vec<String>> {
+    let waits = status.waits?;
+    let time = |millis: u64| {
+        format!("{:.1} s ({}%)", millis as f64 / 1e3, 100 * millis / waits.uptime_millis.max(1))
+    };
+    let warming = status.warming.as_ref().filter(|run| run.total_bytes > 0).map(|run| {
+        let percent = 100 * run.done_bytes / run.total_bytes;
+        let part = format!("{percent}% of {}", indicatif::HumanBytes(run.total_bytes));
+        match &run.error {
+            _ if run.running => part,
+            Some(_) => format!("failed at {part}: 'varve endpoint warm' tries again"),
+            None if percent < 100 => format!("cache full at {part}"),
+            None => "done".into(),
+        }
+    });
+    Some(vec![
+        as_typed(process),
+        format!("{} s", waits.uptime_millis / 1000),
+        time(waits.pageserver_millis),
+        time(waits.store_millis),
+        warming.unwrap_or_else(|| "-".into()),
+    ])
 }
 
 /// `safekeepers` are the numbers of all that there are.

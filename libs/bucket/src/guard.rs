@@ -215,6 +215,10 @@ impl Bucket for Guarded {
         self.bucket.is_local()
     }
 
+    fn is_throttling(&self) -> bool {
+        self.bucket.is_throttling()
+    }
+
     fn address(&self) -> String {
         self.bucket.address()
     }

@@ -134,6 +134,10 @@ pub trait Bucket: Send + Sync {
     /// Whether reading here costs what reading a local file costs, so that a local copy gains
     /// nothing.
     fn is_local(&self) -> bool;
+    /// Whether the store has lately asked for fewer requests.
+    fn is_throttling(&self) -> bool {
+        false
+    }
     /// Where the store is, for messages.
     fn address(&self) -> String {
         "of this cluster".into()

@@ -30,6 +30,8 @@ use self::observer::Observer;
 use crate::outage::Cause;
 use crate::{Bucket, BucketError, Put};
 
+/// The most memory that is set aside for an answer before its bytes arrive.
+const RESERVED_BYTES_MAX: i64 = 16 << 20;
 /// Most keys that S3 takes in one request.
 const KEYS_PER_DELETE: usize = 1000;
 /// Requests under way at a time while much is deleted.
@@ -140,13 +142,15 @@ impl S3 {
     async fn read(&self, key: &str, range: Option<String>) -> Result<Bytes, BucketError> {
         let request =
             self.client.get_object().bucket(&self.bucket).key(self.key(key)).set_range(range);
-        let object = request.send().await.map_err(|error| self.error(key, &error))?;
-        let body = object
-            .body
-            .collect()
-            .await
-            .map_err(|error| errors::of_transport(&self.address(), &error).counted())?;
-        Ok(body.into_bytes())
+        let mut object = request.send().await.map_err(|error| self.error(key, &error))?;
+        let len = object.content_length.unwrap_or(0).clamp(0, RESERVED_BYTES_MAX);
+        // Copying each piece as it comes lets the connection use its buffer again.
+        let mut bytes = Vec::with_capacity(len as usize);
+        let failed = |error| errors::of_transport(&self.address(), &error).counted();
+        while let Some(piece) = object.body.try_next().await.map_err(failed)? {
+            bytes.extend_from_slice(&piece);
+        }
+        Ok(bytes.into())
     }
 
     /// Deletes up to a thousand objects in one request, or one after the other where the server
@@ -355,6 +359,10 @@ impl Bucket for S3 {
 
     fn is_local(&self) -> bool {
         false
+    }
+
+    fn is_throttling(&self) -> bool {
+        self.observer.is_throttled()
     }
 
     fn address(&self) -> String {

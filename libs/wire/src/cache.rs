@@ -3,6 +3,7 @@
 //!
 //! A role whose node is dead keeps its last share. Every role also watches the disk itself.
 
+use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
@@ -33,9 +34,51 @@ pub struct CacheStatus {
     pub misses: u64,
     /// The space that evictions have freed.
     pub evicted_bytes: u64,
-    /// The evictable bytes, by the time since their last use. Only `PUT /v1/cache` lists them.
+    /// How long an endpoint's misses have taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits: Option<Waits>,
+    /// How far an endpoint has come with fetching pages ahead of their use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warming: Option<Warming>,
+    /// The evictable bytes, by the time since their last use. They include what warming will
+    /// still fetch. Only `PUT /v1/cache` lists them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub by_age: Vec<AgedBytes>,
+}
+
+/// The time that reads of an endpoint have waited for pages, added up over all sessions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Waits {
+    /// For the pageserver, without the time that this has waited for the object store.
+    pub pageserver_millis: u64,
+    /// For the object store, unless that is a folder.
+    pub store_millis: u64,
+    /// How long the endpoint has run.
+    pub uptime_millis: u64,
+}
+
+/// The newest run of warming: fetching pages ahead of their use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Warming {
+    /// Whether it is still going on.
+    pub running: bool,
+    /// Whether a user has asked for all pages. Otherwise it fetches the working set after a start.
+    pub whole_branch: bool,
+    /// The pages that it is to bring to the local disk.
+    pub total_bytes: u64,
+    /// Those that it has fetched, or found there. If fewer in the end and there is no `error`, the
+    /// cache had no room for the rest.
+    pub done_bytes: u64,
+    /// Why some pages could not be fetched.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl Warming {
+    /// The bytes that it is still going to fetch.
+    pub const fn remaining_bytes(&self) -> u64 {
+        if self.running { self.total_bytes.saturating_sub(self.done_bytes) } else { 0 }
+    }
 }
 
 /// One cache of a node, as its status lists it.
@@ -78,12 +121,30 @@ impl CacheStatus {
                 self.evicted_bytes,
             ),
         ];
-        let render = |(name, kind, help, value)| {
-            let name = format!("{prefix}_cache_{name}");
-            format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
-        };
-        metrics.map(render).concat()
+        let common = render_metrics(prefix, &metrics);
+        let Some(Waits { pageserver_millis, store_millis, .. }) = self.waits else { return common };
+
+        let seconds = |name, help, millis: u64| (name, "counter", help, millis as f64 / 1e3);
+        let waits = [
+            seconds("pageserver_wait_seconds_total", "Waits for the pageserver", pageserver_millis),
+            seconds("store_wait_seconds_total", "Waits for the object store", store_millis),
+        ];
+        let run = self.warming.clone().unwrap_or_default();
+        let warming = [
+            ("warmed_bytes", "gauge", "What warming has made local", run.done_bytes),
+            ("warming_remaining_bytes", "gauge", "What warming will fetch", run.remaining_bytes()),
+        ];
+        common + &render_metrics(prefix, &waits) + &render_metrics(prefix, &warming)
     }
+}
+
+/// Figures of a cache for Prometheus. Each has a name, a type, a description and a value.
+pub fn render_metrics<T: Display>(prefix: &str, metrics: &[(&str, &str, &str, T)]) -> String {
+    let render = |(name, kind, help, value): &(&str, &str, &str, T)| {
+        let name = format!("{prefix}_cache_{name}");
+        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+    };
+    metrics.iter().map(render).collect()
 }
 
 /// The file system that `path` is on, or would be on if it were created.

@@ -196,6 +196,11 @@ pub enum Task {
         /// The statements.
         statements: Vec<String>,
     },
+    /// Answers with one value: a `Warming` as JSON.
+    Warm {
+        /// Whether to begin fetching all pages, unless that is under way.
+        begin: bool,
+    },
     /// Answers with one value: what `pg_dump --schema-only` prints.
     DumpSchema {
         /// Of this database.

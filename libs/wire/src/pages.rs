@@ -18,6 +18,10 @@
 //! blocks, which every version of the server answers. In such a request `not_modified_since` is the
 //! oldest WAL needed by replication slots whose files the server does not have, or zero.
 //!
+//! # Priorities
+//! The start-up parameter [`PRIORITY_PARAMETER`] names the [`types::Priority`] of all requests of a
+//! connection. Only a client that sends it gets responses of kind 7.
+//!
 //! # Layout
 //! All integers are big-endian. A *file* is `spc u32, db u32, rel u32, fork u8`.
 //!
@@ -38,13 +42,18 @@
 //!   kind 4  Kept
 //!   kind 5  Versions      lsn u64 | count u32 | count x version u64 | count x 8192 bytes
 //!   kind 6  WorkingSet    the working set
+//!   kind 7  Waited        microseconds u64
 //! ```
 //! A server of an earlier version ends the connection at a request of kind 4 to 6. So clients send
 //! those on a connection of their own.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Term};
 
+/// See "Priorities" above.
+pub const PRIORITY_PARAMETER: &str = "priority";
 /// Most blocks in one request: 2 MiB of pages, two of the largest reads that FUSE sends.
 pub const BLOCKS_PER_REQUEST_MAX: usize = 256;
 
@@ -146,6 +155,8 @@ pub enum ResponseBody {
     Versions(Versions),
     /// The answer to [`RequestBody::GetWorkingSet`]; empty if there is none.
     WorkingSet(Bytes),
+    /// The request has waited this long for the object store. Its answer follows.
+    Waited(Duration),
     /// The request failed.
     Error {
         /// Says what the client should do.
@@ -336,6 +347,10 @@ impl Response {
                 out.put_u8(*reason as u8);
                 out.put_slice(message.as_bytes());
             }
+            ResponseBody::Waited(time) => {
+                out.put_u8(7);
+                out.put_u64(time.as_micros() as u64);
+            }
             ResponseBody::Kept => out.put_u8(4),
             ResponseBody::Versions(Versions { lsn, changed_at, pages }) => {
                 out.put_u8(5);
@@ -385,6 +400,11 @@ impl Response {
             4 => end(&input, ResponseBody::Kept)?,
             5 => ResponseBody::Versions(Versions::decode(input)?),
             6 => ResponseBody::WorkingSet(input),
+            7 => {
+                need(&input, 8)?;
+                let time = Duration::from_micros(input.get_u64());
+                end(&input, ResponseBody::Waited(time))?
+            }
             _ => return Err(MalformedPageMessage("an unknown kind of response")),
         };
 

@@ -11,13 +11,14 @@
 
 mod inherit;
 mod merge;
-mod plan;
+pub mod plan;
 mod prune;
 pub mod replace;
 pub mod rewrite;
 pub mod unsent;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::time::Instant;
 
@@ -81,6 +82,13 @@ impl Timeline {
                 current.rewritten.extend(written);
             }
             return Ok(());
+        }
+
+        let extra_requests = |name| {
+            self.files().layers.get(&name).map_or(0, |layer| layer.extra_requests.load(Relaxed))
+        };
+        if let Some(merge) = planner.for_reads(extra_requests) {
+            return self.merge(&merge, sizes).await.map(drop);
         }
 
         // The copy enters the tree now. It may have pages of files that were dropped while it was

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Instant;
 
 use bucket::Bucket;
 use parking_lot::Mutex;
@@ -13,23 +12,12 @@ use types::TimelineId;
 
 use crate::cache::Cache;
 use crate::format::{Block, Index};
-use crate::layer_meta::LayerName;
+use crate::layer_meta::{LayerMeta, LayerName};
+use crate::parts::disk::PartCache;
+use crate::parts::fetcher::Fetcher;
+use crate::parts::object::Object;
 use crate::share::Shares;
 use crate::{Materialize, StorageConfig};
-
-/// The time at which storage was opened. Earlier ones are those of copies that it has found.
-const OPENED_AT: u64 = 1 << 40;
-
-/// Counts how local copies are used.
-#[derive(Default)]
-pub struct CopyCounters {
-    /// See [`crate::CopyStats::hits`].
-    pub hits: AtomicU64,
-    /// See [`crate::CopyStats::misses`].
-    pub misses: AtomicU64,
-    /// See [`crate::CopyStats::evicted_bytes`].
-    pub evicted_bytes: AtomicU64,
-}
 
 /// Shared by all timelines of one storage.
 pub struct Context {
@@ -51,34 +39,30 @@ pub struct Context {
     /// How often a timeline has left its ancestor or lowered its pin. A read that failed meanwhile
     /// may have reached the ancestor too late.
     pub ancestors_left: AtomicU64,
-    /// The most that local copies may take now.
-    pub copies_limit: AtomicU64,
-    /// How they are used.
-    pub copy_counters: CopyCounters,
-    opened_at: Instant,
+    /// Reads layers, unless the object store is local.
+    pub fetcher: Arc<Fetcher>,
     /// Nonces of the manifests with which this process attached timelines, or tried to.
     attempts: Mutex<BTreeSet<u64>>,
 }
 
 impl Context {
-    /// With empty caches. A quarter of their memory is for indexes: a fortieth of the data that
+    /// With empty caches in memory. A quarter of that is for indexes: a fortieth of the data that
     /// they describe is then found with one read.
-    pub fn new(
+    pub async fn new(
         config: StorageConfig,
         bucket: Arc<dyn Bucket>,
         materialize: Arc<dyn Materialize>,
     ) -> Context {
         let quarter = config.cache_bytes / 4;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let parts = PartCache::open(config.dir.clone(), config.disk_bytes).await;
         Context {
             indexes: Cache::new(quarter),
             blocks: Cache::new(quarter * 3),
             shares: Shares::new(cores, config.layer_bytes),
             unsent_merges: Semaphore::new(1),
             ancestors_left: AtomicU64::new(0),
-            copies_limit: AtomicU64::new(config.disk_bytes),
-            copy_counters: CopyCounters::default(),
-            opened_at: Instant::now(),
+            fetcher: Fetcher::new(bucket.clone(), parts),
             attempts: Mutex::default(),
             config,
             bucket,
@@ -86,9 +70,14 @@ impl Context {
         }
     }
 
-    /// The time by which the use of copies is tracked, in milliseconds.
-    pub fn now(&self) -> u64 {
-        OPENED_AT + self.opened_at.elapsed().as_millis() as u64
+    /// The parts of layers on the local disk.
+    pub fn parts(&self) -> &Arc<PartCache> {
+        &self.fetcher.cache
+    }
+
+    /// Where the bytes of an uploaded layer are.
+    pub fn object(&self, timeline: TimelineId, meta: &LayerMeta) -> Object {
+        Object::new(&self.layers_prefix(timeline), &self.dir(timeline), meta)
     }
 
     /// Remembers an attaching manifest before it is put: it may land long after its attempt was
@@ -117,7 +106,7 @@ impl Context {
         self.config.dir.join(timeline.to_string())
     }
 
-    /// The local file of a layer.
+    /// The local file of a layer that is not uploaded yet.
     pub fn layer_path(&self, timeline: TimelineId, layer: LayerName) -> PathBuf {
         self.dir(timeline).join(layer.to_string())
     }

@@ -8,9 +8,10 @@ use types::Lsn;
 
 use crate::StorageError;
 use crate::key_lsn::{KeyLsn, Span, overlap};
-use crate::layer::Layer;
+use crate::layer::{Layer, Wait};
 use crate::layer_meta::LayerName;
 use crate::manifest::rules;
+use crate::parts::reader::Reader;
 use crate::search::{Scan, Search};
 use crate::tree::{Run, SharedRun, Tree, bytes_of, slices_in};
 
@@ -79,9 +80,17 @@ impl Files {
     }
 
     /// Adds the versions up to `at` to a search, until it is done.
-    pub async fn search(&self, search: &mut Search, at: Lsn) -> Result<(), StorageError> {
+    pub async fn search(
+        &self,
+        search: &mut Search,
+        at: Lsn,
+        reader: &Reader,
+        wait: Wait,
+    ) -> Result<(), StorageError> {
         for (layer, span) in self.parts(&search.span(at), at).into_iter().rev() {
-            if layer.meta.max_lsn > search.floor && layer.search(search, &span).await? {
+            if layer.meta.max_lsn > search.floor
+                && layer.search(search, &span, reader, wait).await?
+            {
                 break;
             }
         }
@@ -93,11 +102,13 @@ impl Files {
         &self,
         searches: &mut [Search],
         at: Lsn,
+        reader: &Reader,
+        wait: Wait,
     ) -> Result<(), StorageError> {
         let (Some(first), Some(last)) = (searches.first(), searches.last()) else { return Ok(()) };
         let span = KeyLsn::new(&first.key, Lsn::INVALID)..last.span(at).end;
         for (layer, span) in self.parts(&span, at).into_iter().rev() {
-            layer.search_in_order(searches, &span, at).await?;
+            layer.search_in_order(searches, &span, at, reader, wait).await?;
         }
         Ok(())
     }

@@ -449,6 +449,27 @@ pub fn salvage<'a>(
     })
 }
 
+/// Replaces each damaged index and block of `file` with the same bytes of another `copy`, which may
+/// be damaged too. The caller has to [`verify`] the result.
+pub fn mend(mut file: Vec<u8>, copy: &[u8], meta: &LayerMeta) -> Option<Vec<u8>> {
+    file.resize(file.len().max(copy.len()).min(meta.size as usize), 0);
+    let bytes = |range: &std::ops::Range<u64>| range.start as usize..range.end as usize;
+    for number in 0..=meta.more_indexes.len() {
+        let range = meta.index(number).1;
+        let part = file.get_mut(bytes(&range))?;
+        if Index::decode(part, range.start).is_err() {
+            part.copy_from_slice(copy.get(bytes(&range))?);
+        }
+        for block in Index::decode(part, range.start).ok()?.blocks {
+            let part = file.get_mut(bytes(&block.range))?;
+            if crc32c::crc32c(part) != block.crc {
+                part.copy_from_slice(copy.get(bytes(&block.range))?);
+            }
+        }
+    }
+    Some(file)
+}
+
 /// Compares every byte of a layer file with a checksum, and the file with its manifest.
 pub fn verify(file: &[u8], meta: &LayerMeta) -> Result<(), String> {
     if file.len() as u64 != meta.size {

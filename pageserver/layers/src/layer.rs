@@ -1,121 +1,59 @@
-//! A layer file, which is stored in the object store, on the local disk, or in both.
-//!
-//! The local file is a copy that nothing relies on once the layer is uploaded: if it is missing or
-//! damaged, the object store answers. It is removed with the last reader, unless the layer is part
-//! of its timeline (`keep`); so a half-written or replaced layer leaves nothing behind, whatever
-//! fails.
+//! A layer, and where the bytes of its indexes and blocks come from: from its local file until it
+//! is uploaded, and then from the cache or the object store. `search` finds versions in them.
+
+mod search;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
-use types::{Backoff, Key, Lsn, TimelineId, Version};
+use types::{Backoff, Key, KeyKind, Lsn, Priority, TimelineId};
 
 use crate::StorageError;
 use crate::context::Context;
-use crate::format::{Block, Blocks, Index};
+use crate::format::{Block, BlockRef, Blocks, Index};
 use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer_meta::LayerMeta;
-use crate::search::Search;
+use crate::local_file::LocalFile;
+use crate::parts::extents::Worth;
+use crate::parts::object::Object;
+use crate::parts::reader::Reader;
 
 /// Blocks that a merge reads with one request: about two megabytes of entries.
 const BLOCKS_AT_ONCE: usize = 64;
-/// Blocks that lie at most this far apart are read with one request.
-const GAP_MAX: usize = 2;
+/// Such requests that a merge keeps under way for each of its runs.
+const READS_AHEAD: usize = 4;
+/// The most blocks with sizes of files and the like that are fetched together with one index.
+const SMALL_VALUE_BLOCKS_MAX: usize = 64;
 /// How long merges wait before they retry damaged bytes: the first delay and the longest.
 const DAMAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 /// With this many damaged parts, merges treat the whole file as damaged.
 const DAMAGED_PARTS_MAX: usize = 8;
 
-/// A file on the local disk that is removed with its owner, unless it is to be kept.
-pub struct LocalFile {
-    path: PathBuf,
-    /// Whether the file is there and holds the whole layer, or will when its writer is done.
-    pub present: AtomicBool,
-    /// Whether the file stays when its owner is dropped.
-    pub keep: AtomicBool,
-    /// The open file, while the object store does not have the layer: deleting the file then loses
-    /// nothing (hazard H-D45).
-    held: Mutex<Option<Arc<File>>>,
+/// What a search does about a part that only the object store has. It always asks for that part.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    /// Goes on without it.
+    Never,
+    /// Waits for an index, and goes on without a block.
+    ForIndexes,
+    /// Waits for it.
+    Always,
 }
 
-impl LocalFile {
-    /// A file that is removed when its owner is dropped. `present` says whether it is there, or is
-    /// being written.
-    pub const fn new(path: PathBuf, present: bool) -> LocalFile {
-        LocalFile {
-            path,
-            present: AtomicBool::new(present),
-            keep: AtomicBool::new(false),
-            held: Mutex::new(None),
-        }
-    }
-
-    /// Reads from `file` from now on, whatever becomes of its name. `None` closes it.
-    pub fn hold(&self, file: Option<File>) {
-        *self.held() = file.map(Arc::new);
-    }
-
-    fn held(&self) -> MutexGuard<'_, Option<Arc<File>>> {
-        self.held.lock()
-    }
-
-    /// The file that [`LocalFile::hold`] was given.
-    pub fn held_file(&self) -> Option<Arc<File>> {
-        self.held().clone()
-    }
-
-    /// Reads a part of the file.
-    pub async fn read(&self, range: Range<u64>) -> std::io::Result<Bytes> {
-        if let Some(bytes) = bucket::cached::read(&self.path, &range) {
-            return Ok(bytes);
-        }
-
-        let (path, held) = (self.path.clone(), self.held_file());
-        let read = move || {
-            let file = held.map_or_else(|| File::open(path).map(Arc::new), Ok)?;
-            let mut bytes =
-                vec![0; usize::try_from(range.end - range.start).map_err(std::io::Error::other)?];
-            file.read_exact_at(&mut bytes, range.start)?;
-            Ok(bytes.into())
-        };
-
-        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
-    }
-
-    /// Where the file is.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Removes the file now. Readers that have it open continue; others read from the object store.
-    pub fn remove(&self) {
-        if self.present.swap(false, Relaxed)
-            && let Err(error) = fs::remove_file(&self.path)
-        {
-            tracing::warn!(
-                path = %self.path.display(),
-                %error,
-                "cannot remove a local copy of a layer"
-            );
-        }
-    }
-}
-
-impl Drop for LocalFile {
-    fn drop(&mut self) {
-        if !self.keep.load(Relaxed) {
-            self.remove();
-        }
-    }
+/// Bytes of a layer that are read together.
+struct Part {
+    range: Range<u64>,
+    /// If they have to be fetched, the request begins here, at or before them.
+    fetch_from: u64,
+    /// What is lost if they are damaged.
+    span: Span,
 }
 
 /// One immutable layer.
@@ -127,21 +65,20 @@ pub struct Layer {
     /// Whether the upload of its shared run has begun. From then on the object store may have it,
     /// also after an error.
     pub is_upload_begun: AtomicBool,
-    /// The local copy.
-    pub local: LocalFile,
-    /// Its key in the object store.
-    pub object: String,
+    /// Its whole file, until it is uploaded.
+    local: Mutex<Option<Arc<LocalFile>>>,
+    /// Where it is afterwards.
+    pub object: Arc<Object>,
     /// Counts up with each layer that this process writes or opens. It is the layer's key in
     /// caches.
     pub number: u64,
-    /// When it was last read or written, by [`Context::now`].
-    pub used_at: AtomicU64,
     /// Whether anything but a merge has read it.
     has_had_readers: AtomicBool,
-    /// How often it was read from the object store since it last had a copy.
-    pub misses: AtomicU64,
-    /// Until then, by [`Context::now`], it is copied only if it is read often.
-    pub postponed_until: AtomicU64,
+    /// Whether [`Layer::fetch_indexes`] has succeeded.
+    has_fetched_indexes: AtomicBool,
+    /// How often a query has asked the object store for a key here and in a newer run as well.
+    /// Merging the runs would have saved these requests.
+    pub extra_requests: AtomicU64,
     /// The parts that the object store did not return intact, by their offset.
     damage: Mutex<BTreeMap<u64, Damage>>,
     context: Arc<Context>,
@@ -170,28 +107,42 @@ impl Drop for Layer {
 }
 
 impl Layer {
-    /// A layer of `timeline` whose bytes are in the object store, in `local`, or both.
+    /// A layer of `timeline` whose bytes are in `local`, or else in the object store.
     pub fn new(
         context: Arc<Context>,
         timeline: TimelineId,
         meta: Arc<LayerMeta>,
-        local: LocalFile,
-        uploaded: bool,
+        local: Option<LocalFile>,
     ) -> Layer {
         Layer {
-            object: format!("{}{}", context.layers_prefix(timeline), meta.name),
+            object: Arc::new(context.object(timeline, &meta)),
             meta,
-            uploaded: AtomicBool::new(uploaded),
+            uploaded: AtomicBool::new(local.is_none()),
             is_upload_begun: AtomicBool::new(false),
-            local,
+            local: Mutex::new(local.map(Arc::new)),
             number: NUMBERS.fetch_add(1, Relaxed),
             has_had_readers: AtomicBool::new(false),
-            used_at: AtomicU64::new(context.now()),
-            misses: AtomicU64::new(0),
-            postponed_until: AtomicU64::new(0),
+            has_fetched_indexes: AtomicBool::new(false),
+            extra_requests: AtomicU64::new(0),
             damage: Mutex::default(),
             context,
         }
+    }
+
+    /// Its whole file, until it is uploaded.
+    pub fn local(&self) -> Option<Arc<LocalFile>> {
+        self.local.lock().clone()
+    }
+
+    /// Notes that the object store has the layer, and gives its file to the cache.
+    pub async fn set_uploaded(&self, worth: Worth) {
+        self.uploaded.store(true, Relaxed);
+        if !self.context.bucket.is_local() {
+            self.context.parts().adopt(self.object.clone(), worth).await;
+        }
+        let local = self.local.lock().take();
+        // Removing a large file takes a while, so it happens outside of the lock.
+        drop(local);
     }
 
     fn damaged_parts(&self) -> MutexGuard<'_, BTreeMap<u64, Damage>> {
@@ -242,71 +193,91 @@ impl Layer {
         }
     }
 
-    /// Reads and checks a part of the file; if that fails, `span` is lost. A damaged or missing
-    /// local copy is given up if the object store has the layer.
+    /// Reads and checks a part. Returns `None` if the part is on its way, and the reader does not
+    /// wait for it. Only what the object store has sent can mark the layer as damaged.
     async fn load<T>(
         &self,
-        range: Range<u64>,
-        span: Span,
+        Part { range, fetch_from, span }: Part,
+        reader: &Reader,
+        wait: Wait,
         decode: impl Fn(&Bytes) -> Result<T, String>,
-    ) -> Result<T, StorageError> {
-        let counters = &self.context.copy_counters;
-        if self.local.present.load(Relaxed) {
-            counters.hits.fetch_add(1, Relaxed);
-            let path = self.local.path().display();
-            let read = self.local.read(range.clone()).await;
+    ) -> Result<Option<T>, StorageError> {
+        let Context { fetcher, bucket, .. } = &*self.context;
+        if let Some(local) = self.local() {
+            fetcher.counters.hits.fetch_add(1, Relaxed);
+            let path = local.path.display();
+            let read = local.read(range.clone()).await;
             let read = read.map_err(|error| StorageError::Unavailable(format!("{path}: {error}")));
-            match read.and_then(|bytes| {
+            let part = read.and_then(|bytes| {
                 decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{path}: {damage}")))
-            }) {
-                Err(trouble) if self.uploaded.load(Relaxed) => {
-                    // If it is not present any more, it was only removed to make room.
-                    if self.local.present.load(Relaxed) {
-                        tracing::warn!(
-                            %trouble,
-                            "a local copy of a layer is bad: reading the object store"
-                        );
-                        self.local.remove();
-                    }
-                }
-                outcome => return outcome,
+            });
+            // The cache changes the file when it takes it over.
+            if part.is_ok() || !self.uploaded.load(Relaxed) {
+                return part.map(Some);
             }
         }
 
-        if !self.context.bucket.is_local() {
-            counters.misses.fetch_add(1, Relaxed);
-            self.misses.fetch_add(1, Relaxed);
-        }
-        let read = self
-            .context
-            .bucket
-            .get_range(&self.object, range.clone())
-            .await
-            .map_err(StorageError::from);
-        let part = read.and_then(|bytes| {
-            decode(&bytes)
-                .map_err(|damage| StorageError::Corrupt(format!("{}: {damage}", self.object)))
-        });
+        let read = if bucket.is_local() {
+            bucket.get_range(&self.object.key, range.clone()).await.map_err(StorageError::from)
+        } else {
+            let mut fetch = if let Some(fetch) = reader.fetch_of(&self.object, &range) {
+                fetch
+            } else if let Some(part) = fetcher.cache.read(&self.object, &range, &decode).await {
+                fetcher.counters.hits.fetch_add(1, Relaxed);
+                return Ok(Some(part));
+            } else {
+                reader.fetch(fetcher, &self.object, &(fetch_from.min(range.start)..range.end))
+            };
+            if wait != Wait::Always && !fetch.has_ended() {
+                return Ok(None);
+            }
+            fetch.bytes(&range).await
+        };
 
+        let key = &self.object.key;
+        let part = read.and_then(|bytes| {
+            decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{key}: {damage}")))
+        });
         self.note_outcome(range.start, span, part.as_ref().err());
-        part
+        part.map(Some)
     }
 
-    /// One index, for a reader.
-    async fn index(&self, number: usize) -> Result<Arc<Index>, StorageError> {
+    /// One index, for a search.
+    async fn index(
+        &self,
+        number: usize,
+        reader: &Reader,
+        wait: Wait,
+    ) -> Result<Option<Arc<Index>>, StorageError> {
         self.has_had_readers.store(true, Relaxed);
-        self.cached_index(number).await
+        self.note_use(reader, &self.meta.index(number).1);
+        self.cached_index(number, reader, if wait == Wait::Never { wait } else { Wait::Always })
+            .await
+    }
+
+    fn note_use(&self, reader: &Reader, range: &Range<u64>) {
+        if !self.context.bucket.is_local() {
+            reader.note_use(&self.object, range);
+        }
     }
 
     fn forget_index(&self, number: usize) {
         self.context.indexes.forget((self.number, self.meta.index(number).1.start));
     }
 
-    /// Reads one index through the cache.
-    async fn cached_index(&self, number: usize) -> Result<Arc<Index>, StorageError> {
-        self.used_at.store(self.context.now(), Relaxed);
+    /// Reads one index through the cache in memory.
+    async fn cached_index(
+        &self,
+        number: usize,
+        reader: &Reader,
+        wait: Wait,
+    ) -> Result<Option<Arc<Index>>, StorageError> {
         let (span, range) = self.meta.index(number);
         let offset = range.start;
+        if let Some(index) = self.context.indexes.get((self.number, offset)) {
+            return Ok(Some(index));
+        }
+
         let first = span.start;
         let decode = |bytes: &Bytes| {
             let index = Index::decode(bytes, offset)?;
@@ -316,26 +287,53 @@ impl Layer {
                 Err("it holds other keys than the manifest says".into())
             }
         };
-
-        self.context
-            .indexes
-            .get((self.number, offset), Index::bytes, self.load(range, span, decode))
-            .await
+        let part = Part { range, fetch_from: offset, span };
+        let index = Box::pin(self.load(part, reader, wait, decode)).await?;
+        Ok(index.map(|index| self.context.indexes.put((self.number, offset), index.bytes(), index)))
     }
 
-    /// Reads one block through the cache.
-    async fn block(&self, index: &Index, number: usize) -> Result<Arc<Block>, StorageError> {
-        let block = &index.blocks[number];
-        let load = self.load(block.range.clone(), index.block_span(number), |bytes| {
-            Block::decode(bytes, block)
-        });
-        self.context.blocks.get((self.number, block.range.start), Block::bytes, load).await
+    /// Reads one block through the cache in memory. A request also brings the blocks before it,
+    /// from the number `fetch_from` on.
+    async fn block(
+        &self,
+        index: &Index,
+        number: usize,
+        fetch_from: usize,
+        reader: &Reader,
+        wait: Wait,
+    ) -> Result<Option<Arc<Block>>, StorageError> {
+        let stored = &index.blocks[number];
+        let id = (self.number, stored.range.start);
+        self.note_use(reader, &stored.range);
+        if let Some(block) = self.context.blocks.get(id) {
+            return Ok(Some(block));
+        }
+
+        let part = part_of(index, number..number + 1, fetch_from);
+        let block =
+            Box::pin(self.load(part, reader, wait, |bytes| Block::decode(bytes, stored))).await?;
+        Ok(block.map(|block| self.context.blocks.put(id, block.bytes(), block)))
     }
 
-    /// Reads the first blocks with entries in `span` in one request, bypassing the block cache.
-    pub async fn read_blocks(&self, span: &Span) -> Result<Blocks, StorageError> {
+    /// As [`Layer::block`], for neighbouring blocks, which bypass the cache in memory.
+    async fn blocks(
+        &self,
+        index: &Index,
+        numbers: Range<usize>,
+        fetch_from: usize,
+        reader: &Reader,
+        wait: Wait,
+    ) -> Result<Option<Blocks>, StorageError> {
+        let after = index.block_span(numbers.end - 1).end;
+        let decode =
+            |bytes: &Bytes| Blocks::new(bytes.clone(), &index.blocks[numbers.clone()], after);
+        self.load(part_of(index, numbers.clone(), fetch_from), reader, wait, decode).await
+    }
+
+    /// For a merge: reads the first blocks with entries in `span`, and asks for the next ones.
+    pub async fn read_blocks(&self, span: &Span, reader: &Reader) -> Result<Blocks, StorageError> {
         let index_number = self.meta.indexes_in(span).start;
-        let index = self.cached_index(index_number).await?;
+        let index = awaited(self.cached_index(index_number, reader, Wait::Always).await?);
         let numbers = index.blocks_in(span);
         // A merge may replace only a part of a layer. During an import, the indexes that merges are
         // done with would fill the cache.
@@ -346,174 +344,81 @@ impl Layer {
             return Ok(Blocks::none_before(self.meta.index(index_number).0.end));
         }
 
-        let end = numbers.end.min(numbers.start + BLOCKS_AT_ONCE);
-        self.load_blocks(&index, numbers.start..end).await
-    }
-
-    /// Reads at least one neighbouring block in one request.
-    async fn load_blocks(
-        &self,
-        index: &Index,
-        numbers: Range<usize>,
-    ) -> Result<Blocks, StorageError> {
-        let (span, after) =
-            (index.block_span(numbers.start), index.block_span(numbers.end - 1).end);
-        let wanted = &index.blocks[numbers];
-        let (start, end) = (wanted[0].range.start, wanted[wanted.len() - 1].range.end);
-        self.load(start..end.max(start), span, |bytes| Blocks::new(bytes.clone(), wanted, after))
+        let piece = |first: usize| first..numbers.end.min(first + BLOCKS_AT_ONCE);
+        if !self.context.bucket.is_local() && self.local().is_none() {
+            let next = index.blocks[numbers.start].range.end;
+            reader.keep_fetches(|fetch| fetch.file == self.object.file && fetch.range.end >= next);
+            for first in numbers.clone().step_by(BLOCKS_AT_ONCE).take(READS_AHEAD) {
+                let range = part_of(&index, piece(first), first).range;
+                if reader.fetch_of(&self.object, &range).is_none()
+                    && self.context.parts().missing_bytes(&self.object, &range) > 0
+                {
+                    reader.fetch(&self.context.fetcher, &self.object, &range);
+                }
+            }
+        }
+        self.blocks(&index, piece(numbers.start), numbers.start, reader, Wait::Always)
             .await
+            .map(awaited)
     }
 
-    /// Bytes of the local copy of a layer that the object store has, too.
-    pub fn copy_bytes(&self) -> u64 {
-        if self.uploaded.load(Relaxed) && self.local.present.load(Relaxed) {
-            self.meta.size
-        } else {
-            0
+    /// Brings into the cache what starts, ingest and all reads of pages need first: the indexes,
+    /// and the newest sizes of files and other small values.
+    pub async fn fetch_indexes(&self) -> Result<(), StorageError> {
+        if self.has_fetched_indexes.load(Relaxed) {
+            return Ok(());
         }
-    }
-
-    /// Adds the versions in `span`, all of which belong to its key, to a search. Returns whether
-    /// the search is done.
-    pub async fn search(&self, search: &mut Search, span: &Span) -> Result<bool, StorageError> {
-        for number in self.meta.indexes_in(span).rev() {
-            let index = self.index(number).await?;
-            if !index.may_contain(&search.key) {
-                continue;
-            }
-            for number in index.blocks_in(span).rev() {
-                if self.block(&index, number).await?.search(search, span) {
-                    return Ok(true);
-                }
-            }
+        let fill =
+            |range| self.context.fetcher.fill(&self.object, range, Priority::Scan, Worth::Index);
+        let filled = fill(self.object.indexes.clone()).await;
+        if let Err(error) = &filled {
+            self.note_outcome(self.meta.index_offset, self.meta.span(), Some(error));
         }
-        Ok(false)
-    }
+        filled?;
 
-    /// As [`Layer::search`], for ascending keys as of `at`. Their blocks are read with few
-    /// requests, and bypass the cache: a table scan would only displace what others need.
-    pub async fn search_in_order(
-        &self,
-        searches: &mut [Search],
-        span: &Span,
-        at: Lsn,
-    ) -> Result<(), StorageError> {
-        for number in self.meta.indexes_in(span).rev() {
-            let Some(span) = overlap(&self.meta.index(number).0, span) else { continue };
-            let needed = |search: &Search| {
-                let is_open = !search.is_done() && self.meta.max_lsn > search.floor;
-                is_open.then(|| overlap(&search.span(at), &span))?
-            };
-            if !searches.iter().any(|search| needed(search).is_some()) {
-                continue;
-            }
-
-            let index = self.index(number).await?;
-            let part_of = |search: &Search| {
-                let span = needed(search).filter(|_| index.may_contain(&search.key))?;
-                Some((index.blocks_in(&span), span))
-            };
-            let parts: Vec<_> = searches.iter().map(part_of).collect();
-
-            // Of a key's blocks only the newest is certain to be needed.
-            let mut newest = Vec::from_iter(
-                parts.iter().flatten().filter_map(|(numbers, _)| numbers.clone().next_back()),
-            );
-            newest.dedup();
-            let mut blocks = BTreeMap::new();
-            for run in newest.chunk_by(|one, next| (one + 1..=one + GAP_MAX).contains(next)) {
-                let numbers = run[0]..run[run.len() - 1] + 1;
-                blocks.extend(numbers.clone().zip(self.load_blocks(&index, numbers).await?));
-            }
-
-            for (search, part) in searches.iter_mut().zip(parts) {
-                let Some((numbers, span)) = part else { continue };
-                for number in numbers.rev() {
-                    let is_done = match blocks.get(&number) {
-                        Some(block) => block.search(search, &span),
-                        None => self.block(&index, number).await?.search(search, &span),
-                    };
-                    if is_done {
-                        break;
-                    }
-                }
+        let first = |kind| KeyLsn::new(&Key { kind, ..Key::MIN }, Lsn::INVALID);
+        let spans = [KeyLsn::MIN..first(KeyKind::Time), first(KeyKind::Size)..first(KeyKind::Page)];
+        let reader = Reader::new(Priority::Scan);
+        let mut ranges = Vec::new();
+        for span in spans.iter().filter_map(|span| overlap(span, &self.meta.span())) {
+            for number in self.meta.indexes_in(&span) {
+                let index = awaited(self.cached_index(number, &reader, Wait::Always).await?);
+                let key_of = |number| {
+                    index.blocks.get(number).map(|block: &BlockRef| block.first.key_bytes())
+                };
+                let newest =
+                    index.blocks_in(&span).filter(|number| key_of(*number) != key_of(number + 1));
+                ranges.extend(
+                    newest
+                        .take(SMALL_VALUE_BLOCKS_MAX)
+                        .map(|number| index.blocks[number].range.clone()),
+                );
             }
         }
+        try_join_all(ranges.into_iter().map(fill)).await?;
+        self.has_fetched_indexes.store(true, Relaxed);
         Ok(())
     }
+}
 
-    /// The first block that has entries in `span`.
-    async fn first_block(&self, mut span: Span) -> Result<Option<Arc<Block>>, StorageError> {
-        while !span.is_empty() {
-            let index_number = self.meta.indexes_in(&span).start;
-            let index = self.index(index_number).await?;
-            let Some(number) = index.blocks_in(&span).next() else {
-                span.start = self.meta.index(index_number).0.end;
-                continue;
-            };
-            let block = self.block(&index, number).await?;
-            if !block.entries_in(&span).is_empty() {
-                return Ok(Some(block));
-            }
-            span.start = index.block_span(number).end;
-        }
-        Ok(None)
+/// At least one neighbouring block. Only the first is lost if it is damaged.
+fn part_of(index: &Index, numbers: Range<usize>, fetch_from: usize) -> Part {
+    let start = index.blocks[numbers.start].range.start;
+    Part {
+        range: start..index.blocks[numbers.end - 1].range.end.max(start),
+        fetch_from: index.blocks[fetch_from].range.start,
+        span: index.block_span(numbers.start),
     }
+}
 
-    /// Whether it has any version in `span`.
-    pub async fn has_entries(&self, span: Span) -> Result<bool, StorageError> {
-        Ok(self.first_block(span).await?.is_some())
-    }
-
-    /// The newest whole version up to `at` of each of the first `limit` keys in `span` that have
-    /// one. The result may have more than `limit` keys. Blocks that hold only older versions of one
-    /// key are not read.
-    pub async fn scan(
-        &self,
-        mut span: Span,
-        at: Lsn,
-        limit: usize,
-    ) -> Result<Vec<(Key, Version)>, StorageError> {
-        let key_of = |key_lsn: KeyLsn| {
-            key_lsn.key().ok_or_else(|| {
-                StorageError::Corrupt(format!("{}: an entry has no valid key", self.object))
-            })
-        };
-
-        let mut found: Vec<(Key, Version)> = Vec::new();
-        while found.len() < limit
-            && let Some(block) = self.first_block(span.clone()).await?
-        {
-            let entries = block.entries_in(&span);
-            // The last key may continue in further blocks.
-            let last = block.key_lsn(entries.end - 1);
-            for entry in
-                entries.take_while(|entry| block.key_lsn(*entry).key_bytes() != last.key_bytes())
-            {
-                let (key_lsn, value) = (block.key_lsn(entry), block.value(entry));
-                if key_lsn.lsn() <= at && value.is_whole() {
-                    let key = key_of(key_lsn)?;
-                    found.pop_if(|(before, _)| *before == key);
-                    found.push((key, Version { lsn: key_lsn.lsn(), value }));
-                }
-            }
-
-            let mut search = Search::new(key_of(last)?, Lsn::INVALID);
-            if let Some(own) = overlap(&search.span(at), &span)
-                && self.search(&mut search, &own).await?
-            {
-                let key = search.key;
-                found.extend(search.into_versions().into_iter().next().map(|whole| (key, whole)));
-            }
-            span.start = last.key_span().end;
-        }
-        Ok(found)
-    }
+/// A part that was read with [`Wait::Always`].
+pub fn awaited<T>(part: Option<T>) -> T {
+    part.unwrap_or_else(|| unreachable!("a reader that waits gets its part or an error"))
 }
 
 #[cfg(test)]
 mod tests {
-    use types::{TenantId, Value};
+    use types::{TenantId, Value, Version};
 
     use super::*;
     use crate::{Materialize, Origin, Storage, StorageConfig};
@@ -548,8 +453,10 @@ mod tests {
         let layer = writer.write(entries, true).await.unwrap().take_finished().remove(0);
 
         let is_cached_after_merge = async || {
-            let index = Arc::downgrade(&layer.cached_index(0).await.unwrap());
-            layer.read_blocks(&layer.meta.span()).await.unwrap();
+            let reader = Reader::new(Priority::Background);
+            let index = layer.cached_index(0, &reader, Wait::Always).await.unwrap();
+            let index = Arc::downgrade(&awaited(index));
+            layer.read_blocks(&layer.meta.span(), &reader).await.unwrap();
             index.upgrade().is_some()
         };
         assert!(!is_cached_after_merge().await);

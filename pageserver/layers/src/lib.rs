@@ -7,6 +7,7 @@
 //! # Where to begin
 //! - How files are stacked: `tree.rs`.
 //! - Who writes what first, and what may be deleted when: `manifest/rules.rs`.
+//! - How a read gets its bytes: `timeline/lookup.rs`, then `parts.rs`.
 //! - What a merge drops: `compaction/prune.rs`.
 //! - When a timeline copies from its ancestor: `compaction/inherit/plan.rs`.
 
@@ -17,8 +18,8 @@ mod materialize;
 
 mod backoff;
 mod backpressure;
-mod copies;
 mod key_lsn;
+mod local_file;
 mod retention;
 mod search;
 
@@ -26,6 +27,8 @@ mod layer_meta;
 mod manifest;
 mod share;
 mod tree;
+
+mod parts;
 
 mod cache;
 mod context;
@@ -35,7 +38,6 @@ mod files;
 mod layer;
 mod memory;
 
-mod download;
 mod timeline;
 
 pub mod mirror;
@@ -51,13 +53,14 @@ mod storage;
 
 pub use compaction::replace::Loss;
 pub use config::StorageConfig;
-pub use copies::{CopyStats, CopyUse};
 pub use error::{DAMAGED, StorageError};
 pub use manifest::Origin;
 pub use materialize::{Materialize, Meaning};
+pub use parts::reader::Reader;
 pub use scrub::{Inventory, Scrubber, StoredLayer};
 pub use share::Share;
 pub use storage::Storage;
+pub use storage::local_copies::CopyStats;
 pub use timeline::space::{Extent, Space};
 pub use timeline::state::TimelineLsns;
 pub use timeline::{Timeline, TimelineStats};

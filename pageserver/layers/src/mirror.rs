@@ -4,64 +4,80 @@
 //! This only reads the object store, so it fences nobody. Whatever a crash leaves is checked by the
 //! pageserver like any other copy.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs;
+use std::collections::{BTreeSet, VecDeque};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bucket::Bucket;
-use types::{TenantId, TimelineId};
+use types::{Priority, TenantId, TimelineId};
 
 use crate::StorageError;
-use crate::download::download;
 use crate::manifest::{Origin, sequence};
+use crate::parts::disk::{PartCache, entries};
+use crate::parts::extents::Worth;
+use crate::parts::fetcher::Fetcher;
+use crate::parts::object::Object;
 
-/// Copies the layers of `timelines` and of their ancestors into `dir`, the smallest first, as far
-/// as they fit into `limit` bytes. All other files there are removed.
+/// The bytes that are on their way at the same time.
+const BYTES_AT_ONCE: u64 = 16 << 20;
+
+/// Copies the layers of `timelines` and of their ancestors into `dir`, as far as they fit into
+/// `limit` bytes: all indexes first, and then the smallest layers. Other files there are removed.
 pub async fn update(
-    bucket: &dyn Bucket,
+    bucket: &Arc<dyn Bucket>,
     tenant_id: TenantId,
     timelines: &[TimelineId],
     dir: &Path,
     limit: u64,
 ) -> Result<(), StorageError> {
+    let cache = PartCache::open(dir.to_owned(), limit).await;
+    let mut others = BTreeSet::from_iter(
+        files(dir).await.iter().filter_map(|(_, path)| Some(path.parent()?.to_owned())),
+    );
     let mut layers = Vec::new();
     let (mut pending, mut seen) = (VecDeque::from_iter(timelines.iter().copied()), BTreeSet::new());
     while let Some(id) = pending.pop_front() {
         let prefix = format!("{tenant_id}/timelines/{id}/");
         if seen.insert(id)
             && let Some(Some(newest)) =
-                unless_damaged(sequence::read_newest(bucket, &prefix).await)?
+                unless_damaged(sequence::read_newest(&**bucket, &prefix).await)?
         {
             if let Origin::Branch { ancestor, .. } = newest.content.head.base {
                 pending.push_back(ancestor);
             }
-            layers.extend(newest.content.tree.layers.values().map(|layer| {
-                let path = dir.join(id.to_string()).join(layer.name.to_string());
-                (layer.size, format!("{prefix}layers/{}", layer.name), path)
-            }));
+            let dir = dir.join(id.to_string());
+            let object =
+                |meta: &Arc<_>| Arc::new(Object::new(&format!("{prefix}layers/"), &dir, meta));
+            let objects = Vec::from_iter(newest.content.tree.layers.values().map(object));
+            layers.extend(objects.clone());
+            others.remove(&dir);
+            cache.sweep(dir, objects).await;
         }
     }
-
-    layers.sort_unstable();
-    let mut bytes = 0;
-    layers.retain(|(size, ..)| {
-        bytes += size;
-        bytes <= limit
-    });
-
-    let wanted: BTreeMap<&PathBuf, u64> =
-        layers.iter().map(|(size, _, path)| (path, *size)).collect();
-    let mut present = BTreeSet::new();
-    for (size, path) in files(dir).await {
-        if wanted.get(&path) == Some(&size) {
-            present.insert(path);
-        } else {
-            let _ = tokio::fs::remove_file(path).await;
-        }
+    for dir in others {
+        cache.sweep(dir, Vec::new()).await;
     }
 
-    for (size, key, path) in layers.iter().filter(|(.., path)| !present.contains(path)) {
-        unless_damaged(download(bucket, key, *size, path).await)?;
+    layers.sort_by_key(|layer| layer.all().end);
+    let mut parts = Vec::from_iter(layers.iter().map(|layer| (layer, layer.indexes.clone())));
+    parts.extend(layers.iter().map(|layer| (layer, layer.all())));
+    let fetcher = Fetcher::new(bucket.clone(), cache.clone());
+    for (layer, range) in parts {
+        if cache.missing_bytes(layer, &range) > cache.room() {
+            break;
+        }
+        for start in range.clone().step_by(BYTES_AT_ONCE as usize) {
+            let piece = start..range.end.min(start + BYTES_AT_ONCE);
+            let filled =
+                fetcher.fill(layer, piece.clone(), Priority::Background, Worth::Spare).await;
+            if unless_damaged(filled)?.is_some() && cache.missing_bytes(layer, &piece) > 0 {
+                return Err(StorageError::Unavailable(format!(
+                    "{} takes no more copies",
+                    dir.display()
+                )));
+            }
+        }
     }
     Ok(())
 }
@@ -90,13 +106,12 @@ pub async fn trim(dir: &Path, limit: u64) -> u64 {
     bytes
 }
 
-/// The files of all timelines in `dir`, with their sizes.
+/// The files of all timelines in `dir`, with the space that they take.
 async fn files(dir: &Path) -> Vec<(u64, PathBuf)> {
     let dir = dir.to_owned();
     let listing = tokio::task::spawn_blocking(move || {
-        let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
-        let files = entries(dir).flat_map(|timeline| entries(timeline.path()));
-        files.filter_map(|file| Some((file.metadata().ok()?.len(), file.path()))).collect()
+        let files = entries(&dir).flat_map(|timeline| entries(&timeline));
+        files.filter_map(|path| Some((path.metadata().ok()?.blocks() * 512, path))).collect()
     });
     listing.await.unwrap_or_default()
 }

@@ -1,5 +1,5 @@
 //! Compares the layers in the object store with their manifests and checksums, and repairs damaged
-//! ones from their local copies. Timelines are not opened for this, so nobody is fenced or woken.
+//! ones from their cached parts. Timelines are not opened for this, so nobody is fenced or woken.
 //!
 //! # Crash story
 //! An object cannot be overwritten, so a repair deletes it and puts it again. Before that, the
@@ -111,8 +111,7 @@ impl Scrubber {
         let (bucket, repair_key) = (self.bucket(), self.repair_key(layer));
         let mut copy = verified(self.get(&repair_key).await?, layer).await?;
         if copy.is_err() {
-            let local = tokio::fs::read(self.0.layer_path(layer.timeline, layer.meta.name)).await;
-            copy = verified(local.ok().map(Bytes::from), layer).await?;
+            copy = verified(self.mend(layer).await?, layer).await?;
             let Ok(bytes) = &copy else { return Ok(false) };
             bucket.delete(&repair_key).await?;
             bucket.put_if_absent(&repair_key, bytes.clone()).await?;
@@ -126,6 +125,21 @@ impl Scrubber {
             bucket.delete(&layer.key).await?;
         }
         Ok(true)
+    }
+
+    /// The object with its damaged blocks and indexes taken from the cache (hazard H-S32).
+    async fn mend(&self, layer: &StoredLayer) -> Result<Option<Bytes>, StorageError> {
+        let object = self.0.object(layer.timeline, &layer.meta);
+        let Ok(mut cached) = tokio::fs::read(&object.path).await else {
+            return Ok(tokio::fs::read(object.whole_path()).await.ok().map(Bytes::from));
+        };
+        let stored = self.get(&layer.key).await?.unwrap_or_default();
+        let meta = layer.meta.clone();
+        let mending = tokio::task::spawn_blocking(move || {
+            object.mask(0, &mut cached);
+            format::mend(stored.into(), &cached, &meta).map(Bytes::from)
+        });
+        mending.await.map_err(|error| StorageError::Unavailable(error.to_string()))
     }
 
     async fn is_needed(&self, layer: &StoredLayer) -> Result<bool, StorageError> {

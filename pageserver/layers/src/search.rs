@@ -6,6 +6,9 @@ use types::{Key, Lsn};
 use crate::key_lsn::{KeyLsn, Span};
 use crate::{Value, Version};
 
+/// The most parts that are asked for at once for one key (hazard H-S34).
+const SKIPS_MAX: u8 = 32;
+
 /// One key of a read, and the versions found so far.
 pub struct Search {
     /// The key to find.
@@ -14,12 +17,30 @@ pub struct Search {
     pub floor: Lsn,
     /// Newest first.
     found: Vec<Version>,
+    /// How many parts it has gone on without, because they are being fetched.
+    skips: u8,
 }
 
 impl Search {
     /// A search that has found nothing yet.
     pub const fn new(key: Key, floor: Lsn) -> Search {
-        Search { key, floor, found: Vec::new() }
+        Search { key, floor, found: Vec::new(), skips: 0 }
+    }
+
+    /// Goes on without a part that is being fetched. From here on the search only finds out what
+    /// else to fetch, and has no result.
+    pub const fn skip(&mut self) {
+        self.skips = self.skips.saturating_add(1);
+    }
+
+    /// The same for a part that probably has a whole value, so that nothing older is fetched.
+    pub const fn skip_all(&mut self) {
+        self.skips = SKIPS_MAX;
+    }
+
+    /// Whether it has gone on without some part.
+    pub const fn has_skipped(&self) -> bool {
+        self.skips > 0
     }
 
     /// The span of the versions that count for a reader at `at`.
@@ -27,9 +48,9 @@ impl Search {
         KeyLsn::new(&self.key, self.floor).next()..KeyLsn::new(&self.key, at).next()
     }
 
-    /// Whether a whole value was found, so that no older version is needed.
+    /// Whether no older version is to be looked at. Usually a whole value was found then.
     pub fn is_done(&self) -> bool {
-        self.found.last().is_some_and(|version| version.value.is_whole())
+        self.skips >= SKIPS_MAX || self.found.last().is_some_and(|version| version.value.is_whole())
     }
 
     /// Whether older versions up to `at` may still count.
@@ -54,6 +75,7 @@ impl Search {
 
     /// The versions found, oldest first.
     pub fn into_versions(mut self) -> Vec<Version> {
+        assert!(!self.has_skipped(), "a search that has skipped a part may lack versions");
         self.found.reverse();
         self.found
     }

@@ -2,7 +2,7 @@
 
 mod budget;
 mod delete;
-mod local_copies;
+pub mod local_copies;
 mod restore;
 mod sleep;
 
@@ -18,7 +18,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, RwLock};
 use types::{Lsn, PageserverId, TimelineId};
 
-use self::local_copies::Dormant;
 use self::sleep::Sleeper;
 use crate::context::Context;
 use crate::manifest::sequence::{self, ManifestSequence};
@@ -50,8 +49,6 @@ pub struct Storage {
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
     /// The timelines that this process has put to sleep.
     sleepers: Mutex<BTreeMap<TimelineId, Sleeper>>,
-    /// The local copies of timelines that are not open.
-    dormant: Mutex<BTreeMap<TimelineId, Vec<Dormant>>>,
     /// Read-locked while a timeline is opened, created or deleted, so that none is put to sleep
     /// meanwhile. The write lock is only ever tried, never awaited.
     opening: RwLock<()>,
@@ -77,9 +74,8 @@ impl Storage {
             StorageError::Unavailable(format!("{}: {error}", config.dir.display()))
         })?;
 
-        let context = Arc::new(Context::new(config, bucket, materialize));
+        let context = Arc::new(Context::new(config, bucket, materialize).await);
         let storage = Arc::new(Storage {
-            dormant: Mutex::new(Dormant::find(&context.config.dir, context.now())),
             context,
             timelines: Mutex::default(),
             sleepers: Mutex::default(),
@@ -87,7 +83,10 @@ impl Storage {
         });
         tokio::spawn(tick(Arc::downgrade(&storage)));
         if !storage.context.bucket.is_local() {
-            tokio::spawn(local_copies::copy_ahead(Arc::downgrade(&storage)));
+            tokio::spawn(local_copies::copy_ahead(
+                Arc::downgrade(&storage),
+                storage.context.clone(),
+            ));
         }
         Ok(storage)
     }
@@ -288,8 +287,7 @@ impl Storage {
                     newest,
                     is_ours,
                 );
-                self.dormant.lock().remove(&id);
-                let timeline = restore::restore(&self.context, id, ancestor, manifests).await?;
+                let timeline = restore::restore(&self.context, id, ancestor, manifests).await;
                 timeline.change(|state| state.former_ancestor = former_ancestor);
 
                 // The previous writer may have been faster with one more manifest. Then that one
@@ -383,7 +381,7 @@ impl Storage {
         };
 
         let timeline =
-            restore::restore(&self.context, id, ancestor, manifests.ok_or_else(exists)?).await?;
+            restore::restore(&self.context, id, ancestor, manifests.ok_or_else(exists)?).await;
         timeline.start();
         Ok(timeline)
     }
@@ -500,12 +498,14 @@ async fn tick(storage: Weak<Storage>) {
             let timelines = storage.open_timelines();
             timelines.iter().for_each(|timeline| timeline.tick());
             budget::share_out(&storage.context, &timelines);
-            storage.evict_copies(0);
         };
         if std::panic::catch_unwind(AssertUnwindSafe(step)).is_err() {
             tracing::error!(
                 "allocating memory and disk budgets failed: a defect, please report it"
             );
         }
+        let cache = storage.context.parts().clone();
+        drop(storage);
+        cache.evict().await;
     }
 }

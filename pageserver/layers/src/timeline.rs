@@ -18,7 +18,7 @@ pub mod whole;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering::Relaxed};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
@@ -64,8 +64,8 @@ pub struct Timeline {
     pub(crate) epoch: u32,
     /// What the clock of merges showed at the last `put`.
     merge_nanos: AtomicU64,
-    /// Until when its layers are copied to the local disk, by [`Context::now`].
-    pub(crate) wants_copies_until: AtomicU64,
+    /// Until when its layers are copied to the local disk, by the cache's clock.
+    pub(crate) wants_copies_until: AtomicI32,
     /// The manifests in the object store.
     pub(crate) manifests: tokio::sync::Mutex<ManifestSequence>,
     state: RwLock<State>,
@@ -95,7 +95,7 @@ impl Timeline {
             origin: manifests.content().head.origin,
             epoch: manifests.epoch(),
             merge_nanos: AtomicU64::new(0),
-            wants_copies_until: AtomicU64::new(0),
+            wants_copies_until: AtomicI32::new(0),
             manifests: tokio::sync::Mutex::new(manifests),
             state: RwLock::new(state),
             changes: watch::Sender::new(()),
@@ -165,6 +165,9 @@ impl Timeline {
     /// Its sizes, and the health of its background work.
     pub fn stats(&self) -> TimelineStats {
         let slowed = self.why_slowed();
+        let is_in_use = self.wants_copies_until.load(Relaxed) > self.context.parts().now();
+        let reading = if is_in_use { self.context.fetcher.trouble() } else { None };
+        let reading = reading.map(|error| ("fetching layers", error));
         let state = self.state();
         let files = &state.files;
         TimelineStats {
@@ -174,7 +177,12 @@ impl Timeline {
             local_only_bytes: files.unsent_bytes(),
             runs: files.depth as u64,
             slowed,
-            trouble: state.trouble.iter().map(|(work, error)| (*work, error.clone())).collect(),
+            trouble: state
+                .trouble
+                .iter()
+                .map(|(work, error)| (*work, error.clone()))
+                .chain(reading)
+                .collect(),
             damage: files
                 .layers
                 .values()

@@ -12,7 +12,9 @@ use crate::files::OpenRun;
 use crate::key_lsn::KeyLsn;
 use crate::layer::Layer;
 use crate::layer_meta::LayerName;
+use crate::local_file::LocalFile;
 use crate::manifest::rules;
+use crate::parts::extents::Worth;
 use crate::timeline::Timeline;
 use crate::timeline::state::Replaced;
 use crate::tree::bytes_of;
@@ -40,7 +42,8 @@ impl Timeline {
     pub(crate) async fn upload_next(&self) -> Result<(), StorageError> {
         let upload_run = async |run: OpenRun| {
             for (layer, _) in run {
-                self.upload(&layer).await?;
+                // The compute compares its pages with these versions when it evicts them.
+                self.upload(&layer, Worth::Reused).await?;
             }
             self.change(|state| {
                 state.has_new_uploads = true;
@@ -73,46 +76,36 @@ impl Timeline {
         runs
     }
 
-    /// Uploads a layer, unless the object store has it.
-    pub(crate) async fn upload(&self, layer: &Layer) -> Result<(), StorageError> {
+    /// Uploads a layer, unless the object store has it. Its file has this `worth` to the cache.
+    pub(crate) async fn upload(&self, layer: &Layer, worth: Worth) -> Result<(), StorageError> {
         if layer.uploaded.load(Relaxed) {
             return Ok(());
         }
+        let Some(local) = layer.local() else { return Ok(()) };
 
         let _uploading = self.uploads.read().await;
-        let mut put = None;
-        if let Some(file) = layer.local.held_file() {
-            put = self
-                .context
-                .bucket
-                .put_file_if_absent(&layer.object, file, layer.meta.size)
-                .await?;
+        let bucket = &self.context.bucket;
+        let put = bucket.put_file_if_absent(&layer.object.key, local.file.clone(), layer.meta.size);
+        if put.await? != Some(Put::Created) {
+            self.upload_from_memory(layer, &local).await?;
         }
-        if put != Some(Put::Created) {
-            self.upload_from_memory(layer).await?;
-        }
-
-        layer.uploaded.store(true, Relaxed);
-        layer.local.hold(None);
-        if self.context.bucket.is_local() {
-            layer.local.remove();
-        } else {
-            layer.local.keep.store(true, Relaxed);
-        }
+        layer.set_uploaded(worth).await;
         Ok(())
     }
 
     /// Also finds out whether an object that exists already is this layer.
-    async fn upload_from_memory(&self, layer: &Layer) -> Result<(), StorageError> {
-        let path = layer.local.path();
-        let bytes =
-            layer.local.read(0..layer.meta.size).await.map_err(|error| {
-                StorageError::Unavailable(format!("{}: {error}", path.display()))
-            })?;
-        if !bucket::put_once(&*self.context.bucket, &layer.object, bytes).await? {
+    async fn upload_from_memory(
+        &self,
+        layer: &Layer,
+        local: &LocalFile,
+    ) -> Result<(), StorageError> {
+        let bytes = local.read(0..layer.meta.size).await.map_err(|error| {
+            StorageError::Unavailable(format!("{}: {error}", local.path.display()))
+        })?;
+        if !bucket::put_once(&*self.context.bucket, &layer.object.key, bytes).await? {
             return Err(StorageError::Corrupt(format!(
                 "another object exists at {}, which was to be a new layer",
-                layer.object
+                layer.object.key
             )));
         }
         Ok(())
@@ -136,15 +129,17 @@ impl Timeline {
                 .replaced
                 .iter()
                 .filter(can_delete)
-                .map(|replaced| replaced.layer.object.clone())
+                .map(|replaced| replaced.layer.object.key.clone())
                 .collect()
         };
 
         self.context.bucket.delete_all(&objects).await?;
-        let is_deleted = |replaced: &mut Replaced| objects.contains(&replaced.layer.object);
+        let is_deleted = |replaced: &mut Replaced| objects.contains(&replaced.layer.object.key);
         let deleted: Vec<Replaced> =
             self.change(|state| state.replaced.extract_if(.., is_deleted).collect());
-        deleted.iter().for_each(|replaced| replaced.layer.local.remove());
+        for replaced in deleted {
+            self.context.parts().remove(&replaced.layer.object).await;
+        }
         Ok(())
     }
 

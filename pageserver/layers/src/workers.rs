@@ -17,6 +17,7 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures::FutureExt;
 use parking_lot::MutexGuard;
@@ -24,6 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::backoff::BACKOFF;
+use crate::compaction::plan::EXTRA_REQUESTS_MIN;
 use crate::compaction::{Progress, rewrite, unsent};
 use crate::layer_meta::LayerName;
 use crate::timeline::Timeline;
@@ -113,7 +115,16 @@ impl Timeline {
         let config = &self.context.config;
         let may_inherit = self.is_ancestry_check_due();
 
+        let extra_requests = self
+            .files()
+            .layers
+            .values()
+            .map(|layer| layer.extra_requests.load(Relaxed))
+            .sum::<u64>()
+            / EXTRA_REQUESTS_MIN;
+
         let state = self.state();
+        let has_costly_reads = state.compaction.extra_requests != extra_requests;
         let is_old =
             state.dirty_since.is_some_and(|since| since.elapsed() >= config.flush_interval);
         // A branch is only as durable as what it depends on (hazard H-S9).
@@ -121,8 +132,9 @@ impl Timeline {
             state.lsns.disk_consistent_lsn < pin && pin <= state.lsns.ingest_lsn
         });
         let must_write = state.frozen.is_empty() && (is_old || is_pinned);
-        let must_merge =
-            may_inherit || state.compaction.retry_at.is_some_and(|at| at <= Instant::now());
+        let must_merge = may_inherit
+            || has_costly_reads
+            || state.compaction.retry_at.is_some_and(|at| at <= Instant::now());
         let must_delete = state.replaced.iter().any(|replaced| replaced.is_unused(config.grace));
         drop(state);
 
@@ -130,7 +142,10 @@ impl Timeline {
             self.change(State::freeze);
         }
         if must_merge {
-            self.change(|state| state.compaction.ask());
+            self.change(|state| {
+                state.compaction.extra_requests = extra_requests;
+                state.compaction.ask();
+            });
         } else if must_delete {
             self.change(|_| ());
         }

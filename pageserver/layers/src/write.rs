@@ -4,7 +4,6 @@
 //! its own. Files of a write that fails half-way go away with their owners.
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -14,8 +13,9 @@ use crate::StorageError;
 use crate::context::Context;
 use crate::format::Encoder;
 use crate::key_lsn::{Entry, KeyLsn};
-use crate::layer::{Layer, LocalFile};
+use crate::layer::Layer;
 use crate::layer_meta::LayerName;
+use crate::local_file::LocalFile;
 use crate::retention::EVERYTHING;
 use crate::share::Share;
 use crate::timeline::Timeline;
@@ -29,7 +29,6 @@ const PIECE_BYTES: usize = 4 << 20;
 struct Output {
     name: LayerName,
     encoder: Encoder,
-    file: File,
     local: LocalFile,
 }
 
@@ -87,8 +86,7 @@ impl RunWriter {
         let name = LayerName { epoch: self.epoch, number: rand::random() };
         std::fs::create_dir_all(self.context.dir(self.timeline))?;
         let path = self.context.layer_path(self.timeline, name);
-        let file = File::create_new(&path)?;
-        Ok(Output { name, encoder: Encoder::new(), file, local: LocalFile::new(path, true) })
+        Ok(Output { name, encoder: Encoder::new(), local: LocalFile::create(path)? })
     }
 
     fn add(&mut self, entries: &[Entry]) -> io::Result<()> {
@@ -111,27 +109,24 @@ impl RunWriter {
         }
 
         match &mut self.output {
-            Some(output) => output.file.write_all(&output.encoder.take()),
+            Some(output) => output.local.file.write_all(&output.encoder.take()),
             None => Ok(()),
         }
     }
 
     fn end_file(&mut self) -> io::Result<()> {
-        let Some(Output { name, encoder, mut file, local }) =
-            self.output.take().map(|output| *output)
+        let Some(Output { name, encoder, mut local }) = self.output.take().map(|output| *output)
         else {
             return Ok(());
         };
         let Some((last_bytes, meta)) = encoder.finish(name) else { return Ok(()) };
-        file.write_all(&last_bytes)?;
-        local.hold(Some(file));
+        local.file.write_all(&last_bytes)?;
 
         self.layers.push(Arc::new(Layer::new(
             self.context.clone(),
             self.timeline,
             Arc::new(meta),
-            local,
-            false,
+            Some(local),
         )));
         Ok(())
     }

@@ -171,7 +171,7 @@ async fn metrics(AppState(timelines): AppState) -> Result<String, ApiError> {
         .context
         .metrics
         .render(&timelines.status(), &stores)
-        .map(|text| text + &timelines.context.cache.status().metrics("varve_pageserver"))
+        .map(|text| text + &timelines.context.cache.metrics())
         .map(|text| text + &timelines.context.scrub.metrics())
         .map_err(|error| ApiError::internal(error.to_string()))
 }

@@ -104,7 +104,7 @@ async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(
                             return page_stream::serve(
                                 timelines.context.clone(),
                                 Arc::clone(&timeline),
-                                &startup.claims,
+                                &startup,
                                 early_slots,
                                 reader,
                                 writer,

@@ -3,8 +3,9 @@
 //! The path of a request for pages, which [`crate::listeners::page_service`] has let in:
 //! 1. [`serve`] takes all requests that have arrived. While they are answered, the next ones gather
 //!    in the socket
-//! 2. [`Session::begin`] checks them. Those that can be answered at once become a batch; those that
-//!    must wait for WAL continue alone ([`answer_late`])
+//! 2. [`Session::begin`] checks them. Those that can be answered at once become a batch, or one
+//!    each if the object store is remote; those that must wait for WAL continue alone
+//!    ([`answer_late`])
 //! 3. [`answer_batch`] lets [`crate::rules::interval`] choose as few LSNs as possible, since
 //!    storage is searched once for each
 //! 4. [`answer_at`] reads the pages ([`Timeline::pages`])
@@ -21,20 +22,21 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::{OptionFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use layers::Reader;
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Term};
-use wire::auth::Claims;
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Priority, Term};
 use wire::frame::{MessageWriter, WireError};
-use wire::pages::{Request, RequestBody, Response, ResponseBody, Versions};
-use wire::server::{ClientMessage, CopyReader};
+use wire::pages::{PRIORITY_PARAMETER, Request, RequestBody, Response, ResponseBody, Versions};
+use wire::server::{ClientMessage, CopyReader, Startup};
 
 use crate::error::ReadError;
 use crate::rules::interval::{Interval, group_by_lsn};
 use crate::rules::leases::Lease;
 use crate::shared::context::Context;
 use crate::timeline::Timeline;
+use crate::timeline::reading::priority_of;
 
 /// Most requests that are answered together. FUSE sends at most 256 at a time; more would only
 /// delay the first.
@@ -42,9 +44,9 @@ const BATCH_REQUESTS_MAX: usize = 256;
 /// A batch accepts no further request once it asks for this many pages, so that they are sent while
 /// the processor's cache has them.
 const BATCH_PAGES_MAX: usize = 128;
-/// Batches of one connection that are answered at the same time: one waits for a cold layer while
-/// the next reads memory.
-const BATCHES_MAX: usize = PAGES_MAX / BATCH_PAGES_MAX;
+/// Batches of one connection that are answered at the same time. Each of FUSE's reads may be one,
+/// and wait for the object store.
+const BATCHES_MAX: usize = 512;
 /// Requests of one connection that wait for something; more are told to come back. Four times what
 /// a compute keeps outstanding.
 const WAITING_MAX: usize = 1024;
@@ -64,16 +66,16 @@ const SNAPSHOT_PAGES: usize = 1024;
 /// The files of replication slots, while they are read for a compute that is about to ask for them.
 pub type EarlySlots = Option<AbortOnDropHandle<Result<Bytes, BucketError>>>;
 
-/// Serves `reader` until the peer is gone, or the timeline is closed here. `claims` are those of
-/// the peer's token.
+/// Serves `reader` until the peer is gone, or the timeline is closed here.
 pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     context: Arc<Context>,
     timeline: Arc<Timeline>,
-    claims: &Claims,
+    startup: &Startup,
     early_slots: EarlySlots,
     mut reader: CopyReader<S>,
     mut writer: MessageWriter<WriteHalf<S>>,
 ) -> Result<(), WireError> {
+    let claims = &startup.claims;
     let closing = timeline.closing.clone();
     let lease = timeline.leases.take_for_compute(claims.sub.clone());
     // After a crash the next start must check for this compute's WAL, and wait for its lease. No
@@ -86,6 +88,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         timeline,
         lease,
         can_write: claims.can_write(),
+        priority: startup.parameter(PRIORITY_PARAMETER).and_then(Priority::named),
         early_slots,
         page_memory: Arc::new(Semaphore::new(PAGES_MAX)),
         unsent: Vec::new(),
@@ -108,8 +111,14 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
             Some(finished) = session.running.next() => {
                 queue(&mut writer, session.finish(finished));
                 // What else has finished by now goes out in the same packet.
-                while let Some(Some(finished)) = session.running.next().now_or_never() {
+                while writer.queued() < UNSENT_BYTES_MAX
+                    && let Some(Some(finished)) = session.running.next().now_or_never()
+                {
                     queue(&mut writer, session.finish(finished));
+                }
+                if session.priority > Some(Priority::Query) {
+                    // Queries need this thread too.
+                    tokio::task::yield_now().await;
                 }
             }
             message = reader.next(),
@@ -163,6 +172,7 @@ fn decode(message: Option<ClientMessage>) -> Result<Option<Request>, WireError> 
 fn queue<S: AsyncWrite + Unpin>(writer: &mut MessageWriter<S>, answers: Vec<Answer>) {
     for answer in answers {
         match answer {
+            Answer::Delayed(notice, answer) => queue(writer, vec![Answer::Other(notice), *answer]),
             Answer::Pages { id, lsn, pages } => {
                 let head = Response { id, body: ResponseBody::Pages { lsn, pages: Bytes::new() } };
                 writer.put_with_tail(b'd', |out| head.encode(out), pages);
@@ -174,8 +184,31 @@ fn queue<S: AsyncWrite + Unpin>(writer: &mut MessageWriter<S>, answers: Vec<Answ
 
 /// A [`Response`] that is to be sent. Pages are sent from where they were unpacked or built.
 enum Answer {
-    Pages { id: u64, lsn: Lsn, pages: Vec<Bytes> },
+    Pages {
+        id: u64,
+        lsn: Lsn,
+        pages: Vec<Bytes>,
+    },
     Other(Response),
+    /// A [`ResponseBody::Waited`], and then the answer.
+    Delayed(Response, Box<Answer>),
+}
+
+impl Answer {
+    /// Adds how long `reader` has waited for the object store, if the peer has named a `priority`.
+    fn after(self, reader: &Reader, priority: Option<Priority>) -> Answer {
+        match self {
+            Answer::Pages { id, .. } | Answer::Other(Response { id, .. })
+                if priority.is_some() && !reader.waited().is_zero() =>
+            {
+                Answer::Delayed(
+                    Response { id, body: ResponseBody::Waited(reader.waited()) },
+                    Box::new(self),
+                )
+            }
+            _ => self,
+        }
+    }
 }
 
 fn refusal(id: u64, error: ReadError) -> Answer {
@@ -228,6 +261,8 @@ struct Session {
     lease: Lease,
     /// The peer's token is that of the timeline's compute.
     can_write: bool,
+    /// `None` for computes of earlier versions, and other readers.
+    priority: Option<Priority>,
     /// For the first request for a snapshot.
     early_slots: EarlySlots,
     /// One permit for each of [`PAGES_MAX`] pages.
@@ -303,7 +338,10 @@ impl Session {
             }
         }
 
-        if !batch.is_empty() {
+        if !self.context.bucket.is_local() {
+            // A hit must not wait for a miss (hazard H-S33).
+            batch.into_iter().for_each(|request| self.begin_batch(vec![request], lease.clone()));
+        } else if !batch.is_empty() {
             self.begin_batch(batch, lease);
         }
         answers
@@ -337,12 +375,13 @@ impl Session {
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
+        let priority = self.priority;
         let early_slots = self.early_slots.take_if(|_| body == RequestBody::GetSnapshot);
 
         self.running.push(Box::pin(async move {
             let _lease = lease;
             let request = LateRequest { id, term, interval, body, early_slots };
-            let answer = answer_late(&context, &timeline, request, page_memory).await;
+            let answer = answer_late(&context, &timeline, priority, request, page_memory).await;
             let (answer, memory) = answer.unwrap_or_else(|error| (refusal(id, error), None));
             Finished::Single { answer, memory, has_files }
         }));
@@ -353,13 +392,14 @@ impl Session {
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
+        let priority = self.priority;
 
         self.running.push(Box::pin(async move {
             let _lease = lease;
             let memory =
                 reserve(page_memory, requests.iter().map(|request| request.blocks.len()).sum())
                     .await;
-            Finished::Batch(answer_batch(&context, &timeline, requests).await, memory)
+            Finished::Batch(answer_batch(&context, &timeline, priority, requests).await, memory)
         }));
     }
 }
@@ -374,6 +414,7 @@ async fn reserve(page_memory: Arc<Semaphore>, pages: usize) -> PageMemory {
 async fn answer_late(
     context: &Context,
     timeline: &Timeline,
+    priority: Option<Priority>,
     LateRequest { id, term, interval, body, early_slots }: LateRequest,
     page_memory: Arc<Semaphore>,
 ) -> Result<(Answer, PageMemory), ReadError> {
@@ -418,8 +459,10 @@ async fn answer_late(
             unreachable!("answered above")
         }
         RequestBody::GetVersions { file, blocks } => {
-            let body = ResponseBody::Versions(versions(timeline, file, &blocks, lsn).await?);
-            Answer::Other(Response { id, body })
+            let reader = Reader::new(Priority::Background);
+            let body =
+                ResponseBody::Versions(versions(timeline, &reader, file, &blocks, lsn).await?);
+            Answer::Other(Response { id, body }).after(&reader, priority)
         }
         RequestBody::GetSnapshot => {
             let mut snapshot = timeline.snapshot(lsn, &context.safekeepers).await?;
@@ -434,7 +477,7 @@ async fn answer_late(
         }
         RequestBody::GetPages { file, blocks } => {
             let request = PageRequest { id, interval, file, blocks };
-            answer_at(context, timeline, lsn, &[&request]).await?.remove(0)
+            answer_at(context, timeline, priority, lsn, &[&request]).await?.remove(0)
         }
     };
     Ok((response, memory))
@@ -456,6 +499,7 @@ async fn working_set(context: &Context, timeline: &Timeline) -> Result<Bytes, Re
 /// evict them.
 async fn versions(
     timeline: &Timeline,
+    reader: &Reader,
     file: FileTag,
     blocks: &[BlockNumber],
     lsn: Lsn,
@@ -464,7 +508,7 @@ async fn versions(
     let mut changed_at = Vec::with_capacity(wanted.len());
     let mut pages = BytesMut::with_capacity(wanted.len() * BLOCK_SIZE);
 
-    for found in timeline.pages_with_lsns(&wanted, lsn, None).await? {
+    for found in timeline.pages_with_lsns(reader, &wanted, lsn, None).await? {
         changed_at.push(found.as_ref().ok().map(|(lsn, _)| *lsn).filter(|lsn| lsn.is_valid()));
         match found {
             Ok((_, page)) => pages.put_slice(&page),
@@ -478,6 +522,7 @@ async fn versions(
 async fn answer_batch(
     context: &Context,
     timeline: &Timeline,
+    priority: Option<Priority>,
     requests: Vec<PageRequest>,
 ) -> Vec<Answer> {
     let _timer = context.metrics.batch_seconds.start_timer();
@@ -486,12 +531,12 @@ async fn answer_batch(
         group_by_lsn(&intervals, timeline.ingest_lsn()).into_iter().map(async |(lsn, members)| {
             let members: Vec<&PageRequest> =
                 members.into_iter().map(|index| &requests[index]).collect();
-            match answer_at(context, timeline, lsn, &members).await {
+            match answer_at(context, timeline, priority, lsn, &members).await {
                 Ok(responses) => responses,
                 // One damaged layer must not fail the others' reads.
                 Err(_) if members.len() > 1 => {
                     join_all(members.iter().map(async |member| {
-                        match answer_at(context, timeline, lsn, &[member]).await {
+                        match answer_at(context, timeline, priority, lsn, &[member]).await {
                             Ok(mut responses) => responses.remove(0),
                             Err(error) => refusal(member.id, error),
                         }
@@ -511,6 +556,7 @@ async fn answer_batch(
 async fn answer_at(
     context: &Context,
     timeline: &Timeline,
+    priority: Option<Priority>,
     lsn: Lsn,
     requests: &[&PageRequest],
 ) -> Result<Vec<Answer>, ReadError> {
@@ -520,7 +566,9 @@ async fn answer_at(
         .iter()
         .flat_map(|request| request.blocks.iter().map(|block| (request.file, *block)))
         .collect();
-    let mut pages = timeline.pages(&wanted, lsn, Some(&context.page_cache)).await?.into_iter();
+    let reader = Reader::new(priority.unwrap_or(priority_of(wanted.len())));
+    let pages = timeline.pages_with_lsns(&reader, &wanted, lsn, Some(&context.page_cache)).await?;
+    let mut pages = pages.into_iter().map(|page| page.map(|(_, page)| page));
     context.metrics.pages_sent.inc_by(wanted.len() as u64);
 
     let answer = |request: &&PageRequest| {
@@ -529,7 +577,7 @@ async fn answer_at(
         let own: Vec<Result<Bytes, ReadError>> =
             pages.by_ref().take(request.blocks.len()).collect();
         match own.into_iter().collect::<Result<Vec<Bytes>, ReadError>>() {
-            Ok(pages) => Answer::Pages { id: request.id, lsn, pages },
+            Ok(pages) => Answer::Pages { id: request.id, lsn, pages }.after(&reader, priority),
             Err(error) => refusal(request.id, error),
         }
     };

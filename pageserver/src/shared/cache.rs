@@ -1,15 +1,12 @@
-//! The pageserver's part of its node's budget of local disk: copies of layers that the object store
+//! The pageserver's part of its node's budget of local disk: parts of layers that the object store
 //! has. See `wire::cache`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use layers::{CopyStats, CopyUse, Storage};
-use wire::cache::{AgedBytes, CacheStatus, disk_space};
-
-/// The most parts that the node is told of.
-const PARTS_MAX: usize = 64;
+use layers::{CopyStats, Storage};
+use wire::cache::{AgedBytes, CacheStatus, disk_space, render_metrics};
 
 /// Tells storage how much its copies may take.
 pub struct Cache {
@@ -39,25 +36,39 @@ impl Cache {
 
     /// Its figures.
     pub fn status(&self) -> CacheStatus {
-        let CopyStats { mut copies, limit_bytes, hits, misses, evicted_bytes } =
+        let CopyStats { by_age: mut all, limit_bytes, hits, misses, evicted_bytes, .. } =
             self.storage.copy_stats();
-        copies.sort_unstable_by_key(|copy| copy.age_millis);
-        let part = |copies: &[CopyUse]| AgedBytes {
-            age_millis: copies[0].age_millis,
-            bytes: copies.iter().map(|copy| copy.bytes).sum(),
-        };
-        let by_age: Vec<AgedBytes> =
-            copies.chunks(copies.len() / PARTS_MAX + 1).map(part).collect();
+        all.sort_unstable();
+        // Ages that differ by up to an eighth are reported together.
+        let mut by_age: Vec<AgedBytes> = Vec::new();
+        for (seconds, bytes) in all {
+            let age_millis = 1000 * seconds;
+            match by_age.last_mut() {
+                Some(last) if age_millis <= last.age_millis / 8 * 9 => last.bytes += bytes,
+                _ => by_age.push(AgedBytes { age_millis, bytes }),
+            }
+        }
 
         let bytes = by_age.iter().map(|part| part.bytes).sum();
         CacheStatus {
             bytes,
             limit_bytes,
-            unevictable_bytes: 0,
             hits,
             misses,
             evicted_bytes,
             by_age,
+            ..CacheStatus::default()
         }
+    }
+
+    /// Its figures for Prometheus.
+    pub fn metrics(&self) -> String {
+        const PREFIX: &str = "varve_pageserver";
+        let CopyStats { fetched_bytes, repeats, .. } = self.storage.copy_stats();
+        let own = [
+            ("fetched_bytes_total", "counter", "Bytes of layers that were fetched", fetched_bytes),
+            ("repeated_requests_total", "counter", "Slow requests that were sent again", repeats),
+        ];
+        self.status().metrics(PREFIX) + &render_metrics(PREFIX, &own)
     }
 }

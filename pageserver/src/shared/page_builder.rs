@@ -18,6 +18,9 @@ use crate::error::ReadError;
 /// Up to this many records are applied right where a request is served, in less than a millisecond.
 /// More go to other threads, in portions of this size.
 const RECORDS_PER_PORTION: usize = 500;
+/// A table's page has about one record for each row. Up to this many for each page are also applied
+/// right there, while the processor's cache still has them.
+pub const USUAL_RECORDS: usize = 80;
 
 static ZERO_PAGE: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; BLOCK_SIZE]));
 
@@ -89,7 +92,9 @@ pub fn with_checksum(file: FileTag, block: BlockNumber, page: Bytes) -> Bytes {
 /// Builds all pages, in their order. If that is much work, it is spread over the threads of the
 /// project's `share`.
 pub async fn build_pages(pages: Vec<PageVersions>, share: &layers::Share) -> Vec<BuiltPage> {
-    if pages.iter().map(PageVersions::record_count).sum::<usize>() <= RECORDS_PER_PORTION {
+    if pages.iter().map(PageVersions::record_count).sum::<usize>()
+        <= RECORDS_PER_PORTION.max(USUAL_RECORDS * pages.len())
+    {
         return pages.into_iter().map(PageVersions::build).collect();
     }
 

@@ -7,11 +7,13 @@
 
 use bytes::Bytes;
 use keyspace::FileSize;
-use layers::{Value, Version};
-use types::{BlockNumber, FileTag, Key, KeyKind, Lsn};
+use layers::{Reader, Value, Version};
+use types::{BlockNumber, FileTag, Key, KeyKind, Lsn, Priority};
 
 use crate::error::ReadError;
-use crate::shared::page_builder::{BuiltPage, PageVersions, build_pages, with_checksum};
+use crate::shared::page_builder::{
+    BuiltPage, PageVersions, USUAL_RECORDS, build_pages, with_checksum,
+};
 use crate::shared::page_cache::{CachedPage, PageCache};
 use crate::timeline::Timeline;
 
@@ -20,8 +22,6 @@ const SCAN_STEP: usize = 10_000;
 /// A read of more pages than this counts as part of a table scan, whose pages are unlikely to be
 /// read again soon.
 const SCAN_PAGES: usize = 64;
-/// Of a table scan, the cache keeps only pages that took more records than this.
-const CHEAP_RECORDS: usize = 8;
 
 impl Timeline {
     /// Pages as of `at`, one result for each of `wanted`. An error of the whole is storage's and
@@ -32,7 +32,9 @@ impl Timeline {
         at: Lsn,
         cache: Option<&PageCache>,
     ) -> Result<Vec<Result<Bytes, ReadError>>, ReadError> {
-        let pages = self.pages_with_lsns(wanted, at, cache).await?;
+        let pages = self
+            .pages_with_lsns(&Reader::new(priority_of(wanted.len())), wanted, at, cache)
+            .await?;
         Ok(pages.into_iter().map(|page| page.map(|(_, page)| page)).collect())
     }
 
@@ -40,6 +42,7 @@ impl Timeline {
     /// never written.
     pub async fn pages_with_lsns(
         &self,
+        reader: &Reader,
         wanted: &[(FileTag, BlockNumber)],
         at: Lsn,
         cache: Option<&PageCache>,
@@ -70,7 +73,7 @@ impl Timeline {
             }));
         }
 
-        let found = self.store.versions(&searches, at).await?;
+        let found = self.store.versions_for(reader, &searches, at).await?;
         let mut to_build = Vec::new();
         let mut answer_indexes = Vec::new();
         for ((index, cached), mut versions) in existing.into_iter().zip(found) {
@@ -98,7 +101,7 @@ impl Timeline {
             answer_indexes.push(index);
         }
 
-        let cheap_records = if wanted.len() > SCAN_PAGES { CHEAP_RECORDS } else { 0 };
+        let cheap_records = if wanted.len() > SCAN_PAGES { USUAL_RECORDS } else { 0 };
         for (index, BuiltPage { page, record_count }) in
             answer_indexes.into_iter().zip(build_pages(to_build, self.store.share()).await)
         {
@@ -221,6 +224,11 @@ impl Timeline {
             .pop()
             .unwrap_or_default())
     }
+}
+
+/// The priority of a read of so many pages, if its sender names none.
+pub const fn priority_of(pages: usize) -> Priority {
+    if pages > SCAN_PAGES { Priority::Scan } else { Priority::Query }
 }
 
 /// The LSN above which versions of a block count, given its file's size. An error if the block does

@@ -9,6 +9,7 @@ mod directories;
 mod disposable;
 mod durability;
 mod exports;
+mod far_reads;
 mod files_without_wal;
 mod first_run;
 mod following;

@@ -7,7 +7,7 @@ use pgformat::mask;
 use pgformat::records::rmgr;
 use types::{FileTag, Fork};
 
-const WORKLOAD: &str = "
+pub const WORKLOAD: &str = "
     CREATE TABLE t (id serial PRIMARY KEY, word text, box box, tags int[], span int4range);
     INSERT INTO t (word, box, tags, span) SELECT md5(g::text), box(point(g, g % 100), point(g + 5, \
                         g % 90)), array[g % 7, g % 11, g], int4range(g, g + 10) FROM \

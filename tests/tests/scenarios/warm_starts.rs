@@ -372,3 +372,29 @@ fn a_start_on_a_full_disk_fails_at_once_if_nothing_can_be_lost() {
     cluster.varve(&["endpoint", "start"]);
     assert_eq!(cluster.sql("main", "SELECT 1"), "1");
 }
+
+/// No read of the busy table reaches the mount, so only Postgres's buffers show that it is in use.
+#[test]
+fn a_clean_stop_after_a_scan_keeps_the_busiest_pages() {
+    let cluster = Cluster::start(&[]);
+    cluster.limit_caches(32);
+    for (table, pages) in [("hot", 300), ("cold", 6000)] {
+        let rows = format!("SELECT repeat('x', 500) FROM generate_series(1, {pages})");
+        cluster.sql("main", &format!("CREATE TABLE {table} WITH (fillfactor = 10) AS {rows}"));
+    }
+    cluster.sql("main", "VACUUM (FREEZE, ANALYZE) hot, cold");
+
+    let misses = || metric(&cluster.metrics(MAIN), "varve_compute_cache_misses_total");
+    // Buffers are sampled about once a second, and less often on a busy machine.
+    eventually("the busy table is sealed", || {
+        cluster.restart_cold();
+        cluster.sql("main", &"SELECT count(*), pg_sleep(0.5) FROM hot;".repeat(5));
+        cluster.sql("main", "SELECT count(*) FROM cold");
+        cluster.varve(&["endpoint", "restart"]);
+
+        cluster.sql("main", "SELECT count(*) FROM hot LIMIT 0");
+        let before = misses();
+        assert_eq!(cluster.sql("main", "SELECT count(*) FROM hot"), "300");
+        misses() == before
+    });
+}

@@ -1,11 +1,17 @@
-//! Inspects a process of Postgres from outside, while it is blocked in a read and can report
-//! nothing itself.
+//! Inspects a process of Postgres from outside. That works while it is blocked in a read and can
+//! report nothing itself, and needs neither a connection nor an extension.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use pagefs::{Buffers, DESCRIPTOR_BYTES};
+
+/// A sample covers the first 128 GiB of buffers.
+const BUFFERS_MAX: u32 = 1 << 24;
+/// Bytes of descriptors that are read at a time.
+const PIECE_BYTES: u64 = 64 << 10;
 /// No table of an executable is larger than this.
 const TABLE_BYTES_MAX: u64 = 16 << 20;
 /// `SHT_DYNSYM`, elf.h: the section with the symbols that a program exports.
@@ -53,6 +59,37 @@ impl Variables {
         // not subject to it.
         let has_statement = u64_at(&read(&memory, query_at, 8)?, 0)? != 0;
         (has_statement && milliseconds > 0).then(|| Duration::from_millis(milliseconds.into()))
+    }
+}
+
+/// The buffer descriptors of a running Postgres.
+pub struct Descriptors {
+    memory: File,
+    /// The addresses of `BufferDescriptors` and `NBuffers`.
+    variables: [u64; 2],
+}
+
+impl Descriptors {
+    /// Those of the postmaster `pid`; `None` if the system does not let us read its memory.
+    pub fn of(pid: u32) -> Option<Descriptors> {
+        let program = File::open(format!("/proc/{pid}/exe")).ok()?;
+        let offsets = find_symbols(&program, ["BufferDescriptors", "NBuffers"])?;
+        let entry = entry_point(pid)?;
+        let memory = File::open(format!("/proc/{pid}/mem")).ok()?;
+        Some(Descriptors { memory, variables: offsets.map(|offset| entry.wrapping_add(offset)) })
+    }
+
+    /// Reads all of them, without a lock.
+    pub fn sample(&self, earlier: &Buffers) -> Option<Buffers> {
+        let start = u64_at(&read(&self.memory, self.variables[0], 8)?, 0)?;
+        let count = u32_at(&read(&self.memory, self.variables[1], 4)?, 0)?.min(BUFFERS_MAX);
+        let end = start.checked_add(u64::from(count) * DESCRIPTOR_BYTES as u64)?;
+
+        let mut buffers = Buffers::default();
+        for at in (start..end).step_by(PIECE_BYTES as usize) {
+            buffers.add(&read(&self.memory, at, PIECE_BYTES.min(end - at))?, earlier)?;
+        }
+        Some(buffers)
     }
 }
 

@@ -22,13 +22,16 @@ use super::mounted_file::{MountedFile, ReadError};
 use super::store::Store;
 use crate::page_client::PageClientError;
 
-/// Chunks that are compared at the same time.
+/// Chunks that are compared at the same time, and as many while the object store is waited for.
 const COMPARISONS_MAX: usize = 8;
+const FAR_COMPARISONS_MAX: usize = 128;
 /// Chunks that are compared again in one round while the cache is within its limit.
 const RETRIES_MAX: usize = 256;
 /// If a comparison takes longer, the pageserver is behind or away, and clean pages go instead.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
-/// A round frees a sixteenth of the limit beyond what it must, but no more than this.
+/// A round frees a 128th of the limit beyond what it must, within these bounds. A tiny cache frees
+/// a sixteenth.
+const MARGIN_MIN: u64 = 8 << 20;
 const MARGIN_MAX: u64 = 256 << 20;
 /// The interval between checks of the disk, while it has room and while it has little.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -139,6 +142,7 @@ impl Evictor {
 
     async fn survey(&self) -> Chunks {
         let (files, now) = (self.files.clone(), self.store.cache.now());
+        let hottest = self.store.hottest.lock().clone();
         let surveying = spawn_blocking(move || {
             let uses = |(_, file): (_, Arc<MountedFile>)| {
                 let contents = file.contents();
@@ -146,7 +150,18 @@ impl Evictor {
                     contents.uses(file.is_logged(), now).map(|chunk| (file.clone(), chunk)),
                 )
             };
-            files.on_disk().into_iter().flat_map(uses).collect()
+            let mut chunks = Vec::from_iter(files.on_disk().into_iter().flat_map(uses));
+
+            // The hottest chunks go last, however fast a scan brings new ones.
+            let newest = chunks.iter().map(|(_, chunk)| chunk.used_at).max().unwrap_or(0);
+            for (file, chunk) in &mut chunks {
+                if file.origin().is_some_and(|origin| {
+                    hottest.contains_key(&((origin.file, origin.segment), chunk.number))
+                }) {
+                    chunk.used_at = newest + 1;
+                }
+            }
+            chunks.into_iter().collect()
         });
         let survey: Chunks = surveying.await.unwrap_or_else(|_| Survey::from_iter([]));
 
@@ -180,7 +195,8 @@ impl Evictor {
     async fn make_room(&self, survey: &Chunks) -> bool {
         let cache = &self.store.cache;
         let evicted_before = cache.evicted_bytes();
-        let goal = cache.limit() - MARGIN_MAX.min(cache.limit() / 16);
+        let limit = cache.limit();
+        let goal = limit - (limit / 128).clamp(MARGIN_MIN, MARGIN_MAX).min(limit / 16);
         let victims = survey.victims(cache.bytes().saturating_sub(goal));
 
         let written = numbers(victims.iter().filter(|(_, chunk)| chunk.comparable > 0));
@@ -209,7 +225,9 @@ impl Evictor {
     async fn evict_written(&self, chunks: Vec<(Arc<MountedFile>, ChunkNumber)>) {
         let comparisons =
             Vec::from_iter(chunks.into_iter().map(|(file, number)| file.evict_written(number)));
-        let mut comparisons = stream::iter(comparisons).buffer_unordered(COMPARISONS_MAX);
+        let at_once =
+            if self.store.delay().is_zero() { COMPARISONS_MAX } else { FAR_COMPARISONS_MAX };
+        let mut comparisons = stream::iter(comparisons).buffer_unordered(at_once);
         loop {
             let outcome = timeout(COMPARISON_TIMEOUT, comparisons.next()).await;
             self.is_stalled.store(!matches!(outcome, Ok(None | Some(Ok(())))), Relaxed);

@@ -8,10 +8,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use pagefs::{
-    BLOCKS_PER_SEGMENT, Contents, Inode, Object, TABLESPACES_DIRECTORY, Tree, WorkingSet,
+    BLOCKS_PER_SEGMENT, Contents, Hottest, Inode, Object, Segment, TABLESPACES_DIRECTORY, Tree,
+    WorkingSet,
 };
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use types::{FileTag, Fork, Major};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Major};
 use wire::compute::HandedFile;
 
 use super::mounted_file::{MountedFile, Origin};
@@ -244,8 +245,27 @@ impl Files {
         all
     }
 
+    /// The file that holds a segment.
+    pub fn find_segment(&self, (tag, number): Segment) -> Option<Arc<MountedFile>> {
+        self.find(&pagefs::path(self.major, tag, number)?)
+    }
+
+    /// All segments that the pageserver has, each with its number of blocks.
+    pub fn segments(&self) -> Vec<(Segment, BlockNumber)> {
+        let all = Vec::from_iter(self.read().inodes().map(|(_, file)| file.clone()));
+        let logged = all.into_iter().filter(|file| !file.is_unlogged());
+        let segment = |file: Arc<MountedFile>| {
+            let origin = file.origin()?;
+            Some((
+                (origin.file, origin.segment),
+                (file.contents().size() / BLOCK_SIZE as u64) as BlockNumber,
+            ))
+        };
+        logged.filter_map(segment).collect()
+    }
+
     /// The blocks that were used last, of those that the pageserver has.
-    pub fn working_set(&self) -> WorkingSet {
+    pub fn working_set(&self, hottest: Hottest) -> WorkingSet {
         let mut chunks = Vec::new();
         for (_, file) in self.on_disk() {
             if let Some(Origin { file: tag, segment }) =
@@ -254,7 +274,7 @@ impl Files {
                 chunks.extend(file.contents().in_use().map(|chunk| ((tag, segment), chunk)));
             }
         }
-        WorkingSet::new(chunks)
+        WorkingSet::new(hottest, chunks)
     }
 
     /// Files of pages in which anything was written since the mount.

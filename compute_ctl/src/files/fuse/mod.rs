@@ -17,7 +17,9 @@
 //! files         all files by name
 //! evictor       keeps the local files within their limit
 //! sealing       leaves them to the next start
-//! backend       inspects a process of Postgres that waits for a page
+//! backend       inspects a process of Postgres from outside
+//! buffers       finds out which pages Postgres uses in its buffers
+//! warming       fetches pages ahead of their use
 //! cancel        ends a waiting read whose query is cancelled
 //! reader        answers reads
 //! kept_files    replication slots and settings, which the pageserver keeps for the next compute
@@ -40,6 +42,7 @@
 //! dead mount away first.
 
 mod backend;
+mod buffers;
 mod cancel;
 mod evictor;
 mod files;
@@ -57,6 +60,7 @@ mod size_limit;
 mod store;
 #[cfg(test)]
 mod tests;
+mod warming;
 
 pub use kernel::{available, try_mount};
 pub use mount::{MountError, Mounted, Options, mount};

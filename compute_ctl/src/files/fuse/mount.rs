@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Session, SessionACL};
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::FutureExt as _;
 use pagefs::{CHUNK_BYTES, LoggedFile, Millis, UnloggedFile, WorkingSet};
 use rustix::process::geteuid;
 use tokio::runtime::Handle;
@@ -26,8 +25,8 @@ use super::kept_files::KeptFiles;
 use super::kernel;
 use super::reader::Reader;
 use super::reserve::is_full;
-use super::sealing;
 use super::store::Store;
+use super::{buffers, sealing, warming};
 use crate::configuration::settings::AUTO_CONF;
 use crate::endpoint::backpressure::Backpressure;
 use crate::endpoint::cache::Cache;
@@ -38,8 +37,6 @@ use crate::postgres::owner::Owner;
 /// Threads that take requests from the kernel. One would let a slow local read hold up all others;
 /// more gain nothing (measured).
 const READER_THREADS: usize = 2;
-/// Requests for the working set that are under way at once, while no query waits for a page.
-const PREFETCHES_MAX: usize = 4;
 /// The least time between two passes over all files of a full branch.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -152,7 +149,7 @@ fn mount_blocking(
         ))
     });
 
-    let reader = Reader::new(health.clone(), options.cache.clone(), runtime.clone());
+    let reader = Reader::new(health.clone(), store.clone(), runtime.clone());
     reader.warm_up(&files, &sizes);
     let problems = options.problems.clone();
     let evictor = Arc::new(Evictor::new(files.clone(), store.clone(), health.clone(), problems));
@@ -301,34 +298,28 @@ impl Mounted {
     /// The blocks that were used last.
     pub async fn working_set(&self) -> WorkingSet {
         let files = self.files.clone();
-        spawn_blocking(move || files.working_set()).await.unwrap_or_default()
+        let hottest = self.store.hottest.lock().clone();
+        spawn_blocking(move || files.working_set(Arc::unwrap_or_clone(hottest)))
+            .await
+            .unwrap_or_default()
     }
 
-    /// Fetches as much of `working_set` as fills half of the cache. A block that cannot be fetched
-    /// is passed over.
+    /// Fetches as much of `working_set` as fits into the cache.
     pub async fn prefetch(&self, working_set: &WorkingSet) {
-        let requests = working_set.requests(self.store.cache.limit() / 2);
-        let fetch = async |((tag, segment), blocks): (_, Vec<_>)| {
-            let path = pagefs::path(self.files.major, tag, segment);
-            if let Some(file) = path.and_then(|path| self.files.find(&path))
-                && let Err(error) = file.prefetch(blocks.into_iter()).await
-            {
-                tracing::debug!(%error, "a part of the working set was not fetched");
-            }
-        };
+        warming::fetch_working_set(&self.files, &self.store, working_set).await;
+    }
 
-        let (mut requests, mut running) = (requests.into_iter(), FuturesUnordered::new());
-        let mut misses = self.store.cache.misses();
+    /// Fetches all pages whenever a user asks for that. The future never completes.
+    pub async fn warm_on_request(&self) {
         loop {
-            // While queries wait for pages, they wait behind at most one of these requests.
-            let before = std::mem::replace(&mut misses, self.store.cache.misses());
-            let allowed = if misses == before { PREFETCHES_MAX } else { 1 };
-            let room = allowed.saturating_sub(running.len());
-            running.extend(requests.by_ref().take(room).map(&fetch));
-            if running.next().await.is_none() {
-                return;
-            }
+            self.store.cache.wants_whole_branch.notified().await;
+            warming::fetch_branch(&self.files, &self.store).await;
         }
+    }
+
+    /// Counts the pages in the buffers of the postmaster `pid` as used. The future never completes.
+    pub async fn watch_buffers(&self, pid: u32) {
+        buffers::keep_sampling(&self.files, &self.store, pid).await;
     }
 
     /// Returns when the differences of evicted pages take so much space that they should be

@@ -17,16 +17,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use pagefs::{BLOCKS_PER_SEGMENT, Checks, Contents, Damaged, Differences, Plan};
+use pagefs::{BLOCKS_PER_SEGMENT, Checks, Contents, Damaged, Differences, Millis, Plan};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::FallocateFlags;
 use tokio::sync::Notify;
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Priority};
 use wire::pages::BLOCKS_PER_REQUEST_MAX;
 
 use super::local_files::LocalFile;
 use super::reserve::is_full;
 use super::store::Store;
+use crate::endpoint::cache::AGE_OF_UNUSED;
 use crate::files::data_directory::WarmFile;
 use crate::page_client::PageClientError;
 
@@ -276,7 +277,11 @@ impl MountedFile {
 
     /// Fetches remote `blocks`, and makes evicted ones what they were. They must be part of a read
     /// or a fetch that [`Contents`] knows of.
-    async fn get_pages(&self, blocks: &[BlockNumber]) -> Result<Bytes, ReadError> {
+    async fn get_pages(
+        &self,
+        blocks: &[BlockNumber],
+        priority: Priority,
+    ) -> Result<Bytes, ReadError> {
         let Some(origin) = self.origin else {
             unreachable!("a file without an origin has no remote bytes")
         };
@@ -285,7 +290,8 @@ impl MountedFile {
             (contents.evicted_lsn(), self.read_differences(&contents, blocks)?)
         };
 
-        let pages = self.store.get_pages(origin.file, &origin.numbers(blocks), lsn).await?;
+        let pages =
+            self.store.get_pages(origin.file, &origin.numbers(blocks), lsn, priority).await?;
         if kept.0.is_empty() {
             return Ok(pages);
         }
@@ -361,14 +367,28 @@ impl MountedFile {
         self.fetch_planned(planned).await
     }
 
+    /// Fetches ascending `blocks` for warming. They count as being read and not as being fetched,
+    /// so nobody waits for them, and no eviction overtakes the answer (hazard H-S24).
+    pub async fn warm(self: Arc<Self>, blocks: &[BlockNumber]) -> Result<(), ReadError> {
+        let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return Ok(()) };
+        let range = u64::from(*first) * BLOCK_SIZE as u64..u64::from(last + 1) * BLOCK_SIZE as u64;
+        let used_at = self.store.cache.now() - AGE_OF_UNUSED;
+        let _reading = Reading::begin(self.clone(), range, used_at);
+
+        let blocks =
+            Vec::from_iter(blocks.iter().copied().filter(|block| self.contents().needs(*block)));
+        let pages = self.get_pages(&blocks, Priority::Background).await?;
+        Ok(self.keep(&blocks, &pages, used_at)?)
+    }
+
     async fn fetch_planned(&self, blocks: Vec<BlockNumber>) -> Result<bool, ReadError> {
         let fetching = Fetching { file: self, blocks };
         for blocks in fetching.blocks.chunks(BLOCKS_PER_REQUEST_MAX) {
             if self.store.cache.excess() > 0 {
                 return Ok(false);
             }
-            let pages = self.get_pages(blocks).await?;
-            match self.keep(blocks, &pages) {
+            let pages = self.get_pages(blocks, Priority::Query).await?;
+            match self.keep(blocks, &pages, self.store.cache.now()) {
                 Err(error) if is_full(&error) => return Ok(false),
                 kept => kept?,
             }
@@ -377,14 +397,14 @@ impl MountedFile {
     }
 
     /// Puts fetched pages into the local file, except where something was written meanwhile.
-    fn keep(&self, blocks: &[BlockNumber], pages: &[u8]) -> io::Result<()> {
+    fn keep(&self, blocks: &[BlockNumber], pages: &[u8], used_at: Millis) -> io::Result<()> {
         self.change(|contents| {
             let file = self.store.files.open(&self.local)?;
             for (from, part) in contents.wanted(blocks) {
                 let data = &pages[from as usize..][..(part.end - part.start) as usize];
                 file.write_all_at(data, part.start)?;
             }
-            contents.arrived(blocks, pages, self.store.cache.now());
+            contents.arrived(blocks, pages, used_at);
             Ok(())
         })
     }
@@ -413,9 +433,9 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// Begins a read of `range`.
-    pub fn begin(file: Arc<MountedFile>, range: Range<u64>) -> Reading {
-        let blocks = file.contents().begin_read(range.clone(), file.store.cache.now());
+    /// Begins a read of `range`, which counts as a use at the time `used_at`.
+    pub fn begin(file: Arc<MountedFile>, range: Range<u64>, used_at: Millis) -> Reading {
+        let blocks = file.contents().begin_read(range.clone(), used_at);
         Reading { file, range, blocks }
     }
 
@@ -450,7 +470,7 @@ impl Reading {
         let blocks = file.contents().missing(self.blocks.clone());
         let mut pages = Vec::with_capacity(blocks.len() * BLOCK_SIZE);
         for blocks in blocks.chunks(BLOCKS_PER_REQUEST_MAX) {
-            pages.extend_from_slice(&file.get_pages(blocks).await?);
+            pages.extend_from_slice(&file.get_pages(blocks, Priority::Query).await?);
         }
 
         // What is no longer remote was written or fetched meanwhile, and the local file has it.

@@ -15,19 +15,21 @@ use super::cancel::Cancellations;
 use super::files::Files;
 use super::health::Health;
 use super::mounted_file::{MountedFile, ReadError, Reading};
-use crate::endpoint::cache::Cache;
+use super::store::Store;
 use crate::page_client::PageClientError;
 
 /// Size of the largest read or write, in bytes. Larger requests are slower because they overlap
 /// less.
 pub const REQUEST_LEN_MAX: u32 = 1 << 20;
 /// Limit on concurrent read-ahead requests of that size, over all files.
-const AHEAD_REQUESTS_MAX: usize = 32;
+const AHEAD_REQUESTS_MAX: usize = 128;
+/// Reading this far ahead shows a scan.
+const SCAN_BYTES_MIN: u64 = 1 << 20;
 
 /// Serves the reads of a mount, and reads ahead of them.
 pub struct Reader {
     health: Arc<Health>,
-    cache: Arc<Cache>,
+    store: Arc<Store>,
     runtime: Handle,
     /// Permits to read ahead.
     ahead: Arc<Semaphore>,
@@ -40,10 +42,10 @@ thread_local! {
 
 impl Reader {
     /// Creates a reader that runs its fetches as tasks of `runtime`.
-    pub fn new(health: Arc<Health>, cache: Arc<Cache>, runtime: Handle) -> Reader {
+    pub fn new(health: Arc<Health>, store: Arc<Store>, runtime: Handle) -> Reader {
         Reader {
             health,
-            cache,
+            store,
             runtime,
             ahead: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)),
             cancellations: Arc::default(),
@@ -52,23 +54,32 @@ impl Reader {
 
     /// Answers a read of `range` by the process `pid`.
     pub fn read(&self, pid: u32, file: &Arc<MountedFile>, range: Range<u64>, reply: ReplyData) {
-        let ahead = file.contents().read_ahead(range.clone(), self.cache.limit() / 4);
-        let reading = Reading::begin(file.clone(), range);
+        let ahead = file.contents().read_ahead(
+            range.clone(),
+            self.store.cache.limit() / 4,
+            self.store.delay(),
+        );
+        let reading = Reading::begin(file.clone(), range, self.store.cache.now());
 
         BUFFER.with_borrow_mut(|buffer| {
             let answer = reading.local(buffer);
-            self.cache.count_read(!matches!(answer, Ok(None)));
+            self.store.cache.count_read(!matches!(answer, Ok(None)));
             match answer {
                 Ok(Some(bytes)) => reply.data(bytes),
                 Ok(None) => {
                     let (health, cancellations) = (self.health.clone(), self.cancellations.clone());
-                    self.runtime.spawn(read_remote(health, cancellations, pid, reading, reply));
+                    let store = self.store.clone();
+                    let miss = read_remote(health, cancellations, pid, reading, reply);
+                    self.runtime.spawn(async move { store.count_wait(miss).await });
                 }
                 Err(error) => fail_locally(&self.health, &error, reply),
             }
         });
 
         if let Some(ahead) = ahead {
+            if ahead.end - ahead.start >= SCAN_BYTES_MIN {
+                self.store.note_scan();
+            }
             self.read_ahead(file, ahead);
         }
     }
@@ -92,9 +103,7 @@ impl Reader {
     /// Fetches what Postgres will need to start. `sizes` lists the size of every paged file.
     pub fn warm_up(&self, files: &Files, sizes: &[(FileTag, BlockNumber)]) {
         for (file, blocks) in pagefs::needed_first(sizes) {
-            if let Some(file) =
-                pagefs::path(files.major, file, 0).and_then(|path| files.find(&path))
-            {
+            if let Some(file) = files.find_segment((file, 0)) {
                 self.read_ahead(
                     &file,
                     u64::from(blocks.start) * BLOCK_SIZE as u64

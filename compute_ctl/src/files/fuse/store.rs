@@ -4,9 +4,12 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use types::{BlockNumber, FileTag, Lsn};
+use pagefs::{Hottest, Millis};
+use parking_lot::Mutex;
+use types::{BlockNumber, FileTag, Lsn, Priority};
 use wire::pages::Versions;
 
 use super::local_files::LocalFiles;
@@ -14,6 +17,9 @@ use super::reserve::Reserve;
 use super::size_limit::SizeLimit;
 use crate::endpoint::cache::Cache;
 use crate::page_client::{PageClientError, PageSource};
+
+/// A scan counts as running for this long after it has asked for pages.
+const SCAN_MILLIS: Millis = 400;
 
 /// The local and remote storage behind the files of one mount.
 pub struct Store {
@@ -31,6 +37,10 @@ pub struct Store {
     /// Files have their remote bytes as of this LSN, unless those were evicted later.
     base_lsn: Lsn,
     pages_fetched: AtomicU64,
+    /// The chunks with the most hits in Postgres's buffers.
+    pub hottest: Mutex<Arc<Hottest>>,
+    /// When a scan has last asked for pages.
+    scanned_at: AtomicU64,
 }
 
 impl Store {
@@ -46,8 +56,19 @@ impl Store {
         let files = LocalFiles::new(directory.clone(), open_max)?;
         let reserve = Reserve::new(&directory)?;
         cache.update_limit(reserve.disk()?);
-        let (size, init_forks, pages_fetched) = Default::default();
-        Ok(Store { files, cache, reserve, size, init_forks, pages, base_lsn, pages_fetched })
+        let (size, init_forks, pages_fetched, hottest, scanned_at) = Default::default();
+        Ok(Store {
+            files,
+            cache,
+            reserve,
+            size,
+            init_forks,
+            pages,
+            base_lsn,
+            pages_fetched,
+            hottest,
+            scanned_at,
+        })
     }
 
     /// Asks the pageserver for pages that have all changes up to `lsn`.
@@ -56,9 +77,14 @@ impl Store {
         file: FileTag,
         blocks: &[BlockNumber],
         lsn: Lsn,
+        priority: Priority,
     ) -> Result<Bytes, PageClientError> {
         self.pages_fetched.fetch_add(blocks.len() as u64, Ordering::Relaxed);
-        self.pages.get_pages(file, blocks, self.base_lsn.max(lsn)).await
+        let lsn = self.base_lsn.max(lsn);
+        match priority {
+            Priority::Background => self.pages.get_pages_ahead(file, blocks, lsn).await,
+            Priority::Query | Priority::Scan => self.pages.get_pages(file, blocks, lsn).await,
+        }
     }
 
     /// The same, with their versions.
@@ -84,6 +110,31 @@ impl Store {
     /// The newest LSN as of which pages may be read.
     pub fn read_lsn(&self) -> Lsn {
         self.pages.read_lsn()
+    }
+
+    /// See [`PageSource::store_delay`].
+    pub fn delay(&self) -> Duration {
+        self.pages.store_delay()
+    }
+
+    /// Notes that a scan asks for pages.
+    pub fn note_scan(&self) {
+        self.scanned_at.store(self.cache.now(), Ordering::Relaxed);
+    }
+
+    /// Whether a scan is running.
+    pub fn is_scanned(&self) -> bool {
+        self.cache.now() < self.scanned_at.load(Ordering::Relaxed) + SCAN_MILLIS
+    }
+
+    /// Counts the time of a miss. It may wait for another read's request, so the object store gets
+    /// the share that it has of all answers that arrive meanwhile.
+    pub async fn count_wait<T>(&self, miss: impl Future<Output = T>) -> T {
+        let began = Instant::now();
+        let before = self.pages.answer_times();
+        let outcome = miss.await;
+        self.cache.count_wait(began.elapsed(), self.pages.answer_times().store_share_since(before));
+        outcome
     }
 
     /// How many pages were fetched for reads.

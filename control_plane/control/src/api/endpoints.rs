@@ -5,6 +5,8 @@ use axum::http::HeaderMap;
 use catalog::roles::EndpointKind;
 use serde::Deserialize;
 use utoipa::IntoParams;
+use wire::cache::Warming;
+use wire::compute::Task;
 use wire::http::{ErrorBody, Json, Query};
 use wire::problems::Problem;
 
@@ -17,7 +19,7 @@ use crate::endpoints::connection::{self, Connection};
 use crate::endpoints::log::{self, Log, LogQuery};
 use crate::endpoints::sleep::{self, SetSleep};
 use crate::endpoints::{self, Endpoint, EndpointState};
-use crate::postgres::roles;
+use crate::postgres::{roles, tasks};
 use crate::status::machine_status;
 
 /// One of a branch's computes.
@@ -225,6 +227,47 @@ pub async fn restart_endpoint(
         endpoints::restart(&state, &branch, query.kind()).await
     };
     to_the_end(restart).await.map(Json)
+}
+
+/// Has a branch's primary fetch all pages that fit into its cache, and returns at once. The
+/// endpoint is started or woken, unless it was stopped on purpose.
+#[utoipa::path(
+    post,
+    path = "/v1/endpoints/{branch}/warm",
+    params(("branch" = String, Path)),
+    responses(
+        (status = 200, body = Warming),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
+pub async fn warm_endpoint(
+    BranchName(branch): BranchName,
+    State(state): Shared,
+) -> Answer<Warming> {
+    to_the_end(async move { tasks::warming(&state, &branch, &Task::Warm { begin: true }).await })
+        .await
+        .map(Json)
+}
+
+/// How far a branch's primary has come with fetching pages ahead of their use. This too starts or
+/// wakes the endpoint.
+#[utoipa::path(
+    get,
+    path = "/v1/endpoints/{branch}/warm",
+    params(("branch" = String, Path)),
+    responses(
+        (status = 200, body = Warming),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
+pub async fn get_warming(BranchName(branch): BranchName, State(state): Shared) -> Answer<Warming> {
+    to_the_end(async move { tasks::warming(&state, &branch, &Task::Warm { begin: false }).await })
+        .await
+        .map(Json)
 }
 
 /// The end of the log of a branch's compute, from the node that runs it or ran it last.

@@ -118,6 +118,8 @@ type Answer<T> = Result<Json<T>, ApiError>;
         endpoints::start_endpoint,
         endpoints::stop_endpoint,
         endpoints::restart_endpoint,
+        endpoints::warm_endpoint,
+        endpoints::get_warming,
         endpoints::endpoint_problems,
         endpoints::endpoint_log,
         endpoints::endpoint_connection,
@@ -250,6 +252,10 @@ fn project_routes() -> Router<AppState> {
         .route("/endpoints/{branch}/start", post(endpoints::start_endpoint))
         .route("/endpoints/{branch}/stop", post(endpoints::stop_endpoint))
         .route("/endpoints/{branch}/restart", post(endpoints::restart_endpoint))
+        .route(
+            "/endpoints/{branch}/warm",
+            get(endpoints::get_warming).post(endpoints::warm_endpoint),
+        )
         .route("/endpoints/{branch}/problems", get(endpoints::endpoint_problems))
         .route("/config", get(endpoints::list_config).merge(put(endpoints::set_config)))
         .route("/branches/{name}/protection", put(branches::set_protection))

@@ -57,6 +57,7 @@ fn need(method: &Method, route: &str) -> Option<Need> {
         | ("GET", "/endpoints/{branch}/problems")
         | ("POST", "/endpoints/{branch}/start" | "/endpoints/{branch}/stop")
         | ("POST", "/endpoints/{branch}/restart")
+        | ("GET" | "POST", "/endpoints/{branch}/warm")
         | ("PUT", "/endpoints/{branch}/sleep")
         | ("GET" | "POST", "/branches/{name}/roles" | "/branches/{name}/databases")
         | ("GET" | "POST", "/branches/{name}/roles/{role}/password")

@@ -194,7 +194,8 @@ pub fn describe(
     }
 }
 
-async fn describe_named(
+/// The endpoint of the branch with this full name.
+pub async fn describe_named(
     state: &SharedState,
     name: &str,
     kind: EndpointKind,

@@ -75,9 +75,23 @@ pub async fn start(
     kind: EndpointKind,
     has_stopped_it: bool,
 ) -> Result<(), ApiError> {
+    start_if(state, name, kind, has_stopped_it, |_, _| Ok(())).await
+}
+
+/// As [`start`], if `check` allows it. No stop of this node comes between the two.
+pub async fn start_if(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+    has_stopped_it: bool,
+    check: fn(&Branch, EndpointKind) -> Result<(), ApiError>,
+) -> Result<(), ApiError> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let placing = lock(state, name, kind).await;
+        if let Ok(branch) = state.catalog.get().await?.live_branch(name) {
+            check(branch, kind)?;
+        }
         let branch =
             retry_if_changed(|| place_if_needed(state, name, kind, has_stopped_it)).await?;
         drop(placing);

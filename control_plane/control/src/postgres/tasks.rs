@@ -8,6 +8,7 @@ use catalog::roles::EndpointKind;
 use node::processes::api_client::{ApiClient, CallError};
 use node::public::endpoints::wake;
 use node::shared::state::SharedState;
+use wire::cache::Warming;
 use wire::client::Row;
 use wire::compute::Task;
 use wire::http::{ApiError, ErrorCode};
@@ -96,12 +97,11 @@ pub async fn read(
 pub async fn run(state: &SharedState, branch: &Branch, task: &Task) -> Result<Vec<Row>, ApiError> {
     let kind = EndpointKind::Primary;
     branch.check_not_followed()?;
-    placement::check_startable(branch, kind).map_err(|error| ApiError {
-        message: format!("{error}: 'varve endpoint start' starts it"),
-        ..error
-    })?;
+    check_startable(branch, kind)?;
     await_storage(state, &branch.name).await?;
-    let id = endpoints::start(state, &branch.name, kind).await?.id;
+    // A stop may be under way, and must not be undone.
+    placement::start_if(state, &branch.name, kind, false, check_startable).await?;
+    let id = endpoints::describe_named(state, &branch.name, kind).await?.id;
 
     // The name must not have passed to another branch meanwhile.
     let node_id = state.catalog.get().await?.same_branch(branch)?.placement.node_id;
@@ -114,6 +114,21 @@ pub async fn run(state: &SharedState, branch: &Branch, task: &Task) -> Result<Ve
         }
         None => run_here(state, &id, task).await,
     }
+}
+
+fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiError> {
+    placement::check_startable(branch, kind).map_err(|error| ApiError {
+        message: format!("{error}: 'varve endpoint start' starts it"),
+        ..error
+    })
+}
+
+/// Runs a [`Task::Warm`] on the primary of the branch with this full name.
+pub async fn warming(state: &SharedState, name: &str, task: &Task) -> Result<Warming, ApiError> {
+    let branch = state.catalog.get().await?.branch(name)?.clone();
+    let text = run(state, &branch, task).await?.into_iter().flatten().flatten().next();
+    serde_json::from_str(&text.unwrap_or_default())
+        .map_err(|error| ApiError::internal(error.to_string()))
 }
 
 /// Runs a task on the endpoint `id` of this node.
@@ -137,7 +152,14 @@ fn failed(error: CallError) -> ApiError {
             .into_iter();
     match known.find(|code| code.as_str() == body.code) {
         Some(code) => ApiError::new(status, code, body.message),
-        None if status == StatusCode::NOT_FOUND => {
+        // It does not know the route, or this kind of task.
+        None if [
+            StatusCode::NOT_FOUND,
+            StatusCode::BAD_REQUEST,
+            StatusCode::UNPROCESSABLE_ENTITY,
+        ]
+        .contains(&status) =>
+        {
             let message = "an earlier version runs this endpoint: upgrade its node, and restart it";
             ApiError::conflict(ErrorCode::NodeOutdated, message)
         }

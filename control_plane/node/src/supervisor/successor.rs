@@ -86,8 +86,7 @@ async fn keep_copying(state: &SharedState, id: PageserverId, dir: &Path, copies:
             continue;
         }
         let tenant_id = state.cluster.settings.tenant_id;
-        if let Err(error) = mirror::update(&*state.bucket, tenant_id, &timelines, dir, share).await
-        {
+        if let Err(error) = mirror::update(&state.bucket, tenant_id, &timelines, dir, share).await {
             tracing::debug!(%error, "layers were not copied ahead");
         }
         updated = Some((Instant::now(), timelines));

@@ -1,12 +1,12 @@
 //! Shares out a node's budget of local disk among its caches: those of running endpoints, what
-//! stopped endpoints have sealed, and the pageserver's copies of layers.
+//! stopped endpoints have sealed, and the pageserver's parts of layers.
 //!
 //! The bytes that were used last stay, whichever cache they are in. A part of the budget is left
 //! free and split among the running processes. A busy one fills its part, and at the next round its
 //! new bytes displace the oldest of all.
 
 /// The part of the budget that is left for growth is one in this many.
-const GROWTH_DIVISOR: u64 = 16;
+const GROWTH_DIVISOR: u64 = 32;
 
 /// What one cache holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,7 +71,7 @@ mod tests {
     fn a_busy_cache_displaces_the_oldest_bytes_of_all() {
         let mut held = [0, 700, 800];
         let mut rounds = Vec::new();
-        for _ in 0..40 {
+        for _ in 0..80 {
             let caches = [
                 cache(true, 0, &[(0, held[0])]),
                 cache(true, 0, &[(60, held[1])]),
@@ -84,12 +84,12 @@ mod tests {
         }
 
         assert!(rounds.iter().all(|held| held[1] == 700 || held[2] == 0), "{rounds:?}");
-        assert_eq!(held, [1550, 50, 0]);
+        assert_eq!(held, [1575, 25, 0]);
     }
 
     #[test]
     fn unlogged_tables_leave_a_part_of_the_budget_to_the_others() {
         let caches = [cache(true, u64::MAX, &[]), cache(true, 0, &[(1, 1000)])];
-        assert_eq!(shares(1600, &caches), [1250, 350]);
+        assert_eq!(shares(1600, &caches), [1225, 375]);
     }
 }

@@ -1,21 +1,34 @@
 //! Sees each request of the S3 client as it leaves: counts it, and notes the server that it goes
-//! to.
+//! to. Notices answers that ask for fewer requests.
 
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
-use aws_sdk_s3::config::interceptors::BeforeTransmitInterceptorContextRef;
+use aws_sdk_s3::config::interceptors::{
+    BeforeDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextRef,
+};
 use aws_sdk_s3::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_s3::error::BoxError;
+use parking_lot::Mutex;
 
 use crate::requests::{self, Kind};
+
+/// For how long after such an answer the store counts as throttling.
+const THROTTLED_PERIOD: Duration = Duration::from_secs(10);
 
 /// Clones share what they have seen.
 #[derive(Clone, Debug, Default)]
 pub struct Observer {
     server: Arc<OnceLock<String>>,
+    throttled_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Observer {
+    /// Whether the store has lately asked for fewer requests.
+    pub fn is_throttled(&self) -> bool {
+        self.throttled_at.lock().is_some_and(|at| at.elapsed() < THROTTLED_PERIOD)
+    }
+
     /// `scheme://host:port`, as the client has worked it out from its settings; `None` before the
     /// first request.
     pub fn server(&self) -> Option<&str> {
@@ -26,6 +39,18 @@ impl Observer {
 impl Intercept for Observer {
     fn name(&self) -> &'static str {
         "Observer"
+    }
+
+    fn read_after_transmit(
+        &self,
+        context: &BeforeDeserializationInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        if matches!(context.response().status().as_u16(), 429 | 503) {
+            *self.throttled_at.lock() = Some(Instant::now());
+        }
+        Ok(())
     }
 
     fn read_before_transmit(

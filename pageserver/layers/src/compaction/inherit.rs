@@ -337,9 +337,6 @@ impl Timeline {
             file_bytes: sizes.file(),
         };
         let layers = self.rewrite(rewrite).await?;
-
-        // The limit on local copies counts only layers that are in a tree.
-        layers.iter().for_each(|layer| layer.local.remove());
         inheritance.layers.extend(layers);
         inheritance.next = span.end;
         Ok(())

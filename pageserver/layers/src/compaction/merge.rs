@@ -5,15 +5,22 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use futures::TryFutureExt as _;
+use types::Priority;
+
 use crate::backoff::retry;
 use crate::files::OpenRun;
 use crate::format::{Block, Blocks};
 use crate::key_lsn::{Entry, KeyLsn, Span};
 use crate::layer::Layer;
+use crate::parts::fetcher::Need;
+use crate::parts::reader::Reader;
 use crate::{StorageError, Value};
 
 /// Bytes of entries that are given out at a time.
 const PIECE_BYTES: usize = 1 << 20;
+/// What a merge reads is about to be replaced, so it is not cached.
+const NEED: Need = Need { priority: Priority::Background, worth: None };
 
 /// A position in a run.
 struct Cursor {
@@ -25,6 +32,8 @@ struct Cursor {
     block: Option<(Block, Range<usize>)>,
     /// The value of the entry at which it stands.
     value: Option<Value>,
+    /// Holds the blocks that have been asked for ahead.
+    reader: Reader,
 }
 
 impl Cursor {
@@ -41,7 +50,11 @@ impl Cursor {
             let Some((layer, span)) = self.slices.front_mut() else { return Ok(None) };
             let Some(blocks) = &mut self.blocks else {
                 // Boxed, since this function is called for each entry and reads for few of them.
-                self.blocks = Some(Box::pin(retry(|| layer.read_blocks(span))).await?);
+                let reader = &self.reader;
+                let read = || {
+                    layer.read_blocks(span, reader).inspect_err(|_| reader.keep_fetches(|_| false))
+                };
+                self.blocks = Some(Box::pin(retry(read)).await?);
                 continue;
             };
             if let Some(block) = blocks.next() {
@@ -68,7 +81,13 @@ impl MergedRuns {
     pub async fn new(runs: Vec<OpenRun>) -> Result<MergedRuns, StorageError> {
         let cursors = runs
             .into_iter()
-            .map(|run| Cursor { slices: run.into(), blocks: None, block: None, value: None })
+            .map(|run| Cursor {
+                slices: run.into(),
+                blocks: None,
+                block: None,
+                value: None,
+                reader: Reader::with(NEED),
+            })
             .collect();
 
         let mut merged = MergedRuns { cursors, key_lsns: BinaryHeap::new() };

@@ -33,6 +33,10 @@ const PARTITION_GARBAGE_ONE_IN: u64 = 4;
 /// Shared runs are cut into partitions when their garbage exceeds one in this many bytes of the
 /// timeline.
 const SHARED_GARBAGE_ONE_IN: u64 = 16;
+/// Merging this many bytes costs about as much as one request of a query.
+const BYTES_PER_REQUEST: u64 = 128 << 10;
+/// The requests that a merge must have saved to pay for its own, however small it is.
+pub const EXTRA_REQUESTS_MIN: u64 = 128;
 
 /// How large things may grow, in bytes. Smaller for small timelines, so that no merge holds much of
 /// one twice.
@@ -218,7 +222,8 @@ impl Survey {
 }
 
 /// Plans for one tree. The caller takes a [reshape](Planner::reshape) first, then merges [for
-/// depth](Planner::for_depth), then [for garbage](Planner::for_garbage).
+/// depth](Planner::for_depth), then [for garbage](Planner::for_garbage), then [for
+/// reads](Planner::for_reads).
 pub struct Planner<'a> {
     /// The tree.
     pub tree: &'a Tree,
@@ -358,6 +363,29 @@ impl Planner<'_> {
             Some(*sum)
         });
         Merge::Cut(sums.take_while(|sum| *sum <= self.sizes.merge).count().max(1))
+    }
+
+    /// A merge that would have saved queries more than it costs. `extra_requests` says for a layer
+    /// how often a query has fetched a key from it and from a newer run as well (hazard H-S34).
+    pub fn for_reads(&self, extra_requests: impl Fn(LayerName) -> u64) -> Option<Merge> {
+        let wasted = |slice: &Slice| {
+            let share = slice.bytes as f64 / self.tree.layers[&slice.layer].size as f64;
+            (extra_requests(slice.layer) as f64 * share) as u64
+        };
+        let pays = |merge: &Merge| {
+            let runs = merge.inputs(self.tree);
+            let bytes: u64 = runs.iter().copied().map(bytes_of).sum();
+            // The merged run will cost the requests that the newest one costs now.
+            let requests: u64 = runs.iter().rev().skip(1).copied().flatten().map(wasted).sum();
+            requests >= EXTRA_REQUESTS_MIN.max(bytes / BYTES_PER_REQUEST)
+                && bytes <= self.sizes.merge
+        };
+
+        let of_partitions = self.partitions().flat_map(|(span, runs)| {
+            (self.blocked(runs)..runs.len())
+                .map(move |kept| Merge::Partition { span: span.clone(), kept })
+        });
+        std::iter::once(Merge::Cut(self.sent)).chain(of_partitions).find(pays)
     }
 
     /// The merge that frees the largest share of what it reads, if one is worth it.

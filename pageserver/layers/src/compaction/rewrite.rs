@@ -10,6 +10,7 @@ use crate::backoff::BACKOFF;
 use crate::files::OpenRun;
 use crate::key_lsn::KeyLsn;
 use crate::layer::Layer;
+use crate::parts::extents::Worth;
 use crate::retention::Retention;
 use crate::timeline::Timeline;
 use crate::timeline::state::Replaced;
@@ -76,9 +77,9 @@ impl Timeline {
         self.change(|state| state.replaced.push(Replaced::new(layer.clone())));
 
         let mut backoff = BACKOFF;
-        while let Err(error) = self.upload(layer).await {
+        while let Err(error) = self.upload(layer, Worth::Spare).await {
             self.state().check_running()?;
-            if !layer.local.path().exists() {
+            if !layer.object.whole_path().exists() {
                 return Err(error);
             }
             // Retry only the upload: an outage of the object store must not cost us the merge.

@@ -57,7 +57,7 @@ impl Storage {
         }
 
         self.slots().remove(&id);
-        self.dormant.lock().remove(&id);
+        self.context.parts().sweep(self.context.dir(id), Vec::new()).await;
         match tokio::fs::remove_dir_all(self.context.dir(id)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(timeline = %id, %error, "local copies of a deleted timeline stay");

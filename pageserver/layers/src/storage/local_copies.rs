@@ -1,237 +1,221 @@
-//! Keeps local copies of layers within their limit, and fetches those of timelines that are in use.
-//! `copies` makes the decisions.
-//!
-//! Nothing relies on a copy, so any of them may be removed at any time.
+//! Fills the cache ahead of reads: first with what every read of a timeline needs, and then with
+//! whole layers as far as there is room, so that a database that fits outlasts an outage of the
+//! object store.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
-use types::TimelineId;
+use futures::future::join_all;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use tokio::time::{Instant, sleep};
+use types::{Backoff, Priority};
 
 use super::Storage;
-use crate::backoff::BACKOFF;
-use crate::copies::{self, Absent, CopyStats, CopyUse};
-use crate::download::download;
+use crate::StorageError;
+use crate::context::Context;
 use crate::layer::Layer;
+use crate::parts::extents::{INDEX_SHARE_DIVISOR, Seconds, Worth};
+use crate::parts::object::{Object, UNIT};
 use crate::timeline::Timeline;
 
 /// The interval between checks for layers to copy.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A timeline counts as in use for this many milliseconds after [`Storage::want_copies`].
-const WANTED_MILLIS: u64 = 10_000;
-/// An evicted copy stays away for this many milliseconds: the room that the budget leaves for
-/// growth would otherwise fetch and evict it in turns.
-const EVICTED_MILLIS: u64 = 300_000;
-/// After a copy has failed, the other layers come first for this many milliseconds.
-const FAILED_MILLIS: u64 = 60_000;
-/// Small layers that are fetched at the same time.
-const SMALL_AT_ONCE: usize = 32;
+/// The delays after rounds that have failed.
+const FAILURE_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// A timeline counts as in use for this long after [`Storage::want_copies`].
+const WANTED_SECONDS: Seconds = 10;
+/// After an eviction no layer is copied for this long, unless the limit doubles. The room that the
+/// budget leaves for growth would otherwise be filled and emptied in turns.
+const EVICTION_PAUSE: Duration = Duration::from_secs(300);
+/// A layer that the object store has lost is asked for again after this long.
+const LOST_SECONDS: Seconds = 3600;
+/// One round in this many checks whether somebody has deleted files of the cache.
+const ROUNDS_PER_CHECK: u64 = 10;
+/// Layers whose indexes are fetched at the same time.
+const LAYERS_AT_ONCE: usize = 64;
+/// Whole layers are copied in pieces of this size, and this many pieces at the same time.
+const PIECE_BYTES: u64 = 4 << 20;
+const PIECES_AT_ONCE: usize = 12;
 
-/// A copy of a layer or of the manifest of a timeline that is not open.
-#[derive(Clone, Debug)]
-pub struct Dormant {
-    path: PathBuf,
-    bytes: u64,
-    used_at: u64,
-}
-
-impl Dormant {
-    /// A file of so many `bytes` that was last used at this time of storage.
-    pub const fn new(path: PathBuf, bytes: u64, used_at: u64) -> Dormant {
-        Dormant { path, bytes, used_at }
-    }
-
-    /// The copies that earlier processes have left in `dir`. `now` is the time of storage.
-    pub fn find(dir: &Path, now: u64) -> BTreeMap<TimelineId, Vec<Dormant>> {
-        let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-        let copy = |entry: fs::DirEntry| {
-            let file = entry.metadata().ok()?;
-            let age = file.modified().ok()?.elapsed().map_or(0, |age| age.as_millis() as u64);
-            Some(Dormant {
-                path: entry.path(),
-                bytes: file.len(),
-                used_at: now.saturating_sub(age),
-            })
-        };
-        let timeline = |entry: fs::DirEntry| {
-            let id = entry.file_name().to_str()?.parse().ok()?;
-            Some((id, entries(&entry.path()).filter_map(copy).collect()))
-        };
-        entries(dir).filter_map(timeline).collect()
-    }
-
-    /// The copies of a timeline that is being closed.
-    pub fn of(timeline: &Timeline) -> Vec<Dormant> {
-        let files = timeline.files();
-        let copied = files.layers.values().filter(|layer| layer.copy_bytes() > 0);
-        let dormant = |layer: &Arc<Layer>| Dormant {
-            path: layer.local.path().to_owned(),
-            bytes: layer.meta.size,
-            used_at: layer.used_at.load(Relaxed),
-        };
-        copied.map(dormant).collect()
-    }
-}
-
-enum Held {
-    Open(Arc<Layer>),
-    Dormant(TimelineId, PathBuf),
+/// What the cache on the local disk takes, and how it has been used.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CopyStats {
+    /// Ages in seconds as they count for eviction, each with the bytes that have it.
+    pub by_age: Vec<(u64, u64)>,
+    /// The most that the cache may take.
+    pub limit_bytes: u64,
+    /// Reads of blocks that a local file has answered.
+    pub hits: u64,
+    /// Reads of blocks that went to an object store on another machine.
+    pub misses: u64,
+    /// The bytes that were removed to make room.
+    pub evicted_bytes: u64,
+    /// The bytes of layers that such an object store has sent.
+    pub fetched_bytes: u64,
+    /// Slow requests that were sent a second time.
+    pub repeats: u64,
 }
 
 impl Storage {
-    /// Lets local copies take no more than `bytes`, nor more than the configuration allows. It
-    /// takes effect within a second.
+    /// Lets the cache take no more than `bytes`, nor more than the configuration allows. It takes
+    /// effect within a second.
     pub fn limit_copies(&self, bytes: u64) {
-        self.context.copies_limit.store(bytes.min(self.context.config.disk_bytes), Relaxed);
+        self.context.parts().limit.store(bytes.min(self.context.config.disk_bytes), Relaxed);
     }
 
     /// Says that a timeline is in use. For as long as this is repeated, its layers and those of its
     /// ancestors are copied to the local disk, as far as they fit.
     pub fn want_copies(&self, timeline: &Arc<Timeline>) {
-        let until = self.context.now() + WANTED_MILLIS;
+        let until = self.context.parts().now() + WANTED_SECONDS;
         timeline.lineage().iter().for_each(|each| each.wants_copies_until.store(until, Relaxed));
     }
 
-    /// What the local copies take, and how they have been used.
+    /// What the cache takes, and how it has been used.
     pub fn copy_stats(&self) -> CopyStats {
-        let counters = &self.context.copy_counters;
+        let cache = self.context.parts();
+        let counters = &self.context.fetcher.counters;
         CopyStats {
-            copies: self.copies().1,
-            limit_bytes: self.context.copies_limit.load(Relaxed),
+            by_age: cache.extents().by_age(cache.now()).collect(),
+            limit_bytes: cache.limit.load(Relaxed),
             hits: counters.hits.load(Relaxed),
             misses: counters.misses.load(Relaxed),
-            evicted_bytes: counters.evicted_bytes.load(Relaxed),
+            evicted_bytes: cache.evicted_bytes.load(Relaxed),
+            fetched_bytes: counters.fetched_bytes.load(Relaxed),
+            repeats: counters.repeats.load(Relaxed),
         }
     }
 
-    fn copies(&self) -> (Vec<Held>, Vec<CopyUse>) {
-        let now = self.context.now();
-        let usage = |used_at, bytes| CopyUse { age_millis: now.saturating_sub(used_at), bytes };
-
-        let mut all = Vec::new();
-        for timeline in self.open_timelines() {
-            let state = timeline.state();
-            let replaced = state.replaced.iter().map(|replaced| &replaced.layer);
-            let copied =
-                state.files.layers.values().chain(replaced).filter(|layer| layer.copy_bytes() > 0);
-            all.extend(copied.map(|layer| {
-                (Held::Open(layer.clone()), usage(layer.used_at.load(Relaxed), layer.meta.size))
-            }));
-        }
-        for (id, copies) in &*self.dormant.lock() {
-            all.extend(copies.iter().map(|copy| {
-                (Held::Dormant(*id, copy.path.clone()), usage(copy.used_at, copy.bytes))
-            }));
-        }
-        all.into_iter().unzip()
-    }
-
-    /// Removes the copies that were read longest ago, until `room` more bytes fit.
-    pub(super) fn evict_copies(&self, room: u64) {
-        let (held, uses) = self.copies();
-        let limit = self.context.copies_limit.load(Relaxed).saturating_sub(room);
-
-        for index in copies::victims(&uses, limit) {
-            self.context.copy_counters.evicted_bytes.fetch_add(uses[index].bytes, Relaxed);
-            match &held[index] {
-                Held::Open(layer) => {
-                    layer.local.remove();
-                    layer.misses.store(0, Relaxed);
-                    layer.postponed_until.store(self.context.now() + EVICTED_MILLIS, Relaxed);
-                }
-                Held::Dormant(id, path) => {
-                    // Unless its timeline was opened meanwhile.
-                    if let Some(copies) = self.dormant.lock().get_mut(id) {
-                        copies.retain(|copy| copy.path != *path);
-                        let _ = fs::remove_file(path);
-                    }
-                }
-            }
-        }
-    }
-
-    /// The layer that should be copied next, after room was made for it.
-    fn next_to_copy(&self) -> Option<Arc<Layer>> {
-        let now = self.context.now();
+    /// The uploaded layers of the timelines in use, the smallest first.
+    fn wanted_layers(&self) -> Vec<Arc<Layer>> {
         let mut layers = Vec::new();
         for timeline in self.open_timelines() {
-            if timeline.wants_copies_until.load(Relaxed) > now {
-                let is_absent =
-                    |layer: &&Arc<Layer>| layer.uploaded.load(Relaxed) && layer.copy_bytes() == 0;
-                layers.extend(timeline.files().layers.values().filter(is_absent).cloned());
+            if timeline.wants_copies_until.load(Relaxed) > self.context.parts().now() {
+                layers.extend(timeline.files().layers.values().cloned());
             }
         }
-        // A copy of a damaged object would be given up at once.
-        layers.retain(|layer| layer.damage().is_empty());
-
-        let absent = |layer: &Arc<Layer>| Absent {
-            bytes: layer.meta.size,
-            misses: layer.misses.load(Relaxed),
-            is_postponed: layer.postponed_until.load(Relaxed) > now,
-        };
-        let limit = self.context.copies_limit.load(Relaxed);
-        let index =
-            copies::next_copy(&Vec::from_iter(layers.iter().map(absent)), &self.copies().1, limit)?;
-        self.evict_copies(layers[index].meta.size);
-        Some(layers.swap_remove(index))
+        layers.retain(|layer| layer.local().is_none() && layer.damage().is_empty());
+        layers.sort_by_key(|layer| layer.meta.size);
+        layers
     }
 }
 
-/// Copies the smallest layers of a timeline that is being opened, all at once and with one request
-/// each. A failure only leaves a layer to [`copy_ahead`].
+/// How many of the first `layers` fit into `room`.
+fn count_fitting(layers: &[Arc<Layer>], room: u64, bytes_of: impl Fn(&Layer) -> u64) -> usize {
+    let mut left = Some(room);
+    let fits = |layer: &&Arc<Layer>| {
+        left = left.and_then(|left| left.checked_sub(bytes_of(layer)));
+        left.is_some()
+    };
+    layers.iter().take_while(fits).count()
+}
+
+/// Fetches the indexes of the first `layers`, up to `bytes`. Returns whether all have arrived.
+async fn fetch_indexes(context: &Context, layers: &[Arc<Layer>], bytes: u64) -> bool {
+    let room = bytes.min(context.parts().limit.load(Relaxed) / INDEX_SHARE_DIVISOR);
+    let count = count_fitting(layers, room, |layer| layer.meta.size - layer.meta.index_offset);
+    let fetches = Vec::from_iter(layers[..count].iter().map(|layer| layer.fetch_indexes()));
+    let outcomes: Vec<_> = stream::iter(fetches).buffer_unordered(LAYERS_AT_ONCE).collect().await;
+    outcomes.iter().all(Result::is_ok)
+}
+
+/// Copies the smallest layers of a timeline that is being opened, and the indexes of the next ones.
+/// A failure only leaves a layer to [`copy_ahead`].
 pub async fn copy_small(timeline: &Timeline) {
     let context = &timeline.context;
+    if context.bucket.is_local() {
+        return;
+    }
     let mut layers = Vec::from_iter(timeline.files().layers.values().cloned());
     layers.sort_by_key(|layer| layer.meta.size);
 
-    let mut room = Some(context.config.small_layers_bytes.min(context.copies_limit.load(Relaxed)));
-    layers.retain(|layer| {
-        room = room.and_then(|room| room.checked_sub(layer.meta.size));
-        room.is_some() && layer.copy_bytes() == 0 && !context.bucket.is_local()
-    });
-    stream::iter(layers)
-        .for_each_concurrent(SMALL_AT_ONCE, async |layer| {
-            let copied =
-                download(&*context.bucket, &layer.object, layer.meta.size, layer.local.path());
-            layer.local.present.store(copied.await.is_ok(), Relaxed);
-        })
-        .await;
+    let room = context.config.small_layers_bytes.min(context.parts().limit.load(Relaxed));
+    let (small, large) = layers.split_at(count_fitting(&layers, room, |layer| layer.meta.size));
+    let copying = join_all(small.iter().map(|layer| {
+        context.fetcher.fill(&layer.object, layer.object.all(), Priority::Scan, Worth::ReadOnce)
+    }));
+    tokio::join!(copying, fetch_indexes(context, large, room));
 }
 
-/// Copies layers, one at a time, for as long as storage is open.
-pub async fn copy_ahead(storage: Weak<Storage>) {
-    let mut backoff = BACKOFF;
-    loop {
-        let next =
-            storage.upgrade().map(|storage| (storage.next_to_copy(), storage.context.clone()));
-        let Some((layer, context)) = next else { return };
-        let Some(layer) = layer else {
-            drop(context);
-            tokio::time::sleep(INTERVAL).await;
-            continue;
-        };
-
-        // A layer is not deleted while it is held here, so its copy goes with it.
-        let outcome =
-            download(&*context.bucket, &layer.object, layer.meta.size, layer.local.path()).await;
-        layer.local.present.store(outcome.is_ok(), Relaxed);
-        layer.misses.store(0, Relaxed);
-        if outcome.is_err() {
-            layer.postponed_until.store(context.now() + FAILED_MILLIS, Relaxed);
+/// Copies indexes and layers for as long as storage is open.
+pub async fn copy_ahead(storage: Weak<Storage>, context: Arc<Context>) {
+    let cache = context.parts();
+    // Copying gives way to scans and warming, which would fetch the same bytes a second time.
+    let activity =
+        || (cache.evicted_bytes.load(Relaxed), context.fetcher.counters.bulk_misses.load(Relaxed));
+    let mut evicted_bytes = 0;
+    let mut last_eviction = None;
+    let mut delays = FAILURE_DELAYS;
+    for round in 1.. {
+        let before = activity();
+        sleep(INTERVAL).await;
+        let Some(layers) = storage.upgrade().map(|storage| storage.wanted_layers()) else { return };
+        if round % ROUNDS_PER_CHECK == 0 && !layers.is_empty() {
+            cache.forget_deleted(layers.iter().map(|layer| layer.object.clone()).collect()).await;
         }
-        drop((layer, context));
+        let mut has_succeeded = fetch_indexes(&context, &layers, u64::MAX).await;
 
-        match outcome {
-            Ok(()) => backoff.reset(),
-            Err(error) => {
-                tracing::debug!(%error, "a layer was not copied to the local disk");
-                tokio::time::sleep(backoff.next_delay()).await;
-            }
+        let limit = cache.limit.load(Relaxed);
+        if std::mem::replace(&mut evicted_bytes, before.0) != before.0 {
+            last_eviction = Some((Instant::now(), limit));
+        }
+        last_eviction.take_if(|(at, then)| at.elapsed() > EVICTION_PAUSE || limit / 2 > *then);
+        let may_go_on =
+            || last_eviction.is_none() && activity() == before && storage.strong_count() > 0;
+        has_succeeded &= copy_layers(&context, layers, &may_go_on).await;
+        if has_succeeded {
+            delays.reset();
+        } else {
+            sleep(delays.next_delay()).await;
         }
     }
+}
+
+/// Copies the first `layers`, as far as they fit into the free room. Gives up and returns `false`
+/// if the object store fails, or the cache does not take a piece.
+async fn copy_layers(
+    context: &Context,
+    mut layers: Vec<Arc<Layer>>,
+    may_go_on: &(dyn Fn() -> bool + Sync),
+) -> bool {
+    if !may_go_on() {
+        return true;
+    }
+    let cache = context.parts();
+    let missing = |layer: &Layer| {
+        layer
+            .meta
+            .size
+            .next_multiple_of(UNIT)
+            .saturating_sub(cache.extents().bytes_of(layer.object.file))
+    };
+    layers.retain(|layer| {
+        missing(layer) > 0 && layer.object.postponed_until.load(Relaxed) <= cache.now()
+    });
+    layers.truncate(count_fitting(&layers, cache.room(), missing));
+
+    // Holding the layers meanwhile would keep those that a merge replaces from being deleted.
+    let mut pieces = Vec::new();
+    for layer in layers {
+        let starts = layer.object.all().step_by(PIECE_BYTES as usize);
+        pieces.extend(starts.map(|start| (layer.object.clone(), start)));
+    }
+    let copy = async |(object, start): (Arc<Object>, u64)| {
+        let piece = start..object.all().end.min(start + PIECE_BYTES);
+        if !may_go_on() || object.is_deleted.load(Relaxed) {
+            return true;
+        }
+        match context.fetcher.fill(&object, piece.clone(), Priority::Background, Worth::Spare).await
+        {
+            Ok(()) => cache.missing_bytes(&object, &piece) == 0,
+            // A lost object must not hold up the others. The scrub reports it.
+            Err(StorageError::Corrupt(_)) => {
+                object.postponed_until.store(cache.now() + LOST_SECONDS, Relaxed);
+                true
+            }
+            Err(_) => false,
+        }
+    };
+    let copies = Vec::from_iter(pieces.into_iter().map(|piece| copy(piece).boxed()));
+    stream::iter(copies).buffer_unordered(PIECES_AT_ONCE).all(std::future::ready).await
 }

@@ -12,11 +12,9 @@
 
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use types::TimelineId;
 
 use super::Storage;
-use super::local_copies::Dormant;
 use crate::StorageError;
 use crate::manifest::Stamp;
 use crate::manifest::stored::{Chain, Manifest};
@@ -57,23 +55,13 @@ impl Storage {
             let (copy, chain) = is_remote.then(|| newest.to_copy().ok()).flatten().unzip();
             self.sleepers().insert(id, Sleeper { stamp: newest.stamp, chain: chain.map(Box::new) });
             self.slots().remove(&id);
-
-            let mut copies = Dormant::of(&timeline);
-            let new = |copy: &Bytes| {
-                Dormant::new(self.manifest_path(id), copy.len() as u64, self.context.now())
-            };
-            copies.extend(copy.as_ref().map(new));
-            if !copies.is_empty() {
-                self.dormant.lock().insert(id, copies);
-            }
             (timeline, copy)
         };
 
         timeline.stop().await;
         if let Some(copy) = copy {
             // Without the file, or with a part of it, the manifest is read from the object store.
-            let _ = tokio::fs::create_dir_all(self.context.dir(id)).await;
-            let _ = tokio::fs::write(self.manifest_path(id), copy).await;
+            self.context.parts().store_file(self.manifest_path(id), copy).await;
         }
         true
     }

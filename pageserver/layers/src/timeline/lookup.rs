@@ -1,9 +1,15 @@
 //! Searches a timeline for versions: in memory, then in files from the newest run to
 //! the oldest, then in the ancestor as of the branch point.
 //!
+//! A search waits for the object store once, however many runs it needs. Its first pass asks for
+//! each part that is not cached, and goes on without it. If there was such a part, a second pass
+//! waits for the answers in the order of the runs, and ends at the first whole value. So neither
+//! the order of the answers matters, nor what becomes of older ones (hazard H-S31).
+//!
 //! Whether a position is still kept is checked under the lock under which the files are taken.
 //! Those files stay for as long as the read needs them, even if the cutoff advances meanwhile.
 
+use std::future::pending;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +17,28 @@ use std::time::Duration;
 use futures::future::{BoxFuture, Either};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, TryStreamExt};
-use types::{Key, Lsn};
+use tokio::time::Instant;
+use types::{Key, Lsn, Priority};
 
 use super::Timeline;
 use super::state::State;
 use crate::key_lsn::KeyLsn;
+use crate::layer::{Wait, awaited};
+use crate::parts::extents::Worth;
+use crate::parts::fetcher::Need;
+use crate::parts::reader::Reader;
 use crate::search::{Scan, Search};
 use crate::{StorageError, Version};
 
 /// How long a branch waits for its ancestor to read WAL up to the branch point again after a
 /// restart.
 const ANCESTOR_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this time a scan goes on with the blocks that it has: it may not need the others.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// This many keys in a row count as a part of a table scan.
 const SCAN_KEYS_MIN: usize = 16;
+/// Keys are in a row if their blocks are at most this far apart. A scan leaves out local pages.
+const SCAN_STEP_MAX: u32 = 4;
 
 /// On whose behalf a search runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,39 +53,106 @@ pub enum Lookup {
 type Below = Option<(Arc<Timeline>, Lsn)>;
 
 impl Timeline {
-    /// Gathers the versions up to `at` that `searches` need.
-    pub(crate) fn search<'a>(
-        &'a self,
-        searches: &'a mut [Search],
+    /// For each `(key, floor)` its versions with `floor < lsn <= at`, from the newest whole one on.
+    pub(crate) async fn search(
+        &self,
+        keys: &[(Key, Lsn)],
         at: Lsn,
         lookup: Lookup,
-    ) -> BoxFuture<'a, Result<(), StorageError>> {
+        reader: &Reader,
+    ) -> Result<Vec<Vec<Version>>, StorageError> {
+        let pass = |wait| self.search_once(keys, at, lookup, reader, wait);
+        let mut found = pass(Wait::Never).await;
+        let mut waited = Duration::ZERO;
+        if let Ok(None) = found {
+            let began = Instant::now();
+            // The first pass could not ask for the blocks behind an index that was missing.
+            let asking = async {
+                if reader.has_fetched_index() {
+                    let _ = pass(Wait::ForIndexes).await;
+                }
+                pending().await
+            };
+            let reading = async {
+                // Blocks that were unpacked early would only take memory until the last ones come.
+                if keys.len() >= SCAN_KEYS_MIN && reader.priority() != Priority::Query {
+                    let _ = tokio::time::timeout(ARRIVAL_TIMEOUT, reader.arrived()).await;
+                }
+                pass(Wait::Always).await
+            };
+            found = tokio::select! {
+                found = reading => found,
+                never = asking => never,
+            };
+            waited = began.elapsed();
+        }
+        reader.end_search(self.context.parts(), waited);
+        found.map(awaited)
+    }
+
+    /// One pass through the timeline and its ancestors; `None` if it has skipped a part.
+    fn search_once<'a>(
+        &'a self,
+        keys: &'a [(Key, Lsn)],
+        at: Lsn,
+        lookup: Lookup,
+        reader: &'a Reader,
+        wait: Wait,
+    ) -> BoxFuture<'a, Result<Option<Vec<Vec<Version>>>, StorageError>> {
         async move {
-            let mut below = self.search_here(searches, at, lookup).await?;
-            while let Some((ancestor, at)) =
-                below.filter(|(_, at)| searches.iter().any(|search| search.continues(*at)))
-            {
-                ancestor.wait_for_lsn(at).await?;
-                below = ancestor.search_here(searches, at, Lookup::Reader).await?;
+            let mut searches =
+                Vec::from_iter(keys.iter().map(|(key, floor)| Search::new(*key, *floor)));
+            let searching = async {
+                let mut below = self.search_here(&mut searches, at, lookup, reader, wait).await?;
+                while let Some((ancestor, at)) =
+                    below.filter(|(_, at)| searches.iter().any(|search| search.continues(*at)))
+                {
+                    if searches.iter().any(Search::has_skipped) && ancestor.lsns().ingest_lsn < at {
+                        break;
+                    }
+                    ancestor.wait_for_lsn(at).await?;
+                    below = ancestor
+                        .search_here(&mut searches, at, Lookup::Reader, reader, wait)
+                        .await?;
+                }
+                Ok(())
+            };
+            let outcome = searching.await;
+            // An error may lie below a whole value in a part that was skipped.
+            if searches.iter().any(Search::has_skipped) {
+                return Ok(None);
             }
-            Ok(())
+            outcome.map(|()| Some(searches.into_iter().map(Search::into_versions).collect()))
         }
         .boxed()
     }
 
-    /// For background work: the versions of one key with `floor < lsn <= at`, from the newest whole
-    /// one on.
+    /// As [`Timeline::search`], for background work on one key.
     pub(crate) async fn search_one(
         &self,
         key: Key,
         floor: Lsn,
         at: Lsn,
     ) -> Result<Vec<Version>, StorageError> {
-        let mut search = [Search::new(key, floor)];
         self.wait_for_lsn(at).await?;
-        self.search(&mut search, at, Lookup::Owner).await?;
-        let [search] = search;
-        Ok(search.into_versions())
+        let reader = Reader::new(Priority::Background);
+        Ok(self.search(&[(key, floor)], at, Lookup::Owner, &reader).await?.remove(0))
+    }
+
+    /// The same, without waiting for the object store. Returns `None` if something has to be
+    /// fetched, and has that cached for the next attempt.
+    pub(crate) async fn search_cached(
+        &self,
+        key: Key,
+        floor: Lsn,
+        at: Lsn,
+    ) -> Result<Option<Vec<Version>>, StorageError> {
+        self.wait_for_lsn(at).await?;
+        let reader =
+            Reader::with(Need { priority: Priority::Background, worth: Some(Worth::Reused) });
+        let found =
+            self.search_once(&[(key, floor)], at, Lookup::Owner, &reader, Wait::Never).await?;
+        Ok(found.and_then(|mut found| found.pop()))
     }
 
     async fn search_here(
@@ -78,6 +160,8 @@ impl Timeline {
         searches: &mut [Search],
         at: Lsn,
         lookup: Lookup,
+        reader: &Reader,
+        wait: Wait,
     ) -> Result<Below, StorageError> {
         let (files, below) = {
             let state = self.state();
@@ -92,15 +176,18 @@ impl Timeline {
         };
 
         let follows = |one: &Search, next: &Search| {
-            one.key.block.checked_add(1).is_some_and(|block| next.key == Key { block, ..one.key })
+            next.key == Key { block: next.key.block, ..one.key }
+                && (1..=SCAN_STEP_MAX).contains(&next.key.block.saturating_sub(one.key.block))
         };
         let reads = FuturesUnordered::new();
         for run in searches.chunk_by_mut(follows) {
             if run.len() >= SCAN_KEYS_MIN {
-                reads.push(Either::Left(Box::pin(files.search_in_order(run, at))));
+                reads.push(Either::Left(Box::pin(files.search_in_order(run, at, reader, wait))));
             } else {
                 let unfinished = run.iter_mut().filter(|search| search.continues(at));
-                unfinished.for_each(|search| reads.push(Either::Right(files.search(search, at))));
+                unfinished.for_each(|search| {
+                    reads.push(Either::Right(files.search(search, at, reader, wait)))
+                });
             }
         }
         reads.try_collect::<()>().await?;

@@ -3,13 +3,13 @@
 use std::ops::Bound;
 use std::sync::atomic::Ordering::SeqCst;
 
-use types::{Key, Lsn};
+use types::{Key, Lsn, Priority};
 
 use super::Timeline;
 use super::lookup::Lookup;
 use super::whole::{SHORT_TIMEOUT, WholeValues};
+use crate::parts::reader::Reader;
 use crate::retention::EVERYTHING;
-use crate::search::Search;
 use crate::{StorageError, Version};
 
 /// A read that finds more than this many times `deltas_max` deltas in a row stores a whole value.
@@ -24,7 +24,17 @@ impl Timeline {
         keys: &[(Key, Lsn)],
         at: Lsn,
     ) -> Result<Vec<Vec<Version>>, StorageError> {
-        self.read(at, || self.try_versions(keys, at)).await
+        self.versions_for(&Reader::new(Priority::Query), keys, at).await
+    }
+
+    /// The same for a reader that has another priority, or wants to know how long it has waited.
+    pub async fn versions_for(
+        &self,
+        reader: &Reader,
+        keys: &[(Key, Lsn)],
+        at: Lsn,
+    ) -> Result<Vec<Vec<Version>>, StorageError> {
+        self.read(at, || self.try_versions(reader, keys, at)).await
     }
 
     /// Runs a read, and repeats it if it may have failed because it continued in an ancestor that
@@ -46,13 +56,11 @@ impl Timeline {
 
     async fn try_versions(
         &self,
+        reader: &Reader,
         keys: &[(Key, Lsn)],
         at: Lsn,
     ) -> Result<Vec<Vec<Version>>, StorageError> {
-        let mut searches: Vec<Search> =
-            keys.iter().map(|(key, floor)| Search::new(*key, *floor)).collect();
-        self.search(&mut searches, at, Lookup::Reader).await?;
-        let found: Vec<Vec<Version>> = searches.into_iter().map(Search::into_versions).collect();
+        let found = self.search(keys, at, Lookup::Reader, reader).await?;
 
         for ((key, _), versions) in keys.iter().zip(&found) {
             if let Some(last) = versions.last()
@@ -117,7 +125,7 @@ impl Timeline {
                 }
                 // Only a search knows from which LSN on each timeline trusts this key.
                 let oldest = self
-                    .try_versions(&[(key, Lsn::INVALID)], at)
+                    .try_versions(&Reader::new(Priority::Query), &[(key, Lsn::INVALID)], at)
                     .await?
                     .into_iter()
                     .flatten()

@@ -73,6 +73,8 @@ pub struct CompactionRequests {
     pub done: u64,
     /// When damaged layers may be tried again.
     pub retry_at: Option<Instant>,
+    /// The layers' extra requests at the last tick, in units of the least that pays for a merge.
+    pub extra_requests: u64,
 }
 
 impl CompactionRequests {
@@ -171,6 +173,7 @@ impl State {
             dirty_since: None,
             frozen: VecDeque::new(),
             compaction: CompactionRequests {
+                extra_requests: 0,
                 asked: u64::from(!files.layers.is_empty()),
                 done: 0,
                 retry_at: None,

@@ -61,7 +61,7 @@ impl<'a> WholeValues<'a> {
             // An inherited version. The ancestor keeps only what is seen at the branch point.
             return Ok(None);
         } else {
-            found = self.search(*key, floor, lsn).await?;
+            found = self.search(*key, floor, lsn).await?.unwrap_or_default();
             &found
         };
 
@@ -99,11 +99,8 @@ impl<'a> WholeValues<'a> {
             return Ok(known.clone());
         }
 
-        let newest = self
-            .search(key, Lsn::INVALID, at)
-            .await?
-            .pop()
-            .filter(|newest| newest.value.is_whole());
+        let Some(mut versions) = self.search(key, Lsn::INVALID, at).await? else { return Ok(None) };
+        let newest = versions.pop().filter(|newest| newest.value.is_whole());
         let value = newest.map(|newest| Bytes::copy_from_slice(newest.value.bytes()));
 
         if self.guards.first_key_value().is_some_and(|((other, _), _)| *other != key) {
@@ -115,19 +112,20 @@ impl<'a> WholeValues<'a> {
         Ok(value)
     }
 
+    /// With a time limit, this returns `None` instead of waiting for the object store.
     async fn search(
         &mut self,
         key: Key,
         floor: Lsn,
         at: Lsn,
-    ) -> Result<Vec<Version>, StorageError> {
+    ) -> Result<Option<Vec<Version>>, StorageError> {
         let timeline = self.timeline;
         let Some(time_limit) = &mut self.time_limit else {
-            return retry(|| timeline.search_one(key, floor, at)).await;
+            return retry(|| timeline.search_one(key, floor, at)).await.map(Some);
         };
 
         let started = Instant::now();
-        let read = timeout(*time_limit, timeline.search_one(key, floor, at)).await;
+        let read = timeout(*time_limit, timeline.search_cached(key, floor, at)).await;
         *time_limit = time_limit.saturating_sub(started.elapsed());
         read.map_err(|_| StorageError::Unavailable("reading older layers takes too long".into()))?
     }

@@ -1,5 +1,6 @@
 //! An object store that is unreachable, damaged files, and memory that is always short.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -111,6 +112,8 @@ async fn damaged_local_copies_are_replaced_by_the_object_store() {
 
     // And if the object store's bytes are damaged, too, the read fails.
     let layer = bucket.objects.lock().keys().find(|key| key.contains("/layers/")).unwrap().clone();
+    let mut bytes = bucket.objects.lock()[&layer].to_vec();
+    bytes[10] ^= 1;
     bucket.objects.lock().insert(layer, bytes.into());
     let elsewhere = tempfile::tempdir().unwrap();
     let timeline = open(elsewhere.path(), &bucket).await.open_timeline(id(1)).await.unwrap();
@@ -330,8 +333,12 @@ async fn local_copies_have_a_limit() {
     }
     timeline.flush().await.unwrap();
 
-    let local =
-        || local_files(&site.dir).iter().map(|file| file.metadata().unwrap().len()).sum::<u64>();
+    let local = || {
+        local_files(&site.dir)
+            .iter()
+            .map(|file| file.metadata().map_or(0, |file| file.blocks() * 512))
+            .sum::<u64>()
+    };
     until("the copies fit", || local() <= 10_000).await;
     assert!(timeline.stats().layer_bytes > 60_000);
     for block in 0..20 {

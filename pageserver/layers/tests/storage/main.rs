@@ -6,6 +6,7 @@
 mod ancestry;
 mod bulk;
 mod downgrade;
+mod far;
 mod faults;
 mod fencing;
 mod history;

@@ -42,6 +42,12 @@ pub struct FaultyBucket {
     pub holds_reads: AtomicBool,
     /// Reading parts of objects takes this many milliseconds.
     pub delay_ms: AtomicU64,
+    /// Reading parts of these objects takes so many milliseconds more.
+    pub delays_ms: Mutex<BTreeMap<String, u64>>,
+    /// The store says that it gets too many requests.
+    pub is_throttling: AtomicBool,
+    /// Requests for parts of objects.
+    pub reads: AtomicU64,
     /// Every request takes this many milliseconds.
     pub latency_ms: AtomicU64,
     /// Some puts and reads of parts take long, so that tasks overtake each other.
@@ -205,7 +211,9 @@ impl Bucket for FaultyBucket {
         if self.holds_reads.load(Relaxed) {
             std::future::pending::<()>().await;
         }
-        if let delay @ 1.. = self.delay_ms.load(Relaxed) {
+        self.reads.fetch_add(1, Relaxed);
+        let own_delay = self.delays_ms.lock().get(key).copied().unwrap_or(0);
+        if let delay @ 1.. = self.delay_ms.load(Relaxed) + own_delay {
             tokio::time::sleep(Duration::from_millis(delay)).await;
         }
 
@@ -238,6 +246,10 @@ impl Bucket for FaultyBucket {
             Ok(())
         })
         .await
+    }
+
+    fn is_throttling(&self) -> bool {
+        self.is_throttling.load(Relaxed)
     }
 
     fn is_local(&self) -> bool {

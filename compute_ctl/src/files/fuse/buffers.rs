@@ -1,0 +1,95 @@
+//! Samples Postgres's buffers, so that eviction and the working set know the pages whose reads
+//! never reach the mount. [`Buffers`] says what a sample means.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pagefs::{Buffers, Millis};
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::sleep;
+use wire::task::spawn_blocking;
+
+use super::backend::Descriptors;
+use super::files::Files;
+use super::store::Store;
+
+/// The interval between samples, and that while nothing seems to happen.
+const INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_MILLIS: Millis = 20_000;
+/// Sampling takes no more than this fraction of the time.
+const TIME_DIVISOR: u32 = 300;
+/// The first attempts may come before Postgres has its buffers.
+const FAILURES_BEFORE_WARNING: u32 = 5;
+
+#[derive(Default)]
+struct Sampler {
+    descriptors: Option<Descriptors>,
+    last: Buffers,
+    sampled_at: Millis,
+    failures: u32,
+}
+
+/// Samples the buffers of the postmaster `pid` until the future is dropped.
+pub async fn keep_sampling(files: &Arc<Files>, store: &Arc<Store>, pid: u32) {
+    let mut sampler = Sampler::default();
+    let mut changes = None;
+    let mut interval = INTERVAL;
+    loop {
+        sleep(interval).await;
+        let is_idle = changes.replace(store.cache.changes()) == changes;
+        if is_idle && store.cache.now() < sampler.sampled_at + IDLE_MILLIS {
+            continue;
+        }
+
+        let files = files.clone();
+        let store = store.clone();
+        let sampling = spawn_blocking(move || {
+            let began = thread_time();
+            if sampler.sample(&files, &store, pid).is_none() {
+                sampler.note_failure();
+            }
+            (sampler, thread_time() - began)
+        });
+        let cost;
+        (sampler, cost) = sampling.await.unwrap_or_default();
+        interval = INTERVAL.max(TIME_DIVISOR * cost);
+    }
+}
+
+/// The processor time of this thread.
+fn thread_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+impl Sampler {
+    fn sample(&mut self, files: &Files, store: &Store, pid: u32) -> Option<()> {
+        let before = std::mem::replace(&mut self.sampled_at, store.cache.now());
+        if self.descriptors.is_none() {
+            self.descriptors = Descriptors::of(pid);
+        }
+        let buffers = self.descriptors.as_ref()?.sample(&self.last)?;
+        *store.hottest.lock() = Arc::new(buffers.hottest(store.cache.limit() / 2));
+        // The pages of an idle endpoint have to age, or it would never give up its share.
+        if buffers != self.last {
+            let uses = Vec::from_iter(buffers.uses(before, self.sampled_at));
+            for uses in uses.chunk_by(|one, next| one.0 == next.0) {
+                let Some(file) = files.find_segment(uses[0].0) else { continue };
+                let mut contents = file.contents();
+                uses.iter().for_each(|(_, number, at)| contents.note_use(*number, *at));
+            }
+            store.cache.note_use();
+        }
+        self.last = buffers;
+        Some(())
+    }
+
+    fn note_failure(&mut self) {
+        self.failures += 1;
+        if self.failures == FAILURES_BEFORE_WARNING {
+            tracing::warn!(
+                "cannot read which pages are in Postgres's buffers, so a full cache may evict busy \
+                 pages. If Varve runs as root in a container, give it the capability SYS_PTRACE"
+            );
+        }
+    }
+}
