@@ -16,6 +16,7 @@ use bucket::testing::Weed;
 use serde_json::Value;
 
 use crate::delay::Delay;
+use crate::far_store::{Distance, FarStore};
 use crate::logs::{AFTER_FAULTS, Logs};
 use crate::namespaces::{Namespace, run_network_tool};
 use crate::{
@@ -50,6 +51,10 @@ pub struct Hosts {
     pub program: PathBuf,
     /// Absent if a folder is the object store.
     weed: Option<Weed>,
+    /// Takes the place of `weed`.
+    far_store: Option<FarStore>,
+    /// Lines for the top of each `node.toml`.
+    settings: String,
     /// Otherwise all hosts are addresses on loopback.
     has_network: bool,
     namespaces: BTreeMap<usize, Arc<Namespace>>,
@@ -85,6 +90,26 @@ impl Hosts {
         let mut hosts = Hosts::with_bridge();
         hosts.program = program;
         hosts.install(count)
+    }
+
+    /// As [`Hosts::start`], with the object store as far away as S3.
+    pub fn start_with_far_store(count: usize) -> Hosts {
+        Hosts::far_from_store().install(count)
+    }
+
+    /// The same on [disks of their own](Hosts::start_on_own_disks), with caches of 16 MiB.
+    pub fn start_with_tiny_caches(count: usize) -> Hosts {
+        let mut hosts = Hosts::far_from_store();
+        hosts.has_own_disks = true;
+        hosts.settings = "cache_mib = 16\n".into();
+        hosts.install(count)
+    }
+
+    fn far_from_store() -> Hosts {
+        let mut hosts = Hosts::with_bridge();
+        hosts.far_store = Some(FarStore::start(OUTSIDE, Distance::S3));
+        hosts.object_store = "s3://varve/hosts".into();
+        hosts
     }
 
     async fn in_network() -> Hosts {
@@ -137,6 +162,8 @@ impl Hosts {
             password_key,
             program: varve_binary(),
             weed: None,
+            far_store: None,
+            settings: String::new(),
             has_network: false,
             namespaces,
             running,
@@ -220,15 +247,24 @@ impl Hosts {
             &["node", "add", "--object-store", &self.object_store, "--address", &address],
         );
         command.args(node);
-        assert!(
-            command
-                .stdout(File::create(self.config_file(host)).expect("a file"))
-                .status()
-                .expect("varve runs")
-                .success()
-        );
+        let mut file = File::create(self.config_file(host)).expect("a file");
+        std::io::Write::write_all(&mut file, self.settings.as_bytes()).expect("a file");
+        assert!(command.stdout(file).status().expect("varve runs").success());
 
         self.boot(host);
+    }
+
+    /// Brings the endpoint to one of three hosts, by draining the others.
+    pub async fn gather_on(&self, host: usize) {
+        let others: Vec<String> =
+            (1..=3).filter(|other| *other != host).map(|other| format!("n{other}")).collect();
+        for verb in ["drain", "resume"] {
+            others.iter().for_each(|name| drop(self.varve(host, &["node", verb, name])));
+        }
+
+        self.commit_through(host).await;
+        // Wait until all nodes have read that they are resumed.
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 
     /// The IP address of a host.
@@ -322,6 +358,7 @@ impl Hosts {
             .env("VARVE_POSTGRES", postgres_dir())
             .env("NO_PROXY", OUTSIDE);
         command.envs(self.weed.iter().flat_map(Weed::environment));
+        command.envs(self.far_store.iter().flat_map(FarStore::environment));
         self.namespaces.get(&host).inspect(|namespace| namespace.enter(&mut command));
         command
     }

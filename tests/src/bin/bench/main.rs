@@ -8,12 +8,14 @@
 mod api;
 mod console;
 mod cpu;
+mod far;
 mod floor;
 mod growth;
 mod imports;
 mod in_process;
 mod neighbours;
 mod node;
+mod oltp;
 mod pageserver;
 mod pgbench;
 mod profile;
@@ -97,6 +99,10 @@ enum Part {
     Wake,
     /// An import beside `pg_basebackup`, and its follower beside a stock standby.
     Import,
+    /// Reads from an object store that is 30 ms away. Takes a quarter of an hour.
+    Far,
+    /// The loss of a host with such a store; needs root.
+    Failover,
     /// The same as `machine` on three nodes; needs root.
     Nodes,
     /// The same with a millisecond between the hosts.
@@ -192,6 +198,8 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Import => imports::run(bench, is_tiny),
         Part::ImportMemory => imports::memory(is_tiny),
         Part::ImportLatency => imports::into_slow_store(bench, is_tiny),
+        Part::Far => far::reads(bench, is_tiny),
+        Part::Failover => far::failover(bench, is_tiny),
         Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),
         Part::Distant if !harness::can_delay() => {
             eprintln!("NOT RUN: a delay between hosts needs /dev/net/tun.");

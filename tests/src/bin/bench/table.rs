@@ -56,16 +56,16 @@ pub struct Bench {
     /// Names what is being measured.
     title: RefCell<String>,
     rows: RefCell<Vec<String>>,
-    /// The lines of the tables with CPU times.
-    cpu_tables: RefCell<Vec<String>>,
+    /// The lines of the tables that have further columns.
+    own_tables: RefCell<Vec<String>>,
 }
 
 impl Bench {
     pub fn new(size: Size, profiles: Option<PathBuf>) -> Bench {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let (title, rows, cpu_tables) = Default::default();
-        Bench { size, runtime, profiles, title, rows, cpu_tables }
+        let (title, rows, own_tables) = Default::default();
+        Bench { size, runtime, profiles, title, rows, own_tables }
     }
 
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
@@ -88,10 +88,29 @@ impl Bench {
     /// Begins a table for the rows of [`Bench::compare_runs`].
     pub fn begin_cpu_table(&self, title: &str) {
         eprintln!("{title}");
-        self.cpu_tables.borrow_mut().push(format!(
+        self.own_tables.borrow_mut().push(format!(
             "\n{title}\n\n| work | Varve | beside it | | ratio | CPU µs, Varve | CPU µs beside \
              it | goal | |\n|---|---|---|---|---|---|---|---|---|"
         ));
+    }
+
+    /// Begins a table for the rows of [`Bench::add_with_cost`].
+    pub fn begin_cost_table(&self, title: &str) {
+        self.title.replace(title.into());
+        self.own_tables.borrow_mut().push(format!(
+            "\n{title}, in one run\n\n| work | Varve | beside it | | ratio | goal | | requests | \
+             MB fetched |\n|---|---|---|---|---|---|---|---|---|"
+        ));
+    }
+
+    /// Adds a row with Varve's and the peer's figure of one run, and with the requests and bytes
+    /// that the run has cost.
+    pub fn add_with_cost(&self, work: &Work, figures: (f64, f64), cost: Option<(u64, u64)>) {
+        let cost = cost
+            .map_or("|".into(), |(requests, bytes)| format!("{requests} | {}", bytes / 1_000_000));
+        let row = format!("{} {cost} |", row(work, &[figures], None));
+        eprintln!("{row}");
+        self.own_tables.borrow_mut().push(row);
     }
 
     /// As [`Bench::compare`], with the CPU time of a transaction.
@@ -107,7 +126,7 @@ impl Bench {
         };
         let row = row(&work, &pairs(|run| run.rate), Some(&pairs(|run| run.cpu_microseconds)));
         eprintln!("{row}");
-        self.cpu_tables.borrow_mut().push(row);
+        self.own_tables.borrow_mut().push(row);
     }
 
     fn alternate<T>(
@@ -164,8 +183,8 @@ impl Bench {
 
     /// Prints all rows, in Markdown.
     pub fn print(&self) {
-        let (rows, cpu_tables) = (self.rows.borrow(), self.cpu_tables.borrow());
-        if !rows.is_empty() || !cpu_tables.is_empty() {
+        let (rows, own_tables) = (self.rows.borrow(), self.own_tables.borrow());
+        if !rows.is_empty() || !own_tables.is_empty() {
             let rounds = self.size.rounds;
             println!("\nMedians of {rounds} alternating runs, with the lowest and the highest.");
         }
@@ -173,7 +192,7 @@ impl Bench {
             println!("\n| work | Varve | beside it | | ratio | goal | |");
             println!("|---|---|---|---|---|---|---|");
         }
-        rows.iter().chain(&*cpu_tables).for_each(|line| println!("{line}"));
+        rows.iter().chain(&*own_tables).for_each(|line| println!("{line}"));
     }
 }
 
@@ -232,6 +251,9 @@ impl Spread {
 
 impl std::fmt::Display for Spread {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.lowest == self.highest {
+            return f.write_str(&number(self.median));
+        }
         write!(f, "{} ({}–{})", number(self.median), number(self.lowest), number(self.highest))
     }
 }

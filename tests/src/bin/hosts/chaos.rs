@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::eventually;
 use harness::{Hosts, Ledger};
+use harness::{eventually, postgres_tool, query};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
@@ -24,6 +24,10 @@ const FAULTS_PER_ROUND: usize = 8;
 const WAIT_MAX: Duration = Duration::from_secs(25);
 /// The clients of a burst.
 const BURST: usize = 600;
+
+/// 40 MB of pages.
+const LARGE_TABLE: &str = "CREATE TABLE large AS \
+    SELECT i, 0 AS n, repeat(md5(i || '-0'), 10) AS pad FROM generate_series(1, 110000) i";
 
 /// Shifts the clock of the programs that load it by `CLOCK_ERROR` seconds.
 const WRONG_CLOCK: &str = r#"
@@ -104,10 +108,29 @@ struct Chaos {
     projects: Option<Projects>,
 }
 
-pub async fn run(length: Duration, seed: u64, with_projects: bool) {
+/// Changes scattered rows of [`LARGE_TABLE`], and checks that all rows have all changes so far.
+fn check_large_table(hosts: &Hosts, round: usize) {
+    let due = format!("(({round} + 100 - i % 100) / 100)");
+    let sql = format!(
+        "UPDATE large SET n = n + 1, pad = repeat(md5(i || '-' || n + 1), 10)
+             WHERE i % 100 = {round} % 100 AND n < {due};
+         SELECT 'right: ' || count(*) FROM large
+             WHERE n = {due} AND pad = repeat(md5(i || '-' || n), 10)"
+    );
+    eventually("the large table is read", || {
+        let answer = query(&hosts.url(1), &sql);
+        answer.split_once("right: ").inspect(|(_, rows)| assert_eq!(*rows, "110000")).is_some()
+    });
+}
+
+pub async fn run(length: Duration, seed: u64, with_projects: bool, is_far: bool) {
     println!("seed {seed}");
     let started = Instant::now();
-    let hosts = Hosts::start_on_own_disks(3).await;
+    let hosts =
+        if is_far { Hosts::start_with_tiny_caches(3) } else { Hosts::start_on_own_disks(3).await };
+    if is_far {
+        postgres_tool("psql", &["-Xc", LARGE_TABLE, &hosts.url(1)]);
+    }
     // Random faults cause all kinds of errors. Panics still count.
     hosts.expect_errors(&[""]);
     let mut chaos = Chaos {
@@ -144,6 +167,9 @@ pub async fn run(length: Duration, seed: u64, with_projects: bool) {
             chaos.inject(fault, &order, &ledger).await;
             chaos.hosts.await_ready();
             ledger.progress(100).await;
+            if is_far {
+                check_large_table(&chaos.hosts, faults);
+            }
             if let Some(projects) = &mut chaos.projects {
                 projects.operate(&chaos.hosts, &mut chaos.random);
             }

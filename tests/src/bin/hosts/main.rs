@@ -31,6 +31,9 @@ enum Run {
         /// With further projects of PostgreSQL 15 and 18, which must be installed.
         #[arg(long)]
         projects: bool,
+        /// With the object store 30 ms away, and a table that is larger than the caches.
+        #[arg(long)]
+        far: bool,
     },
     /// Kill the host of the endpoint under load, and measure how long it takes until a commit
     /// through another host's address.
@@ -62,8 +65,8 @@ enum Run {
 
 fn main() {
     match Run::parse() {
-        Run::Chaos { minutes, seed, projects } => {
-            in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed, projects))
+        Run::Chaos { minutes, seed, projects, far } => {
+            in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed, projects, far))
         }
         Run::Failover { tries, standby } => in_own_network(time_failovers(tries, standby)),
         Run::Histories { events } => {
@@ -82,7 +85,7 @@ async fn start_load(hosts: &Hosts, count: usize) -> Ledger {
 }
 
 async fn time_failovers(tries: usize, standby: bool) {
-    let mut hosts = Hosts::start(3).await;
+    let mut hosts = Hosts::start_with_far_store(3);
     let ledger = start_load(&hosts, 3).await;
 
     let mut times = Vec::new();
@@ -95,7 +98,7 @@ async fn time_failovers(tries: usize, standby: bool) {
         if !with_pageserver {
             hosts.separate_from_pageserver();
         } else if hosts.host_of("endpoint-main") != pageserver {
-            gather(&hosts, pageserver).await;
+            hosts.gather_on(pageserver).await;
         }
 
         let victim = hosts.host_of("endpoint-main");
@@ -131,17 +134,4 @@ async fn time_failovers(tries: usize, standby: bool) {
         times[tries / 2],
         times[tries - 1]
     );
-}
-
-/// Brings the endpoint to `host`, by draining the others.
-async fn gather(hosts: &Hosts, host: usize) {
-    let others: Vec<String> =
-        (1..=3).filter(|other| *other != host).map(|other| format!("n{other}")).collect();
-    for verb in ["drain", "resume"] {
-        others.iter().for_each(|name| drop(hosts.varve(host, &["node", verb, name])));
-    }
-
-    hosts.commit_through(host).await;
-    // Wait until all nodes have read that they are resumed.
-    tokio::time::sleep(Duration::from_secs(1)).await;
 }
