@@ -15,8 +15,6 @@ const MAIN: &str = "endpoint-main";
 
 /// Leaves less of the cluster's disk free than a mount sets aside. Returns the file that fills it.
 fn fill_disk(cluster: &Cluster) -> PathBuf {
-    // Any role may find the disk full for a moment.
-    cluster.expect_errors(&["No space left on device"]);
     let filler = cluster.dir.with_file_name("filler");
     let bytes = wire::cache::disk_space(&cluster.dir).expect("a disk").free - (40 << 20);
     let filled = Command::new("fallocate").arg(format!("-l{bytes}")).arg(&filler).status();

@@ -48,6 +48,12 @@ pub fn is_full(error: &io::Error) -> bool {
 impl Reserve {
     /// Sets the reserve aside, in `directory`.
     pub fn new(directory: &Path) -> io::Result<Reserve> {
+        // A reservation that is too large takes all free space before it fails. Meanwhile, the
+        // writes of other roles on this disk would fail too.
+        if wire::cache::disk_space(directory)?.free < reserve_len() {
+            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+        }
+
         let reserve = tempfile::tempfile_in(directory)?;
         match fallocate(&reserve, FallocateFlags::empty(), 0, reserve_len()) {
             Ok(()) => {}
