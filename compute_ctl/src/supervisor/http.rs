@@ -11,10 +11,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
-use wire::cache::{CacheShare, CacheStatus};
+use wire::cache::{CacheShare, CacheStatus, Warming};
 use wire::compute::{
     self, Activity, Handover, HandoverRequest, LeaseRequest, LoginAnswer, LoginRequest, Status,
-    Task,
+    Task, WarmingRequest,
 };
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Query, common_routes,
@@ -77,7 +77,7 @@ struct StatusQuery {
     info(title = "Varve compute", description = "One Postgres on Varve's storage."),
     paths(
         get_status, list_extensions, get_activity, look_up_login, renew_lease, put_cache, stop,
-        hand_over, run_task
+        hand_over, run_task, warm
     ),
     modifiers(&Conventions)
 )]
@@ -104,6 +104,7 @@ pub async fn serve(
         .route("/v1/login", post(look_up_login))
         .route("/v1/lease", post(renew_lease))
         .route("/v1/tasks", post(run_task))
+        .route("/v1/warming", post(warm))
         .route("/v1/cache", put(put_cache))
         .route("/v1/stop", post(self::stop));
     let routes = routes.route("/v1/handover", post(hand_over));
@@ -223,9 +224,26 @@ async fn run_task(
     Json(task): Json<Task>,
 ) -> Result<Json<Vec<Vec<Option<String>>>>, ApiError> {
     let postgres = state.postgres()?;
-    let running =
-        wire::task::spawn(async move { tasks::run(&postgres, &state.board.cache, &task).await });
+    let running = wire::task::spawn(async move { tasks::run(&postgres, &task).await });
     running.await.map_err(|error| ApiError::internal(error.to_string()))?.map(Json)
+}
+
+/// How far this compute has come with fetching pages ahead of their use.
+#[utoipa::path(post, path = "/v1/warming", request_body = WarmingRequest,
+    responses((status = 200, body = Warming), (status = 503, body = ErrorBody)))]
+async fn warm(
+    _: Admin,
+    State(state): State<AppState>,
+    Json(request): Json<WarmingRequest>,
+) -> Result<Json<Warming>, ApiError> {
+    // Without a mount, the start has copied all pages.
+    if !state.postgres()?.is_mounted {
+        return Ok(Json(Warming { whole_branch: true, ..Warming::default() }));
+    }
+    if request.begin {
+        state.board.cache.ask_for_whole_branch();
+    }
+    Ok(Json(state.board.cache.warming.lock().clone().unwrap_or_default()))
 }
 
 /// Sets the share of the local disk that this compute's pages may take. Its node does so each

@@ -1,5 +1,5 @@
-//! Does a superuser's work for the control plane: statements about roles and databases, dumps of a
-//! schema (hazard H-V12), and warming.
+//! Does a superuser's work for the control plane: statements about roles and databases, and dumps
+//! of a schema (hazard H-V12).
 
 use std::path::Path;
 use std::process::Stdio;
@@ -9,14 +9,12 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, copy_bidirecti
 use tokio::net::UnixListener;
 use tokio::process::Command;
 use tokio::sync::Mutex;
-use wire::cache::Warming;
 use wire::client::{Address, Row};
 use wire::compute::Task;
 use wire::frame::{STARTUP_LEN_MAX, WireError};
 use wire::http::{ApiError, ErrorCode};
 
 use crate::configuration::access;
-use crate::endpoint::cache::Cache;
 use crate::postgres::program;
 use crate::supervisor::dump_filter::for_readers;
 use crate::supervisor::running::Postgres;
@@ -34,12 +32,11 @@ const DUMP_BYTES_MAX: u64 = 64 << 20;
 static DUMPING: Mutex<()> = Mutex::const_new(());
 
 /// Runs a task to its end.
-pub async fn run(postgres: &Postgres, cache: &Cache, task: &Task) -> Result<Vec<Row>, ApiError> {
+pub async fn run(postgres: &Postgres, task: &Task) -> Result<Vec<Row>, ApiError> {
     let outcome = match task {
         Task::Sql { database, statements } => {
             run_sql(postgres, database.as_deref(), statements).await
         }
-        Task::Warm { begin } => warm(postgres, cache, *begin).map(|text| vec![vec![Some(text)]]),
         Task::DumpSchema { database } => {
             dump_schema(postgres, database).await.map(|text| vec![vec![Some(text)]])
         }
@@ -53,19 +50,6 @@ pub async fn run(postgres: &Postgres, cache: &Cache, task: &Task) -> Result<Vec<
         }
         _ => ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}")),
     })
-}
-
-/// Returns the progress of warming as JSON.
-fn warm(postgres: &Postgres, cache: &Cache, begin: bool) -> anyhow::Result<String> {
-    // Without a mount, the start has copied all pages.
-    let mut progress = Warming { whole_branch: true, ..Warming::default() };
-    if postgres.is_mounted {
-        if begin {
-            cache.ask_for_whole_branch();
-        }
-        progress = cache.warming.lock().clone().unwrap_or_default();
-    }
-    Ok(serde_json::to_string(&progress)?)
 }
 
 async fn run_sql(

@@ -196,14 +196,16 @@ pub enum Task {
         /// The statements.
         statements: Vec<String>,
     },
-    /// Answers with one value: a `Warming` as JSON.
-    Warm {
-        /// Whether to begin fetching all pages, unless that is under way.
-        begin: bool,
-    },
     /// Answers with one value: what `pg_dump --schema-only` prints.
     DumpSchema {
         /// Of this database.
         database: String,
     },
+}
+
+/// Body of `POST /v1/warming`.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct WarmingRequest {
+    /// Whether to begin fetching all pages, unless that is under way.
+    pub begin: bool,
 }

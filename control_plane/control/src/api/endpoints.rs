@@ -6,8 +6,8 @@ use catalog::roles::EndpointKind;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::cache::Warming;
-use wire::compute::Task;
-use wire::http::{ErrorBody, Json, Query};
+use wire::compute::WarmingRequest;
+use wire::http::{Admin, ErrorBody, Json, Path, Query};
 use wire::problems::Problem;
 
 use super::access::called_host;
@@ -242,13 +242,8 @@ pub async fn restart_endpoint(
         (status = 503, body = ErrorBody)
     )
 )]
-pub async fn warm_endpoint(
-    BranchName(branch): BranchName,
-    State(state): Shared,
-) -> Answer<Warming> {
-    to_the_end(async move { tasks::warming(&state, &branch, &Task::Warm { begin: true }).await })
-        .await
-        .map(Json)
+pub async fn warm_endpoint(BranchName(branch): BranchName, state: Shared) -> Answer<Warming> {
+    warming(state, &branch, WarmingRequest { begin: true }).await
 }
 
 /// How far a branch's primary has come with fetching pages ahead of their use. This too starts or
@@ -264,10 +259,23 @@ pub async fn warm_endpoint(
         (status = 503, body = ErrorBody)
     )
 )]
-pub async fn get_warming(BranchName(branch): BranchName, State(state): Shared) -> Answer<Warming> {
-    to_the_end(async move { tasks::warming(&state, &branch, &Task::Warm { begin: false }).await })
-        .await
-        .map(Json)
+pub async fn get_warming(BranchName(branch): BranchName, state: Shared) -> Answer<Warming> {
+    warming(state, &branch, WarmingRequest { begin: false }).await
+}
+
+/// For the other nodes: passes a request about warming to an endpoint of this one.
+pub async fn warm_here(
+    _: Admin,
+    State(state): Shared,
+    Path(id): Path<String>,
+    Json(request): Json<WarmingRequest>,
+) -> Answer<Warming> {
+    tasks::run_here(&state, &id, &request).await.map(Json)
+}
+
+async fn warming(State(state): Shared, name: &str, request: WarmingRequest) -> Answer<Warming> {
+    let branch = state.catalog.get().await?.branch(name)?.clone();
+    to_the_end(async move { tasks::run(&state, &branch, &request).await }).await.map(Json)
 }
 
 /// The end of the log of a branch's compute, from the node that runs it or ran it last.

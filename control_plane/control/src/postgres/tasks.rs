@@ -8,9 +8,11 @@ use catalog::roles::EndpointKind;
 use node::processes::api_client::{ApiClient, CallError};
 use node::public::endpoints::wake;
 use node::shared::state::SharedState;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use wire::cache::Warming;
 use wire::client::Row;
-use wire::compute::Task;
+use wire::compute::{Task, WarmingRequest};
 use wire::http::{ApiError, ErrorCode};
 use wire::proxy::Wake;
 
@@ -24,6 +26,24 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 const LEASE_SECONDS: u64 = 15;
 /// As in Postgres.
 const NAME_LEN_MAX: usize = 63;
+
+/// The body of a request that a compute answers.
+pub trait Request: Serialize + Sync {
+    /// The last part of its path, at the compute and at the compute's node.
+    const ROUTE: &str;
+    /// The body of the answer.
+    type Answer: DeserializeOwned;
+}
+
+impl Request for Task {
+    const ROUTE: &str = "tasks";
+    type Answer = Vec<Row>;
+}
+
+impl Request for WarmingRequest {
+    const ROUTE: &str = "warming";
+    type Answer = Warming;
+}
 
 /// The name of a role or a database as SQL has it. Postgres would cut a longer one without an
 /// error.
@@ -94,7 +114,11 @@ pub async fn read(
 }
 
 /// Runs a task on a branch's primary, which is started or woken unless it was stopped on purpose.
-pub async fn run(state: &SharedState, branch: &Branch, task: &Task) -> Result<Vec<Row>, ApiError> {
+pub async fn run<R: Request>(
+    state: &SharedState,
+    branch: &Branch,
+    task: &R,
+) -> Result<R::Answer, ApiError> {
     let kind = EndpointKind::Primary;
     branch.check_not_followed()?;
     check_startable(branch, kind)?;
@@ -109,9 +133,10 @@ pub async fn run(state: &SharedState, branch: &Branch, task: &Task) -> Result<Ve
         .filter(|id| *id != state.node.id())
         .and_then(|id| sleep::api_of(state, id, TIMEOUT))
     {
-        Some(api) => {
-            api.post(&format!("/v1/machine/endpoints/{id}/tasks"), task).await.map_err(failed)
-        }
+        Some(api) => api
+            .post(&format!("/v1/machine/endpoints/{id}/{}", R::ROUTE), task)
+            .await
+            .map_err(failed),
         None => run_here(state, &id, task).await,
     }
 }
@@ -123,22 +148,18 @@ fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiError> 
     })
 }
 
-/// Runs a [`Task::Warm`] on the primary of the branch with this full name.
-pub async fn warming(state: &SharedState, name: &str, task: &Task) -> Result<Warming, ApiError> {
-    let branch = state.catalog.get().await?.branch(name)?.clone();
-    let text = run(state, &branch, task).await?.into_iter().flatten().flatten().next();
-    serde_json::from_str(&text.unwrap_or_default())
-        .map_err(|error| ApiError::internal(error.to_string()))
-}
-
 /// Runs a task on the endpoint `id` of this node.
-pub async fn run_here(state: &SharedState, id: &str, task: &Task) -> Result<Vec<Row>, ApiError> {
+pub async fn run_here<R: Request>(
+    state: &SharedState,
+    id: &str,
+    task: &R,
+) -> Result<R::Answer, ApiError> {
     let unavailable = |message| ApiError::unavailable(ErrorCode::EndpointStartFailed, message);
     let awake =
         wake(state, id, Wake::ForLogin).await.map_err(|refusal| unavailable(refusal.message))?;
     let awake = awake.ok_or_else(|| unavailable("the endpoint sleeps".into()))?;
     let api = ApiClient::new(&awake.listen_http, &state.cluster, TIMEOUT);
-    api.post("/v1/tasks", task).await.map_err(failed)
+    api.post(&format!("/v1/{}", R::ROUTE), task).await.map_err(failed)
 }
 
 fn failed(error: CallError) -> ApiError {
@@ -152,14 +173,7 @@ fn failed(error: CallError) -> ApiError {
             .into_iter();
     match known.find(|code| code.as_str() == body.code) {
         Some(code) => ApiError::new(status, code, body.message),
-        // It does not know the route, or this kind of task.
-        None if [
-            StatusCode::NOT_FOUND,
-            StatusCode::BAD_REQUEST,
-            StatusCode::UNPROCESSABLE_ENTITY,
-        ]
-        .contains(&status) =>
-        {
+        None if status == StatusCode::NOT_FOUND => {
             let message = "an earlier version runs this endpoint: upgrade its node, and restart it";
             ApiError::conflict(ErrorCode::NodeOutdated, message)
         }
