@@ -207,7 +207,7 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/machine/sleep/{id}/wake", post(service::wake))
         .route(node::public::authority::KEY_PATH, get(service::authority_key))
         .route(permissions::TASKS_PATH, post(postgres::run_task))
-        .route("/v1/machine/endpoints/{id}/warming", post(endpoints::warm_here))
+        .route(permissions::WARMING_PATH, post(endpoints::warm_here))
         .merge(v2::routes())
         .merge(console::routes())
         .route("/v1/domain", get(service::get_domain).merge(put(service::set_domain)))

@@ -7,6 +7,8 @@ use axum::http::Method;
 
 /// Where nodes have each other run statements as a superuser.
 pub const TASKS_PATH: &str = "/v1/machine/endpoints/{id}/tasks";
+/// Where they pass on requests about warming.
+pub const WARMING_PATH: &str = "/v1/machine/endpoints/{id}/warming";
 
 /// The holder of a key.
 #[derive(Clone, Copy)]
@@ -78,7 +80,7 @@ pub fn check(holder: Holder<'_>, wish: &Wish<'_>) -> Result<(), String> {
     if wish.route == node::public::authority::KEY_PATH {
         return Err("no API key gets the key of the certificate authority".into());
     }
-    if wish.route == TASKS_PATH {
+    if [TASKS_PATH, WARMING_PATH].contains(&wish.route) {
         return Err("only nodes use this route".into());
     }
     let Some(own) = holder.project else { return Ok(()) };
@@ -120,6 +122,7 @@ mod tests {
             (Method::GET, shop, "/not-listed", true, 1),
             (Method::POST, None, "/v1/api-keys", false, 1),
             (Method::GET, None, node::public::authority::KEY_PATH, false, 0),
+            (Method::POST, None, WARMING_PATH, false, 0),
         ] {
             let wish = Wish { method: &method, project, route, is_own_branch };
             let outcomes = holders.map(|holder| check(holder, &wish).is_ok());
