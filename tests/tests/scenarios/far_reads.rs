@@ -1,6 +1,10 @@
 //! A host with empty disks, and an object store that is as far away as S3.
 
+use std::time::Duration;
+
 use harness::{Cluster, Distance, FarStore, eventually, metric};
+use types::{FileTag, Fork, Term};
+use wire::pages::{Request, RequestBody, Response, ResponseBody};
 
 use crate::pages::{WORKLOAD, compare_all};
 
@@ -63,4 +67,49 @@ async fn a_tiny_cache_gives_the_right_pages_and_warming_ends_the_waiting() {
     }
     assert!(stop.wait().expect("a process").success());
     assert_eq!(cluster.json(&["endpoint", "list"])[0]["state"], "stopped");
+}
+
+/// Hazard H-S33.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hit_overtakes_a_miss_that_was_sent_with_it() {
+    let store = FarStore::start("127.0.0.1", Distance::default());
+    let cluster = store.start_cluster(&[]);
+    cluster.sql("main", TABLE);
+    let rel = cluster.sql("main", "SELECT pg_relation_filenode('big')").parse().expect("a number");
+    let lsn = cluster.sql("main", "SELECT pg_current_wal_flush_lsn()").parse().expect("an LSN");
+    cluster.configure("pageserver", "limits.copies_mib = 0");
+    cluster.stop_and_empty_caches();
+    cluster.limit_caches(16);
+    cluster.varve(&["up"]);
+
+    let (mut answers, mut requests) = cluster.page_stream("main").await;
+    let mut first_answer = async |blocks: &[u32]| {
+        for block in blocks.iter().copied() {
+            let file = FileTag::new(1663, 5, rel, Fork::Main);
+            let body = RequestBody::GetPages { file, blocks: vec![block] };
+            let mut bytes = bytes::BytesMut::new();
+            Request {
+                id: block.into(),
+                term: Term(0),
+                not_modified_since: lsn,
+                read_lsn: lsn,
+                body,
+            }
+            .encode(&mut bytes);
+            requests.copy_data(&bytes);
+        }
+        requests.flush().await.expect("a connection");
+        let answer = answers.next().await.expect("a connection").expect("an answer");
+        let Response { id, body } = Response::decode(answer).expect("a response");
+        assert!(matches!(body, ResponseBody::Pages { .. }), "{body:?}");
+        id
+    };
+    first_answer(&[100]).await;
+    store.set_distance(Distance {
+        delay: Duration::from_secs(1),
+        spares_catalog: true,
+        ..Distance::S3
+    });
+    assert_eq!(first_answer(&[700, 100]).await, 100);
+    store.set_distance(Distance::default());
 }
