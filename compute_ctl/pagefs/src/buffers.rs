@@ -87,11 +87,21 @@ impl Buffers {
     }
 
     /// The chunks with the most hits that fit into `bytes`, with their blocks that have had hits.
-    pub fn hottest(&self, bytes: u64) -> Hottest {
-        let mut hot = Vec::from_iter(self.chunks.iter().filter(|(_, chunk)| chunk.hits > 0));
-        hot.sort_by_key(|(_, chunk)| Reverse(chunk.hits));
-        hot.truncate((bytes / CHUNK_BYTES) as usize);
-        hot.into_iter().map(|(place, chunk)| (*place, (chunk.hits, chunk.hot))).collect()
+    ///
+    /// The hits of the `earlier` result count too, less a quarter. One sample misses a part of an
+    /// index that is larger than the buffers.
+    pub fn hottest(&self, earlier: &Hottest, bytes: u64) -> Hottest {
+        let mut all = earlier.clone();
+        all.values_mut().for_each(|(hits, _)| *hits -= hits.div_ceil(4));
+        for (place, chunk) in &self.chunks {
+            let (hits, hot) = all.entry(*place).or_default();
+            *hits = hits.saturating_add(chunk.hits);
+            *hot |= chunk.hot;
+        }
+
+        let mut hot = Vec::from_iter(all.into_iter().filter(|(_, (hits, _))| *hits > 0));
+        hot.sort_by_key(|(_, (hits, _))| Reverse(*hits));
+        hot.into_iter().take((bytes / CHUNK_BYTES) as usize).collect()
     }
 }
 
@@ -124,7 +134,18 @@ mod tests {
 
         let uses = Vec::from_iter(second.uses(0, 100));
         assert_eq!(uses, [((FILE, 0), 2, 50), ((FILE, 0), 3, 50), ((FILE, 1), 0, 80)]);
-        assert_eq!(second.hottest(CHUNK_BYTES), Hottest::from([(((FILE, 1), 0), (4, 0b1100))]));
+        assert_eq!(
+            second.hottest(&Hottest::new(), CHUNK_BYTES),
+            Hottest::from([(((FILE, 1), 0), (4, 0b1100))])
+        );
+    }
+
+    #[test]
+    fn a_chunk_stays_hot_for_some_samples_after_it_has_left_the_buffers() {
+        let empty = Buffers::default();
+        let first = sample(&[(0, 5)], &empty).hottest(&Hottest::new(), CHUNK_BYTES);
+        let all = std::iter::successors(Some(first), |last| Some(empty.hottest(last, CHUNK_BYTES)));
+        assert_eq!(Vec::from_iter(all.take(5).map(|hottest| hottest.len())), [1, 1, 1, 1, 0]);
     }
 
     #[test]

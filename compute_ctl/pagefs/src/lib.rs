@@ -5,6 +5,7 @@
 //!   get from one to the other
 //! - [`Survey`]: which chunks of all files are evicted first
 //! - [`Buffers`]: which pages Postgres uses without reading them from the mount
+//! - [`Misses`]: which regions of files are worth fetching whole
 //! - [`Difference`]: what is kept of a written page that was evicted
 //! - [`Seal`] and [`WorkingSet`]: what a compute leaves for the next one
 //! - [`Tree`]: names, directories and links, in memory
@@ -32,6 +33,7 @@ mod warm;
 mod buffers;
 
 mod difference;
+mod misses;
 mod read_ahead;
 mod seal;
 mod survey;
@@ -44,6 +46,7 @@ pub use chunk::{CHUNK_BYTES, ChunkNumber, Millis};
 pub use contents::eviction::{Comparison, Evicted, Unused};
 pub use contents::{Checks, Contents, Plan};
 pub use difference::{Candidate, Damaged, Difference, Differences, Verdict, is_sequence};
+pub use misses::Misses;
 pub use names::{BLOCKS_PER_SEGMENT, Segment, TABLESPACES_DIRECTORY, parse, path};
 pub use read_ahead::window;
 pub use seal::{LoggedFile, Seal, SealedChunk, UnloggedFile};

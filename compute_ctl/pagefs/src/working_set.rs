@@ -22,6 +22,10 @@ use crate::names::{BLOCKS_PER_SEGMENT, Segment};
 const MAGIC: &[u8; 4] = b"VWS1";
 /// Up to 1 TiB of pages. Each GiB of them takes 116 KiB.
 const CHUNKS_MAX: usize = 4 << 20;
+/// A new order is not worth a request to the object store if it moves fewer bytes than this.
+const REORDERED_BYTES_MIN: u64 = 16 << 20;
+/// A file with no more chunks than this costs next to nothing.
+const SMALL_FILE_CHUNKS: usize = 4;
 /// A request is for blocks from one stretch of this many.
 pub const REQUEST_BLOCKS: u32 = 128;
 
@@ -50,38 +54,52 @@ impl WorkingSet {
         WorkingSet(chunks.into_iter().take(CHUNKS_MAX).map(|(_, chunk)| chunk).collect())
     }
 
-    /// Whether it is worth storing in place of `stored`: a tenth of its blocks are new.
-    pub fn replaces(&self, stored: &WorkingSet) -> bool {
-        let known: BTreeMap<_, _> =
-            stored.0.iter().map(|(file, number, halves)| ((file, number), *halves)).collect();
-        let (mut all, mut new) = (0, 0);
-        for (file, number, halves) in &self.0 {
-            all += halves.count_ones();
-            new += (halves & !known.get(&(file, number)).unwrap_or(&0)).count_ones();
-        }
-        new * 10 > all
+    /// Whether it is worth storing in place of `stored`: a tenth of its blocks are new. If the
+    /// order counts, it is also enough that a smaller cache would get many other blocks.
+    pub fn replaces(&self, stored: &WorkingSet, order_counts: bool) -> bool {
+        let all = self.0.iter().map(|(_, _, halves)| chunk::bytes_in(*halves)).sum::<u64>();
+        let new_among_first = |bytes| {
+            let known = stored.first(bytes).map(|(file, number, halves)| ((file, number), *halves));
+            let known = BTreeMap::from_iter(known);
+            let new = self.first(bytes).map(|(file, number, halves)| {
+                chunk::bytes_in(halves & !known.get(&(file, number)).unwrap_or(&0))
+            });
+            new.sum::<u64>()
+        };
+        let has_changed = |part: u64| new_among_first(part) > REORDERED_BYTES_MIN.max(part / 10);
+        new_among_first(u64::MAX) > all / 10
+            || (order_counts && (has_changed(all / 16) || has_changed(all / 2)))
+    }
+
+    /// As many of its first chunks as fit into `bytes`.
+    fn first(&self, bytes: u64) -> impl Iterator<Item = &(Segment, ChunkNumber, Halves)> {
+        let mut left = Some(bytes);
+        self.0.iter().take_while(move |(_, _, halves)| {
+            left = left.and_then(|left| left.checked_sub(chunk::bytes_in(*halves)));
+            left.is_some()
+        })
     }
 
     /// The requests that fetch its first `bytes`: each names a segment and blocks within that.
     ///
-    /// Each file is fetched in its order, in which the pageserver reads fastest. Files with few and
-    /// busy blocks come first: a page of an index spares more misses than one of its table.
+    /// Each file is fetched in its order, in which the pageserver reads fastest. Small files, such
+    /// as catalogs, come first. The others follow by how busy their chunks are on average, so an
+    /// index in use comes before its table.
     pub fn requests(
         &self,
         bytes: u64,
     ) -> impl Iterator<Item = (Segment, Vec<BlockNumber>)> + Clone + use<> {
-        let mut left = Some(bytes);
-        let fitting = self.0.iter().take_while(|(_, _, halves)| {
-            left = left.and_then(|left| left.checked_sub(chunk::bytes_in(*halves)));
-            left.is_some()
-        });
-
-        let mut chunks: Vec<_> = fitting.copied().collect();
-        let mut ranks = BTreeMap::<FileTag, u64>::new();
-        for (position, ((file, _), _, halves)) in (chunks.len() as u64..).zip(&chunks) {
-            *ranks.entry(*file).or_default() += position * u64::from(halves.count_ones());
+        let mut chunks = Vec::from_iter(self.first(bytes).copied());
+        let mut files = BTreeMap::<FileTag, (usize, usize)>::new();
+        for (position, ((file, _), _, _)) in chunks.iter().enumerate() {
+            let (count, positions) = files.entry(*file).or_default();
+            *count += 1;
+            *positions += position;
         }
-        chunks.sort_by_cached_key(|(segment, number, _)| (ranks[&segment.0], *segment, *number));
+        chunks.sort_by_cached_key(|(segment, number, _)| {
+            let (count, positions) = files[&segment.0];
+            (count > SMALL_FILE_CHUNKS, positions / count, *segment, *number)
+        });
         chunks.dedup_by_key(|(segment, number, _)| (*segment, *number));
 
         let stretch = |(file, number, _): &(Segment, ChunkNumber, Halves)| {
@@ -139,22 +157,38 @@ mod tests {
         let set = WorkingSet::decode(&WorkingSet::new(Hottest::new(), chunks).encode()).unwrap();
 
         assert_eq!(Vec::from_iter(set.requests(3 * 8192)), [(FILE, vec![32, 34, 64])]);
-        assert!(set.replaces(&WorkingSet::default()) && !set.replaces(&set));
+        assert!(set.replaces(&WorkingSet::default(), false) && !set.replaces(&set, true));
 
         let beyond = WorkingSet::new(Hottest::new(), vec![(FILE, (u32::MAX, 0b11, 0))]);
         assert_eq!(WorkingSet::decode(&beyond.encode()), Err(Damaged));
     }
 
-    #[test]
-    fn an_index_is_fetched_before_its_table() {
-        let index = (FileTag { rel: FILE.0.rel + 1, ..FILE.0 }, 0);
-        let chunks = vec![(FILE, (0, 0b11, 9)), (index, (0, 0b11, 5)), (FILE, (4, 0b11, 7))];
+    /// Files with their numbers, their counts of chunks, and the times of their last use.
+    fn set_of(files: &[(u32, ChunkNumber, Millis)]) -> WorkingSet {
+        let chunks = files.iter().flat_map(|&(rel, count, used_at)| {
+            let file = (FileTag { rel, ..FILE.0 }, 0);
+            (0..count).map(move |number| (file, (number, Halves::MAX, used_at)))
+        });
+        WorkingSet::new(Hottest::new(), chunks.collect())
+    }
 
-        let requests = WorkingSet::new(Hottest::new(), chunks).requests(u64::MAX);
-        assert_eq!(
-            Vec::from_iter(requests),
-            [(index, vec![0]), (FILE, vec![0]), (FILE, vec![128])]
-        );
+    #[test]
+    fn catalogs_and_a_busy_index_are_fetched_before_the_table_and_an_unused_index_after_it() {
+        let (table, unused, busy, catalog) = (1, 2, 3, 4);
+        let set = set_of(&[(table, 100, 7), (unused, 10, 2), (busy, 10, 9), (catalog, 1, 1)]);
+
+        let mut order = Vec::from_iter(set.requests(u64::MAX).map(|((file, _), _)| file.rel));
+        order.dedup();
+        assert_eq!(order, [catalog, busy, table, unused]);
+    }
+
+    #[test]
+    fn the_same_pages_are_stored_again_if_many_others_are_busy_now() {
+        let replaces = |busy, order_counts| {
+            set_of(&[(1, 4000, 5), (2, busy, 9)])
+                .replaces(&set_of(&[(1, 4000, 5), (2, busy, 1)]), order_counts)
+        };
+        assert!(replaces(100, true) && !replaces(10, true) && !replaces(100, false));
     }
 
     #[test]

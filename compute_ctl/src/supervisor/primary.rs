@@ -185,7 +185,7 @@ async fn stop_cleanly(
 
     let storing = async {
         if let (Some(mount), Some(working_set)) = (&compute.mount, working_set) {
-            working_set::store(mount, &started.page_client, working_set).await;
+            working_set::store(mount, &started.page_client, working_set, true).await;
         }
     };
     let (status, _) = tokio::join!(

@@ -12,6 +12,8 @@ use crate::page_client::PageClient;
 
 /// The delay before the working set is first stored, and the longest between two checks.
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
+/// Under an even load the order changes all the time, so only one check in this many looks at it.
+const CHECKS_PER_ORDER: u64 = 15;
 
 /// Fetches what is not local of the stored working set. Returns that set.
 pub async fn fetch(mount: &Mounted, pages: &PageClient) -> WorkingSet {
@@ -28,16 +30,21 @@ pub async fn fetch(mount: &Mounted, pages: &PageClient) -> WorkingSet {
 /// compute stores nothing.
 pub async fn keep_storing(mount: &Mounted, pages: &PageClient, stored: &mut WorkingSet) {
     let mut delays = DELAYS;
-    loop {
+    for check in 1_u64.. {
         sleep(delays.next_delay()).await;
-        store(mount, pages, stored).await;
+        store(mount, pages, stored, check.is_multiple_of(CHECKS_PER_ORDER)).await;
     }
 }
 
 /// Stores the working set if it differs much from the `stored` one.
-pub async fn store(mount: &Mounted, pages: &PageClient, stored: &mut WorkingSet) {
+pub async fn store(
+    mount: &Mounted,
+    pages: &PageClient,
+    stored: &mut WorkingSet,
+    order_counts: bool,
+) {
     let current = mount.working_set().await;
-    if current.replaces(stored) {
+    if current.replaces(stored, order_counts) {
         match pages.keep_working_set(current.encode().into()).await {
             Ok(()) => *stored = current,
             Err(error) => tracing::info!(%error, "the working set was not stored"),

@@ -68,7 +68,8 @@ impl Sampler {
             self.descriptors = Descriptors::of(pid);
         }
         let buffers = self.descriptors.as_ref()?.sample(&self.last)?;
-        *store.hottest.lock() = Arc::new(buffers.hottest(store.cache.limit() / 2));
+        let earlier = store.hottest.lock().clone();
+        *store.hottest.lock() = Arc::new(buffers.hottest(&earlier, store.cache.limit() / 2));
         // The pages of an idle endpoint have to age, or it would never give up its share.
         if buffers != self.last {
             let uses = Vec::from_iter(buffers.uses(before, self.sampled_at));

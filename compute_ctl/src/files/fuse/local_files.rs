@@ -23,7 +23,7 @@ pub struct LocalFiles {
 pub struct LocalFile {
     directory: Arc<Path>,
     /// The file's name.
-    number: u64,
+    pub number: u64,
     /// `None` before it is first opened, and after it was closed in favour of others.
     handle: Mutex<Option<Arc<File>>>,
     /// The file has been on disk. If it is missing now, its bytes are lost, and a new file would

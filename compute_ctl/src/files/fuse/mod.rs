@@ -12,6 +12,7 @@
 //! reserve       what happens when the disk runs full
 //! size_limit    what happens when the branch has reached its limit
 //! local_files   files on local disk that hold the bytes of mounted ones
+//! writeback     has them written to the disk steadily
 //! store         what all files share: local disk and pageserver
 //! mounted_file  one file: its local bytes, and how missing ones get there
 //! files         all files by name
@@ -61,6 +62,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod warming;
+mod writeback;
 
 pub use kernel::{available, try_mount};
 pub use mount::{MountError, Mounted, Options, mount};

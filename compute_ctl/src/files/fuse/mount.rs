@@ -90,6 +90,7 @@ pub struct Mounted {
     kept: Option<Arc<KeptFiles>>,
     evictor: Arc<Evictor>,
     _evicting: AbortOnDropHandle<()>,
+    _writing: AbortOnDropHandle<()>,
 }
 
 /// Shows `directory` at `options.mountpoint`.
@@ -154,6 +155,7 @@ fn mount_blocking(
     let problems = options.problems.clone();
     let evictor = Arc::new(Evictor::new(files.clone(), store.clone(), health.clone(), problems));
     let _evicting = AbortOnDropHandle::new(runtime.spawn(evictor.clone().run()));
+    let _writing = AbortOnDropHandle::new(runtime.spawn(write_back(store.clone(), health.clone())));
 
     let fs = PageFs {
         files: files.clone(),
@@ -172,7 +174,12 @@ fn mount_blocking(
         .and_then(Session::spawn)
         .map_err(system)?;
     kernel::raise_read_ahead(&mountpoint);
-    Ok(Mounted { session, files, store, health, kept, evictor, _evicting })
+    Ok(Mounted { session, files, store, health, kept, evictor, _evicting, _writing })
+}
+
+async fn write_back(store: Arc<Store>, health: Arc<Health>) {
+    let error = store.writeback.run().await;
+    health.fail(format!("the local disk has lost a write: {error}"));
 }
 
 fn session_config() -> Config {

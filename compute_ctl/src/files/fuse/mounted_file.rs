@@ -21,13 +21,12 @@ use pagefs::{BLOCKS_PER_SEGMENT, Checks, Contents, Damaged, Differences, Millis,
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::FallocateFlags;
 use tokio::sync::Notify;
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Priority};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork};
 use wire::pages::BLOCKS_PER_REQUEST_MAX;
 
 use super::local_files::LocalFile;
 use super::reserve::is_full;
-use super::store::Store;
-use crate::endpoint::cache::AGE_OF_UNUSED;
+use super::store::{Purpose, Store};
 use crate::files::data_directory::WarmFile;
 use crate::page_client::PageClientError;
 
@@ -222,6 +221,10 @@ impl MountedFile {
         self.change(|contents| {
             let write = || self.store.files.open(&self.local)?.write_all_at(data, offset);
             self.store.reserve.write_with_reserve(write)?;
+            // The others are small, or often gone before the kernel would write them.
+            if self.is_logged() {
+                self.store.writeback.note(&self.local, offset);
+            }
 
             let before = contents.disk_bytes();
             contents.written(offset, data, self.store.cache.now());
@@ -280,7 +283,7 @@ impl MountedFile {
     async fn get_pages(
         &self,
         blocks: &[BlockNumber],
-        priority: Priority,
+        purpose: Purpose,
     ) -> Result<Bytes, ReadError> {
         let Some(origin) = self.origin else {
             unreachable!("a file without an origin has no remote bytes")
@@ -291,7 +294,7 @@ impl MountedFile {
         };
 
         let pages =
-            self.store.get_pages(origin.file, &origin.numbers(blocks), lsn, priority).await?;
+            self.store.get_pages(origin.file, &origin.numbers(blocks), lsn, purpose).await?;
         if kept.0.is_empty() {
             return Ok(pages);
         }
@@ -369,15 +372,18 @@ impl MountedFile {
 
     /// Fetches ascending `blocks` for warming. They count as being read and not as being fetched,
     /// so nobody waits for them, and no eviction overtakes the answer (hazard H-S24).
-    pub async fn warm(self: Arc<Self>, blocks: &[BlockNumber]) -> Result<(), ReadError> {
+    pub async fn warm(
+        self: Arc<Self>,
+        blocks: &[BlockNumber],
+        used_at: Millis,
+    ) -> Result<(), ReadError> {
         let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return Ok(()) };
         let range = u64::from(*first) * BLOCK_SIZE as u64..u64::from(last + 1) * BLOCK_SIZE as u64;
-        let used_at = self.store.cache.now() - AGE_OF_UNUSED;
         let _reading = Reading::begin(self.clone(), range, used_at);
 
         let blocks =
             Vec::from_iter(blocks.iter().copied().filter(|block| self.contents().needs(*block)));
-        let pages = self.get_pages(&blocks, Priority::Background).await?;
+        let pages = self.get_pages(&blocks, Purpose::Warming).await?;
         Ok(self.keep(&blocks, &pages, used_at)?)
     }
 
@@ -387,7 +393,7 @@ impl MountedFile {
             if self.store.cache.excess() > 0 {
                 return Ok(false);
             }
-            let pages = self.get_pages(blocks, Priority::Query).await?;
+            let pages = self.get_pages(blocks, Purpose::Read).await?;
             match self.keep(blocks, &pages, self.store.cache.now()) {
                 Err(error) if is_full(&error) => return Ok(false),
                 kept => kept?,
@@ -403,6 +409,7 @@ impl MountedFile {
             for (from, part) in contents.wanted(blocks) {
                 let data = &pages[from as usize..][..(part.end - part.start) as usize];
                 file.write_all_at(data, part.start)?;
+                self.store.writeback.note(&self.local, part.start);
             }
             contents.arrived(blocks, pages, used_at);
             Ok(())
@@ -470,7 +477,7 @@ impl Reading {
         let blocks = file.contents().missing(self.blocks.clone());
         let mut pages = Vec::with_capacity(blocks.len() * BLOCK_SIZE);
         for blocks in blocks.chunks(BLOCKS_PER_REQUEST_MAX) {
-            pages.extend_from_slice(&file.get_pages(blocks, Priority::Query).await?);
+            pages.extend_from_slice(&file.get_pages(blocks, Purpose::Read).await?);
         }
 
         // What is no longer remote was written or fetched meanwhile, and the local file has it.

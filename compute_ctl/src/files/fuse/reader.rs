@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use fuser::{Errno, ReplyData};
+use pagefs::{Misses, REQUEST_BLOCKS};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use types::{BLOCK_SIZE, BlockNumber, FileTag};
@@ -23,6 +25,8 @@ use crate::page_client::PageClientError;
 pub const REQUEST_LEN_MAX: u32 = 1 << 20;
 /// Limit on concurrent read-ahead requests of that size, over all files.
 const AHEAD_REQUESTS_MAX: usize = 128;
+/// A longer read belongs to a scan.
+const LOOKUP_BYTES_MAX: u64 = 64 << 10;
 /// Reading this far ahead shows a scan.
 const SCAN_BYTES_MIN: u64 = 1 << 20;
 
@@ -34,6 +38,7 @@ pub struct Reader {
     /// Permits to read ahead.
     ahead: Arc<Semaphore>,
     cancellations: Arc<Cancellations>,
+    misses: Mutex<Misses>,
 }
 
 thread_local! {
@@ -49,6 +54,7 @@ impl Reader {
             runtime,
             ahead: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)),
             cancellations: Arc::default(),
+            misses: Mutex::default(),
         }
     }
 
@@ -59,7 +65,7 @@ impl Reader {
             self.store.cache.limit() / 4,
             self.store.delay(),
         );
-        let reading = Reading::begin(file.clone(), range, self.store.cache.now());
+        let reading = Reading::begin(file.clone(), range.clone(), self.store.cache.now());
 
         BUFFER.with_borrow_mut(|buffer| {
             let answer = reading.local(buffer);
@@ -71,6 +77,7 @@ impl Reader {
                     let store = self.store.clone();
                     let miss = read_remote(health, cancellations, pid, reading, reply);
                     self.runtime.spawn(async move { store.count_wait(miss).await });
+                    self.note_miss(file, range);
                 }
                 Err(error) => fail_locally(&self.health, &error, reply),
             }
@@ -81,6 +88,31 @@ impl Reader {
                 self.store.note_scan();
             }
             self.read_ahead(file, ahead);
+        }
+    }
+
+    /// Fetches the region around a miss if that is a busy one. This only saves waiting for the
+    /// object store: the pageserver answers single misses fast enough.
+    fn note_miss(&self, file: &Arc<MountedFile>, range: Range<u64>) {
+        if range.end - range.start > LOOKUP_BYTES_MAX || self.store.delay().is_zero() {
+            return;
+        }
+        let Some(origin) = file.origin() else { return };
+        let segment = (origin.file, origin.segment);
+        let region = self.misses.lock().note(segment, range.start, self.store.cache.limit());
+        let Some(region) = region.filter(|_| self.store.cache.excess() == 0) else { return };
+
+        // This is warming, so that no query waits for it (hazard H-S33).
+        let missing = file.contents().missing(region);
+        for blocks in missing.chunks(REQUEST_BLOCKS as usize).map(<[_]>::to_vec) {
+            let Ok(permit) = self.ahead.clone().try_acquire_owned() else { return };
+            let (file, now) = (file.clone(), self.store.cache.now());
+            self.runtime.spawn(async move {
+                let _permit = permit;
+                if let Err(error) = file.warm(&blocks, now).await {
+                    tracing::debug!(%error, "a busy region was not fetched");
+                }
+            });
         }
     }
 

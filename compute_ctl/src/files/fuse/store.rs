@@ -9,22 +9,34 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pagefs::{Hottest, Millis};
 use parking_lot::Mutex;
-use types::{BlockNumber, FileTag, Lsn, Priority};
+use types::{BlockNumber, FileTag, Lsn};
 use wire::pages::Versions;
 
 use super::local_files::LocalFiles;
 use super::reserve::Reserve;
 use super::size_limit::SizeLimit;
+use super::writeback::Writeback;
 use crate::endpoint::cache::Cache;
 use crate::page_client::{PageClientError, PageSource};
 
 /// A scan counts as running for this long after it has asked for pages.
 const SCAN_MILLIS: Millis = 400;
 
+/// Why pages are fetched.
+#[derive(Clone, Copy)]
+pub enum Purpose {
+    /// A read waits for them, or soon will.
+    Read,
+    /// No read waits for this request.
+    Warming,
+}
+
 /// The local and remote storage behind the files of one mount.
 pub struct Store {
     /// Where local bytes are.
     pub files: LocalFiles,
+    /// Writes them to the disk.
+    pub writeback: Writeback,
     /// How much they take, and may take.
     pub cache: Arc<Cache>,
     /// Lets writes succeed on a full disk.
@@ -59,6 +71,7 @@ impl Store {
         let (size, init_forks, pages_fetched, hottest, scanned_at) = Default::default();
         Ok(Store {
             files,
+            writeback: Writeback::default(),
             cache,
             reserve,
             size,
@@ -77,13 +90,13 @@ impl Store {
         file: FileTag,
         blocks: &[BlockNumber],
         lsn: Lsn,
-        priority: Priority,
+        purpose: Purpose,
     ) -> Result<Bytes, PageClientError> {
         self.pages_fetched.fetch_add(blocks.len() as u64, Ordering::Relaxed);
         let lsn = self.base_lsn.max(lsn);
-        match priority {
-            Priority::Background => self.pages.get_pages_ahead(file, blocks, lsn).await,
-            Priority::Query | Priority::Scan => self.pages.get_pages(file, blocks, lsn).await,
+        match purpose {
+            Purpose::Warming => self.pages.get_pages_ahead(file, blocks, lsn).await,
+            Purpose::Read => self.pages.get_pages(file, blocks, lsn).await,
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use pagefs::{REQUEST_BLOCKS, Segment, WorkingSet};
+use pagefs::{Millis, REQUEST_BLOCKS, Segment, WorkingSet};
 use tokio::time::{Instant, sleep};
 use types::{BLOCK_SIZE, BlockNumber};
 use wire::cache::Warming;
@@ -16,6 +16,7 @@ use wire::cache::Warming;
 use super::files::Files;
 use super::mounted_file::{MountedFile, ReadError};
 use super::store::Store;
+use crate::endpoint::cache::AGE_OF_UNUSED;
 use crate::page_client::PageClientError;
 
 /// The most bytes of one request.
@@ -28,6 +29,9 @@ const SHARE_ROUNDS: u64 = 3;
 const SHARE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long one run pauses for scans in all.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The first pages of a run are the busiest. Their last use counts as this much later than that of
+/// other unread pages, and a millisecond less with each request, so that they are evicted last.
+const LEAD_MILLIS: Millis = 60_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Blocks of one segment, in order.
@@ -100,6 +104,7 @@ impl Run<'_> {
         let mut last_answer = (Instant::now(), cache.rounds());
         let mut answers = 0;
         let mut paused = Duration::ZERO;
+        let mut used_at = cache.now() - AGE_OF_UNUSED + LEAD_MILLIS;
         while next.is_some() || !running.is_empty() {
             self.publish();
             // The window grows slowly, so that a scan finds little in its way. Half of it is
@@ -112,8 +117,10 @@ impl Run<'_> {
                 while (running.len() as u64) < window.min(room)
                     && let Some((file, blocks)) = next.take()
                 {
-                    running
-                        .push(async move { file.warm(&blocks).await.map(|()| bytes_of(&blocks)) });
+                    running.push(async move {
+                        file.warm(&blocks, used_at).await.map(|()| bytes_of(&blocks))
+                    });
+                    used_at = (cache.now() - AGE_OF_UNUSED).max(used_at.saturating_sub(1));
                     next = self.next_needed(&mut requests).await;
                 }
             }
