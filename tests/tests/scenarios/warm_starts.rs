@@ -247,7 +247,11 @@ fn a_new_branch_fetches_what_its_parent_has_used_and_old_seals_make_room() {
     cluster.sql("main", TABLE);
     cluster.sql("main", "CHECKPOINT");
     cluster.varve(&["endpoint", "restart"]);
+    let seal = cluster.seal_of_main();
     cluster.varve(&["endpoint", "stop"]);
+    // Pages that were only fetched ahead do not displace a seal of the last minutes.
+    let long_ago = std::time::SystemTime::now() - Duration::from_secs(3600);
+    std::fs::File::open(seal).and_then(|dir| dir.set_modified(long_ago)).expect("a seal");
 
     cluster.varve(&["branch", "create", "dev"]);
     cluster.varve(&["endpoint", "start", "dev"]);
