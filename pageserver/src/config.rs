@@ -51,6 +51,9 @@ pub struct Config {
     /// conditional puts. That check takes seconds, which would delay a failover.
     #[serde(default)]
     pub object_store_is_probed: bool,
+    /// Otherwise this file remembers that the store has passed the slow part of that check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probed_file: Option<PathBuf>,
     /// File with the addresses of the safekeepers, see [`wire::nodes`].
     pub safekeepers_file: PathBuf,
     /// How far back timelines without a retention period of their own can be read, in seconds for

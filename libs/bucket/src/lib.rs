@@ -29,7 +29,7 @@ mod s3;
 pub mod testing;
 
 pub use folder::Folder;
-pub use probe::probe;
+pub use probe::{probe, probe_at_start, route};
 #[cfg(feature = "s3")]
 pub use s3::S3;
 

@@ -342,7 +342,14 @@ async fn a_store_without_conditional_puts_is_refused() {
             contended: std::sync::Mutex::default(),
         };
 
-        let outcome = probe(&store).await;
+        // Neither another store's success nor a failure of this one counts as passed.
+        let passed = tempfile::NamedTempFile::new().unwrap();
+        let passed = passed.path();
+        bucket::probe_at_start(&store.store, "other", passed).await.unwrap();
+        let outcome = bucket::probe_at_start(&store, "careless", passed).await;
+        assert_eq!(std::fs::read_to_string(passed).unwrap(), bucket::route("other"));
+        let without_races = bucket::probe_at_start(&store, "other", passed).await;
+        assert_eq!(without_races.is_ok(), one_in > 1);
         assert!(
             matches!(&outcome, Err(BucketError::Refused(reason)) if reason.contains(finding)),
             "{outcome:?}"

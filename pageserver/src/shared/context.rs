@@ -177,7 +177,10 @@ async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, Cluste
             let bucket = bucket::guard::open(url, config.store_guard()).await?;
             bucket::format::check(&*bucket, &config.tenant_id.to_string()).await?;
             if !config.object_store_is_probed {
-                bucket::probe(&*bucket).await?;
+                match &config.probed_file {
+                    Some(file) => bucket::probe_at_start(&*bucket, url, file).await?,
+                    None => bucket::probe(&*bucket).await?,
+                }
             }
             let agenda = Agenda::load(bucket.clone(), folder, config.history_seconds);
             let (age, agenda) = tokio::try_join!(ClusterAge::load(bucket.clone(), folder), agenda)?;

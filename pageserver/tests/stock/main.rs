@@ -89,6 +89,7 @@ impl Pageserver {
             socket_dir: None,
             catalog_version_file: None,
             object_store_is_probed: false,
+            probed_file: None,
             token_file: dir.join("token"),
             data_dir: dir.join("local"),
             listen_pg: free_address(),

@@ -265,10 +265,8 @@ fn fingerprint_of(dir: &Path) -> std::io::Result<String> {
 /// Refuses an object store that does not honour conditional puts (hazard H-D11). The probe runs
 /// whenever the route to the store has changed.
 async fn probe_once(bucket: &dyn Bucket, config: &NodeConfig, dir: &Path) -> anyhow::Result<()> {
-    let endpoints = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE"]
-        .map(|name| std::env::var(name).unwrap_or_default());
     let file = dir.join(PROBED_FILE);
-    let route = format!("{} {}\n", config.object_store, endpoints.join(" "));
+    let route = bucket::route(&config.object_store);
     if std::fs::read_to_string(&file).is_ok_and(|probed| probed == route) {
         return Ok(());
     }

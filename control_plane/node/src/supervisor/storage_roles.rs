@@ -210,6 +210,7 @@ fn pageserver_config(
         object_store: cluster.settings.object_store.clone(),
         catalog_version_file: Some(cluster.catalog_version_file()),
         object_store_is_probed: state.profile().probes_store,
+        probed_file: Some(cluster.process_dir(&pageserver_id(id)).join("probed")),
         history_seconds: state.history_seconds(),
         limits: pageserver::Limits {
             layer_mib: budget.layer_mib(),
