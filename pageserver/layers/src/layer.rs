@@ -50,8 +50,8 @@ pub enum Wait {
 /// Bytes of a layer that are read together.
 struct Part {
     range: Range<u64>,
-    /// If they have to be fetched, the request begins here, at or before them.
-    fetch_from: u64,
+    /// If they have to be fetched, the request is for these, which include them.
+    request: Range<u64>,
     /// What is lost if they are damaged.
     span: Span,
 }
@@ -197,7 +197,7 @@ impl Layer {
     /// wait for it. Only what the object store has sent can mark the layer as damaged.
     async fn load<T>(
         &self,
-        Part { range, fetch_from, span }: Part,
+        Part { range, request, span }: Part,
         reader: &Reader,
         wait: Wait,
         decode: impl Fn(&Bytes) -> Result<T, String>,
@@ -226,7 +226,7 @@ impl Layer {
                 fetcher.counters.hits.fetch_add(1, Relaxed);
                 return Ok(Some(part));
             } else {
-                reader.fetch(fetcher, &self.object, &(fetch_from.min(range.start)..range.end))
+                reader.fetch(fetcher, &self.object, &range, &request)
             };
             if wait != Wait::Always && !fetch.has_ended() {
                 return Ok(None);
@@ -287,18 +287,17 @@ impl Layer {
                 Err("it holds other keys than the manifest says".into())
             }
         };
-        let part = Part { range, fetch_from: offset, span };
+        let part = Part { request: range.clone(), range, span };
         let index = Box::pin(self.load(part, reader, wait, decode)).await?;
         Ok(index.map(|index| self.context.indexes.put((self.number, offset), index.bytes(), index)))
     }
 
-    /// Reads one block through the cache in memory. A request also brings the blocks before it,
-    /// from the number `fetch_from` on.
+    /// Reads one block through the cache in memory. A request brings all blocks in `fetched`.
     async fn block(
         &self,
         index: &Index,
         number: usize,
-        fetch_from: usize,
+        fetched: Range<usize>,
         reader: &Reader,
         wait: Wait,
     ) -> Result<Option<Arc<Block>>, StorageError> {
@@ -309,7 +308,7 @@ impl Layer {
             return Ok(Some(block));
         }
 
-        let part = part_of(index, number..number + 1, fetch_from);
+        let part = part_of(index, number..number + 1, fetched);
         let block =
             Box::pin(self.load(part, reader, wait, |bytes| Block::decode(bytes, stored))).await?;
         Ok(block.map(|block| self.context.blocks.put(id, block.bytes(), block)))
@@ -327,7 +326,8 @@ impl Layer {
         let after = index.block_span(numbers.end - 1).end;
         let decode =
             |bytes: &Bytes| Blocks::new(bytes.clone(), &index.blocks[numbers.clone()], after);
-        self.load(part_of(index, numbers.clone(), fetch_from), reader, wait, decode).await
+        self.load(part_of(index, numbers.clone(), fetch_from..numbers.end), reader, wait, decode)
+            .await
     }
 
     /// For a merge: reads the first blocks with entries in `span`, and asks for the next ones.
@@ -349,11 +349,11 @@ impl Layer {
             let next = index.blocks[numbers.start].range.end;
             reader.keep_fetches(|fetch| fetch.file == self.object.file && fetch.range.end >= next);
             for first in numbers.clone().step_by(BLOCKS_AT_ONCE).take(READS_AHEAD) {
-                let range = part_of(&index, piece(first), first).range;
+                let range = part_of(&index, piece(first), piece(first)).range;
                 if reader.fetch_of(&self.object, &range).is_none()
                     && self.context.parts().missing_bytes(&self.object, &range) > 0
                 {
-                    reader.fetch(&self.context.fetcher, &self.object, &range);
+                    reader.fetch(&self.context.fetcher, &self.object, &range, &range);
                 }
             }
         }
@@ -402,11 +402,13 @@ impl Layer {
 }
 
 /// At least one neighbouring block. Only the first is lost if it is damaged.
-fn part_of(index: &Index, numbers: Range<usize>, fetch_from: usize) -> Part {
+fn part_of(index: &Index, numbers: Range<usize>, fetched: Range<usize>) -> Part {
     let start = index.blocks[numbers.start].range.start;
+    let end = index.blocks[numbers.end - 1].range.end.max(start);
+    let (first, last) = (&index.blocks[fetched.start], &index.blocks[fetched.end - 1]);
     Part {
-        range: start..index.blocks[numbers.end - 1].range.end.max(start),
-        fetch_from: index.blocks[fetch_from].range.start,
+        range: start..end,
+        request: first.range.start.min(start)..last.range.end.max(end),
         span: index.block_span(numbers.start),
     }
 }

@@ -39,10 +39,15 @@ pub async fn update(
     let (mut pending, mut seen) = (VecDeque::from_iter(timelines.iter().copied()), BTreeSet::new());
     while let Some(id) = pending.pop_front() {
         let prefix = format!("{tenant_id}/timelines/{id}/");
-        if seen.insert(id)
-            && let Some(Some(newest)) =
-                unless_damaged(sequence::read_newest(&**bucket, &prefix).await)?
-        {
+        if !seen.insert(id) {
+            continue;
+        }
+        let Some(newest) = unless_damaged(sequence::read_newest(&**bucket, &prefix).await)? else {
+            // Any of the other copies may be its own, or those of an ancestor.
+            others.clear();
+            continue;
+        };
+        if let Some(newest) = newest {
             if let Origin::Branch { ancestor, .. } = newest.content.head.base {
                 pending.push_back(ancestor);
             }

@@ -21,11 +21,22 @@ const GAP_MAX: usize = 2;
 const NEWEST_BLOCKS: usize = 2;
 /// The blocks that are fetched together if a chain is longer.
 const OLDER_BLOCKS: usize = 16;
+/// A query that reads a few rows in order soon needs this many further pages: the kernel asks for
+/// them together. They come with the first one, as far as they lie in so many further blocks.
+const NEXT_PAGES: u32 = 4;
+const NEXT_BLOCKS_MAX: usize = 2;
 
 /// The first block to fetch together with the block `number` of a key that has these `numbers`.
 fn fetch_from(numbers: &Range<usize>, number: usize) -> usize {
     let newest = numbers.end.saturating_sub(NEWEST_BLOCKS);
     numbers.start.max(if number >= newest { newest } else { number.saturating_sub(OLDER_BLOCKS) })
+}
+
+/// The end of the blocks that a query fetches together with the block `number` of `key`.
+fn fetch_until(index: &Index, key: &Key, number: usize) -> usize {
+    let last = KeyLsn::new(&Key { block: key.block.saturating_add(NEXT_PAGES), ..*key }, Lsn::MAX);
+    let next = index.blocks[number + 1..].iter().take(NEXT_BLOCKS_MAX);
+    number + 1 + next.take_while(|block| block.first <= last).count()
 }
 
 impl Layer {
@@ -70,9 +81,11 @@ impl Layer {
             let block = match read.get(&number) {
                 Some(block) => block.as_ref(),
                 None => {
-                    cached = self
-                        .block(index, number, fetch_from(&numbers, number), reader, wait)
-                        .await?;
+                    let is_query = reader.priority() == Priority::Query;
+                    let end =
+                        if is_query { fetch_until(index, &search.key, number) } else { number + 1 };
+                    let fetched = fetch_from(&numbers, number)..end;
+                    cached = self.block(index, number, fetched, reader, wait).await?;
                     cached.as_deref()
                 }
             };
@@ -158,7 +171,9 @@ impl Layer {
                 span.start = self.meta.index(index_number).0.end;
                 continue;
             };
-            let block = awaited(self.block(&index, number, number, &reader, Wait::Always).await?);
+            let block = awaited(
+                self.block(&index, number, number..number + 1, &reader, Wait::Always).await?,
+            );
             if !block.entries_in(&span).is_empty() {
                 return Ok(Some(block));
             }

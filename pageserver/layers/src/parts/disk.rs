@@ -128,7 +128,11 @@ impl PartCache {
         // If the range is missing now, it was only evicted during the read.
         if self.missing(object, range).is_empty() {
             let path = object.path.display();
-            tracing::warn!(%path, trouble, "a cached part of a layer is bad: fetching it again");
+            static BAD_PARTS: AtomicU64 = AtomicU64::new(0);
+            let count = BAD_PARTS.fetch_add(1, Relaxed) + 1;
+            if count.is_power_of_two() {
+                tracing::warn!(%path, trouble, count, "a cached part of a layer is bad: fetching it again");
+            }
             let file = object.file;
             self.change(move |files| files.free(file, aligned(&lost))).await;
         }

@@ -135,14 +135,22 @@ impl Fetcher {
         })
     }
 
-    /// Begins to fetch `range`, unless it is on its way with at least this priority.
-    pub fn fetch(self: &Arc<Self>, object: &Arc<Object>, range: &Range<u64>, need: Need) -> Fetch {
+    /// Begins to fetch `request`, unless its part `range` is on its way with at least this
+    /// priority.
+    pub fn fetch(
+        self: &Arc<Self>,
+        object: &Arc<Object>,
+        range: &Range<u64>,
+        request: &Range<u64>,
+        need: Need,
+    ) -> Fetch {
         let fetch_of = |wanted: &Wanted| Fetch {
             file: object.file,
             range: wanted.range.clone(),
             answer: wanted.answer.subscribe(),
         };
-        let range = aligned(range).start..aligned(range).end.min(object.all().end);
+        let [range, request] = [range, request]
+            .map(|bytes| aligned(bytes).start..aligned(bytes).end.min(object.all().end));
         let brings_it = |other: &&Arc<Wanted>| {
             let is_timely = || other.priority <= need.priority && other.since.elapsed() < STALE;
             other.range.start <= range.start
@@ -156,8 +164,12 @@ impl Fetcher {
             return fetch_of(other);
         }
         let answer = watch::Sender::new(None);
-        let wanted =
-            Arc::new(Wanted { range, priority: need.priority, since: Instant::now(), answer });
+        let wanted = Arc::new(Wanted {
+            range: request,
+            priority: need.priority,
+            since: Instant::now(),
+            answer,
+        });
         let fetch = fetch_of(&wanted);
         of_layer.push(wanted.clone());
         drop(all);
@@ -193,7 +205,9 @@ impl Fetcher {
             starts.map(move |start| start..gap.end.min(start + REQUEST_BYTES_MAX))
         });
         let need = Need { priority, worth: Some(worth) };
-        for mut fetch in Vec::from_iter(pieces.map(|piece| self.fetch(object, &piece, need))) {
+        for mut fetch in
+            Vec::from_iter(pieces.map(|piece| self.fetch(object, &piece, &piece, need)))
+        {
             fetch.bytes(&fetch.range.clone()).await?;
             // The sender is dropped when the bytes are on the disk.
             while fetch.answer.changed().await.is_ok() {}

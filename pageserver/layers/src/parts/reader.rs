@@ -55,12 +55,13 @@ impl Reader {
         self.state.lock().fetches.iter().find(|fetch| fetch.covers(object, range)).cloned()
     }
 
-    /// Begins to fetch `range`.
+    /// Begins to fetch `range`. If that takes a new request, it is for all of `request`.
     pub(crate) fn fetch(
         &self,
         fetcher: &Arc<Fetcher>,
         object: &Arc<Object>,
         range: &Range<u64>,
+        request: &Range<u64>,
     ) -> Fetch {
         fetcher.counters.misses.fetch_add(1, Relaxed);
         fetcher
@@ -69,7 +70,7 @@ impl Reader {
             .fetch_add((self.priority() != Priority::Query).into(), Relaxed);
         let is_index = object.indexes.contains(&range.start);
         let worth = if is_index { Some(Worth::Index) } else { self.need.worth };
-        let fetch = fetcher.fetch(object, range, Need { worth, ..self.need });
+        let fetch = fetcher.fetch(object, range, request, Need { worth, ..self.need });
         let mut state = self.state.lock();
         state.fetches.push(fetch.clone());
         state.has_fetched_index |= is_index;

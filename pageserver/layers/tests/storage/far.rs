@@ -172,6 +172,16 @@ async fn a_miss_is_one_round_on_a_branch_of_a_branch() {
     assert_eq!(far.select(501).await.requests, 0, "the parts outlast a restart");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_short_range_of_pages_is_one_round() {
+    let far = Far::new(3).await.on_empty_disk(ROOM).await;
+    for first in (100..1000).step_by(101) {
+        far.select(first).await;
+        let rest = far.cost(far.read(first + 1..first + 5, Priority::Query)).await;
+        assert_eq!(rest.requests, 0, "after block {first}");
+    }
+}
+
 /// Hazard H-S31.
 #[tokio::test(start_paused = true)]
 async fn answers_may_come_in_any_order() {
