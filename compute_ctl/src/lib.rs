@@ -49,7 +49,7 @@ pub use follower::folder::import_folder;
 pub use follower::needs::needs_of;
 pub use postgres::abilities::{HostAbilities, host_abilities};
 pub use postgres::isolation::cut_off;
-pub use postgres::local_dir::{clean_up_after, unmount_below};
+pub use postgres::local_dir::{abort_mount, clean_up_after, unmount_below};
 pub use postgres::postgres_log::DIRECTORY as LOG_DIRECTORY;
 pub use postgres::program::{check_isolation, name_user};
 pub use postgres::trusted_extensions::directory as extensions_dir;

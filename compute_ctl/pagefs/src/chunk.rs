@@ -33,7 +33,10 @@ pub struct Chunk {
     pub written: Halves,
     /// Have their checksum in `sums`.
     pub summed: Halves,
-    /// Come from a seal, and were not compared with their checksums yet.
+    /// Were last written without the other half of their block, which may still be on its way.
+    pub split: Halves,
+    /// Have not been read since they came from a seal, or were marked as clean. The next read
+    /// compares them with their checksums.
     pub unverified: Halves,
     /// Belong to blocks that have a kept difference.
     pub with_difference: Halves,
@@ -41,8 +44,6 @@ pub struct Chunk {
     pub sums: Option<Box<[u32; 64]>>,
     /// Bytes of the kept differences, as they are stored.
     pub differences_len: u32,
-    /// When a difference was last added.
-    pub evicted_at: Millis,
     /// When the chunk was last read or written.
     pub used_at: Millis,
     /// Changes with each use, and never returns to an earlier value.
@@ -64,8 +65,8 @@ impl Chunk {
         u64::from(self.differences_len).next_multiple_of(HALF)
     }
 
-    /// The blocks that can be evicted without a comparison. They include sealed blocks that
-    /// Postgres has not seen since the start: it cannot tell those from the pageserver's.
+    /// The blocks that can be evicted without a comparison. They include written blocks from a
+    /// seal, and those that were marked as clean, until they are read.
     pub fn clean(&self) -> Halves {
         whole_blocks(self.resident) & !touched_blocks(self.written & !self.unverified)
     }
@@ -85,6 +86,7 @@ impl Chunk {
     pub fn release(&mut self, halves: Halves) {
         self.resident &= !halves;
         self.written &= !halves;
+        self.split &= !halves;
         self.summed &= !halves;
         self.unverified &= !halves;
         if self.summed == 0 {

@@ -424,6 +424,7 @@ impl Contents {
                 chunk.release(halves);
                 chunk.resident |= halves;
                 chunk.written |= halves;
+                chunk.split |= halves & !whole_blocks(covered_halves(number, range));
                 (chunk.failures, chunk.retry_at) = (0, 0);
             });
         }

@@ -5,6 +5,8 @@ use crate::chunk::{ChunkNumber, Millis};
 
 /// The number of groups in [`Survey::by_last_use`].
 const GROUPS: u64 = 32;
+/// Bounds the work that [`Survey::next_written`] causes: 1 GiB.
+const NEXT_CHUNKS_MAX: usize = 4096;
 
 /// The space that one chunk takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +70,15 @@ impl<F> Survey<F> {
     /// blocks wait for the pageserver.
     pub fn clean(&self) -> impl Iterator<Item = &(F, ChunkUse)> {
         self.evictable.iter().filter(|(_, chunk)| chunk.clean > 0)
+    }
+
+    /// The chunks with written blocks in the half of the cache that goes next. There are none until
+    /// one of them is in the first quarter, so that they come in large batches.
+    pub fn next_written(&self) -> impl Iterator<Item = &(F, ChunkUse)> {
+        let is_written = |(_, chunk): &&(F, ChunkUse)| chunk.comparable > 0;
+        let next = &self.evictable[..self.evictable.len().div_ceil(2).min(NEXT_CHUNKS_MAX)];
+        let is_due = next[..next.len().div_ceil(2)].iter().any(|chunk| is_written(&chunk));
+        next.iter().filter(move |chunk| is_due && is_written(chunk))
     }
 
     /// The chunks that count as not evictable, and whose next comparison is due.

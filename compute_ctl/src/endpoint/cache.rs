@@ -33,6 +33,7 @@ pub struct Cache {
     hits: AtomicU64,
     misses: AtomicU64,
     evicted: AtomicU64,
+    marked: AtomicU64,
     /// Wakes the evictor.
     pub needs_room: Notify,
     /// The share with which it began: the node's whole budget.
@@ -69,6 +70,7 @@ impl Cache {
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
+            marked: AtomicU64::new(0),
             needs_room: Notify::new(),
             first_share: share,
             rounds: AtomicU64::new(0),
@@ -178,6 +180,16 @@ impl Cache {
         self.evicted.fetch_add(bytes, Relaxed);
     }
 
+    /// The bytes of written pages that have been marked as clean, so that they need no comparison.
+    pub fn marked_bytes(&self) -> u64 {
+        self.marked.load(Relaxed)
+    }
+
+    /// Counts such bytes.
+    pub fn count_marked(&self, bytes: u64) {
+        self.marked.fetch_add(bytes, Relaxed);
+    }
+
     /// A number that stays the same for as long as nothing is read, written or evicted.
     pub fn changes(&self) -> u64 {
         self.changes.load(Relaxed)
@@ -224,7 +236,10 @@ impl Cache {
         if let Some(warming) = status.warming.as_ref().filter(|warming| warming.running) {
             let listed =
                 status.by_age.iter().map(|part| part.bytes).sum::<u64>() + status.unevictable_bytes;
-            let wanted = self.share_max.min(status.bytes + warming.remaining_bytes());
+            // Queries may have fetched some of the remaining pages.
+            let at_end =
+                warming.total_bytes.clamp(status.bytes, status.bytes + warming.remaining_bytes());
+            let wanted = self.share_max.min(at_end);
             status.by_age.push(AgedBytes {
                 age_millis: AGE_OF_UNUSED,
                 bytes: wanted.saturating_sub(listed),
@@ -237,6 +252,15 @@ impl Cache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn warming_claims_no_room_for_what_queries_have_fetched() {
+        let cache = Cache::new(1000);
+        *cache.warming.lock() =
+            Some(Warming { running: true, total_bytes: 100, ..Warming::default() });
+        cache.resize(0, 90);
+        assert_eq!(cache.status_with_ages().by_age.iter().map(|part| part.bytes).sum::<u64>(), 100);
+    }
 
     #[test]
     fn warming_asks_for_no_more_than_it_may_have_and_waits_until_it_gets_that() {

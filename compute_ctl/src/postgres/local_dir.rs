@@ -260,15 +260,14 @@ fn clear(root: &Path) -> anyhow::Result<()> {
 pub fn unmount_below(root: &Path) -> anyhow::Result<()> {
     let mounts =
         fs::read_to_string("/proc/self/mounts").context("cannot read /proc/self/mounts")?;
-    let mountpoints = mounts
-        .lines()
-        .filter_map(|line| line.split(' ').nth(1))
-        .map(|path| PathBuf::from(unescape(path)));
-    let below: Vec<PathBuf> =
-        mountpoints.filter(|mountpoint| mountpoint.starts_with(root)).collect();
+    let all = mounts.lines().filter_map(|line| {
+        let mut fields = line.split(' ');
+        Some((fields.next()?, PathBuf::from(unescape(fields.next()?))))
+    });
+    let below = Vec::from_iter(all.filter(|(_, mountpoint)| mountpoint.starts_with(root)));
 
     // Newest first: mounts may be stacked.
-    for mountpoint in below.iter().rev() {
+    for (source, mountpoint) in below.iter().rev() {
         // Only root may unmount directly.
         let with_helper = || {
             Command::new("fusermount3")
@@ -277,11 +276,40 @@ pub fn unmount_below(root: &Path) -> anyhow::Result<()> {
                 .status()
                 .is_ok_and(|status| status.success())
         };
-        if unmount(mountpoint, UnmountFlags::DETACH).is_err() && !with_helper() {
+        // A mount that is detached can no longer be found and aborted, so that comes first.
+        let detach = |flags| unmount(mountpoint, UnmountFlags::DETACH | flags).is_ok();
+        let is_aborted = *source == "varve" && detach(UnmountFlags::FORCE);
+        if !is_aborted && !detach(UnmountFlags::empty()) && !with_helper() {
             bail!("cannot unmount {}, which an earlier compute left behind", mountpoint.display());
         }
     }
     Ok(())
+}
+
+/// Ends the FUSE connection of the compute `pid`, whose directory is `root`, if its main thread has
+/// exited. Another thread may wait for an answer of the mount, and keep the process from ending.
+pub fn abort_mount(pid: u32, root: &Path) {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    if !status.contains("\nState:\tZ") {
+        return;
+    }
+    let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
+    for line in fs::read_to_string("/proc/self/mountinfo").unwrap_or_default().lines() {
+        let [_, _, device, _, path, ..] = Vec::from_iter(line.split(' '))[..] else { continue };
+        let mountpoint = PathBuf::from(unescape(path));
+        if mountpoint.parent() == Some(&root) && line.contains(" - fuse") {
+            // The first way is open to the mount's owner, and the second only to root.
+            let control =
+                format!("/sys/fs/fuse/connections/{}/abort", device.trim_start_matches("0:"));
+            if let Err(error) = fs::write(&control, "1")
+                && unmount(&mountpoint, UnmountFlags::FORCE | UnmountFlags::NOFOLLOW)
+                    == Err(rustix::io::Errno::PERM)
+            {
+                static WARNING: std::sync::Once = std::sync::Once::new();
+                WARNING.call_once(|| tracing::warn!(%error, "process {pid} cannot exit: as root, write 1 to {control}"));
+            }
+        }
+    }
 }
 
 /// Decodes a path from `/proc/self/mounts`, where a space is written as `\040`.

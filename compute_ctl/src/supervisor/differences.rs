@@ -1,16 +1,15 @@
-//! Forgets the differences of evicted pages when they take too much of the cache (hazard H-S26).
+//! Tells the mount when it may forget how written pages differ from stored ones (hazard H-S26).
 //!
 //! A difference may hold what a running transaction needs and WAL leaves out, such as command ids.
 //! Once all transactions that ran at its eviction have ended, it holds only what a restart forgets
 //! as well. Only Postgres knows when that is, so this is the one part of eviction that connects to
-//! it. While that fails, the differences stay.
+//! it. While that fails, the differences stay, and written pages are compared.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use tokio::time::sleep;
-use types::Lsn;
+use tokio::time::{Instant, sleep};
 use wire::client::Client;
 
 use crate::configuration::access::{self, Socket};
@@ -35,43 +34,57 @@ const END_OF_WAL: &str = "\
     SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
     WHEN pg_catalog.pg_current_xact_id() IS NOT NULL \
     THEN pg_catalog.pg_current_wal_insert_lsn() END";
+/// Has a row if only a comparison shows that the pageserver has a written page. It cannot rebuild
+/// those of a custom resource manager, and recovery may be in the middle of copying a database.
+const NEEDS_COMPARISONS: &str = "\
+    SELECT rm_name FROM pg_catalog.pg_get_wal_resource_managers() \
+    WHERE NOT rm_builtin OR pg_catalog.pg_is_in_recovery()";
 
 /// Runs until the future is dropped.
 pub async fn keep_forgetting(mount: &Mounted, socket: &Socket, role: &str) {
+    let mut with_written = true;
     loop {
-        let time = mount.many_differences().await;
-        match await_end_of_transactions(socket, role).await {
-            Ok(lsn) => {
-                // A difference may hold a change whose record has not been ingested yet.
-                while mount.read_lsn() < lsn {
-                    sleep(INTERVAL / 10).await;
-                }
-                mount.forget_differences(time, lsn).await;
-                sleep(INTERVAL).await;
+        let round = async {
+            let Some(mut forgetting) = mount.begin_forgetting(with_written).await else {
+                return Ok(());
+            };
+            let mut client = await_end_of_transactions(socket, role).await?;
+            let end = client.query(END_OF_WAL).await?.into_iter().flatten().flatten().next();
+            let lsn = end.context("Postgres does not say where its WAL ends")?.parse()?;
+            with_written = client.query(NEEDS_COMPARISONS).await?.is_empty();
+            drop(client);
+
+            if !with_written {
+                forgetting.keep_written();
             }
-            Err(error) => {
-                tracing::warn!("the differences of evicted pages stay for now: {error:#}");
-                sleep(RETRY_DELAY).await;
+            // A page may hold a change whose record has not been committed yet.
+            while mount.read_lsn() < lsn {
+                sleep(INTERVAL / 10).await;
             }
+            forgetting.end(lsn).await
+        };
+        if let Err(error) = round.await {
+            tracing::warn!("the differences of evicted pages stay for now: {error:#}");
+            sleep(RETRY_DELAY).await;
         }
+        sleep(INTERVAL).await;
     }
 }
 
-/// Waits until all transactions that run now have ended. Returns an LSN after their last record.
-async fn await_end_of_transactions(socket: &Socket, role: &str) -> anyhow::Result<Lsn> {
+/// Waits until all transactions that run now have ended. Returns the connection that has seen it.
+async fn await_end_of_transactions(socket: &Socket, role: &str) -> anyhow::Result<Client> {
     // No connection is kept open meanwhile: it would take a slot, and block DROP DATABASE.
     let connect = || access::connect_for_sql(socket, role, OPTIONS);
     let mut client = connect().await?;
     let mut running = transactions(&mut client).await?;
+    let began = Instant::now();
     while !running.is_empty() {
         drop(client);
-        sleep(INTERVAL).await;
+        sleep((began.elapsed() / 8).clamp(INTERVAL, RETRY_DELAY)).await;
         client = connect().await?;
         running = &running & &transactions(&mut client).await?;
     }
-
-    let end = client.query(END_OF_WAL).await?.into_iter().flatten().flatten().next();
-    Ok(end.context("Postgres does not say where its WAL ends")?.parse()?)
+    Ok(client)
 }
 
 async fn transactions(client: &mut Client) -> anyhow::Result<BTreeSet<String>> {

@@ -26,7 +26,7 @@ pub fn run(session: &Session, branch: &str, options: &Options) -> anyhow::Result
         print(format_args!(
             "The endpoint of '{branch}' has {done} of {total} on its disk. The rest does not fit \
              into its share of the cache: raise the node's cache_mib, or the project's \
-             --max-local-disk."
+             --max-local-disk if it has one."
         ))
     } else {
         print(format_args!("The endpoint of '{branch}' has all pages on its disk."))

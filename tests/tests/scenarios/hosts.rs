@@ -530,6 +530,8 @@ fn branches_are_made_read_and_restored_from_any_host() {
         assert_eq!(sql(&hosts, 1, &["before"], "SELECT sum(a) FROM t"), "3");
 
         hosts.varve(1, &["endpoint", "restart"]);
+        let other = hosts.host_of("endpoint-main") % 3 + 1;
+        assert!(json(&hosts, other, &["endpoint", "warm"])["done_bytes"].as_u64() > Some(1 << 20));
         hosts.varve(2, &["branch", "delete", "test"]);
         assert_eq!(hosts.varve(3, &["history", "30d"]), "30d");
         assert_eq!(json(&hosts, 1, &["history"])["seconds"], 30 * 24 * 3600);

@@ -4,7 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use harness::{
-    Cluster, Disk, Hosts, eventually, in_own_network, metric, metrics_of, postgres_tool, query,
+    Cluster, Disk, Distance, FarStore, Hosts, eventually, in_own_network, metric, metrics_of,
+    postgres_tool, query,
 };
 use tokio_postgres::Client;
 
@@ -39,7 +40,37 @@ async fn number(client: &Client, sql: &str) -> i64 {
 /// together wrongly.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_sees_its_own_rows_rightly_although_their_pages_are_evicted() {
-    let cluster = Cluster::start(&["--data-checksums"]);
+    evict_under_a_transaction(&Cluster::start(&["--data-checksums"])).await;
+}
+
+/// Hazard H-S26. The pages of ended transactions go without a comparison here.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_sees_its_own_rows_rightly_with_a_far_store_too() {
+    let store = FarStore::start("127.0.0.1", Distance::default());
+    let cluster = store.start_cluster(&["--data-checksums"]);
+    evict_under_a_transaction(&cluster).await;
+
+    cluster.stop_and_empty_caches();
+    cluster.limit_caches(8);
+    cluster.varve(&["up"]);
+    let mut rounds = 0;
+    eventually("written pages are marked as clean", || {
+        let first = rounds * 1000 % 20_000;
+        cluster.sql(
+            "main",
+            &format!(
+                "UPDATE t SET v = v + 1 WHERE id > {first} AND id <= {first} + 1000; CHECKPOINT"
+            ),
+        );
+        rounds += 1;
+        drop_kernels_cache(&cluster);
+        metric(&cluster.metrics(MAIN), "varve_compute_cache_marked_clean_bytes_total") > 0
+    });
+    assert_eq!(cluster.sql("main", "SELECT sum(v - 2) FROM t"), (1000 * rounds).to_string());
+    postgres_tool("pg_amcheck", &["--heapallindexed", "--table=t", &cluster.url("main")]);
+}
+
+async fn evict_under_a_transaction(cluster: &Cluster) {
     cluster.limit_caches(4);
     cluster.configure("compute", "settings = { shared_buffers = \"1MB\" }");
     let url = cluster.url("main");
@@ -50,7 +81,7 @@ async fn a_transaction_sees_its_own_rows_rightly_although_their_pages_are_evicte
         INSERT INTO t SELECT i, 1, repeat(md5(i::text), 10) FROM generate_series(1, 30000) i;
         DECLARE before CURSOR FOR SELECT sum(v) FROM t; UPDATE t SET v = 2; CHECKPOINT";
     client.batch_execute(changes).await.expect("a table of 22 MB");
-    drop_kernels_cache(&cluster);
+    drop_kernels_cache(cluster);
     eventually("it is evicted", || {
         cluster.cache_figure(MAIN, "evicted_bytes") > 15 << 20
             && cluster.cache_figure(MAIN, "bytes") < 8 << 20
@@ -70,7 +101,7 @@ async fn a_transaction_sees_its_own_rows_rightly_although_their_pages_are_evicte
     ] {
         client.batch_execute(sql).await.expect(sql);
     }
-    drop_kernels_cache(&cluster);
+    drop_kernels_cache(cluster);
     eventually("the cache is small again", || cluster.cache_figure(MAIN, "bytes") < 8 << 20);
 
     client.batch_execute("SET enable_seqscan = off").await.expect("a setting");

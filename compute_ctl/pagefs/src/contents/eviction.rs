@@ -5,6 +5,8 @@
 //!   [`Contents::begin_comparison`] to [`Contents::evict_compared`]. Any use of its chunk in
 //!   between makes the comparison void.
 //! - Its difference goes once no transaction needs it: [`Contents::forget`].
+//! - A written block whose difference no transaction would need counts as clean, so it needs no
+//!   comparison: [`Contents::mark_clean`].
 //!
 //! The differences of a chunk lie together in a second local file, at [`Contents::slot`].
 
@@ -15,7 +17,7 @@ use types::{BlockNumber, Lsn};
 use super::Contents;
 use crate::chunk::{
     self, CHUNK_BYTES, Chunk, ChunkNumber, Halves, Millis, bytes_in, bytes_of_block,
-    bytes_of_chunk, touched_blocks,
+    bytes_of_chunk, touched_blocks, whole_blocks,
 };
 use crate::difference::{Differences, Verdict};
 use crate::survey::ChunkUse;
@@ -147,7 +149,7 @@ impl Contents {
             chunk.stamp = stamp;
             if let Some(bytes) = &differences {
                 chunk.with_difference = halves_of(&kept);
-                (chunk.differences_len, chunk.evicted_at) = (bytes.len() as u32, now);
+                chunk.differences_len = bytes.len() as u32;
             }
             if chunk.written != 0 {
                 chunk.retry_at = now + (RETRY_MILLIS << chunk.failures);
@@ -188,11 +190,10 @@ impl Contents {
         Ok(all)
     }
 
-    /// The chunks that consist of nothing but differences, all of which are older than `time`.
-    pub fn forgettable(&self, time: Millis) -> Vec<Unused> {
-        let is_old = |chunk: &Chunk| chunk.resident == 0 && chunk.evicted_at < time;
+    /// The chunks that consist of nothing but differences.
+    pub fn forgettable(&self) -> Vec<Unused> {
         let old = self.chunks.keys().filter_map(|number| {
-            let chunk = self.idle(*number).filter(|chunk| is_old(chunk))?;
+            let chunk = self.idle(*number).filter(|chunk| chunk.resident == 0)?;
             Some(Unused { number: *number, stamp: chunk.stamp })
         });
         old.collect()
@@ -202,7 +203,7 @@ impl Contents {
     ///
     /// Since [`Contents::forgettable`] has named the chunk, the kernel must have dropped it from
     /// its cache, so that Postgres never gets halves of two versions. The transactions that ran
-    /// when its blocks were evicted must have ended before `lsn` (hazard H-S26).
+    /// after that must have ended before `lsn` (hazard H-S26).
     pub fn forget(&mut self, chunk: Unused, lsn: Lsn) -> bool {
         let is_unused = self.is_unused(chunk);
         if is_unused {
@@ -210,6 +211,33 @@ impl Contents {
             self.change(chunk.number, |chunk| *chunk = Chunk::default());
         }
         is_unused
+    }
+
+    /// As [`Contents::begin_comparison`], with only those blocks that could be marked as clean.
+    pub fn begin_marking(&self, number: ChunkNumber) -> Option<Comparison> {
+        let chunk = self.idle(number)?;
+        let fit = whole_blocks(chunk.summed & !chunk.split);
+        let mut written = self.begin_comparison(number)?;
+        written.blocks.retain(|block| fit & chunk::locate(*block).1 != 0);
+        Some(written)
+    }
+
+    /// Lets `written` blocks count as clean until their next use, if their chunk is still unused.
+    /// Returns whether it did. They must be logged, and the rules of [`Contents::forget`] apply.
+    pub fn mark_clean(&mut self, written: &Comparison, lsn: Lsn) -> bool {
+        if !self.is_unused(written.chunk) {
+            return false;
+        }
+        let halves = written.blocks.iter().fold(0, |all, block| all | chunk::locate(*block).1);
+        self.evicted_lsn = self.evicted_lsn.max(lsn);
+        self.stamp += 1;
+        let stamp = self.stamp;
+        self.change(written.chunk.number, |chunk| {
+            chunk.unverified |= halves;
+            chunk.with_difference &= !halves;
+            chunk.stamp = stamp;
+        });
+        true
     }
 }
 

@@ -56,6 +56,10 @@ enum Step {
     EvictClean(ChunkNumber),
     BeginComparison(ChunkNumber),
     EndComparison,
+    /// The kernel writes back and drops the written blocks of a chunk.
+    BeginMarking(ChunkNumber),
+    /// The transactions of that time have ended.
+    EndMarking,
 }
 
 /// Positions of any alignment, with a bias towards edges of pages and halves.
@@ -84,6 +88,8 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (0..2u32).prop_map(Step::EvictClean),
         5 => (0..2u32).prop_map(Step::BeginComparison),
         5 => Just(Step::EndComparison),
+        4 => (0..2u32).prop_map(Step::BeginMarking),
+        5 => Just(Step::EndMarking),
     ]
 }
 
@@ -107,6 +113,9 @@ struct World {
     /// Reads that have found their bytes local.
     reads: Vec<Range<u64>>,
     comparisons: Vec<Compared>,
+    marking: Option<Comparison>,
+    /// The blocks that may come back without their hints, as these pages.
+    marked: BTreeMap<BlockNumber, Page>,
 }
 
 impl World {
@@ -122,6 +131,8 @@ impl World {
             requests: Vec::new(),
             reads: Vec::new(),
             comparisons: Vec::new(),
+            marking: None,
+            marked: BTreeMap::new(),
         }
     }
 
@@ -146,6 +157,7 @@ impl World {
         self.plain[range.clone()].copy_from_slice(data);
         self.file[range].copy_from_slice(data);
         self.contents.written(at, data, 0);
+        self.unmark(at..at + data.len() as u64);
     }
 
     fn write_back(&mut self) {
@@ -194,6 +206,10 @@ impl World {
 
     fn begin_read(&mut self, range: Range<u64>) {
         let blocks = self.contents.begin_read(range, 0);
+        let failed = self.contents.checks(&blocks).failed(0, &self.file);
+        assert!(failed.is_empty());
+        self.contents.checked(&blocks, &failed);
+        self.unmark(blocks.clone());
         while self.ask(blocks.clone()) != Plan::Local {
             self.arrive(true);
         }
@@ -253,6 +269,54 @@ impl World {
         }
     }
 
+    /// Bytes that no WAL describes are never in a page of Postgres that has an LSN.
+    fn begin_marking(&mut self, number: ChunkNumber) {
+        let mut marking = self.contents.begin_marking(number);
+        if let Some(marking) = &mut marking {
+            marking.blocks.retain(|block| {
+                let local = &self.file[bytes_of_block(*block).start as usize..];
+                let stored = self.stored(*block, Lsn::MAX);
+                stored.iter().zip(local).filter(|(one, other)| one != other).count() <= 2
+            });
+        }
+        self.marking = marking;
+        self.write_back();
+    }
+
+    fn end_marking(&mut self) {
+        let Some(marking) = self.marking.take() else { return };
+        if self.contents.mark_clean(&marking, self.commit_lsn()) {
+            for block in marking.blocks {
+                self.marked.insert(block, self.stored(block, Lsn::MAX));
+            }
+        }
+    }
+
+    fn lose_hints(&mut self) {
+        self.marked.retain(|block, page| {
+            let bytes = bytes_of_block(*block);
+            let is_local = self.contents.is_local(bytes.clone());
+            if !is_local {
+                self.plain[bytes.start as usize..bytes.end as usize].copy_from_slice(page);
+            }
+            is_local
+        });
+    }
+
+    /// A block that is used again has to come back exactly.
+    fn unmark(&mut self, bytes: Range<u64>) {
+        let blocks = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
+        self.marked.retain(|block, _| !blocks.contains(&u64::from(*block)));
+    }
+
+    /// The kernel reads a half before it writes a part of it.
+    fn read_if_marked(&mut self, range: Range<u64>) {
+        if !self.contents.checks(&(0..2 * END)).is_empty() {
+            self.begin_read(range);
+            self.end_read();
+        }
+    }
+
     fn take_step(&mut self, step: Step) {
         match step {
             Step::WritePage { block, hint, late } => {
@@ -262,6 +326,11 @@ impl World {
                 content[100] ^= hint & 1;
                 content[5000] ^= hint & 2;
 
+                if late.is_none() {
+                    let bytes = bytes_of_block(block);
+                    self.unwritten.retain(|at, _| !bytes.contains(at));
+                    return self.write(bytes.start, &content);
+                }
                 for (offset, half) in [0, HALF].into_iter().zip(content.chunks(HALF as usize)) {
                     let at = bytes_of_block(block).start + offset;
                     if late == Some(offset) {
@@ -274,6 +343,7 @@ impl World {
             }
             Step::Write(at, len, byte) => {
                 self.write_back();
+                self.read_if_marked(at..at + len);
                 self.write(at, &vec![byte; len as usize]);
             }
             Step::Allocate(at, len) => {
@@ -282,6 +352,8 @@ impl World {
             }
             Step::Resize(size) => {
                 self.write_back();
+                self.read_if_marked(size..size + 1);
+                self.unmark(size..2 * END);
                 self.plain.resize(size as usize, 0);
                 self.file[size as usize..].fill(0);
                 self.contents.resized(size, 0);
@@ -301,7 +373,10 @@ impl World {
             Step::EvictClean(number) => {
                 let holes = self.contents.evict_clean(number);
                 self.punch(holes);
+                self.lose_hints();
             }
+            Step::BeginMarking(number) => self.begin_marking(number),
+            Step::EndMarking => self.end_marking(),
             Step::BeginComparison(number) => self.begin_comparison(number),
             Step::EndComparison => self.end_comparison(),
         }
@@ -389,8 +464,7 @@ fn a_block_of_which_a_standby_has_a_part_is_fetched_whole() {
 #[test]
 fn a_difference_is_not_forgotten_while_the_kernel_may_have_half_of_its_page() {
     let mut world = with_difference();
-    assert_eq!(world.contents.forgettable(0), [], "a transaction of that time may need it");
-    let [chunk]: [Unused; 1] = world.contents.forgettable(1).try_into().unwrap();
+    let [chunk]: [Unused; 1] = world.contents.forgettable().try_into().unwrap();
 
     // A read comes between the kernel's dropping of the chunk and the forgetting.
     world.check();
@@ -398,7 +472,7 @@ fn a_difference_is_not_forgotten_while_the_kernel_may_have_half_of_its_page() {
     assert!(!world.contents.forget(chunk, BASE_LSN));
 
     let lsn = Lsn(2 * BASE_LSN.0);
-    assert!(world.contents.forget(world.contents.forgettable(1)[0], lsn));
+    assert!(world.contents.forget(world.contents.forgettable()[0], lsn));
     assert_eq!((world.contents.disk_bytes(), world.contents.evicted_lsn()), (0, lsn));
 }
 
@@ -469,4 +543,15 @@ fn a_page_that_arrives_after_a_handover_does_not_touch_the_new_owners_file() {
     let new = Contents::handed_over(old.size(), &old.hand_over());
     assert_eq!((old.wanted(&[1]), new.missing(0..3 * BLOCK)), (vec![], vec![1, 2]));
     assert_eq!(old.begin_comparison(0), None);
+}
+
+/// Before Linux 6.16, dropping a page from the kernel does not wait for a write that is under way.
+#[test]
+fn a_block_whose_other_half_may_still_come_is_not_marked_as_clean() {
+    for (late, expected) in [(None, vec![FIRST_BLOCK]), (Some(HALF), vec![])] {
+        let mut world = World::new();
+        world.check();
+        world.take_step(Step::WritePage { block: FIRST_BLOCK, hint: 3, late });
+        assert_eq!(world.contents.begin_marking(0).unwrap().blocks, expected);
+    }
 }

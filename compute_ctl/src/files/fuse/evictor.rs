@@ -1,14 +1,15 @@
 //! Keeps a mount's cache within its limit, and slows writers down while it cannot.
 //!
 //! Eviction needs nothing from Postgres: no connection, no flush and no write (hazard H-S27). A
-//! written page can go as soon as its WAL is committed and ingested.
+//! written page can go as soon as its WAL is committed and ingested. While the object store is
+//! waited for, `forgetting` makes written pages clean before their turn comes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use pagefs::{ChunkNumber, ChunkUse, Survey};
+use pagefs::{ChunkNumber, ChunkUse, Inode, Survey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -17,6 +18,7 @@ use wire::problems::{ProblemCode, Problems};
 use wire::task::spawn_blocking;
 
 use super::files::Files;
+use super::forgetting::Wanted;
 use super::health::Health;
 use super::mounted_file::{MountedFile, ReadError};
 use super::store::Store;
@@ -46,7 +48,8 @@ const WRITE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Longest that it waits in all. A trickle of evictions must not hold a write for ever.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Chunks = Survey<Arc<MountedFile>>;
+type File = (Inode, Arc<MountedFile>);
+type Chunks = Survey<File>;
 
 /// Evicts pages of one mount.
 pub struct Evictor {
@@ -62,8 +65,9 @@ pub struct Evictor {
     is_stalled: AtomicBool,
     /// The count of evicted bytes for which the newest write that is held back waits.
     promised: Mutex<u64>,
-    /// Differences take so much of the cache that they should be forgotten.
-    pub has_many_differences: Notify,
+    /// As of the last survey that has found something to forget.
+    wanted: Mutex<Wanted>,
+    has_wanted: Notify,
     /// Notified after each step that may have made room.
     progress: Notify,
 }
@@ -85,7 +89,8 @@ impl Evictor {
             has_backlog: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
             promised: Mutex::new(0),
-            has_many_differences: Notify::new(),
+            wanted: Mutex::default(),
+            has_wanted: Notify::new(),
             progress: Notify::new(),
         }
     }
@@ -124,6 +129,12 @@ impl Evictor {
         }
     }
 
+    /// Returns when something should be forgotten.
+    pub async fn wanted(&self) -> Wanted {
+        self.has_wanted.notified().await;
+        std::mem::take(&mut self.wanted.lock())
+    }
+
     /// The disk as it was a moment ago.
     pub fn disk(&self) -> DiskSpace {
         *self.disk.lock()
@@ -144,17 +155,19 @@ impl Evictor {
         let (files, now) = (self.files.clone(), self.store.cache.now());
         let hottest = self.store.hottest.lock().clone();
         let surveying = spawn_blocking(move || {
-            let uses = |(_, file): (_, Arc<MountedFile>)| {
+            let uses = |(inode, file): File| {
                 let contents = file.contents();
                 Vec::from_iter(
-                    contents.uses(file.is_logged(), now).map(|chunk| (file.clone(), chunk)),
+                    contents
+                        .uses(file.is_logged(), now)
+                        .map(|chunk| ((inode, file.clone()), chunk)),
                 )
             };
             let mut chunks = Vec::from_iter(files.on_disk().into_iter().flat_map(uses));
 
             // The hottest chunks go last, however fast a scan brings new ones.
             let newest = chunks.iter().map(|(_, chunk)| chunk.used_at).max().unwrap_or(0);
-            for (file, chunk) in &mut chunks {
+            for ((_, file), chunk) in &mut chunks {
                 if file.origin().is_some_and(|origin| {
                     hottest.contains_key(&((origin.file, origin.segment), chunk.number))
                 }) {
@@ -167,8 +180,15 @@ impl Evictor {
 
         let cache = &self.store.cache;
         cache.note_survey(&survey);
-        if survey.difference_bytes > cache.share().min(cache.limit()) / 4 {
-            self.has_many_differences.notify_one();
+        let differences = survey.difference_bytes > cache.share().min(cache.limit()) / 4;
+        // Without the object store a comparison is better: it keeps hint bits and the kernel's
+        // copy.
+        let needs_store = cache.bytes() > cache.limit() && !self.store.delay().is_zero();
+        let next = survey.next_written().take_while(|_| needs_store);
+        let written = Vec::from_iter(next.map(|((inode, _), chunk)| (*inode, chunk.number)));
+        if differences || !written.is_empty() {
+            *self.wanted.lock() = Wanted { differences, written };
+            self.has_wanted.notify_one();
         }
         self.report(survey.unevictable_bytes);
         survey
@@ -300,7 +320,7 @@ impl Evictor {
 }
 
 fn numbers<'a>(
-    chunks: impl Iterator<Item = &'a (Arc<MountedFile>, ChunkUse)>,
+    chunks: impl Iterator<Item = &'a (File, ChunkUse)>,
 ) -> Vec<(Arc<MountedFile>, ChunkNumber)> {
-    chunks.map(|(file, chunk)| (file.clone(), chunk.number)).collect()
+    chunks.map(|((_, file), chunk)| (file.clone(), chunk.number)).collect()
 }

@@ -76,6 +76,21 @@ pub fn abort_connection(mountpoint: &Path) -> bool {
     )
 }
 
+/// Waits until the kernel has written all that it holds back to the mount.
+///
+/// No signal ends that wait, so it happens in a thread that has none of the process's descriptors.
+/// If the process is killed meanwhile, the connection is closed all the same, which ends the wait.
+pub fn sync_mount(mountpoint: &Path) -> io::Result<()> {
+    let mountpoint = mountpoint.to_owned();
+    let syncing = std::thread::Builder::new().spawn(move || {
+        // SAFETY: this closes only the new thread's copies, or fails and closes nothing. The thread
+        // uses no descriptor from before.
+        unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+        Ok(rustix::fs::syncfs(std::fs::File::open(mountpoint)?)?)
+    });
+    syncing?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 /// Takes a mount away whose process is gone. A live one is left alone.
 pub fn remove_dead_mount(mountpoint: &Path) -> io::Result<()> {
     // Not `metadata`: the kernel remembers that, and would answer it without asking the process.

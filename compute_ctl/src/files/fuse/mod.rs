@@ -16,6 +16,7 @@
 //! store         what all files share: local disk and pageserver
 //! mounted_file  one file: its local bytes, and how missing ones get there
 //! files         all files by name
+//! forgetting    gives up what WAL leaves out of written pages
 //! evictor       keeps the local files within their limit
 //! sealing       leaves them to the next start
 //! backend       inspects a process of Postgres from outside
@@ -36,7 +37,7 @@
 //! - A local file that has vanished ends the connection too, and only Postgres may delete through
 //!   the mount (hazard H-D45).
 //! - The local files are a cache. A page leaves it only if the pageserver can give it back as
-//!   Postgres has written it (`docs/internals/rfcs/0009-local-disk.md`).
+//!   Postgres has written it, or as a restart would (`docs/internals/rfcs/0009-local-disk.md`).
 //!
 //! # After a crash
 //! Everything local is worthless: the next start mounts afresh, in an empty directory, and takes a
@@ -48,6 +49,7 @@ mod cancel;
 mod evictor;
 mod files;
 mod filesystem;
+mod forgetting;
 mod health;
 mod kept_files;
 mod kernel;

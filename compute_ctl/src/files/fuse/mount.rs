@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Session, SessionACL};
 use futures::FutureExt as _;
-use pagefs::{CHUNK_BYTES, LoggedFile, Millis, UnloggedFile, WorkingSet};
+use pagefs::{LoggedFile, UnloggedFile, WorkingSet};
 use rustix::process::geteuid;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
@@ -20,6 +20,7 @@ use wire::task::spawn_blocking;
 use super::evictor::Evictor;
 use super::files::{Files, InvalidFile};
 use super::filesystem::PageFs;
+use super::forgetting::Forgetting;
 use super::health::Health;
 use super::kept_files::KeptFiles;
 use super::kernel;
@@ -290,7 +291,7 @@ impl Mounted {
         let files = self.files.clone();
         let mountpoint = self.health.mountpoint().to_owned();
         let giving = spawn_blocking(move || {
-            rustix::fs::syncfs(std::fs::File::open(mountpoint)?)?;
+            kernel::sync_mount(&mountpoint)?;
             give(&files)
         });
         let given = giving.await??;
@@ -302,11 +303,11 @@ impl Mounted {
             .map_or(Ok(given), |reason| Err(io::Error::other(reason)))
     }
 
-    /// The blocks that were used last.
-    pub async fn working_set(&self) -> WorkingSet {
+    /// The blocks that were used last. Those without a use keep the order of the `earlier` set.
+    pub async fn working_set(&self, earlier: WorkingSet) -> WorkingSet {
         let files = self.files.clone();
         let hottest = self.store.hottest.lock().clone();
-        spawn_blocking(move || files.working_set(Arc::unwrap_or_clone(hottest)))
+        spawn_blocking(move || files.working_set(Arc::unwrap_or_clone(hottest), &earlier))
             .await
             .unwrap_or_default()
     }
@@ -329,38 +330,28 @@ impl Mounted {
         buffers::keep_sampling(&self.files, &self.store, pid).await;
     }
 
-    /// Returns when the differences of evicted pages take so much space that they should be
-    /// forgotten, with the present time.
-    pub async fn many_differences(&self) -> Millis {
-        self.evictor.has_many_differences.notified().await;
-        self.store.cache.now()
-    }
-
     /// The newest LSN as of which pages may be read.
     pub fn read_lsn(&self) -> Lsn {
         self.store.read_lsn()
     }
 
-    /// Forgets the differences from before `time`. All transactions that ran then must have ended
-    /// before `lsn`, which must be committed (hazard H-S26).
-    pub async fn forget_differences(&self, time: Millis, lsn: Lsn) {
-        let (files, kernel) = (self.files.clone(), self.session.notifier());
-        let forgetting = spawn_blocking(move || {
-            for (inode, file) in files.on_disk() {
-                let chunks = file.contents().forgettable(time);
-                for chunk in chunks {
-                    let start = i64::from(chunk.number) * CHUNK_BYTES as i64;
-                    let dropped = kernel.inval_inode(INodeNo(inode), start, CHUNK_BYTES as i64);
-                    // The kernel does not know a file of which it has nothing.
-                    if dropped.err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound) {
-                        file.forget_differences(chunk, lsn);
-                    }
-                }
-            }
-        });
-        if let Err(error) = forgetting.await {
-            self.health.fail(format!("forgetting differences failed: {error}"));
+    /// Waits until the cache needs a round of [`Forgetting`], and begins it. Unless `with_written`
+    /// is set, only differences are forgotten.
+    pub async fn begin_forgetting(&self, with_written: bool) -> Option<Forgetting> {
+        let mut wanted = self.evictor.wanted().await;
+        wanted.written.retain(|_| with_written);
+        if !wanted.differences && wanted.written.is_empty() {
+            return None;
         }
+        let (files, store, kernel) =
+            (self.files.clone(), self.store.clone(), self.session.notifier());
+        let mountpoint = self.health.mountpoint().to_owned();
+        let beginning = spawn_blocking(move || {
+            // After this, dropping a page hardly ever has to wait for its write.
+            kernel::sync_mount(&mountpoint).ok()?;
+            Forgetting::begin(&files, store, &kernel, wanted)
+        });
+        beginning.await.ok()?
     }
 
     /// Keeps the processes of `owner` from extending relation files while those have `limit` bytes

@@ -223,7 +223,7 @@ impl MountedFile {
             self.store.reserve.write_with_reserve(write)?;
             // The others are small, or often gone before the kernel would write them.
             if self.is_logged() {
-                self.store.writeback.note(&self.local, offset);
+                self.store.writeback.note(&self.local, offset..offset + data.len() as u64);
             }
 
             let before = contents.disk_bytes();
@@ -409,7 +409,7 @@ impl MountedFile {
             for (from, part) in contents.wanted(blocks) {
                 let data = &pages[from as usize..][..(part.end - part.start) as usize];
                 file.write_all_at(data, part.start)?;
-                self.store.writeback.note(&self.local, part.start);
+                self.store.writeback.note(&self.local, part);
             }
             contents.arrived(blocks, pages, used_at);
             Ok(())
@@ -502,7 +502,7 @@ impl Reading {
 
         let failed = checks.failed(self.blocks.start, buffer);
         if !failed.is_empty() {
-            tracing::warn!(file = ?self.file.origin, "fetching damaged sealed pages again");
+            tracing::warn!(file = ?self.file.origin, "fetching local pages again that have failed their checksums");
         }
         self.file.change(|contents| contents.checked(&self.blocks, &failed));
         Ok(failed.is_empty())

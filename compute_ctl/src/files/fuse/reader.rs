@@ -37,6 +37,9 @@ pub struct Reader {
     runtime: Handle,
     /// Permits to read ahead.
     ahead: Arc<Semaphore>,
+    /// Permits to fetch busy regions. Those have the lower priority, so a scan must not wait for
+    /// them.
+    regions: Arc<Semaphore>,
     cancellations: Arc<Cancellations>,
     misses: Mutex<Misses>,
 }
@@ -53,6 +56,7 @@ impl Reader {
             store,
             runtime,
             ahead: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)),
+            regions: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)),
             cancellations: Arc::default(),
             misses: Mutex::default(),
         }
@@ -105,7 +109,7 @@ impl Reader {
         // This is warming, so that no query waits for it (hazard H-S33).
         let missing = file.contents().missing(region);
         for blocks in missing.chunks(REQUEST_BLOCKS as usize).map(<[_]>::to_vec) {
-            let Ok(permit) = self.ahead.clone().try_acquire_owned() else { return };
+            let Ok(permit) = self.regions.clone().try_acquire_owned() else { return };
             let (file, now) = (file.clone(), self.store.cache.now());
             self.runtime.spawn(async move {
                 let _permit = permit;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pagefs::{Hottest, Millis};
 use parking_lot::Mutex;
-use types::{BlockNumber, FileTag, Lsn};
+use types::{BlockNumber, FileTag, Fork, Lsn};
 use wire::pages::Versions;
 
 use super::local_files::LocalFiles;
@@ -110,6 +110,11 @@ impl Store {
         self.pages.get_versions(file, blocks, self.base_lsn.max(lsn)).await
     }
 
+    /// Returns when the pageserver has ingested the WAL up to `lsn`.
+    pub async fn await_ingest(&self, lsn: Lsn) -> Result<(), PageClientError> {
+        self.get_versions(FileTag::new(0, 0, 0, Fork::Main), &[], lsn).await.map(drop)
+    }
+
     /// See [`PageSource::get_past_page`].
     pub async fn get_past_page(
         &self,
@@ -146,7 +151,11 @@ impl Store {
         let began = Instant::now();
         let before = self.pages.answer_times();
         let outcome = miss.await;
-        self.cache.count_wait(began.elapsed(), self.pages.answer_times().store_share_since(before));
+        let after = self.pages.answer_times();
+        // If a read is cancelled before any answer, nobody knows what it has waited for.
+        if after.all > before.all {
+            self.cache.count_wait(began.elapsed(), after.store_share_since(before));
+        }
         outcome
     }
 

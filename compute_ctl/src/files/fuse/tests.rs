@@ -35,6 +35,7 @@ struct Fake {
     /// Errors to return for certain blocks, instead of pages.
     trouble: Mutex<BTreeMap<BlockNumber, PageClientError>>,
     asked: Mutex<Vec<Vec<BlockNumber>>>,
+    store_delay: Mutex<Duration>,
 }
 
 fn remote_page(file: FileTag, block: BlockNumber) -> [u8; BLOCK_SIZE] {
@@ -64,6 +65,10 @@ impl PageSource for Fake {
             Some(error) => Err(error.clone()),
             None => Ok(blocks.iter().flat_map(|block| remote_page(file, *block)).collect()),
         }
+    }
+
+    fn store_delay(&self) -> Duration {
+        *self.store_delay.lock()
     }
 
     async fn keep_slots(&self, _: Bytes) -> Result<(), PageClientError> {
@@ -423,4 +428,64 @@ async fn a_full_disk_still_takes_what_was_written() {
     setup.mounted.unmount().await.unwrap();
     rustix::mount::unmount(setup.dir.path().join("cache"), rustix::mount::UnmountFlags::DETACH)
         .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scattered_misses_that_wait_for_the_store_bring_their_whole_region() {
+    let setup = Setup::new(2048).await;
+    *setup.fake.store_delay.lock() = Duration::from_millis(30);
+    let read = |mount: &Path| {
+        let file = open(&mount.join(PATH));
+        for block in (512..1024).rev().step_by(32) {
+            file.read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64).unwrap();
+        }
+    };
+    setup.blocking(read).await;
+
+    let fetching = async {
+        while setup.cache.bytes() < 4 << 20 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), fetching).await.expect("the region is local");
+    assert!(setup.cache.bytes() < 5 << 20);
+    setup.mounted.unmount().await.unwrap();
+}
+
+/// The test runs itself as the process that is killed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_that_is_killed_while_it_waits_for_its_own_mount_can_be_ended() {
+    use std::os::unix::fs::OpenOptionsExt as _;
+    const CHILD: &str = "VARVE_TEST_IS_CHILD";
+    if std::env::var_os(CHILD).is_some() {
+        let setup = Setup::new(1024).await;
+        let _no_answers = setup.fake.trouble.lock();
+        let path = setup.dir.path().join("mount").join(PATH);
+        let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(path).unwrap();
+        std::thread::spawn(move || file.read_at(&mut [0; BLOCK_SIZE], 500 * BLOCK_SIZE as u64));
+        while !setup.fake.asked.lock().contains(&vec![500]) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL)
+            .unwrap();
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = tokio::process::Command::new(std::env::current_exe().unwrap());
+    command
+        .arg("killed_while_it_waits_for_its_own_mount")
+        .env(CHILD, "1")
+        .env("TMPDIR", dir.path());
+    let mut child = command.spawn().unwrap();
+    let mut attempts = 0;
+    while tokio::time::timeout(Duration::from_secs(1), child.wait()).await.is_err() {
+        for root in fs::read_dir(dir.path()).unwrap() {
+            crate::abort_mount(child.id().unwrap(), &root.unwrap().path());
+        }
+        attempts += 1;
+        assert!(attempts < 30, "it still hangs");
+    }
+    crate::unmount_below(dir.path()).unwrap();
+    assert_eq!(child.wait().await.unwrap().code(), None, "it was killed");
+    assert!(attempts > 0, "it did not hang");
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,6 +23,8 @@ use super::reserve::is_full;
 const PART_BYTES: u64 = 4 << 20;
 /// A part waits this long for further writes, or for the end of its file.
 const DELAY: Duration = Duration::from_secs(4);
+/// Further parts are left to the kernel, which would reach them first anyway.
+const PARTS_MAX: usize = 1 << 14;
 
 /// The parts of local files that have been written lately.
 #[derive(Default)]
@@ -45,14 +48,16 @@ struct Part {
 }
 
 impl Writeback {
-    /// Notes a write that begins at `offset`.
-    pub fn note(&self, file: &Arc<LocalFile>, offset: u64) {
-        let place = (file.number, offset / PART_BYTES * PART_BYTES);
+    /// Notes a write of these bytes.
+    pub fn note(&self, file: &Arc<LocalFile>, bytes: Range<u64>) {
         let mut state = self.state.lock();
-        if state.places.insert(place) {
-            let due = Instant::now() + DELAY;
-            state.parts.push_back(Part { file: Arc::downgrade(file), place, due });
-            self.has_parts.notify_one();
+        for number in bytes.start / PART_BYTES..bytes.end.div_ceil(PART_BYTES) {
+            let place = (file.number, number * PART_BYTES);
+            if state.places.len() < PARTS_MAX && state.places.insert(place) {
+                let due = Instant::now() + DELAY;
+                state.parts.push_back(Part { file: Arc::downgrade(file), place, due });
+                self.has_parts.notify_one();
+            }
         }
     }
 
@@ -69,6 +74,9 @@ impl Writeback {
             };
             sleep_until(due).await;
             self.state.lock().places.remove(&place);
+            if file.strong_count() == 0 {
+                continue;
+            }
 
             let began = Instant::now();
             let writing = spawn_blocking(move || {
@@ -91,4 +99,28 @@ fn write_part(file: &File, offset: u64) -> io::Result<()> {
     let outcome =
         unsafe { libc::sync_file_range(file.as_raw_fd(), offset as i64, PART_BYTES as i64, flags) };
     if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::local_files::LocalFiles;
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_written_part_waits_once_and_the_queue_is_bounded() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = LocalFiles::new(dir.path().into(), 1).unwrap().add();
+        let writeback = Writeback::default();
+        let waiting = || writeback.state.lock().parts.len();
+
+        writeback.note(&file, 0..1);
+        writeback.note(&file, PART_BYTES - 1..PART_BYTES + 1);
+        assert_eq!(waiting(), 2);
+        writeback.note(&file, 0..2 * PARTS_MAX as u64 * PART_BYTES);
+        assert_eq!(waiting(), PARTS_MAX);
+
+        drop(file);
+        tokio::time::timeout(2 * DELAY, writeback.run()).await.unwrap_err();
+        assert_eq!(waiting(), 0);
+    }
 }

@@ -53,6 +53,8 @@ pub const CLUSTER: &str = "cluster";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A killed process is gone within this time.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A process that takes longer to exit may need help.
+const EXIT_TIME: Duration = Duration::from_secs(1);
 /// How often a process checks that its record still exists.
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay between two attempts to lock a record, or two polls of it.
@@ -456,15 +458,27 @@ impl Processes {
                 unsafe { libc::kill(pid, signal) };
             }
 
-            let deadline = Instant::now() + timeout;
-            while Instant::now() < deadline {
+            let began = Instant::now();
+            while began.elapsed() < timeout {
                 if !self.is_running(id) {
                     return Ok(());
+                }
+                if began.elapsed() > EXIT_TIME {
+                    self.let_exit(id);
                 }
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
         bail!("{id} does not exit")
+    }
+
+    /// Lets a compute exit that was killed while it waited for its own mount.
+    pub fn let_exit(&self, id: &str) {
+        if let Some(Process { record, running: true, .. }) = self.find(id)
+            && record.role == Role::Compute
+        {
+            compute_ctl::abort_mount(record.pid, &record.local_dir);
+        }
     }
 }
 

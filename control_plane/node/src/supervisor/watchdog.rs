@@ -72,6 +72,7 @@ async fn keep_probing(
         let status = answer.ok().filter(|status| status.follower.is_none());
         let is_running = status.as_ref().is_some_and(|status| status.state == State::Running);
         let silent = if is_silent {
+            state.processes.let_exit(id);
             Some(("it does not answer", Some(record.pid)))
         } else if is_running && !takes_connection(&record, &mut postmaster).await {
             Some(("its Postgres takes no new connection", postmaster))

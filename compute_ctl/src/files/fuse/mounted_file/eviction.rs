@@ -95,6 +95,25 @@ impl MountedFile {
         })
     }
 
+    /// The written blocks of a chunk whose WAL is committed, if it has any. Blocks on the disk.
+    pub fn logged_blocks(&self, number: ChunkNumber) -> Option<Comparison> {
+        let mut written = self.contents().begin_marking(number)?;
+        let (mut page, commit_lsn) = ([0; BLOCK_SIZE], self.store.read_lsn());
+        // Only a page's own LSN counts: a GiST build that fails never logs its pages.
+        written.blocks.retain(|block| {
+            self.read_local(u64::from(*block) * BLOCK_SIZE as u64, &mut page).is_ok()
+                && matches!(Candidate::of(&page, commit_lsn, true), Candidate::Logged(_))
+        });
+        (!written.blocks.is_empty()).then_some(written)
+    }
+
+    /// See [`Contents::mark_clean`].
+    pub fn mark_clean(&self, written: &Comparison, lsn: Lsn) {
+        if self.is_logged() && self.change(|contents| contents.mark_clean(written, lsn)) {
+            self.store.cache.count_marked((written.blocks.len() * BLOCK_SIZE) as u64);
+        }
+    }
+
     /// See [`Contents::forget`]. Blocks on the disk.
     pub fn forget_differences(&self, chunk: Unused, lsn: Lsn) {
         self.evict(|contents| {

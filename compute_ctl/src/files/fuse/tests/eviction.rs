@@ -9,9 +9,10 @@ const BLOCKS: BlockNumber = 1024;
 const SHARE: u64 = 1 << 20;
 const LOGGED_AT: Lsn = Lsn(1 << 24);
 
-/// Has every block as it was logged at one LSN, and no block before that is set.
+/// Has every block as it was logged at one LSN, and no block before that is set. It sends no
+/// block while the second lock is held, as if it waited for the object store.
 #[derive(Default)]
-struct Log(Mutex<Option<Lsn>>);
+struct Log(Mutex<Option<Lsn>>, tokio::sync::Mutex<()>);
 
 fn logged_page(block: BlockNumber, lsn: Lsn) -> Page {
     let mut content = remote_page(FileTag { rel: lsn.0 as u32, ..FILE }, block);
@@ -45,6 +46,9 @@ impl PageSource for Log {
         blocks: &[BlockNumber],
         _: Lsn,
     ) -> Result<Versions, PageClientError> {
+        if !blocks.is_empty() {
+            drop(self.1.lock().await);
+        }
         let version = *self.0.lock();
         let page =
             |block: &BlockNumber| version.map_or([0; BLOCK_SIZE], |lsn| logged_page(*block, lsn));
@@ -63,6 +67,10 @@ impl PageSource for Log {
         at: Lsn,
     ) -> Result<Option<Bytes>, PageClientError> {
         Ok((block > BLOCKS / 2).then(|| Bytes::copy_from_slice(&logged_page(block, at))))
+    }
+
+    fn store_delay(&self) -> Duration {
+        Duration::from_millis(30)
     }
 
     fn read_lsn(&self) -> Lsn {
@@ -161,9 +169,32 @@ async fn the_kernel_keeps_no_half_of_a_page_whose_difference_is_forgotten() {
     };
     setup.blocking(drop_second_half).await;
     until(&setup, |cache| cache.bytes() == cache.status().unevictable_bytes).await;
-    setup.mounted.forget_differences(u64::MAX, LOGGED_AT).await;
+    setup.mounted.begin_forgetting(false).await.unwrap().end(LOGGED_AT).await.unwrap();
 
     assert!(setup.cache.bytes() <= 4096, "only PG_VERSION is left");
     assert!(read_page(&setup, 500).await.unwrap() == logged_page(500, LOGGED_AT));
+    setup.mounted.unmount().await.unwrap();
+}
+
+/// Hazard H-S26.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unused_pages_of_ended_transactions_go_without_a_comparison() {
+    let setup = Setup::<Log>::with_cache(0, |_| ()).await;
+    let store_is_away = setup.fake.1.lock().await;
+    let pages = Vec::from_iter((0..BLOCKS).flat_map(written_page));
+    setup.blocking(|mount| fs::write(mount.join("base/5/20000"), pages).unwrap()).await;
+    setup.cache.set_share(0);
+    let forgetting = setup.mounted.begin_forgetting(true).await.unwrap();
+
+    assert!(read_page(&setup, 300).await.unwrap() == written_page(300));
+    forgetting.end(LOGGED_AT).await.unwrap();
+    assert!(setup.cache.marked_bytes() > 2 * SHARE);
+    until(&setup, |cache| cache.evicted_bytes() == cache.marked_bytes()).await;
+
+    *setup.fake.0.lock() = Some(LOGGED_AT);
+    drop(store_is_away);
+    assert!(read_page(&setup, 40).await.unwrap() == logged_page(40, LOGGED_AT));
+    setup.blocking(|mount| forget_cached(&open(&mount.join("base/5/20000")))).await;
+    assert!(read_page(&setup, 300).await.unwrap() == written_page(300), "it was used meanwhile");
     setup.mounted.unmount().await.unwrap();
 }
