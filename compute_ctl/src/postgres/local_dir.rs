@@ -306,7 +306,8 @@ pub fn abort_mount(pid: u32, root: &Path) {
                     == Err(rustix::io::Errno::PERM)
             {
                 static WARNING: std::sync::Once = std::sync::Once::new();
-                WARNING.call_once(|| tracing::warn!(%error, "process {pid} cannot exit: as root, write 1 to {control}"));
+                let advice = format!("as root, write 1 to {control}");
+                WARNING.call_once(|| tracing::warn!(%error, "process {pid} cannot exit: {advice}"));
             }
         }
     }

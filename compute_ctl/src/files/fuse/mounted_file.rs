@@ -502,7 +502,7 @@ impl Reading {
 
         let failed = checks.failed(self.blocks.start, buffer);
         if !failed.is_empty() {
-            tracing::warn!(file = ?self.file.origin, "fetching local pages again that have failed their checksums");
+            tracing::warn!(file = ?self.file.origin, "fetching damaged local pages again");
         }
         self.file.change(|contents| contents.checked(&self.blocks, &failed));
         Ok(failed.is_empty())

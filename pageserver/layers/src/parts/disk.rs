@@ -131,7 +131,7 @@ impl PartCache {
             static BAD_PARTS: AtomicU64 = AtomicU64::new(0);
             let count = BAD_PARTS.fetch_add(1, Relaxed) + 1;
             if count.is_power_of_two() {
-                tracing::warn!(%path, trouble, count, "a cached part of a layer is bad: fetching it again");
+                tracing::warn!(%path, trouble, count, "fetching a bad part of the cache again");
             }
             let file = object.file;
             self.change(move |files| files.free(file, aligned(&lost))).await;
