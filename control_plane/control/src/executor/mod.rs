@@ -60,7 +60,11 @@ pub async fn run(state: Arc<SharedState>) {
             () = node.until(|view| (!view.is_in_control()).then_some(())) => {}
             () = observer::run(&state) => unreachable!("observing never ends"),
             error = executor.follow_plan() => {
-                return tracing::error!("an action has failed: {error}");
+                // Actions are cancelled only when the process ends.
+                if error.is_panic() {
+                    tracing::error!("an action has failed: {error}");
+                }
+                return;
             }
         }
 
