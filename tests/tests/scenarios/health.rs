@@ -58,7 +58,7 @@ fn a_safekeeper_that_hangs_delays_nothing_and_two_are_named_soon() {
 async fn a_compute_that_refuses_its_probes_is_not_taken_for_hung() {
     let cluster = Cluster::start(&[]);
     // The log must not say that the proxy hangs either.
-    cluster.expect_errors(&["cannot read"]);
+    cluster.expect_errors(&["cannot read", "a token is needed"]);
     let session = Cluster::connect(&cluster.url("main")).await.expect("a connection");
 
     let (key, away) = (cluster.dir.join("auth.key"), cluster.dir.with_file_name("key"));
