@@ -45,7 +45,8 @@ pub async fn keep_forgetting(mount: &Mounted, socket: &Socket, role: &str) {
     let mut with_written = true;
     loop {
         let round = async {
-            let Some(mut forgetting) = mount.begin_forgetting(with_written).await else {
+            let begun = mount.begin_forgetting(with_written).await;
+            let Some(mut forgetting) = begun.context("cannot sync the mount")? else {
                 return Ok(());
             };
             let mut client = await_end_of_transactions(socket, role).await?;

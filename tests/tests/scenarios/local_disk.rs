@@ -10,6 +10,7 @@ use harness::{
 use tokio_postgres::Client;
 
 const MAIN: &str = "endpoint-main";
+const REPLICA: &str = "replica-main";
 
 /// Makes the kernel forget the pages of the mount, so that the next read goes to the compute.
 fn drop_kernels_cache(cluster: &Cluster) {
@@ -53,6 +54,8 @@ async fn a_transaction_sees_its_own_rows_rightly_with_a_far_store_too() {
     cluster.stop_and_empty_caches();
     cluster.limit_caches(8);
     cluster.varve(&["up"]);
+    let replica = cluster.start_replica();
+    let marked = |id| metric(&cluster.metrics(id), "varve_compute_cache_marked_clean_bytes_total");
     let mut rounds = 0;
     eventually("written pages are marked as clean", || {
         let first = rounds * 1000 % 20_000;
@@ -64,8 +67,13 @@ async fn a_transaction_sees_its_own_rows_rightly_with_a_far_store_too() {
         );
         rounds += 1;
         drop_kernels_cache(&cluster);
-        metric(&cluster.metrics(MAIN), "varve_compute_cache_marked_clean_bytes_total") > 0
+        marked(MAIN) > 0
     });
+    eventually("the replica has all changes, and evicts them", || {
+        query(&replica, "SELECT sum(v - 2) FROM t") == (1000 * rounds).to_string()
+            && cluster.cache_figure(REPLICA, "bytes") < 8 << 20
+    });
+    assert_eq!(marked(REPLICA), 0, "a replica compares each written page");
     assert_eq!(cluster.sql("main", "SELECT sum(v - 2) FROM t"), (1000 * rounds).to_string());
     postgres_tool("pg_amcheck", &["--heapallindexed", "--table=t", &cluster.url("main")]);
 }

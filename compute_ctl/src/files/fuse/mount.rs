@@ -337,21 +337,21 @@ impl Mounted {
 
     /// Waits until the cache needs a round of [`Forgetting`], and begins it. Unless `with_written`
     /// is set, only differences are forgotten.
-    pub async fn begin_forgetting(&self, with_written: bool) -> Option<Forgetting> {
+    pub async fn begin_forgetting(&self, with_written: bool) -> io::Result<Option<Forgetting>> {
         let mut wanted = self.evictor.wanted().await;
         wanted.written.retain(|_| with_written);
         if !wanted.differences && wanted.written.is_empty() {
-            return None;
+            return Ok(None);
         }
         let (files, store, kernel) =
             (self.files.clone(), self.store.clone(), self.session.notifier());
         let mountpoint = self.health.mountpoint().to_owned();
         let beginning = spawn_blocking(move || {
             // After this, dropping a page hardly ever has to wait for its write.
-            kernel::sync_mount(&mountpoint).ok()?;
-            Forgetting::begin(&files, store, &kernel, wanted)
+            kernel::sync_mount(&mountpoint)?;
+            Ok(Forgetting::begin(&files, store, &kernel, wanted))
         });
-        beginning.await.ok()?
+        beginning.await?
     }
 
     /// Keeps the processes of `owner` from extending relation files while those have `limit` bytes

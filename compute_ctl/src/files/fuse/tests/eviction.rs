@@ -9,10 +9,15 @@ const BLOCKS: BlockNumber = 1024;
 const SHARE: u64 = 1 << 20;
 const LOGGED_AT: Lsn = Lsn(1 << 24);
 
-/// Has every block as it was logged at one LSN, and no block before that is set. It sends no
-/// block while the second lock is held, as if it waited for the object store.
+/// Has every block as it was logged at one LSN, and no block before that is set.
 #[derive(Default)]
-struct Log(Mutex<Option<Lsn>>, tokio::sync::Mutex<()>);
+struct Log {
+    version: Mutex<Option<Lsn>>,
+    /// No block is sent while this is held, as if the object store were away.
+    store: tokio::sync::Mutex<()>,
+    /// Nothing is answered while this is held, as if ingest lagged.
+    ingest: tokio::sync::Mutex<()>,
+}
 
 fn logged_page(block: BlockNumber, lsn: Lsn) -> Page {
     let mut content = remote_page(FileTag { rel: lsn.0 as u32, ..FILE }, block);
@@ -46,10 +51,11 @@ impl PageSource for Log {
         blocks: &[BlockNumber],
         _: Lsn,
     ) -> Result<Versions, PageClientError> {
+        drop(self.ingest.lock().await);
         if !blocks.is_empty() {
-            drop(self.1.lock().await);
+            drop(self.store.lock().await);
         }
-        let version = *self.0.lock();
+        let version = *self.version.lock();
         let page =
             |block: &BlockNumber| version.map_or([0; BLOCK_SIZE], |lsn| logged_page(*block, lsn));
         Ok(Versions {
@@ -85,7 +91,7 @@ impl PageSource for Log {
 /// Writes a new table that is eight times as large as the cache.
 async fn with_table(version: Option<Lsn>) -> Setup<Log> {
     let setup = Setup::<Log>::with_cache(0, |_| ()).await;
-    *setup.fake.0.lock() = version;
+    *setup.fake.version.lock() = version;
     setup.cache.set_share(SHARE);
 
     let write = |mount: &Path| {
@@ -123,7 +129,7 @@ async fn written_pages_go_once_the_pageserver_has_them_and_come_back_exactly() {
     until(&setup, |cache| cache.status().unevictable_bytes > 6 * SHARE).await;
     assert_eq!(setup.cache.status().evicted_bytes, 0, "absent is not zeros");
 
-    *setup.fake.0.lock() = Some(LOGGED_AT);
+    *setup.fake.version.lock() = Some(LOGGED_AT);
     until(&setup, |cache| cache.bytes() <= SHARE).await;
     let files = fs::read_dir(setup.dir.path().join("cache")).unwrap();
     let blocks = files
@@ -144,12 +150,12 @@ async fn a_newer_version_replaces_only_an_expired_one_and_another_mismatch_ends_
     until(&setup, |cache| cache.bytes() < SHARE / 4).await;
 
     let later = Lsn(2 * LOGGED_AT.0);
-    *setup.fake.0.lock() = Some(later);
+    *setup.fake.version.lock() = Some(later);
     assert!(read_page(&setup, 500).await.unwrap() == logged_page(500, later));
     assert!(read_page(&setup, 900).await.unwrap() == written_page(900));
 
     // Other bytes, and no later change that would explain them.
-    *setup.fake.0.lock() = Some(Lsn(LOGGED_AT.0 - 8));
+    *setup.fake.version.lock() = Some(Lsn(LOGGED_AT.0 - 8));
     assert!(read_page(&setup, 100).await.is_err());
     assert!(setup.mounted.failed().await.contains("cannot be restored"));
     setup.mounted.unmount().await.unwrap();
@@ -169,7 +175,7 @@ async fn the_kernel_keeps_no_half_of_a_page_whose_difference_is_forgotten() {
     };
     setup.blocking(drop_second_half).await;
     until(&setup, |cache| cache.bytes() == cache.status().unevictable_bytes).await;
-    setup.mounted.begin_forgetting(false).await.unwrap().end(LOGGED_AT).await.unwrap();
+    setup.mounted.begin_forgetting(false).await.unwrap().unwrap().end(LOGGED_AT).await.unwrap();
 
     assert!(setup.cache.bytes() <= 4096, "only PG_VERSION is left");
     assert!(read_page(&setup, 500).await.unwrap() == logged_page(500, LOGGED_AT));
@@ -180,18 +186,23 @@ async fn the_kernel_keeps_no_half_of_a_page_whose_difference_is_forgotten() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unused_pages_of_ended_transactions_go_without_a_comparison() {
     let setup = Setup::<Log>::with_cache(0, |_| ()).await;
-    let store_is_away = setup.fake.1.lock().await;
+    let store_is_away = setup.fake.store.lock().await;
     let pages = Vec::from_iter((0..BLOCKS).flat_map(written_page));
     setup.blocking(|mount| fs::write(mount.join("base/5/20000"), pages).unwrap()).await;
     setup.cache.set_share(0);
-    let forgetting = setup.mounted.begin_forgetting(true).await.unwrap();
+    let forgetting = setup.mounted.begin_forgetting(true).await.unwrap().unwrap();
 
     assert!(read_page(&setup, 300).await.unwrap() == written_page(300));
-    forgetting.end(LOGGED_AT).await.unwrap();
+    let ingest_lags = setup.fake.ingest.lock().await;
+    let mut ending = std::pin::pin!(forgetting.end(LOGGED_AT));
+    assert!(tokio::time::timeout(Duration::from_millis(200), &mut ending).await.is_err());
+    assert_eq!(setup.cache.marked_bytes(), 0);
+    drop(ingest_lags);
+    ending.await.unwrap();
     assert!(setup.cache.marked_bytes() > 2 * SHARE);
     until(&setup, |cache| cache.evicted_bytes() == cache.marked_bytes()).await;
 
-    *setup.fake.0.lock() = Some(LOGGED_AT);
+    *setup.fake.version.lock() = Some(LOGGED_AT);
     drop(store_is_away);
     assert!(read_page(&setup, 40).await.unwrap() == logged_page(40, LOGGED_AT));
     setup.blocking(|mount| forget_cached(&open(&mount.join("base/5/20000")))).await;
