@@ -1,20 +1,27 @@
 //! `varve endpoint warm`
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::bail;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use node::processes::api_client::ApiClient;
 use wire::cache::Warming;
 
-use crate::cli::{Options, Session, path_among, print, print_json, warn};
+use crate::cli::{Options, Session, path_among, print, print_json, waiting, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After this long without progress, the user is told where to look.
-const STALL_PERIOD: Duration = Duration::from_secs(15);
 
 /// Has the running endpoint of `branch` fetch all pages, and shows its progress.
 pub fn run(session: &Session, branch: &str, options: &Options) -> anyhow::Result<()> {
-    let warming = follow(session, &format!("{}/warm", path_among("endpoints", branch)?))?;
+    let path = format!("{}/warm", path_among("endpoints", branch)?);
+    let style = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left")?;
+    let bar = ProgressBar::new(0).with_style(style);
+    let report = |line: &str| bar.suspend(|| warn(line));
+    let following = follow(&session.api, &path, &bar);
+    let outcome = session.block_on(waiting::with_reports(&session.api, report, following));
+    bar.finish_and_clear();
+
+    let warming = outcome?;
     let done = HumanBytes(warming.done_bytes);
     let total = HumanBytes(warming.total_bytes);
     if let Some(error) = &warming.error {
@@ -33,26 +40,16 @@ pub fn run(session: &Session, branch: &str, options: &Options) -> anyhow::Result
     }
 }
 
-fn follow(session: &Session, path: &str) -> anyhow::Result<Warming> {
-    let style = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left")?;
-    let bar =
-        ProgressBar::new(0).with_style(style).with_finish(indicatif::ProgressFinish::AndClear);
+async fn follow(api: &ApiClient, path: &str, bar: &ProgressBar) -> anyhow::Result<Warming> {
     let mut warming = Warming::default();
-    let mut moved_at = Some(Instant::now());
     while warming.running || !warming.whole_branch {
         // An endpoint that has restarted must be asked again.
         warming = if warming.whole_branch {
-            std::thread::sleep(POLL_INTERVAL);
-            session.block_on(session.api.get(path, &[]))?
+            tokio::time::sleep(POLL_INTERVAL).await;
+            api.get(path, &[]).await?
         } else {
-            session.block_on(session.api.post(path, &()))?
+            api.post(path, &()).await?
         };
-
-        if warming.done_bytes != bar.position() {
-            moved_at = Some(Instant::now());
-        } else if moved_at.take_if(|at| at.elapsed() > STALL_PERIOD).is_some() {
-            bar.suspend(|| warn("no pages are arriving: 'varve status' shows why"));
-        }
         bar.set_length(warming.total_bytes);
         bar.set_position(warming.done_bytes);
     }

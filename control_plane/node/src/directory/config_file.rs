@@ -36,7 +36,7 @@ pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
     let root = &root_of(toml);
     check_place_of_keys(toml, root)?;
     for name in ["cache_mib", "max_endpoints"] {
-        check_not_zero(toml, root, &[name], "is too little: give at least 1, or remove the line")?;
+        check_positive(toml, root, &[name], "is too little: give at least 1, or remove the line")?;
     }
     check_monitoring_address(toml, root)?;
     let value = match toml.parse() {
@@ -54,7 +54,7 @@ pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
     check::<safekeeper::Config>(toml, root, &["configuration", "safekeeper"])?;
     // People may take a retention period of zero for "no limit", and it would delete all history.
     let history = ["configuration", "pageserver", "history_seconds"];
-    check_not_zero(toml, root, &history, "would keep no history: give at least 1")?;
+    check_positive(toml, root, &history, "would keep no history: give at least 1")?;
     Ok(value)
 }
 
@@ -89,13 +89,15 @@ fn check_monitoring_address(toml: &Toml, root: &Root) -> anyhow::Result<()> {
 }
 
 /// Fails with this `reason` if the value at `path` is zero.
-fn check_not_zero(toml: &Toml, root: &Root, path: &[&str], reason: &str) -> anyhow::Result<()> {
+fn check_positive(toml: &Toml, root: &Root, path: &[&str], reason: &str) -> anyhow::Result<()> {
     let (Some(value), Some(name)) = (find(root, path), path.last()) else { return Ok(()) };
     let offset = value.span().start;
-    if u64::deserialize(ValueDeserializer::from(value)).is_ok_and(|number| number == 0) {
-        return Err(toml.mistake(Some(offset), format!("{name} = 0 {reason}")).into());
-    }
-    Ok(())
+    let mistake = match u64::deserialize(ValueDeserializer::from(value)) {
+        Ok(1..) => return Ok(()),
+        Ok(0) => format!("{name} = 0 {reason}"),
+        Err(_) => format!("{name} takes a positive whole number, without quotes or a unit"),
+    };
+    Err(toml.mistake(Some(offset), mistake).into())
 }
 
 /// Fails unless the value at `path` can be a `T`, or a part of one.
@@ -180,6 +182,7 @@ mod tests {
             ("[configuration.compute]\nshared_buffers = '1GB'", "[configuration.compute.settings]"),
             ("[configuration.compute.settings]\ncache_mib = 64", "above the first [section]"),
             ("[configuration.compute]\npublic_host = 'db'", "above the first [section]"),
+            ("\ncache_mib = '1GB'", "without quotes or a unit"),
             ("\nmonitoring_address = 'localhost:7429'", "such as '127.0.0.1:7429'"),
             ("[configuration.compute]\nhydrat = 'lazy'", "Did you mean `hydrate`?"),
         ] {
