@@ -237,8 +237,8 @@ impl Cache {
             let listed =
                 status.by_age.iter().map(|part| part.bytes).sum::<u64>() + status.unevictable_bytes;
             // Queries may have fetched some of the remaining pages.
-            let at_end =
-                warming.total_bytes.clamp(status.bytes, status.bytes + warming.remaining_bytes());
+            let at_end = (warming.total_bytes + status.unevictable_bytes)
+                .clamp(status.bytes, status.bytes + warming.remaining_bytes());
             let wanted = self.share_max.min(at_end);
             status.by_age.push(AgedBytes {
                 age_millis: AGE_OF_UNUSED,

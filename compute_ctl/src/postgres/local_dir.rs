@@ -258,16 +258,8 @@ fn clear(root: &Path) -> anyhow::Result<()> {
 /// Detaches every file system that is mounted below `root`: a killed compute leaves a dead mount
 /// behind, on which every call fails.
 pub fn unmount_below(root: &Path) -> anyhow::Result<()> {
-    let mounts =
-        fs::read_to_string("/proc/self/mounts").context("cannot read /proc/self/mounts")?;
-    let all = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ');
-        Some((fields.next()?, PathBuf::from(unescape(fields.next()?))))
-    });
-    let below = Vec::from_iter(all.filter(|(_, mountpoint)| mountpoint.starts_with(root)));
-
     // Newest first: mounts may be stacked.
-    for (source, mountpoint) in below.iter().rev() {
+    for Mount { mountpoint, abort_file } in mounts_below(root)?.iter().rev() {
         // Only root may unmount directly.
         let with_helper = || {
             Command::new("fusermount3")
@@ -278,8 +270,9 @@ pub fn unmount_below(root: &Path) -> anyhow::Result<()> {
         };
         // A mount that is detached can no longer be found and aborted, so that comes first.
         let detach = |flags| unmount(mountpoint, UnmountFlags::DETACH | flags).is_ok();
-        let is_aborted = *source == "varve" && detach(UnmountFlags::FORCE);
-        if !is_aborted && !detach(UnmountFlags::empty()) && !with_helper() {
+        let needs_force = abort_file.as_ref().is_some_and(|file| fs::write(file, "1").is_err());
+        let is_detached = needs_force && detach(UnmountFlags::FORCE);
+        if !is_detached && !detach(UnmountFlags::empty()) && !with_helper() {
             bail!("cannot unmount {}, which an earlier compute left behind", mountpoint.display());
         }
     }
@@ -294,26 +287,43 @@ pub fn abort_mount(pid: u32, root: &Path) {
         return;
     }
     let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-    for line in fs::read_to_string("/proc/self/mountinfo").unwrap_or_default().lines() {
-        let [_, _, device, _, path, ..] = Vec::from_iter(line.split(' '))[..] else { continue };
-        let mountpoint = PathBuf::from(unescape(path));
-        if mountpoint.parent() == Some(&root) && line.contains(" - fuse") {
-            // The first way is open to the mount's owner, and the second only to root.
-            let control =
-                format!("/sys/fs/fuse/connections/{}/abort", device.trim_start_matches("0:"));
-            if let Err(error) = fs::write(&control, "1")
-                && unmount(&mountpoint, UnmountFlags::FORCE | UnmountFlags::NOFOLLOW)
-                    == Err(rustix::io::Errno::PERM)
-            {
-                static WARNING: std::sync::Once = std::sync::Once::new();
-                let advice = format!("as root, write 1 to {control}");
-                WARNING.call_once(|| tracing::warn!(%error, "process {pid} cannot exit: {advice}"));
-            }
+    for Mount { mountpoint, abort_file } in mounts_below(&root).unwrap_or_default() {
+        // The first way is open to the mount's owner, and the second only to root.
+        if let Some(file) = abort_file
+            && let Err(error) = fs::write(&file, "1")
+            && unmount(&mountpoint, UnmountFlags::FORCE | UnmountFlags::NOFOLLOW)
+                == Err(rustix::io::Errno::PERM)
+        {
+            static WARNING: std::sync::Once = std::sync::Once::new();
+            let advice = format!("as root, write 1 to {file}");
+            WARNING.call_once(|| tracing::warn!(%error, "process {pid} cannot exit: {advice}"));
         }
     }
 }
 
-/// Decodes a path from `/proc/self/mounts`, where a space is written as `\040`.
+struct Mount {
+    mountpoint: PathBuf,
+    /// If the mount is a compute's: writing to this file ends its FUSE connection.
+    abort_file: Option<String>,
+}
+
+/// The file systems that are mounted below `root`, the oldest first.
+fn mounts_below(root: &Path) -> anyhow::Result<Vec<Mount>> {
+    let table =
+        fs::read_to_string("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
+    let all = table.lines().filter_map(|line| {
+        let [_, _, device, _, path, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+        let source = line.split_once(" - ")?.1.split(' ').nth(1)?;
+        let file = format!("/sys/fs/fuse/connections/{}/abort", device.trim_start_matches("0:"));
+        Some(Mount {
+            mountpoint: unescape(path).into(),
+            abort_file: (source == "varve").then_some(file),
+        })
+    });
+    Ok(all.filter(|mount| mount.mountpoint.starts_with(root)).collect())
+}
+
+/// Decodes a path from `/proc/self/mountinfo`, where a space is written as `\040`.
 fn unescape(path: &str) -> String {
     path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }

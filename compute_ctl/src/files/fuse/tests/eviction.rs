@@ -188,7 +188,14 @@ async fn unused_pages_of_ended_transactions_go_without_a_comparison() {
     let setup = Setup::<Log>::with_cache(0, |_| ()).await;
     let store_is_away = setup.fake.store.lock().await;
     let pages = Vec::from_iter((0..BLOCKS).flat_map(written_page));
-    setup.blocking(|mount| fs::write(mount.join("base/5/20000"), pages).unwrap()).await;
+    let write_in_order = move |mount: &Path| {
+        let mut file = fs::File::create(mount.join("base/5/20000")).unwrap();
+        for part in pages.chunks(3 << 20) {
+            std::io::Write::write_all(&mut file, part).unwrap();
+            file.sync_all().unwrap();
+        }
+    };
+    setup.blocking(write_in_order).await;
     setup.cache.set_share(0);
     let forgetting = setup.mounted.begin_forgetting(true).await.unwrap().unwrap();
 
