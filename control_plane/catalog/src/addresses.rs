@@ -33,8 +33,6 @@ pub const FIRST_BRANCH_PORT: u16 = 7600;
 pub const LAST_BRANCH_PORT: u16 = 32_767;
 
 /// The service at which nodes ask each other for their health reports.
-pub const REPORTS: &str = "reports";
-/// As [`REPORTS`], with answers that hold only what has changed. Earlier versions lack it.
 pub const HEARTBEATS: &str = "heartbeats";
 /// The management API of the node that is in control.
 pub const API: &str = "api";

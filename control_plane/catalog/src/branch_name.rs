@@ -17,8 +17,6 @@ const SEPARATOR: char = ':';
 /// Longest [encoded](encode) full name. With its prefixes and suffixes, such a name still fits into
 /// a file name and into a relay's service name.
 const ENCODED_LEN_MAX: usize = 200;
-/// Longest [plain](is_plain) name.
-const PLAIN_LEN_MAX: usize = 63;
 /// What is encoded: all but the unreserved characters of a URL.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
@@ -68,12 +66,7 @@ pub fn is_valid(full_name: &str) -> bool {
         && encode(full_name).len() <= ENCODED_LEN_MAX
 }
 
-/// Whether every released version can serve a branch with this name.
-pub fn is_plain(name: &str) -> bool {
-    name.len() <= PLAIN_LEN_MAX && encode(name) == name
-}
-
-/// `name` as one segment of a path: `feature%2Fx-123`. [Plain](is_plain) names stay as they are.
+/// `name` as one segment of a path: `feature%2Fx-123`.
 pub fn encode(name: &str) -> String {
     utf8_percent_encode(name, ENCODED).to_string()
 }
@@ -105,7 +98,7 @@ mod tests {
         let long =
             "dependabot/npm_and_yarn/packages/frontend/@typescript-eslint/eslint-plugin-8.1.0";
         for name in ["feature/x-123", "fix/#42", "v1.2+build", "größe", long] {
-            assert!(is_valid(name) && !is_plain(name), "{name}");
+            assert!(is_valid(name), "{name}");
         }
         for name in [
             "",
@@ -157,7 +150,7 @@ mod tests {
         fn released_names_stay_valid_and_keep_their_files(
             name in "[a-zA-Z0-9][-_.a-zA-Z0-9]{0,62}"
         ) {
-            prop_assert!(is_valid(&name) && is_plain(&name));
+            prop_assert!(is_valid(&name));
             prop_assert_eq!(encode(&name), name);
         }
 

@@ -115,11 +115,6 @@ impl Catalog {
         self.format_min >= Some(FORMAT_WITH_PROJECTS)
     }
 
-    /// Whether only versions that know several pageservers can read this catalog.
-    pub fn requires_pageservers(&self) -> bool {
-        self.format_min >= Some(FORMAT_WITH_PAGESERVERS)
-    }
-
     /// Keeps versions that know no projects from reading this catalog, from now on.
     pub fn require_projects(&mut self) {
         self.format_min = self.format_min.max(Some(FORMAT_WITH_PROJECTS));

@@ -4,6 +4,7 @@
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod branch_name;
+pub mod feature_level;
 pub mod import;
 
 pub mod clients;
@@ -30,5 +31,5 @@ pub mod store;
 pub mod testing;
 
 pub use branch_name::{DEFAULT_PROJECT, MAIN};
-pub use catalog::Catalog;
+pub use catalog::{Catalog, FORMAT_WITH_PROJECTS};
 pub use error::CatalogError;

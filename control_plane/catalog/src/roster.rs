@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use types::{NodeId, PageserverId, TenantId};
 
 use crate::addresses::{self, FIRST_BRANCH_PORT, NODE_PORT, PORTS_PER_NODE};
-use crate::branch_name;
+use crate::feature_level::{FeatureLevel, RecordedLevel};
 
 /// Fewer safekeepers do not survive the loss of one.
 pub const SAFEKEEPERS_MIN: usize = 3;
@@ -96,12 +96,11 @@ pub struct NodeEntry {
     pub key: Option<PublicKey>,
     /// Whether its computes can use FUSE, as of its last start.
     pub has_fuse: bool,
-    /// Whether it can serve branches whose names must be encoded, like `feature/x`. Earlier
-    /// versions cannot.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub encodes_names: bool,
     /// The version of Varve that it started last.
     pub version: Option<String>,
+    /// What that version can do. Use [`NodeEntry::is_below`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<RecordedLevel>,
     /// The public halves of the keys with which it signs tokens, by their generation.
     pub token_keys: BTreeMap<u32, String>,
     /// The generation of the key with which the tokens of all its processes are signed.
@@ -115,6 +114,21 @@ impl NodeEntry {
     /// Whether it has this role.
     pub fn is(&self, role: NodeRole) -> bool {
         self.roles.contains(&role)
+    }
+
+    /// Records that the node has started with this program, whose version is `version`.
+    pub fn record_version(&mut self, version: &str) {
+        self.version = Some(version.into());
+        self.feature_level =
+            Some(RecordedLevel { level: FeatureLevel::OWN, version: version.into() });
+        // Nodes of the oldest level look for this field before they accept a name like `feature/x`.
+        self.unknown.insert("encodes_names".into(), true.into());
+    }
+
+    /// Whether the node has last started with a version that lacks `level`.
+    pub fn is_below(&self, level: FeatureLevel) -> bool {
+        let lacks_it = |version| FeatureLevel::of(version, self.feature_level.as_ref()) < level;
+        self.key.is_some() && self.version.as_deref().is_some_and(lacks_it)
     }
 
     /// The numbers of its safekeepers.
@@ -304,20 +318,6 @@ impl Roster {
         self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
 
-    /// A node that last started with a version which cannot serve a branch with this name.
-    pub fn too_old_for(&self, branch: &str) -> Option<&NodeEntry> {
-        if branch_name::is_plain(branch) {
-            return None;
-        }
-        self.nodes.iter().find(|node| node.key.is_some() && !node.encodes_names)
-    }
-
-    /// A node besides `own_id` that last started with another version than `version`.
-    pub fn of_other_version(&self, own_id: NodeId, version: &str) -> Option<&NodeEntry> {
-        let mut others = self.nodes.iter().filter(|node| node.node_id != own_id);
-        others.find(|node| node.version.as_deref().is_some_and(|its| its != version))
-    }
-
     /// The public keys whose tokens count.
     pub fn token_keys(&self) -> Vec<String> {
         self.nodes
@@ -409,7 +409,7 @@ impl Roster {
             ticket_hash,
             key: None,
             has_fuse: false,
-            encodes_names: false,
+            feature_level: None,
             version: former.and_then(|former| former.version),
             token_keys: BTreeMap::new(),
             signs_with: 0,
@@ -538,13 +538,18 @@ mod tests {
     use crate::testing::{new_node, roster_of};
 
     #[test]
-    fn only_another_node_that_has_started_can_have_another_version() {
-        let mut roster = roster_of(3);
-        for (node, version) in roster.nodes.iter_mut().zip([Some("old"), None, Some("new")]) {
-            node.version = version.map(str::to_owned);
+    fn a_level_counts_only_for_the_version_that_has_recorded_it() {
+        let mut node = roster_of(1).nodes.remove(0);
+        node.record_version("0.2.0+new");
+        for (version, expected) in [
+            ("0.2.0+new", [false, false]),
+            ("0.2.0+980f504", [false, true]),
+            ("0.1.0", [true, true]),
+        ] {
+            node.version = Some(version.into());
+            let levels = [FeatureLevel::OLDEST, FeatureLevel::OWN];
+            assert_eq!(levels.map(|level| node.is_below(level)), expected, "{version}");
         }
-        let found = |own| roster.of_other_version(NodeId(own), "new").map(|node| node.node_id);
-        assert_eq!([found(1), found(3)], [None, Some(NodeId(1))]);
     }
 
     #[test]
@@ -636,18 +641,6 @@ mod tests {
             (new.node_id, new.key, roster.token_keys().len(), roster.nodes.len()),
             (NodeId(2), None, 0, 3)
         );
-    }
-
-    #[test]
-    fn a_name_with_a_slash_waits_until_all_nodes_are_upgraded() {
-        let mut roster = roster_of(2);
-        roster.add(&new_node("never-started", "host3")).unwrap();
-        roster.nodes[0].encodes_names = true;
-        assert_eq!(roster.too_old_for("feature/x").map(|node| node.node_id), Some(NodeId(2)));
-        assert_eq!(roster.too_old_for("feature-x"), None);
-
-        roster.nodes[1].encodes_names = true;
-        assert_eq!(roster.too_old_for("feature/x"), None);
     }
 
     #[test]

@@ -259,7 +259,7 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
     let (password, stored) = state.node.generate_password().map_err(internal)?;
     let timeline_id = TimelineId(rand::random());
     let add = |catalog: &mut Catalog| {
-        state.require_projects(catalog)?;
+        state.raise_format(catalog, catalog::FORMAT_WITH_PROJECTS)?;
         let pageserver = state.pageserver_for_new_project(catalog);
         Ok(catalog.add_project(
             Project { pageserver, ..project.clone() },
@@ -453,7 +453,7 @@ pub async fn change(
 
         let limits = catalog.system(name).limits.changed_by(change.limits).map_err(invalid)?;
         if !limits.is_empty() {
-            state.require_projects(catalog)?;
+            state.raise_format(catalog, catalog::FORMAT_WITH_PROJECTS)?;
         }
         catalog.change_system(name, |system| system.limits = limits)?;
         catalog.change_clients(name, |clients| change.clients.apply(clients))??;

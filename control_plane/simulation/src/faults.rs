@@ -143,8 +143,7 @@ impl World {
     }
 
     fn restore_store(&mut self) -> Option<()> {
-        // The earlier version could not start its endpoints after that.
-        let newest = self.catalog.clone().filter(|_| !self.is_mixed())?;
+        let newest = self.catalog.clone()?;
         let (mut objects, roster, _) = self.backup.take().filter(|(_, roster, catalog)| {
             catalog.quorum == newest.quorum && roster.nodes == self.roster.nodes
         })?;

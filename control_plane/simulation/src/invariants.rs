@@ -122,7 +122,6 @@ impl World {
     pub fn note_troubles(&mut self) {
         let some_reach_store =
             self.hosts.values().any(|host| host.node.is_some() && host.store.works());
-        let is_overtaxed = self.is_too_much_for_earlier_version();
         let slow = self.hosts.values().filter(|host| matches!(host.disk, Disk::Slow(_))).count();
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         for id in ids {
@@ -139,7 +138,6 @@ impl World {
             let is_cut = self.cuts.iter().any(|(one, other)| *one == id || *other == id);
             let is_troubled = !is_sound(host)
                 || (is_cut && slow > 1)
-                || is_overtaxed
                 || is_unknown
                 || is_outdated
                 || !can_compute(host)
@@ -162,7 +160,7 @@ impl World {
             let flushed_at = host.node.as_ref().and_then(|node| node.flushed_at);
             host.disk != Disk::Works || flushed_at.is_some_and(|at| at <= self.now)
         };
-        if !self.is_without_faults() || self.is_mixed() || self.hosts.values().any(has_news) {
+        if !self.is_without_faults() || self.hosts.values().any(has_news) {
             self.ledger.unsettled_at = Some(self.now);
         }
 
@@ -409,7 +407,7 @@ impl World {
         let is_controlled = self.check_control(group.as_deref());
         self.check_clock_of_controller();
         let is_over = is_controlled && rest > STALE_READS_MAX + SETTLING_TIME / 2;
-        let Some(group) = group.filter(|_| !self.is_too_much_for_earlier_version()) else {
+        let Some(group) = group else {
             return is_over;
         };
 
@@ -464,13 +462,6 @@ impl World {
         self.is_running(branch, kind) && group.iter().filter(could_serve).all(is_avoided)
     }
 
-    /// Whether versions are mixed, and there is a fault other than nodes that are down. The earlier
-    /// version did not get over most of those.
-    fn is_too_much_for_earlier_version(&self) -> bool {
-        let has_fault = |host: &Host| host.node.is_some() && !is_perfect(host);
-        self.is_mixed() && (!self.cuts.is_empty() || self.hosts.values().any(has_fault))
-    }
-
     /// The nodes that believe that they are in control, and can act on that.
     fn controllers(&self) -> Vec<NodeId> {
         let is_acting = |id: &NodeId| {
@@ -486,25 +477,6 @@ impl World {
     fn check_control(&mut self, group: Option<&[NodeId]>) -> bool {
         let controllers = self.controllers();
 
-        // The earlier version passes no reports on, and cannot see that a node hangs. A node of it
-        // that hangs itself goes on claiming control.
-        let is_blind = self.is_mixed() && !self.cuts.is_empty();
-        let could_act = |id: &NodeId| {
-            let has_role = self.roster.node(*id).is_some_and(|node| node.is(NodeRole::Control));
-            let is_misled = self.hosts.keys().any(|other| self.hangs(*other));
-            has_role && !(self.hosts[id].has_earlier_version && is_misled)
-        };
-        let rank = |id: &NodeId| {
-            let node = self.roster.node(*id).filter(|node| node.is(NodeRole::Control))?;
-            Some((node.state, node.node_id))
-        };
-        let hangs_unseen = |id: &&NodeId| self.hosts[id].has_earlier_version && self.hangs(**id);
-        let claimant = self.hosts.keys().filter(hangs_unseen).filter_map(rank).min();
-        let is_possible = group.is_some_and(|group| {
-            let first = group.iter().filter_map(rank).min();
-            group.iter().any(could_act) && claimant.is_none_or(|claimant| first < Some(claimant))
-        });
-
         // Control changes hands when a node finds that the store is away, which may be late.
         let (now, rest_since) = (self.now, self.disturbed_at + SETTLING_TIME);
         let lapses = &mut self.ledger.control;
@@ -513,8 +485,8 @@ impl World {
         }
         let step = now - std::mem::replace(&mut lapses.checked_at, now);
         match controllers.len() {
-            0 if is_possible && !is_blind => lapses.with_none += step,
-            2.. if !is_blind => lapses.with_several += step,
+            0 if group.is_some() => lapses.with_none += step,
+            2.. => lapses.with_several += step,
             _ => return true,
         }
 
@@ -527,7 +499,7 @@ impl World {
     }
 
     fn check_clock_of_controller(&mut self) {
-        if self.is_busy || self.is_mixed() {
+        if self.is_busy {
             return;
         }
 

@@ -12,7 +12,6 @@
 mod rules;
 mod store;
 
-mod versions;
 mod world;
 
 mod executor;

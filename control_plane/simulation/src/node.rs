@@ -44,13 +44,7 @@ impl World {
             return;
         };
 
-        let own = Report {
-            boot_id,
-            has_planner: true,
-            knows_pageservers: true,
-            capacity,
-            ..Report::default()
-        };
+        let own = Report { boot_id, capacity, ..Report::default() };
         host.node = Some(Node {
             view: View::new(id, Arc::new(roster.clone()), own),
             history: History::default(),
@@ -80,8 +74,6 @@ impl World {
             if self.has(Flaw::ReportsAreNotPassedOn) {
                 told.iter_mut().for_each(|told| told.retain(|about, _| *about == other));
             }
-
-            told.iter_mut().for_each(|told| self.apply_versions(other, id, told));
 
             let Some(node) = self.node_mut(id) else { return };
             let heard_at = node.heard_at.entry(other).or_insert(now);
@@ -204,7 +196,6 @@ impl World {
             extensions: offers.then(|| Arc::new(extensions)),
             further_pageservers: BTreeMap::new(),
             must_flush: node.flushed_at.is_none_or(|at| self.now < at)
-                && !self.hosts[&id].has_earlier_version
                 && !self.has(Flaw::DrainDoesNotWait),
             operations: restore
                 .flat_map(|restore| [restore.branch.timeline_id, restore.draft])
@@ -450,9 +441,7 @@ impl World {
             return;
         }
 
-        // The earlier version leaves the confirmation to the endpoint's node.
-        compute.report.awaits_confirmation =
-            is_primary && branch.may_inherit_subscriptions && !self.is_mixed();
+        compute.report.awaits_confirmation = is_primary && branch.may_inherit_subscriptions;
         let is_new = compute.report.boot_id.is_none() || compute.report.is_asleep;
         if is_new && !compute.report.awaits_confirmation {
             let boot_id = compute.report.boot_id.or_else(|| Some(self.random.random()));
@@ -468,7 +457,7 @@ impl World {
             compute.report.extensions = node.history.disputed_extensions(&node.view);
         }
 
-        if self.has_sleep && !self.is_mixed() && self.second_of_cycle(compute) == Some(0) {
+        if self.has_sleep && self.second_of_cycle(compute) == Some(0) {
             (compute.phase, compute.report.is_asleep) = (Phase::Asleep(self.now), true);
         }
     }

@@ -104,7 +104,6 @@ impl World {
             has_other_major: true,
             has_extension: true,
             is_broken: false,
-            has_earlier_version: false,
             roster: None,
             node: None,
             troubled_at: Some(self.now),
@@ -115,12 +114,8 @@ impl World {
         self.boot(id);
     }
 
-    /// Gives one command. While versions are mixed, the operator is busy with the upgrade.
+    /// Gives one command.
     pub fn give_command(&mut self) -> Option<()> {
-        if self.is_mixed() {
-            return self.upgrade_one();
-        }
-
         let command = *COMMANDS.choose(&mut self.random)?;
         let asked = *self.running().choose(&mut self.random)?;
         let view = self.node(asked)?.view.clone();
@@ -214,7 +209,7 @@ impl World {
     /// Makes a project, and uses it at once.
     pub fn create_project(&mut self, id: NodeId) -> Option<()> {
         let (timeline_id, is_other) = (TimelineId(self.random.random()), self.random.random());
-        let pageservers = if self.is_mixed() { 1 } else { self.roster.pageservers_max() };
+        let pageservers = self.roster.pageservers_max();
         let name = self.change_catalog(id, |catalog| {
             let prefix = if is_other { OTHER_MAJOR_PREFIX } else { "p" };
             let name = format!("{prefix}{}", catalog.pg_timeline_id_last.0 + 1);

@@ -37,8 +37,7 @@ pub enum Invariant {
     RestoresSucceed,
     /// At rest, at most one node is in control, but for three seconds in all.
     OneController,
-    /// At rest, some node is in control if an able majority has one that could be, also while
-    /// versions are mixed.
+    /// At rest, some node is in control if an able majority has one that could be.
     SomeController,
     /// At rest, the node in control has the right time if one that could be has.
     ControllerHasRightClock,
@@ -102,14 +101,11 @@ pub enum Flaw {
     CutOffHostTakesClients,
     /// A node that has left stays on the roster.
     LeaversStay,
-    /// A node expects of one with an earlier version that it chooses the controller in the same
-    /// way.
-    VersionsAreIgnored,
 }
 
 impl Flaw {
     /// Each flaw, with the invariant that it breaks.
-    pub const ALL: [(Flaw, Invariant); 24] = [
+    pub const ALL: [(Flaw, Invariant); 23] = [
         (Flaw::MoveKeepsGeneration, Invariant::GenerationHasOneHost),
         (Flaw::LowestFreePort, Invariant::PortsAreNotReused),
         (Flaw::ParentGoesAtOnce, Invariant::NeededDataStays),
@@ -133,7 +129,6 @@ impl Flaw {
         (Flaw::MoveWaitsForOldHost, Invariant::EndpointsServe),
         (Flaw::CutOffHostTakesClients, Invariant::ClientsAreNotTrapped),
         (Flaw::LeaversStay, Invariant::PlanRunsOut),
-        (Flaw::VersionsAreIgnored, Invariant::SomeController),
     ];
 }
 

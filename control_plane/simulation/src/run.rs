@@ -43,7 +43,6 @@ pub fn simulate(seed: u64, flaw: Option<Flaw>) -> Run {
 
     let mut world = World::new(seed, flaw);
     world.fill();
-    world.choose_versions();
     for _ in 0..EVENTS {
         if world.is_over() {
             break;
@@ -144,7 +143,7 @@ impl World {
         for _ in 0..[0, 0, 1, 2, 3, 8][self.random.random_range(0..6)] {
             self.create_branch(NodeId(1), &main);
         }
-        if self.random.random_ratio(1, 4) && !self.is_mixed() {
+        if self.random.random_ratio(1, 4) {
             for _ in 0..self.random.random_range(1..=4) {
                 self.create_project(NodeId(1));
             }
@@ -200,7 +199,6 @@ impl World {
     /// Ends all faults, and expects the cluster to come to rest.
     fn heal(&mut self) {
         self.repair_all();
-        while self.upgrade_one().is_some() {}
         self.note("all faults end");
         self.disturbed_at = self.now;
         self.restore.iter_mut().for_each(|restore| restore.is_calm = false);

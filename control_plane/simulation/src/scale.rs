@@ -65,7 +65,6 @@ fn view_after_loss(catalog: Arc<Catalog>) -> View {
     }
 
     let report = Report {
-        has_planner: true,
         has_majority: true,
         reaches_store: true,
         catalog_version: catalog.version,

@@ -57,8 +57,6 @@ pub struct Host {
     pub has_extension: bool,
     /// Computes crash here, for a reason that no probe shows.
     pub is_broken: bool,
-    /// It has a version of Varve from before the planner.
-    pub has_earlier_version: bool,
     /// The copy on its disk.
     pub roster: Option<Roster>,
     /// Absent while it is down.
@@ -223,6 +221,11 @@ impl World {
 
     pub fn node_mut(&mut self, id: NodeId) -> Option<&mut Node> {
         self.hosts.get_mut(&id)?.node.as_mut()
+    }
+
+    /// Whether a node believes that it is in control.
+    pub fn is_in_control(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(|node| node.view.is_in_control())
     }
 
     /// The hosts whose nodes run.

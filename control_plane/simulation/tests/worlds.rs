@@ -67,7 +67,6 @@ fn known_seed(flaw: Flaw) -> Option<u64> {
         Flaw::MissingMajorIsUnseen => Some(84),
         Flaw::OtherMajorsAreUnseen => Some(501),
         Flaw::QuorumChangesBlindly => Some(203),
-        Flaw::VersionsAreIgnored => Some(2231),
         _ => None,
     }
 }

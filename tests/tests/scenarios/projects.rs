@@ -211,20 +211,6 @@ fn a_branch_with_new_passwords_never_has_those_of_its_parent() {
 fn a_project_outlives_its_host_and_its_log_follows_it() {
     in_own_network(async {
         let mut hosts = Hosts::start_with_folder(3);
-        let away = [1, 2, 3].into_iter().find(|host| *host != hosts.host_of("pageserver"));
-        let away = away.expect("a host");
-        let asked = away % 3 + 1;
-        hosts.kill(away);
-        // Hazard H-V2: it may come back with an earlier version.
-        eventually("the node is missed", || {
-            let status = hosts.output(asked, &["status", "--json"]).stdout;
-            let status: Value = serde_json::from_slice(&status).unwrap_or_default();
-            status["nodes"][away - 1]["running"] == false
-        });
-        assert!(hosts.refused(asked, &["project", "create", "shop"]).contains("does not answer"));
-        hosts.boot(away);
-        hosts.await_ready();
-
         hosts.varve(1, &["project", "create", "shop", "--postgres-version", &other_major()]);
         let sql =
             |hosts: &Hosts, host, sql| hosts.varve(host, &["psql", "shop:main", "-XAtqc", sql]);

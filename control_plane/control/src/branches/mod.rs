@@ -168,10 +168,6 @@ pub async fn create(
 
     let _changing = state.locks.project(project).await;
     check(&*state.catalog.get().await?)?;
-    state.check_nodes_take(&name)?;
-    if new.schema_only {
-        check_nodes_empty_tables(state)?;
-    }
 
     let parent = with_storage(state, &from).await?;
     let moment = followed::within_log(state, &parent, moment).await;
@@ -186,7 +182,7 @@ pub async fn create(
     let add = |catalog: &mut Catalog| {
         check(catalog)?;
         if new.new_passwords || new.extras.is_protected {
-            state.require_projects(catalog)?;
+            state.raise_format(catalog, catalog::FORMAT_WITH_PROJECTS)?;
         }
         // Another control plane may have deleted or restored it.
         let present = catalog.same_branch(&parent)?.clone();
@@ -236,23 +232,6 @@ pub async fn create(
     let branch = if waits { make_storage(state, branch).await? } else { branch };
     expiry::note(state, &branch);
     Ok(Created { branch, new_password, warning })
-}
-
-/// A node of an earlier version would serve a schema-only branch with all its rows.
-fn check_nodes_empty_tables(state: &SharedState) -> Result<(), ApiError> {
-    let view = state.node.view();
-    let knows = |id| view.reports.get(id).is_some_and(|report| report.knows_schema_only);
-    match view.roster.nodes.iter().find(|node| node.key.is_some() && !knows(&node.node_id)) {
-        Some(node) => Err(ApiError::conflict(
-            ErrorCode::NodeOutdated,
-            format!(
-                "a branch without rows needs this version on every node, and '{}' runs an earlier \
-                 one or does not answer",
-                node.name
-            ),
-        )),
-        None => Ok(()),
-    }
 }
 
 /// Whether the storage of a child that leaves `parent` now can be made later. The branch point is
@@ -377,7 +356,7 @@ pub async fn set_protection(
             return Err(ApiError::conflict(ErrorCode::BranchIsEphemeral, message));
         }
         if protected {
-            state.require_projects(catalog)?;
+            state.raise_format(catalog, catalog::FORMAT_WITH_PROJECTS)?;
         }
 
         Ok(catalog.change_branch(&seen, |branch| {

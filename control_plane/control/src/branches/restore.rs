@@ -193,7 +193,6 @@ async fn replace_timeline(
         Some(name) => {
             catalog.check_new_name(name)?;
             catalog.check_room(branch.project())?;
-            state.check_nodes_take(name)?;
         }
         None => present.check_unprotected()?,
     }
@@ -342,7 +341,6 @@ pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<S
     let new_name = &branch_name::full(branch.project(), new_name);
 
     let _changing = state.locks.project(branch.project()).await;
-    state.check_nodes_take(new_name)?;
     let check = |catalog: &mut Catalog| {
         Ok(catalog.same_branch(&branch).and_then(|_| catalog.check_new_name(new_name))?)
     };

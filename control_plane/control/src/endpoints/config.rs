@@ -82,15 +82,6 @@ pub async fn set(
     project: &str,
     change: &SetConfig,
 ) -> Result<ConfigChanged, ApiError> {
-    let view = state.node.view();
-    if let Some((id, _)) = view.reports.iter().find(|(_, report)| !report.has_planner) {
-        let message = format!(
-            "the node '{}' runs an earlier version, which would ignore the setting: upgrade it",
-            view.roster.name_of(*id)
-        );
-        return Err(ApiError::conflict(ErrorCode::NodeOutdated, message));
-    }
-
     let name = change.name.trim().to_ascii_lowercase();
     if let Some(value) = &change.value {
         check(state, project, &name, value).await?;

@@ -4,53 +4,15 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use catalog::Catalog;
-use catalog::import::FORMAT_WITH_IMPORTS;
 use import::collation::Verdict;
 use import::needs::Needs;
 use node::directory::postgres;
 use node::directory::settings::Settings;
 use node::shared::state::SharedState;
 use types::Major;
-use wire::http::{ApiError, ErrorCode};
+use wire::http::ApiError;
 
 use crate::branches::first_data;
-
-/// Raises the catalog's format to the one with imports and branch scripts, unless a node of an
-/// earlier version could then not read it any more.
-pub fn require_format(state: &SharedState, catalog: &mut Catalog) -> Result<(), ApiError> {
-    state.require_projects(catalog)?;
-    if catalog.format_min >= Some(FORMAT_WITH_IMPORTS) {
-        return Ok(());
-    }
-
-    let view = state.node.view();
-    let knows = |id| view.reports.get(id).is_some_and(|report| report.knows_imports);
-    let Some(node) =
-        view.roster.nodes.iter().find(|node| node.key.is_some() && !knows(&node.node_id))
-    else {
-        catalog.format_min = Some(FORMAT_WITH_IMPORTS);
-        return Ok(());
-    };
-    let message = format!(
-        "that needs this version on every node, and '{}' runs an earlier one or does not answer",
-        node.name
-    );
-    Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
-}
-
-/// Fails unless all nodes run this version. At the first start of an upgraded project, an earlier
-/// one would make the owner a superuser.
-pub fn require_one_version(state: &SharedState) -> Result<(), ApiError> {
-    let (roster, own) = (state.node.roster.get(), node::version::get());
-    let Some(node) = roster.of_other_version(state.node.id(), own) else { return Ok(()) };
-    let message = format!(
-        "an upgrade of Postgres needs one version of Varve on all nodes, and '{}' does not run \
-         {own}: finish upgrading the nodes, and repeat the command",
-        node.name
-    );
-    Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
-}
 
 /// This node's installation of `major`; `None` if only other nodes have one.
 pub async fn check_major(state: &SharedState, major: Major) -> Result<Option<PathBuf>, ApiError> {

@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 
 use catalog::branch::Branch;
 use catalog::clients::Clients;
-use catalog::import::{Import, OWNER, Source};
+use catalog::feature_level::FeatureLevel;
+use catalog::import::{FORMAT_WITH_IMPORTS, Import, OWNER, Source};
 use catalog::project::{DatabaseSystem, Project};
 use catalog::{Catalog, branch_name};
 use import::address::Address;
@@ -29,7 +30,6 @@ use wire::http::{ApiError, ErrorCode};
 use wire::import::{Finding, Progress};
 use wire::safekeeper::{Ancestor, Boundary};
 
-use self::checks::require_format;
 use self::progress::describe;
 use crate::branches::{branch_reconciler, history};
 use crate::projects::{self, NewProject};
@@ -227,7 +227,7 @@ pub(crate) fn find<'a>(
 pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, ApiError> {
     let upgraded = upgraded_branch(&new)?;
     if upgraded.is_some() {
-        checks::require_one_version(state)?;
+        state.require_level(FeatureLevel::KEPT_ROLES)?;
     }
     let (catalog, name) = (state.catalog.get().await?, new.name);
     let plain = NewProject {
@@ -291,7 +291,7 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     };
 
     let add = |catalog: &mut Catalog| {
-        require_format(state, catalog)?;
+        state.raise_format(catalog, FORMAT_WITH_IMPORTS)?;
         let pageserver = state.pageserver_for_new_project(catalog);
         catalog.add_project(
             Project { pageserver, ..project.clone() },

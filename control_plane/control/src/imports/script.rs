@@ -2,12 +2,12 @@
 //! runs.
 
 use catalog::Catalog;
+use catalog::import::FORMAT_WITH_IMPORTS;
 use catalog::project::BranchScript;
 use node::shared::state::SharedState;
 use pgformat::sql::{self, Flaw, Statement};
 use wire::http::ApiError;
 
-use super::checks::require_format;
 use crate::projects::invalid;
 
 /// Each node keeps the catalog in memory. A longer script can call functions.
@@ -24,7 +24,7 @@ pub async fn set(
     script.iter().try_for_each(check)?;
     let set = |catalog: &mut Catalog| {
         if script.is_some() {
-            require_format(state, catalog)?;
+            state.raise_format(catalog, FORMAT_WITH_IMPORTS)?;
         } else {
             check_removal(catalog, project)?;
         }

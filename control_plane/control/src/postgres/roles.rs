@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::Branch;
+use catalog::feature_level::FeatureLevel;
 use node::directory::password;
 use node::shared::state::SharedState;
 use proxy::parsers::scram::Verifier;
@@ -232,9 +233,8 @@ pub async fn present_passwords(
         return Ok(Passwords::Unchanged);
     }
     // An earlier version would not put them back, and its API would show them.
-    let roster = state.node.roster.get();
-    if let Some(node) = roster.of_other_version(state.node.id(), node::version::get()) {
-        return Ok(Passwords::Unknown(format!("'{}' runs another version of Varve", node.name)));
+    if let Err(error) = state.require_level(FeatureLevel::KEPT_ROLES) {
+        return Ok(Passwords::Unknown(error.message));
     }
     let Ok(Ok(roles)) = timeout(PASSWORDS_TIMEOUT, list(state, branch)).await else {
         return Ok(Passwords::Unknown("it did not answer".into()));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use catalog::feature_level::FeatureLevel;
 use catalog::roles::CONTROL_PLANE;
 use catalog::roster::{NodeEntry, NodeRole, NodeState};
 use planner::observed::history::History;
@@ -76,6 +77,9 @@ pub fn check_nodes(view: &View, history: &History, findings: &mut Findings) -> V
             let message = match node.peer() {
                 None => {
                     "it has never started: run 'varve node --config FILE' on its host".to_owned()
+                }
+                Some(_) if node.is_below(FeatureLevel::OLDEST) => {
+                    "its version of Varve is too old to work with this node: upgrade it".to_owned()
                 }
                 Some(peer) => {
                     format!(

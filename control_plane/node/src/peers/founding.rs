@@ -95,7 +95,7 @@ impl Facts {
         entry.key = Some(self.key.clone());
         entry.safekeepers = Some(self.safekeepers.clone());
         entry.has_fuse = self.has_fuse;
-        entry.version = Some(crate::version::get().into());
+        entry.record_version(crate::version::get());
 
         if !entry.token_keys.range(oldest..).any(|(_, key)| *key == self.token_key) {
             entry.token_keys.insert(generation, self.token_key.clone());
@@ -136,7 +136,7 @@ fn first_roster(cluster: &Cluster) -> Roster {
         key: None,
         has_fuse: false,
         is_drained_for_restart: false,
-        encodes_names: true,
+        feature_level: None,
         version: None,
         token_keys: old_key
             .map(|key| (roster.key_generation_min, key.public_key()))

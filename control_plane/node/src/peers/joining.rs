@@ -124,9 +124,8 @@ impl Start {
     async fn record(&self, node: &Node) -> anyhow::Result<()> {
         let change = |entry: &mut NodeEntry| {
             entry.key = Some(node.relay.public_key().clone());
-            entry.version = Some(crate::version::get().to_owned());
+            entry.record_version(crate::version::get());
             (entry.has_fuse, entry.dir) = (self.has_fuse, self.dir.clone());
-            entry.encodes_names = true;
             entry.end_drain_for_restart();
         };
         node.roster.update(|roster| node.own_entry(roster).map(change)).await

@@ -13,7 +13,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catalog::addresses::{HEARTBEATS, REPORTS};
+use catalog::addresses::HEARTBEATS;
+use catalog::feature_level::FeatureLevel;
 use jiff::Timestamp;
 use planner::observed::heartbeat::{Changes, Reports, SILENCE_MAX};
 use planner::observed::view::View;
@@ -35,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Longest answer: room for ten thousand endpoints with their errors.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
-/// One answer of the service [`HEARTBEATS`]. That of [`REPORTS`] is the node's whole report.
+/// One answer of the service [`HEARTBEATS`].
 #[derive(Serialize, Deserialize)]
 struct Heartbeat {
     /// The sender's clock, in seconds since 1970.
@@ -50,24 +51,19 @@ struct Heartbeat {
 /// The services that answer the other nodes, on the threads of `runtime`.
 pub fn services(node: Arc<Node>, runtime: Handle) -> OwnServices {
     OwnServices {
-        names: &[HEARTBEATS, REPORTS],
+        names: &[HEARTBEATS],
         runtime,
-        handler: Arc::new(move |service, key, connection| {
-            let (node, is_whole) = (node.clone(), service == REPORTS);
+        handler: Arc::new(move |_, key, connection| {
+            let node = node.clone();
             let roster = node.roster.get();
             let asker = roster.nodes.iter().find(|other| other.key.as_ref() == Some(key));
             let asker = asker.map_or(node.id(), |other| other.node_id);
-            Box::pin(async move { drop(answer(&node, asker, is_whole, connection).await) })
+            Box::pin(async move { drop(answer(&node, asker, connection).await) })
         }),
     }
 }
 
-async fn answer(
-    node: &Node,
-    asker: NodeId,
-    is_whole: bool,
-    mut connection: Connection,
-) -> io::Result<()> {
+async fn answer(node: &Node, asker: NodeId, mut connection: Connection) -> io::Result<()> {
     let (mut sent, mut sent_key) = (Reports::new(), None);
     loop {
         timeout(2 * SILENCE_MAX, connection.read_u8()).await??;
@@ -76,15 +72,11 @@ async fn answer(
             timeout(ANSWER_DELAY, node.until(news)).await.unwrap_or_else(|_| sent.clone());
 
         let key = *node.password_key.lock();
-        let mut line = if is_whole {
-            serde_json::to_vec(&reports.get(&node.id()))?
-        } else {
-            serde_json::to_vec(&Heartbeat {
-                clock: Timestamp::now().as_second(),
-                changes: Changes::between(&sent, &reports),
-                password_key: key.filter(|_| key != sent_key).map(PasswordKey::to_hex),
-            })?
-        };
+        let mut line = serde_json::to_vec(&Heartbeat {
+            clock: Timestamp::now().as_second(),
+            changes: Changes::between(&sent, &reports),
+            password_key: key.filter(|_| key != sent_key).map(PasswordKey::to_hex),
+        })?;
         line.push(b'\n');
         connection.write_all(&line).await?;
         connection.flush().await?;
@@ -179,16 +171,8 @@ impl Contact {
 
     /// Asks over one connection until that fails. Each answer moves the deadline for the next.
     async fn ask(&mut self) -> io::Result<Infallible> {
-        let call = |service| timeout_at(self.deadline, self.node.relay.call(&self.peer, service));
-        let (connection, is_whole) = match call(HEARTBEATS).await? {
-            // A node of an earlier version closes the connection when it hears that name.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                (call(REPORTS).await??, true)
-            }
-            connection => (connection?, false),
-        };
-
-        let mut connection = BufReader::new(connection);
+        let calling = timeout_at(self.deadline, self.node.relay.call(&self.peer, HEARTBEATS));
+        let mut connection = BufReader::new(calling.await??);
         let (mut line, mut told) = (Vec::new(), Reports::new());
         loop {
             line.clear();
@@ -199,11 +183,11 @@ impl Contact {
             };
             timeout_at(self.deadline, asking).await??;
 
-            if is_whole {
-                told.insert(self.id, serde_json::from_slice(&line)?);
-            } else {
-                self.take_in(serde_json::from_slice(&line)?, &mut told);
+            let roster = self.node.roster.get();
+            if roster.node(self.id).is_some_and(|other| other.is_below(FeatureLevel::OLDEST)) {
+                return Err(io::Error::other("its version is too old for this node: upgrade it"));
             }
+            self.take_in(serde_json::from_slice(&line)?, &mut told);
 
             self.deadline = Instant::now() + SILENCE_MAX;
             self.told.clone_from(&told);

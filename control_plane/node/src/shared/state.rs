@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bucket::{Bucket, BucketError};
 use catalog::branch::Branch;
-use catalog::roster::NodeEntry;
+use catalog::feature_level::FeatureLevel;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::{Catalog, addresses};
 use import::course::Identity;
@@ -139,20 +139,9 @@ impl SharedState {
         self.node.view().pageservers().into_iter().map(|id| self.storage.pageserver(id)).collect()
     }
 
-    /// The pageserver for a new project. That is the first one while a node may run a version that
-    /// knows no other.
+    /// The pageserver for a new project.
     pub fn pageserver_for_new_project(&self, catalog: &Catalog) -> PageserverId {
-        let view = self.node.view();
-        let knows = |node: &NodeEntry| {
-            let report = view.reports.get(&node.node_id);
-            node.key.is_none() || report.is_some_and(|report| report.knows_pageservers)
-        };
-        let may_spread = catalog.requires_pageservers() || view.roster.nodes.iter().all(knows);
-        catalog.projects.emptiest_pageserver(if may_spread {
-            view.roster.pageservers_max()
-        } else {
-            1
-        })
+        catalog.projects.emptiest_pageserver(self.node.roster.get().pageservers_max())
     }
 
     /// The safekeepers of this node, as `safekeepers.toml` listed them when it was last read.
@@ -198,42 +187,22 @@ impl SharedState {
         self.node.roster.get().history_seconds.max(in_file.unwrap_or_default())
     }
 
-    /// Refuses a new name of a branch that some node could not serve yet (hazard H-N68).
-    pub fn check_nodes_take(&self, name: &str) -> Result<(), ApiError> {
+    /// Fails unless all nodes have last started with a version that has `level`.
+    pub fn require_level(&self, level: FeatureLevel) -> Result<(), ApiError> {
         let roster = self.node.roster.get();
-        let Some(old) = roster.too_old_for(name) else { return Ok(()) };
-
+        let mut others = roster.nodes.iter().filter(|node| node.node_id != self.node.id());
+        let Some(old) = others.find(|node| node.is_below(level)) else { return Ok(()) };
         let message = format!(
-            "the node '{}' runs an earlier version, which cannot serve a branch called '{name}': \
-             upgrade it, or use up to 63 of the characters A-Z a-z 0-9 - _ .",
+            "the node '{}' has a version of Varve that cannot do this: upgrade or remove it",
             old.name
         );
         Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
     }
 
-    /// Lets a change raise the catalog to the format with projects. That is refused while a node
-    /// may run a version that cannot read it (hazard H-V2).
-    pub fn require_projects(&self, catalog: &mut Catalog) -> Result<(), ApiError> {
-        let view = self.node.view();
-        let may_be_old = |node: &&NodeEntry| {
-            node.key.is_some()
-                && !view.reports.get(&node.node_id).is_some_and(|report| report.knows_projects)
-        };
-        let old = view.roster.nodes.iter().find(may_be_old);
-        if let Some(NodeEntry { name, node_id, .. }) = old.filter(|_| !catalog.requires_projects())
-        {
-            let trouble = if view.reports.contains_key(node_id) {
-                "runs an earlier version: upgrade it"
-            } else {
-                "does not answer, so its version is not known: start it, or remove it"
-            };
-            let message = format!(
-                "this needs a version with projects on every node, and the node '{name}' {trouble}"
-            );
-            return Err(ApiError::conflict(ErrorCode::NodeOutdated, message));
-        }
-
-        catalog.require_projects();
+    /// Raises the catalog to `format`, unless some node could then not read it (hazard H-V2).
+    pub fn raise_format(&self, catalog: &mut Catalog, format: u64) -> Result<(), ApiError> {
+        self.require_level(FeatureLevel::OLDEST)?;
+        catalog.format_min = catalog.format_min.max(Some(format));
         Ok(())
     }
 

@@ -21,7 +21,7 @@ const BEHIND_MIN: Duration = Duration::from_secs(1);
 /// What this node may leave out now. It has to note that in its report before it stops an endpoint.
 pub fn decide(view: &View, history: &History, now: Now) -> Omissions {
     let own = view.own();
-    let relies_on_list = |report: &Arc<Report>| !report.reaches_store || !report.knows_pageservers;
+    let relies_on_list = |report: &Arc<Report>| !report.reaches_store;
     if view.roster.is_standalone()
         || view.reports.values().any(relies_on_list)
         || history.has_lasted(Condition::Behind(view.own_id, own.catalog_version), BEHIND_MIN, now)
@@ -107,7 +107,7 @@ mod tests {
             for view in &mut self.views {
                 view.set_desired(view.roster.clone(), Some(Arc::new(self.catalog.clone())));
                 let own = view.own_mut();
-                (own.catalog_version, own.knows_pageservers) = (self.catalog.version, true);
+                own.catalog_version = self.catalog.version;
             }
             let told = self.views[1].reports_for(NodeId(1));
             self.views[0].receive(NodeId(2), told);

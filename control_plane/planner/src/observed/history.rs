@@ -172,10 +172,8 @@ impl History {
         let earlier = std::mem::take(&mut self.renewals);
         self.verdicts.clear();
 
-        // A client cannot renew while nobody is in control, and a controller of an earlier version
-        // does not report renewals.
-        let controller = view.controller().filter(|_| view.has_majority());
-        let sees_renewals = controller.is_some_and(|id| view.reports[&id].has_planner);
+        // A client cannot renew while nobody is in control.
+        let sees_renewals = view.has_majority() && view.controller().is_some();
 
         let can_expire = |branch: &&Branch| branch.ephemeral || branch.expires_at.is_some();
         for branch in
@@ -316,8 +314,7 @@ fn conditions(view: &View) -> Vec<Condition> {
         );
 
         // That node may hear safekeepers whose reports do not get as far as to this one.
-        let knows_better =
-            report.has_planner && report.catalog_version == newest && !report.lacks_quorum;
+        let knows_better = report.catalog_version == newest && !report.lacks_quorum;
         note(
             !knows_better
                 && !view.can_commit(*id)

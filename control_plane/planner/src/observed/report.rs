@@ -18,17 +18,9 @@ pub struct Report {
     /// Random for each start of the node.
     #[serde(rename = "life")]
     pub boot_id: u64,
-    /// Whether it would act on a [plan](crate::plan) if it were in control.
-    pub has_planner: bool,
-    /// Whether it can read a catalog with further projects.
-    pub knows_projects: bool,
-    /// Whether it can run pageservers other than the first, and understands [`Omissions`].
-    pub knows_pageservers: bool,
-    /// Whether its computes empty the tables of a branch that is to have only the schema.
-    pub knows_schema_only: bool,
-    /// It can read a catalog with imported projects.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub knows_imports: bool,
+    /// Only written.
+    #[serde(flatten, skip_deserializing)]
+    pub released_flags: ReleasedFlags,
     /// The version of the roster whose keys it accepts.
     pub roster_version: u64,
     /// The version of the catalog whose endpoints it runs.
@@ -89,6 +81,24 @@ pub struct Report {
     pub omissions: Omissions,
 }
 
+/// The flags without which a node of the oldest [feature level](catalog::feature_level) would take
+/// this node for an even older one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReleasedFlags;
+
+impl Serialize for ReleasedFlags {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let names = [
+            "has_planner",
+            "knows_projects",
+            "knows_pageservers",
+            "knows_schema_only",
+            "knows_imports",
+        ];
+        serializer.collect_map(names.map(|name| (name, true)))
+    }
+}
+
 /// The endpoints that a node does not list for the others. See [`crate::host::omissions`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -141,10 +151,10 @@ impl Report {
             return self.further_pageservers.get(&id).copied();
         }
 
-        // A node of an earlier version reports only these two fields.
-        let (history_seconds, is_failing) = (self.history_seconds, self.is_pageserver_failing);
-        let is_here = self.runs_pageserver || history_seconds.is_some() || is_failing;
-        is_here.then_some(PageserverReport { history_seconds, is_failing })
+        self.runs_pageserver.then_some(PageserverReport {
+            history_seconds: self.history_seconds,
+            is_failing: self.is_pageserver_failing,
+        })
     }
 
     /// Sets what [`Report::pageserver`] returns.
@@ -254,4 +264,18 @@ pub struct EndpointReport {
     pub ready_lsn: Option<Lsn>,
     /// The extensions that its databases use, of those that some node lacks.
     pub extensions: BTreeSet<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_has_the_released_flags_and_is_read_back() {
+        let mut report = Report { renewals: [(BranchId(2), 5)].into(), ..Report::default() };
+        report.set_pageserver(PageserverId(3), Some(PageserverReport::default()));
+        let json = serde_json::to_string(&report).unwrap();
+        assert!(json.contains(r#""has_planner":true,"knows_projects":true"#), "{json}");
+        assert_eq!(serde_json::from_str::<Report>(&json).unwrap(), report);
+    }
 }

@@ -290,19 +290,6 @@ impl View {
 
     /// The node that is in control: the first that is able, and that lacks the least.
     pub fn controller(&self) -> Option<NodeId> {
-        // A node of an earlier version knows nothing of probes. It takes control if it is the first
-        // with a majority and the store, and in no other case.
-        let is_first_choice = |node: &&NodeEntry| {
-            let report = self.reports.get(&node.node_id).filter(|_| node.is(NodeRole::Control));
-            report.is_some_and(|own| own.has_majority && own.reaches_store && !own.is_stopping)
-        };
-        let has_planner = |node: &&NodeEntry| self.reports[&node.node_id].has_planner;
-        let choices = self.roster.nodes.iter().filter(is_first_choice);
-        let first = choices.min_by_key(|node| (node.state, node.node_id));
-        if let Some(earlier) = first.filter(|node| !has_planner(node)) {
-            return Some(earlier.node_id);
-        }
-
         // Nodes must agree on this, so the rank goes only by what each node says about itself.
         let rank = |node: &&NodeEntry| {
             let Report { lacks_quorum, is_cut_from_pageserver, health, .. } =
@@ -312,7 +299,7 @@ impl View {
             let troubles = (health.clock_error.is_some(), cannot_bootstrap, health.disk_is_full);
             (lacks_quorum, is_cut_from_pageserver, troubles, node.state, node.node_id)
         };
-        self.able(NodeRole::Control).filter(has_planner).min_by_key(rank).map(|node| node.node_id)
+        self.able(NodeRole::Control).min_by_key(rank).map(|node| node.node_id)
     }
 
     /// The node that answers the commands which are given on this one. That is the node in control,
@@ -323,10 +310,8 @@ impl View {
         let lacks_pageserver = |id: &NodeId| owners.iter().any(|owner| self.is_cut(*id, *owner));
         let cuts = |id: &NodeId| self.reports.keys().filter(|to| self.is_cut(*id, **to)).count();
 
-        // A node of an earlier version would not tell the controller of renewals and operations.
-        let is_fit = |id: &NodeId| self.can_call(*id) && self.reports[id].has_planner;
         let others = self.able(NodeRole::Control).map(|node| node.node_id);
-        let choices = [self.own_id].into_iter().chain(others.filter(is_fit));
+        let choices = [self.own_id].into_iter().chain(others.filter(|id| self.can_call(*id)));
         // A node without the object store would answer from an old catalog.
         let lacks = |id: &NodeId| (!self.is_able(*id), lacks_pageserver(id));
         let best = choices.min_by_key(|id| (lacks(id), cuts(id))).unwrap_or(self.own_id);
@@ -338,10 +323,7 @@ impl View {
     /// A node that this one can call, and that can call `id`.
     pub fn intermediary(&self, id: NodeId) -> Option<NodeId> {
         let is_between = |(other, report): &(&NodeId, &Arc<Report>)| {
-            report.has_planner
-                && !report.health.hangs()
-                && self.can_call(**other)
-                && !self.is_cut(**other, id)
+            !report.health.hangs() && self.can_call(**other) && !self.is_cut(**other, id)
         };
         let others = self.reports.iter().filter(|(other, _)| ![self.own_id, id].contains(other));
         others.filter(is_between).map(|(other, _)| *other).next()
@@ -485,7 +467,7 @@ pub(crate) mod tests {
     /// cannot talk.
     pub fn views(count: u32, cuts: &[(u32, u32)]) -> Vec<View> {
         let roster = Arc::new(roster_of(count));
-        let own = Report { reaches_store: true, has_planner: true, ..Report::default() };
+        let own = Report { reaches_store: true, ..Report::default() };
         let mut views: Vec<View> =
             (1..=count).map(|id| View::new(NodeId(id), roster.clone(), own.clone())).collect();
 
@@ -535,25 +517,8 @@ pub(crate) mod tests {
 
         assert_eq!(Vec::from_iter(views.iter().map(View::bridges_cut)), [false, true, false]);
 
-        let mut mixed = views[2].clone();
-        Arc::make_mut(mixed.reports.get_mut(&NodeId(2)).unwrap()).has_planner = false;
-        assert_eq!(mixed.node_for_commands(), NodeId(3));
-
         let alone = &self::views(3, &[(1, 3), (2, 3)])[2];
         assert_eq!((alone.node_for_commands(), alone.intermediary(NodeId(1))), (NodeId(3), None));
-    }
-
-    /// Hazard H-N18.
-    #[test]
-    fn a_node_does_not_leave_control_to_one_of_an_earlier_version_which_would_not_take_it() {
-        for (has_planner, expected) in [(true, 2), (false, 3)] {
-            let mut views = views(3, &[]);
-            views[0].own_mut().lacks_quorum = true;
-            views[1].own_mut().has_planner = has_planner;
-            let told = views[1].reports_for(NodeId(1));
-            views[0].receive(NodeId(2), told);
-            assert_eq!(views[0].controller(), Some(NodeId(expected)));
-        }
     }
 
     /// Hazards H-N9 and H-N83, for every way in which five nodes can be cut from each other.
