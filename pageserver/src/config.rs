@@ -9,6 +9,8 @@ use wire::sockets::Sockets;
 
 /// The directory in [`Config::data_dir`] that has the local files of layers.
 pub const LAYERS_DIR: &str = "layers";
+/// The folder below `data_dir` for [`layers::OutageCopies`].
+pub const OUTAGE_DIR: &str = "for-outages";
 
 /// Configuration of a pageserver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +56,10 @@ pub struct Config {
     /// Otherwise this file remembers that the store has passed the slow part of that check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probed_file: Option<PathBuf>,
+    /// Never use the object store, and serve what the last process has left on the disk. Such a
+    /// pageserver can fence no other.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_offline: bool,
     /// File with the addresses of the safekeepers, see [`wire::nodes`].
     pub safekeepers_file: PathBuf,
     /// How far back timelines without a retention period of their own can be read, in seconds for

@@ -51,9 +51,9 @@ use tokio_util::sync::CancellationToken;
 use wire::direct::Side;
 use wire::listener::Listener;
 
-pub use config::{Config, LAYERS_DIR, Limits};
+pub use config::{Config, LAYERS_DIR, Limits, OUTAGE_DIR};
 pub use jobs::scrub::CatalogChecks;
-pub use layers::mirror;
+pub use layers::{OutageCopies, mirror};
 pub use listeners::http::openapi;
 
 use jobs::{scrub, watcher};

@@ -16,9 +16,28 @@ use crate::Config;
 use crate::endpoint::backpressure::Backpressure;
 use crate::endpoint::cache::Cache;
 
-/// Why an election waits although a majority has voted (`consensus::Standing`).
-pub const UNDECIDED: &str = "some safekeepers may have lost commits: all of them must vote, unless \
-                             the pageserver and the object store can show what was committed";
+/// Why the proposer has no quorum.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoQuorum {
+    /// It cannot connect to a majority. The text names each safekeeper's reason.
+    Unreachable(String),
+    /// The safekeepers refuse WAL, are slow, or cannot catch up. The text says which.
+    Unable(String),
+    /// A majority has voted, and that is not enough (`consensus::Standing`).
+    Undecided,
+}
+
+impl std::fmt::Display for NoQuorum {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(match self {
+            NoQuorum::Unreachable(text) | NoQuorum::Unable(text) => text,
+            NoQuorum::Undecided => {
+                "some safekeepers may have lost commits: all of them must vote, unless the \
+                 pageserver and the object store can show what was committed"
+            }
+        })
+    }
+}
 
 /// The compute's current status. The supervisor writes it, and the management API reads it.
 pub struct Board {
@@ -26,7 +45,7 @@ pub struct Board {
     /// The proposer's term and commit LSN, once there is one.
     proposer: Mutex<Option<(watch::Receiver<Term>, watch::Receiver<Lsn>)>>,
     /// Why there is no quorum, while there is none. The proposer writes it.
-    pub waiting: watch::Sender<Option<String>>,
+    pub waiting: watch::Sender<Option<NoQuorum>>,
     /// Whether the proposer has connected to Postgres.
     pub has_connected: watch::Sender<bool>,
     /// Whether its mount has unlogged tables, as of the last second.
@@ -52,6 +71,7 @@ impl Board {
             reason: None,
             term: Term(0),
             needs_all_votes: false,
+            is_shut_out: false,
             runs_script: false,
             base_lsn: Lsn::INVALID,
             commit_lsn: Lsn::INVALID,
@@ -90,7 +110,8 @@ impl Board {
         if let (None, Some(waiting)) = (&status.reason, &*self.waiting.borrow()) {
             status.reason = Some(format!("{WAITING_FOR_QUORUM}: {waiting}"));
         }
-        status.needs_all_votes = self.waiting.borrow().as_deref() == Some(UNDECIDED);
+        status.needs_all_votes = *self.waiting.borrow() == Some(NoQuorum::Undecided);
+        status.is_shut_out = matches!(*self.waiting.borrow(), Some(NoQuorum::Unreachable(_)));
         status.cache = (status.hydrate.as_deref() == Some("lazy")).then(|| self.cache.status());
         status.problems = self.problems.list();
         // Without a quorum, the reason says it all.

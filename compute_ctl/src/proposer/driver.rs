@@ -27,7 +27,7 @@ use super::stalls::{STALL_MIN, Stalls};
 use super::standby::{FromPostgres, Standby};
 use super::{Config, ProposerError};
 use crate::endpoint::standstill::StandstillDetector;
-use crate::endpoint::status::UNDECIDED;
+use crate::endpoint::status::NoQuorum;
 
 /// Longest that safekeepers go without hearing of a commit, when no WAL follows to carry the news.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(5);
@@ -89,7 +89,7 @@ pub struct Outlets {
     /// Why the proposer has ended; set once.
     pub failure: watch::Sender<Option<ProposerError>>,
     /// Why there is no quorum, while there is none.
-    pub waiting: watch::Sender<Option<String>>,
+    pub waiting: watch::Sender<Option<NoQuorum>>,
     /// Gets the commit LSN once the log that was taken over is committed.
     pub ready: Option<oneshot::Sender<Lsn>>,
 }
@@ -136,7 +136,7 @@ pub struct Driver {
     without_donor: Option<(Instant, Lsn)>,
     outlets: Outlets,
     /// The configuration's channel, which gets the same values as `outlets.waiting`.
-    waiting: Option<watch::Sender<Option<String>>>,
+    waiting: Option<watch::Sender<Option<NoQuorum>>>,
     problems: Problems,
     /// When safekeepers must hear of the newest commit, if they have not.
     announce_at: Option<Instant>,
@@ -482,7 +482,7 @@ impl Driver {
             return self.campaign_if_due(now);
         }
 
-        let no_quorum = self.outlets.waiting.borrow().clone();
+        let no_quorum = self.outlets.waiting.borrow().as_ref().map(NoQuorum::to_string);
         self.standby.on_heartbeat(now, no_quorum);
         self.step(Event::Announce)?;
         if is_awakened {
@@ -541,8 +541,9 @@ impl Driver {
         let is_undecided = self.campaigns > CAMPAIGNS_MAX && self.core.phase() == Phase::Candidate;
         let missing = self.safekeepers.missing_quorum(self.core.configuration());
         let lacks_donor = self.time_without_donor().is_some_and(|time| time > NO_DONOR_MIN);
-        let other = is_undecided.then_some(UNDECIDED).or(lacks_donor.then_some(NO_DONOR));
-        let reason = missing.or_else(|| other.map(str::to_owned));
+        let reason = missing
+            .or(is_undecided.then_some(NoQuorum::Undecided))
+            .or_else(|| lacks_donor.then(|| NoQuorum::Unable(NO_DONOR.into())));
 
         for outlet in self.waiting.iter().chain([&self.outlets.waiting]) {
             outlet.send_if_modified(|old| {

@@ -60,7 +60,10 @@ pub(super) async fn elect_with(
         Ok(Ok(start_lsn)) => Ok(Leader { start_lsn, ..leader }),
         Ok(Err(_)) => Err(leader.failure()),
         Err(_) => Err(ProposerError::NoQuorum(
-            waiting.borrow().clone().unwrap_or_else(|| "the election takes too long".into()),
+            waiting
+                .borrow()
+                .as_ref()
+                .map_or_else(|| "the election takes too long".into(), ToString::to_string),
         )),
     }
 }

@@ -65,7 +65,7 @@ use wire::problems::Problems;
 use wire::sockets::Sockets;
 
 use crate::endpoint::backpressure::Backpressure;
-use crate::endpoint::status::Board;
+use crate::endpoint::status::{Board, NoQuorum};
 
 pub use leader::{Leader, elect};
 pub use postgres::SLOT;
@@ -97,7 +97,7 @@ pub struct Config {
     pub spill_dir: PathBuf,
     /// Holds the reason while there is no quorum, and `None` while there is one, for as long as the
     /// proposer lives.
-    pub waiting: Option<watch::Sender<Option<String>>>,
+    pub waiting: Option<watch::Sender<Option<NoQuorum>>>,
     /// Receives the problems that hold up commits, or soon may.
     pub problems: Problems,
     /// Is told how far Postgres and the quorum have come.

@@ -29,6 +29,7 @@ use super::background::Background;
 use super::link::Link;
 use super::spill::Piece;
 use super::window::Window;
+use crate::endpoint::status::NoQuorum;
 
 /// Time without an answer after which a connection counts as dead. This catches hosts that vanish
 /// without closing their connections.
@@ -141,7 +142,7 @@ impl Safekeepers {
 
     /// Why the reachable safekeepers are no quorum, or `None` if they are one. `configuration` is
     /// `None` until a safekeeper has said which members have a vote.
-    pub fn missing_quorum(&self, configuration: Option<&Configuration>) -> Option<String> {
+    pub fn missing_quorum(&self, configuration: Option<&Configuration>) -> Option<NoQuorum> {
         let (late, answering): (Vec<&Link>, Vec<&Link>) =
             self.links.values().partition(|link| link.is_silent(Instant::now(), REPORTED_AFTER));
         let (present, all) = (answering.len(), self.listed.len());
@@ -160,10 +161,12 @@ impl Safekeepers {
             .map(|(node_id, reason)| format!("safekeeper {node_id}: {reason}"))
             .collect();
         let what_they_do = if self.refusing.is_empty() { "answer" } else { "take WAL" };
-        Some(format!(
+        let text = format!(
             "{present} of {all} safekeepers {what_they_do}, which is no majority ({})",
             reasons.join("; ")
-        ))
+        );
+        let is_connected = !late.is_empty() || !self.refusing.is_empty();
+        Some(if is_connected { NoQuorum::Unable(text) } else { NoQuorum::Unreachable(text) })
     }
 
     /// The safekeepers that have been silent for `time`, if the others are no majority.

@@ -95,6 +95,10 @@ pub struct Placement {
     /// drop this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_removed: bool,
+    /// If the endpoint may sleep, its node starts it only when a client comes. The catalog does not
+    /// learn of later wakes and sleeps.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub begins_asleep: bool,
 }
 
 impl Placement {

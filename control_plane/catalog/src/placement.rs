@@ -112,6 +112,14 @@ impl Catalog {
         Ok(branch)
     }
 
+    /// Sets [`Placement::begins_asleep`], in the change that places or releases an endpoint.
+    pub fn let_begin_asleep(&mut self, seen: &SeenEndpoint) {
+        self.branches.change(seen.timeline_id, |branch| {
+            let placement = Placement { begins_asleep: true, ..branch.placement(seen.kind) };
+            branch.set_placement(seen.kind, placement);
+        });
+    }
+
     /// Takes an endpoint from its node, which then stops it. Returns its branch.
     pub fn release(
         &mut self,
@@ -164,6 +172,7 @@ impl Catalog {
         }
         for endpoint in &placed {
             self.release(endpoint, true)?;
+            self.let_begin_asleep(endpoint);
         }
 
         let generation = self.next_generation();

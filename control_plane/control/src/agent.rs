@@ -22,7 +22,7 @@ use node::directory::config::NodeConfig;
 use node::peers::joining::{self, Joined};
 use node::peers::polling::{REGISTRATION_INTERVAL, SHORT_INTERVAL, must_list_registrations};
 use node::peers::routing::Routing;
-use node::peers::{following, founding, readiness, reports, signing_keys};
+use node::peers::{catalog_copy, following, founding, readiness, reports, signing_keys};
 use node::processes::{CLUSTER, Processes};
 use node::public::{self, proxy_api, proxy_process};
 use node::shared::blocking;
@@ -163,6 +163,8 @@ async fn start_tasks(
         tasks.spawn_on(node.relay.clone().accept_peers(listener, services).boxed(), relay);
         tasks.spawn_on(reports::keep_asking(node.clone()).boxed(), heartbeats);
         tasks.spawn(probes::report_disks(state.clone()).boxed());
+        tasks.spawn(catalog_copy::run(state.clone()).boxed());
+        tasks.spawn(following::keep_reporting_delay(state.clone()).boxed());
         tasks.spawn(readiness::run(state.clone()).boxed());
     }
 

@@ -71,7 +71,7 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CatalogChange {
     /// See [`Catalog::place`].
-    Place(SeenEndpoint, NodeId, Generation),
+    Place(SeenEndpoint, NodeId, Generation, Start),
     /// Stops an endpoint cleanly, so that a later plan can place it elsewhere.
     Release(SeenEndpoint),
     /// Lets an endpoint stay stopped.
@@ -84,6 +84,15 @@ pub enum CatalogChange {
     BeginQuorumChange(Configuration, Vec<Member>),
     /// Goes from this joint quorum back to its old members.
     AbortQuorumChange(Configuration),
+}
+
+/// When the compute of a new placement starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// At once.
+    Now,
+    /// The endpoint goes on sleeping.
+    ForNextClient,
 }
 
 /// A change that needs nothing but the roster.
@@ -175,8 +184,12 @@ impl CatalogChange {
     /// was made.
     pub fn apply(&self, catalog: &mut Catalog) -> Result<bool, CatalogError> {
         let outcome = match self {
-            CatalogChange::Place(seen, node_id, generation) => {
-                catalog.place(seen, *node_id, *generation).map(drop)
+            CatalogChange::Place(seen, node_id, generation, start) => {
+                let placed = catalog.place(seen, *node_id, *generation);
+                if placed.is_ok() && *start == Start::ForNextClient {
+                    catalog.let_begin_asleep(seen);
+                }
+                placed.map(drop)
             }
             CatalogChange::Release(seen) => catalog.release(seen, true).map(drop),
             CatalogChange::Stop(seen) => catalog.stop_on_purpose(seen),

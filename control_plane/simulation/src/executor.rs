@@ -104,7 +104,7 @@ impl World {
 
         let mut first_target = None;
         actions.retain_mut(|planned| match (&mut planned.action, self.flaw) {
-            (Action::Catalog(CatalogChange::Place(_, target, _)), Some(Flaw::LoadsAreStale)) => {
+            (Action::Catalog(CatalogChange::Place(_, target, ..)), Some(Flaw::LoadsAreStale)) => {
                 *target = *first_target.get_or_insert(*target);
                 true
             }
@@ -231,7 +231,8 @@ impl World {
         main.placement.should_run = true;
 
         let quorum = Configuration::new(Generation(1), members.to_vec()).ok()?;
-        let catalog = Catalog::new(TENANT, quorum, model.first, main.clone());
+        let mut catalog = Catalog::new(TENANT, quorum, model.first, main.clone());
+        catalog.service.first_project.sleep_after_seconds = self.has_sleep.then_some(2);
         self.has_pageserver(id, PageserverId::FIRST).then_some(())?;
         self.timelines.entry(main.timeline_id).or_default();
 

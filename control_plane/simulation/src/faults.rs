@@ -9,7 +9,7 @@ use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use types::NodeId;
 
 use crate::store::{Access, Route};
-use crate::world::{Disk, TENANT, World};
+use crate::world::{Disk, Host, TENANT, World};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -26,6 +26,12 @@ enum Fault {
     Load,
     StoreAway,
     StoreAwayForAll,
+    /// A node restarts while the store is away for all.
+    RestartInOutage,
+    /// Each read of the store takes seconds, and a host is lost.
+    SlowStore,
+    /// The keys are rotated while one host cannot reach the store.
+    MissRotation,
     LoseAnswer,
     DelayPut,
     WrongClock,
@@ -41,7 +47,7 @@ enum Fault {
     RepairAll,
 }
 
-const FAULTS: [Fault; 27] = {
+const FAULTS: [Fault; 30] = {
     use Fault::*;
     [
         Crash,
@@ -57,6 +63,9 @@ const FAULTS: [Fault; 27] = {
         Load,
         StoreAway,
         StoreAwayForAll,
+        RestartInOutage,
+        SlowStore,
+        MissRotation,
         LoseAnswer,
         DelayPut,
         WrongClock,
@@ -102,6 +111,19 @@ impl World {
             Fault::StoreAwayForAll => {
                 self.hosts.values().for_each(|host| *host.store.access.lock() = Access::Away)
             }
+            Fault::RestartInOutage => {
+                host.node = None;
+                self.hosts.values().for_each(|host| *host.store.access.lock() = Access::Away);
+                self.boot(id);
+            }
+            Fault::SlowStore => {
+                host.node = None;
+                self.store_delay = Duration::from_secs(3);
+            }
+            Fault::MissRotation => {
+                *host.store.access.lock() = Access::Away;
+                host.has_retired_key = true;
+            }
             Fault::LoseAnswer => *host.store.access.lock() = Access::LosesAnswer,
             Fault::DelayPut => *host.store.access.lock() = Access::DelaysPut,
             Fault::WrongClock => host.clock_error = clock_error,
@@ -131,7 +153,8 @@ impl World {
 
         self.backup = None;
         let host = self.host(id);
-        (host.node, host.roster, host.disks_lost) = (None, None, host.disks_lost + 1);
+        host.forget_cluster();
+        host.disks_lost += 1;
         self.boot(id);
         Some(())
     }
@@ -163,7 +186,7 @@ impl World {
         self.ledger.generations.clear();
         self.ledger.ports.clear();
         self.ledger.expiries.clear();
-        self.hosts.values_mut().for_each(|host| (host.node, host.roster) = (None, None));
+        self.hosts.values_mut().for_each(Host::forget_cluster);
         self.repair_all();
         Some(())
     }
@@ -177,11 +200,13 @@ impl World {
             host.disk = Disk::Works;
         }
         (host.clock_error, host.is_broken) = (0, false);
+        host.has_retired_key = false;
         (host.has_postgres, host.has_other_major, host.has_extension) = (true, true, true);
         self.boot(id);
     }
 
     pub fn repair_all(&mut self) {
+        self.store_delay = Duration::ZERO;
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         ids.into_iter().for_each(|id| self.repair(id));
     }

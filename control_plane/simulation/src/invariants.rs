@@ -10,16 +10,17 @@ use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState};
-use planner::actions::{Action, CatalogChange, ObstacleKind, Planned, RosterChange};
+use planner::actions::{Action, CatalogChange, ObstacleKind, Planned, RosterChange, Start};
 use planner::decisions::moves::FLUSH_TIMEOUT;
 use planner::decisions::placement::{Placer, Subject};
 use planner::host::duties;
+use planner::host::endpoint::{Effect, Phase};
 use planner::observed::history::Condition;
 use types::NodeId;
 
 use crate::rules::{Flaw, Invariant};
 use crate::store::Access;
-use crate::world::{ControlLapses, Disk, Host, Phase, World};
+use crate::world::{Compute, ControlLapses, Disk, Host, World};
 
 /// After this long at rest, reports have travelled and probes have spoken.
 const SETTLING_TIME: Duration = Duration::from_secs(12);
@@ -31,6 +32,8 @@ const STORE_NOTICE_TIME: Duration = Duration::from_secs(10);
 /// See [`Invariant::EndpointsServe`].
 const RECOVERY_TIME: Duration = Duration::from_secs(25);
 pub const SEARCH_TIME: Duration = Duration::from_secs(60);
+/// With a slow store, the cluster may settle as much later as this many requests take.
+const SLOW_REQUESTS: u32 = 16;
 /// See [`Invariant::DeposedPrimariesEnd`].
 const STALE_READS_MAX: Duration = Duration::from_secs(15);
 /// Trouble is a reason for a move for this long after it has ended.
@@ -66,6 +69,7 @@ impl World {
     /// Whether nothing is wrong with any host of the roster.
     pub fn is_without_faults(&self) -> bool {
         self.cuts.is_empty()
+            && self.store_delay.is_zero()
             && self.roster.nodes.iter().all(|node| is_perfect(&self.hosts[&node.node_id]))
     }
 
@@ -103,10 +107,11 @@ impl World {
         });
         let stale = computes
             .filter(|(_, (_, compute))| {
-                compute.phase == Phase::Running && compute.seen.kind == EndpointKind::Primary
+                compute.effect == Some(Effect::Serve)
+                    && compute.state.seen().kind == EndpointKind::Primary
             })
             .find(|(id, (_, compute))| {
-                let promise = self.timelines.get(&compute.seen.timeline_id);
+                let promise = self.timelines.get(&compute.state.seen().timeline_id);
                 let since = promise
                     .filter(|(promised, _)| *promised > compute.generation)
                     .map(|(_, at)| *at);
@@ -231,7 +236,8 @@ impl World {
                 Action::Roster(RosterChange::MovePageserver { from, .. }) => {
                     from.inspect(|from| self.check_flush(id, *from, planned))
                 }
-                Action::Catalog(CatalogChange::Place(seen, target, _)) => {
+                Action::Catalog(CatalogChange::Place(seen, target, _, start)) => {
+                    self.check_start(id, seen, *start);
                     let Ok(branch) = catalog.same_endpoint(seen) else { continue };
                     let origin =
                         branch.placement(seen.kind).node_id.filter(|origin| origin != target);
@@ -293,6 +299,18 @@ impl World {
         }
     }
 
+    fn check_start(&mut self, id: NodeId, seen: &SeenEndpoint, start: Start) {
+        let placement = (seen.timeline_id, seen.kind, seen.placed_at);
+        if start == Start::Now
+            && self.node(id).is_some_and(|node| node.sleepers.contains(&placement))
+        {
+            self.violate(
+                Invariant::SleepersStayAsleep,
+                format!("n{id} starts {}", seen.process_id()),
+            );
+        }
+    }
+
     fn check_capacity(&mut self, id: NodeId, catalog: &Catalog, actions: &[Planned]) {
         let Some(capacity) = self.capacity else { return };
         let Some(view) = self.node(id).map(|node| &node.view) else { return };
@@ -305,7 +323,7 @@ impl World {
         let mut after = catalog.clone();
         for planned in actions {
             match &planned.action {
-                Action::Catalog(CatalogChange::Place(seen, to, _)) if needs_no_room(seen, *to) => {
+                Action::Catalog(CatalogChange::Place(seen, to, ..)) if needs_no_room(seen, *to) => {
                     drop(after.release(seen, true));
                 }
                 Action::Catalog(change) => drop(change.apply(&mut after)),
@@ -397,7 +415,7 @@ impl World {
 
     /// Checks what must hold at rest. Returns whether nothing more is to be expected.
     pub fn check_rest(&mut self) -> bool {
-        let rest = self.now - self.disturbed_at;
+        let rest = (self.now - self.disturbed_at).saturating_sub(self.store_delay * SLOW_REQUESTS);
         let Some(catalog) =
             self.catalog.clone().filter(|_| rest >= SETTLING_TIME && self.restore.is_none())
         else {
@@ -408,6 +426,9 @@ impl World {
         self.check_clock_of_controller();
         let is_over = is_controlled && rest > STALE_READS_MAX + SETTLING_TIME / 2;
         let Some(group) = group else {
+            if is_over {
+                self.check_outage(&catalog);
+            }
             return is_over;
         };
 
@@ -431,17 +452,56 @@ impl World {
         }
 
         let outage = self.now - self.disturbed_at.max(self.ledger.served_at);
-        if outage > if is_searching { SEARCH_TIME } else { RECOVERY_TIME } {
+        if outage
+            > self.store_delay * 2 * SLOW_REQUESTS
+                + if is_searching { SEARCH_TIME } else { RECOVERY_TIME }
+        {
             let (process, node_id) =
                 (kind.process_id(&branch.name), branch.placement(kind).node_id);
             let compute = node_id.and_then(|id| self.node(id)?.computes.get(&process));
-            let phase = compute.map(|compute| compute.phase);
+            let phase = compute.map(|compute| compute.state.phase());
             let details =
                 format!("{process} is {phase:?} on {node_id:?}, and {group:?} could serve it");
             self.violate(Invariant::EndpointsServe, details);
             return true;
         }
         false
+    }
+
+    fn check_outage(&mut self, catalog: &Catalog) {
+        let lacks_only_store = |host: &Host| {
+            is_sound(host)
+                && can_compute(host)
+                && !host.store.works()
+                && !host.has_retired_key
+                && host.roster.as_ref().is_some_and(|own| own.version == self.roster.version)
+                && host.catalog.as_ref().is_some_and(|own| own.version == catalog.version)
+        };
+        let mut hosts = self.roster.nodes.iter().map(|node| &self.hosts[&node.node_id]);
+        if self.roster.is_standalone() || !self.cuts.is_empty() || !hosts.all(lacks_only_store) {
+            return;
+        }
+
+        // Anything else would need a change of the catalog or the roster.
+        let has_its_place = |(branch, kind): &(&Branch, EndpointKind)| {
+            let promised = self.timelines.get(&branch.timeline_id).map(|(newest, _)| *newest);
+            branch.placement(*kind).node_id.is_some_and(|id| self.has_quorum(id))
+                && !branch.may_inherit_subscriptions
+                && promised.is_some_and(|newest| Some(newest) <= branch.placement.generation)
+                && self.roster.node_of_pageserver(catalog.pageserver_of(branch)).is_some()
+        };
+        let is_down = |(branch, kind): &(&Branch, EndpointKind)| {
+            let node = branch.placement(*kind).node_id.and_then(|id| self.node(id));
+            let compute = node.and_then(|node| node.computes.get(&kind.process_id(&branch.name)));
+            let is_waking = |compute: &Compute| {
+                compute.report.is_asleep && matches!(compute.state.phase(), Phase::Starting(_))
+            };
+            !self.is_running(branch, *kind) && !compute.is_some_and(is_waking)
+        };
+        if let Some((branch, kind)) = wanted_endpoints(catalog).filter(has_its_place).find(is_down)
+        {
+            self.violate(Invariant::OutagesStopNothing, kind.process_id(&branch.name));
+        }
     }
 
     /// Whether an endpoint does without its extension, because it has lately failed on each host of

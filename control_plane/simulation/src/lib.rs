@@ -14,6 +14,7 @@ mod store;
 
 mod world;
 
+mod compute;
 mod executor;
 mod faults;
 mod invariants;

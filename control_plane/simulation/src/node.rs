@@ -1,35 +1,32 @@
 //! A model of what a node does on its host: heartbeats, reading the store, probes, and its
-//! processes. All decisions in it are the planner's.
+//! pageservers. All decisions in it are the planner's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use catalog::branch::Branch;
-use catalog::roles::EndpointKind;
 use catalog::roster::NodeRole;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::store::roster_store::RosterStore;
-use planner::host::{duties, health, omissions, sleep};
+use planner::host::duties::PageserverMode;
+use planner::host::{duties, health, omissions};
 use planner::observed::heartbeat::SILENCE_MAX;
 use planner::observed::history::History;
-use planner::observed::report::{EndpointReport, Health, PageserverReport, Report};
+use planner::observed::report::{Health, PageserverReport, Report};
 use planner::observed::storage::StorageReport;
 use planner::observed::view::View;
 use rand::Rng as _;
-use types::{Generation, NodeId, PageserverId};
+use types::{NodeId, PageserverId};
 
-use crate::rules::{Flaw, Invariant};
+use crate::rules::Flaw;
 use crate::store::finish;
-use crate::world::{Compute, Disk, Node, OTHER_MAJOR, OTHER_MAJOR_PREFIX, Phase, TENANT, World};
+use crate::world::{Disk, Node, OTHER_MAJOR, TENANT, World};
 
 /// Some request of a node finds within this time that the store is away.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(18);
 const PAGESERVER_SILENCE_MAX: Duration = Duration::from_secs(8);
-/// An endpoint that may sleep does so at one second of this many, and is wanted at another.
-const SLEEP_CYCLE: u64 = 30;
-/// A sleeper's hour passes in twelve seconds.
-const TIME_LAPSE: u32 = 300;
+/// The requests in a row that reading the catalog, or starting a pageserver, waits for.
+const READ_REQUESTS: u32 = 4;
 const EXTENSION: &str = "vector";
 
 impl World {
@@ -38,7 +35,7 @@ impl World {
         let (newest, boot_id, now) = (self.roster.clone(), self.random.random(), self.now);
         let capacity = self.capacity.filter(|_| !self.has(Flaw::CapacityIsUnseen));
         let host = self.host(id);
-        let roster = if host.store.works() { Some((*newest).clone()) } else { host.roster.clone() };
+        let roster = if host.store.works() { Some(newest.clone()) } else { host.roster.clone() };
         let Some(roster) = roster.filter(|_| host.node.is_none() && newest.node(id).is_some())
         else {
             return;
@@ -46,11 +43,11 @@ impl World {
 
         let own = Report { boot_id, capacity, ..Report::default() };
         host.node = Some(Node {
-            view: View::new(id, Arc::new(roster.clone()), own),
+            view: View::new(id, roster.clone(), own),
             history: History::default(),
             storage: StorageReport::default(),
             catalog: CatalogStore::unread(host.store.clone(), TENANT, None),
-            roster: RosterStore::resume(host.store.clone(), roster, None),
+            roster: RosterStore::resume(host.store.clone(), (*roster).clone(), None),
             last_read: (u64::MAX, now),
             must_read: true,
             nodes_without_store: 0,
@@ -60,6 +57,8 @@ impl World {
             silent_since: BTreeMap::new(),
             flushed_at: None,
             slow_actions: vec![],
+            sleepers: BTreeSet::new(),
+            read_ends_at: None,
         });
     }
 
@@ -93,6 +92,9 @@ impl World {
     /// Reads roster and catalog if the node has a reason to.
     pub fn follow_store(&mut self, id: NodeId) {
         let (now, changes) = (self.now, self.objects.lock().changes);
+        let read_time = self.store_delay * READ_REQUESTS;
+        let gives_up = self.has(Flaw::SlowStoreCountsAsAway) && !read_time.is_zero();
+        let keeps_copy = !self.has(Flaw::NoCopyOfCatalog) && !self.roster.is_standalone();
         let host = self.host(id);
         let Some(node) = &mut host.node else { return };
 
@@ -106,12 +108,16 @@ impl World {
             || node.view.reports.values().any(is_newer)
             || node.view.is_degraded()
             || now - node.last_read.1 >= REQUEST_INTERVAL;
-        if !is_due {
+        if is_due {
+            node.read_ends_at.get_or_insert(now + read_time);
+        }
+        if node.read_ends_at.take_if(|end| *end <= now || read_time.is_zero()).is_none() {
             return;
         }
 
         let has_news = node.must_read || node.last_read.0 != changes;
         let has_read = host.store.works()
+            && !gives_up
             && (!has_news
                 || (finish(node.roster.refresh_if_changed()).is_ok()
                     && finish(node.catalog.refresh()).is_ok()));
@@ -119,13 +125,14 @@ impl World {
         if has_read && has_news {
             node.update_view();
             node.storage.is_empty = node.view.catalog.is_none();
-            host.roster = Some((*node.view.roster).clone());
+        } else if !has_read && keeps_copy && node.view.catalog.is_none() {
+            node.view.set_desired(node.roster.get(), host.catalog.clone());
         }
+        host.has_retired_key &= !has_read;
 
-        if node.view.own().reaches_store != has_read {
-            node.view.set_reaches_store(has_read);
-            self.is_busy = true;
-        }
+        let is_news = node.view.own().reaches_store != has_read;
+        node.view.set_reaches_store(has_read);
+        self.is_busy |= is_news;
     }
 
     /// What the probes of a host have found by now.
@@ -166,6 +173,7 @@ impl World {
         }
 
         if !self.hangs(id) {
+            self.host(id).copy_to_disk();
             self.run_pageservers(id);
             self.run_computes(id);
         }
@@ -185,6 +193,7 @@ impl World {
             roster_version: view.roster.version,
             catalog_version: view.catalog.as_ref().map_or(0, |catalog| catalog.version),
             is_cut_from_pageserver: duties::is_cut_from_pageserver(view, &node.history, now),
+            store_delay_seconds: self.store_delay.as_secs() as u32,
             lacks_quorum: !view.can_commit(id),
             health: self.probe(id, node),
             disks: view.roster.node(id).map(|entry| {
@@ -237,7 +246,9 @@ impl World {
             let answers = since.is_some_and(|since| *since <= self.now) && self.can_write(id);
             answers.then_some(node.view.roster.history_seconds)
         };
-        let is_failing = silent.is_some_and(|since| self.now - *since > PAGESERVER_SILENCE_MAX);
+        let is_failing = silent.is_some_and(|since| {
+            self.now - *since > node.view.own().allowing_for_store(PAGESERVER_SILENCE_MAX)
+        });
         (since.is_some() || is_failing).then_some(PageserverReport { history_seconds, is_failing })
     }
 
@@ -245,6 +256,7 @@ impl World {
         let (now, can_write) = (self.now, self.can_write(id));
         let blames_outage = self.has(Flaw::OutageBlamesPageserver);
         let has_store = self.hosts[&id].store.works();
+        let start_time = Duration::from_millis(500) + self.store_delay * READ_REQUESTS;
         let Some(node) = self.node_mut(id) else { return };
 
         let mut ours = node.view.pageservers();
@@ -252,15 +264,16 @@ impl World {
         node.pageservers.retain(|pageserver, _| ours.contains(pageserver));
         let earlier_silences = std::mem::take(&mut node.silent_since);
         for pageserver in ours {
-            let may_start = duties::may_start_pageserver(&node.view, pageserver);
-            if may_start && !node.pageservers.contains_key(&pageserver) {
-                let since = has_store.then_some(now + Duration::from_millis(500));
+            let mode = duties::pageserver_mode(&node.view, pageserver);
+            let is_online = mode == Some(PageserverMode::Online);
+            if mode.is_some() && !node.pageservers.contains_key(&pageserver) {
+                let since = (has_store || !is_online).then_some(now + start_time);
                 node.pageservers.extend(since.map(|since| (pageserver, since)));
                 node.must_read |= !has_store;
             }
 
             let is_up = node.pageservers.get(&pageserver).is_some_and(|since| *since <= now);
-            let is_silent = if may_start { !can_write || !is_up } else { blames_outage };
+            let is_silent = if is_online { !can_write || !is_up } else { blames_outage };
             if is_silent {
                 let since = earlier_silences.get(&pageserver).copied().unwrap_or(now);
                 node.silent_since.insert(pageserver, since);
@@ -273,208 +286,5 @@ impl World {
         node.flushed_at = node.view.has_pageserver_to_drain(id).then_some(flushed_at);
         let is_starting = !node.silent_since.is_empty() && can_write;
         self.is_busy |= is_starting;
-    }
-
-    fn run_computes(&mut self, id: NodeId) {
-        let (now, clocks) = (self.now, self.clocks(id));
-        let keeps_serving = self.has(Flaw::LoneHostKeepsServing);
-        let Some(node) = self.node_mut(id) else { return };
-        let Some(wanted) = duties::endpoints(&node.view, &node.history, clocks) else { return };
-        if keeps_serving && !node.view.has_majority() {
-            return;
-        }
-
-        let mut computes = std::mem::take(&mut node.computes);
-        computes.retain(|process, compute| {
-            let is_stopping = matches!(compute.phase, Phase::Stopping(_));
-            if wanted.get(process) != Some(&compute.seen) && !is_stopping {
-                compute.phase = Phase::Stopping(now + Duration::from_millis(500));
-                (compute.report.boot_id, compute.report.awaits_confirmation) = (None, false);
-            }
-            let Phase::Stopping(until) = compute.phase else { return true };
-            now < until && !duties::must_kill(&node.view, &compute.seen)
-        });
-
-        for (process, seen) in wanted {
-            let report = EndpointReport { placed_at: seen.placed_at, ..EndpointReport::default() };
-            let new = Compute {
-                seen,
-                generation: Generation(0),
-                phase: Phase::Down(now),
-                failures: 0,
-                report,
-            };
-            computes.entry(process).or_insert(new);
-        }
-
-        let catalog = node.view.catalog.clone();
-        for compute in computes.values_mut() {
-            match catalog.as_ref().and_then(|catalog| catalog.same_endpoint(&compute.seen).ok()) {
-                Some(branch) => self.run_compute(id, branch, compute),
-                None => self.is_busy = true,
-            }
-        }
-        self.node_mut(id)
-            .into_iter()
-            .for_each(|node| node.computes = std::mem::take(&mut computes));
-    }
-
-    fn run_compute(&mut self, id: NodeId, branch: &Branch, compute: &mut Compute) {
-        let host = &self.hosts[&id];
-        let is_full = host.disk == Disk::Full;
-        let crashes = host.is_broken || is_full;
-        let needs_other_major = branch.project().starts_with(OTHER_MAJOR_PREFIX);
-
-        match compute.phase {
-            Phase::Down(until)
-                if until <= self.now
-                    && self.node(id).is_some_and(|node| node.view.has_majority()) =>
-            {
-                compute.generation = branch.placement.generation.unwrap_or_default();
-                (compute.phase, compute.report.is_down) = (Phase::Starting(self.now), false);
-                self.is_busy = true;
-                if self.has(Flaw::HostsWriteCatalog)
-                    && let Some(node) = self.node(id)
-                {
-                    let _ = finish(node.catalog.update(|_| Ok(())));
-                }
-            }
-            Phase::Starting(_) if needs_other_major && !host.has_other_major => {
-                self.crash(compute, !self.has(Flaw::OtherMajorsAreUnseen))
-            }
-            Phase::Starting(_) if !needs_other_major && !host.has_postgres => {
-                self.crash(compute, !self.has(Flaw::MissingMajorIsUnseen))
-            }
-            Phase::Starting(_) | Phase::Running if crashes => {
-                self.ledger.broken_at =
-                    if host.is_broken { Some(self.now) } else { self.ledger.broken_at };
-                self.crash(compute, !is_full || !self.has(Flaw::FullDiskIsUnseen));
-            }
-            Phase::Starting(since) => self.try_start(id, branch, compute, since),
-            Phase::Running => self.keep_running(id, branch, compute),
-            Phase::Asleep(since) => self.keep_sleeping(id, branch, compute, since),
-            Phase::Down(until) => {
-                self.is_busy |= until > self.now && until - self.now < Duration::from_secs(3)
-            }
-            Phase::Stopping(_) => self.is_busy = true,
-        }
-    }
-
-    fn crash(&mut self, compute: &mut Compute, is_counted: bool) {
-        compute.failures += 1;
-        let delay = if compute.failures < 2 { 0 } else { 1 << (compute.failures - 2).min(4) };
-        compute.phase = Phase::Down(self.now + Duration::from_secs(delay));
-
-        let report = &mut compute.report;
-        (report.boot_id, report.is_down, report.awaits_confirmation) = (None, true, false);
-        report.is_asleep = false;
-        report.is_failing = is_counted && compute.failures >= health::FAILURES_MAX;
-        self.is_busy = true;
-    }
-
-    /// A primary wins its election and gets its first pages, or waits for that.
-    fn try_start(&mut self, id: NodeId, branch: &Branch, compute: &mut Compute, since: Duration) {
-        let is_primary = compute.seen.kind == EndpointKind::Primary;
-        let promise =
-            self.timelines.get(&branch.timeline_id).copied().filter(|_| self.has_quorum(id));
-        let Some((promised, _)) = promise else {
-            compute.report.is_failing |= is_primary && self.now - since > health::ELECTION_TIMEOUT;
-            return;
-        };
-
-        if is_primary && promised > compute.generation {
-            let learned =
-                if self.has(Flaw::GenerationIsNotLearned) { Generation(0) } else { promised };
-            (compute.phase, compute.report.fenced_by) = (Phase::Down(Duration::MAX), Some(learned));
-            compute.report.boot_id = None;
-            return self.note_fenced_start(branch);
-        }
-        if is_primary && promised < compute.generation {
-            self.timelines.insert(branch.timeline_id, (compute.generation, self.now));
-        }
-        if is_primary {
-            self.ledger.fenced_starts.remove(&branch.timeline_id);
-            let first = *self
-                .ledger
-                .generations
-                .entry((branch.timeline_id, compute.generation))
-                .or_insert(id);
-            if first != id {
-                let details = format!(
-                    "n{first} and n{id} start '{}' with {}",
-                    branch.name, compute.generation
-                );
-                self.violate(Invariant::GenerationHasOneHost, details);
-            }
-        }
-
-        if self.has_pages(id, branch) {
-            compute.phase = Phase::Running;
-            self.is_busy = true;
-        }
-    }
-
-    fn note_fenced_start(&mut self, branch: &Branch) {
-        // A node with an old catalog learns nothing from the refusal, and needs to learn nothing.
-        let newest =
-            self.catalog.as_ref().and_then(|catalog| catalog.branches.get(branch.timeline_id));
-        if newest.is_some_and(|newest| newest.placement == branch.placement) {
-            let count = self.ledger.fenced_starts.entry(branch.timeline_id).or_default();
-            *count += 1;
-            if *count > 2 {
-                self.violate(
-                    Invariant::FencedStartsEnd,
-                    format!("'{}' is refused again", branch.name),
-                );
-            }
-        }
-    }
-
-    fn keep_running(&mut self, id: NodeId, branch: &Branch, compute: &mut Compute) {
-        let is_primary = compute.seen.kind == EndpointKind::Primary;
-        let promised = self.timelines.get(&branch.timeline_id).map(|(generation, _)| *generation);
-        if is_primary && promised != Some(compute.generation) && self.meets_every_majority(id) {
-            // A safekeeper that has voted for its successor says so. It then stays down for this
-            // placement.
-            (compute.phase, compute.report.boot_id, compute.report.is_down) =
-                (Phase::Down(Duration::MAX), None, true);
-            return;
-        }
-
-        compute.report.awaits_confirmation = is_primary && branch.may_inherit_subscriptions;
-        let is_new = compute.report.boot_id.is_none() || compute.report.is_asleep;
-        if is_new && !compute.report.awaits_confirmation {
-            let boot_id = compute.report.boot_id.or_else(|| Some(self.random.random()));
-            let placed_at = compute.seen.placed_at;
-            (compute.report, compute.failures) =
-                (EndpointReport { placed_at, boot_id, ..EndpointReport::default() }, 0);
-        }
-
-        let is_asked = compute.report.boot_id.is_some()
-            && compute.report.extensions.is_empty()
-            && World::uses_extension(branch);
-        if let Some(node) = self.node(id).filter(|_| is_asked) {
-            compute.report.extensions = node.history.disputed_extensions(&node.view);
-        }
-
-        if self.has_sleep && self.second_of_cycle(compute) == Some(0) {
-            (compute.phase, compute.report.is_asleep) = (Phase::Asleep(self.now), true);
-        }
-    }
-
-    fn second_of_cycle(&self, compute: &Compute) -> Option<u64> {
-        Some((compute.report.boot_id? % SLEEP_CYCLE + self.now.as_secs()) % SLEEP_CYCLE)
-    }
-
-    /// Of two sleepers, one is woken before it would offer its placement.
-    fn keep_sleeping(&self, id: NodeId, branch: &Branch, compute: &mut Compute, since: Duration) {
-        let Some(node) = self.node(id) else { return };
-        let asleep_for = self.now - since;
-        let is_wanted = asleep_for.as_secs() > [5, 20][compute.seen.placed_at as usize % 2];
-        compute.report.offers_placement =
-            !is_wanted && sleep::offers_placement(&node.view, branch, asleep_for * TIME_LAPSE);
-        if is_wanted {
-            compute.phase = Phase::Down(self.now);
-        }
     }
 }

@@ -1,5 +1,6 @@
 //! Commands, given at random and at any node: also those that make no sense just now.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catalog::addresses::NODE_PORT;
@@ -105,6 +106,9 @@ impl World {
             has_extension: true,
             is_broken: false,
             roster: None,
+            has_retired_key: false,
+            catalog: None,
+            marks: BTreeMap::new(),
             node: None,
             troubled_at: Some(self.now),
             without_pageserver_at: None,
@@ -210,6 +214,7 @@ impl World {
     pub fn create_project(&mut self, id: NodeId) -> Option<()> {
         let (timeline_id, is_other) = (TimelineId(self.random.random()), self.random.random());
         let pageservers = self.roster.pageservers_max();
+        let sleep = self.has_sleep.then_some(2);
         let name = self.change_catalog(id, |catalog| {
             let prefix = if is_other { OTHER_MAJOR_PREFIX } else { "p" };
             let name = format!("{prefix}{}", catalog.pg_timeline_id_last.0 + 1);
@@ -218,6 +223,7 @@ impl World {
             if is_other {
                 catalog.change_system(&name, |system| system.postgres_version = OTHER_MAJOR)?;
             }
+            catalog.change_clients(&name, |clients| clients.sleep_after_seconds = sleep)?;
             catalog.note_first_data(timeline_id, START);
             Ok(name)
         })?;

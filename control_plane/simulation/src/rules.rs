@@ -21,6 +21,13 @@ pub enum Invariant {
     /// where it takes the quorum or the pageserver from an endpoint, or the readers from the
     /// pageserver. At its ends, two hosts that are slow in turn may look like such a loss.
     HealthyWorkStays,
+    /// An endpoint that is known to sleep is not started by a move.
+    SleepersStayAsleep,
+    /// No client gets into a primary whose branch is not prepared.
+    PreparationComesFirst,
+    /// At rest, an endpoint serves if an outage of the store is the only fault, and all nodes have
+    /// seen the newest roster and catalog.
+    OutagesStopNothing,
     /// Work that moves together is spread evenly.
     MovesSpreadEvenly,
     /// No plan gives a node more endpoints than it takes.
@@ -101,11 +108,21 @@ pub enum Flaw {
     CutOffHostTakesClients,
     /// A node that has left stays on the roster.
     LeaversStay,
+    /// Only its own node knows that an endpoint sleeps.
+    SleepIsUnseen,
+    /// Nothing asks a primary that serves whether it can commit.
+    WaitingCommitsAreUnseen,
+    /// A read from a slow store runs into its timeout.
+    SlowStoreCountsAsAway,
+    /// A node that starts has no catalog until it reaches the store.
+    NoCopyOfCatalog,
+    /// A node does not wait until the catalog says that a branch is prepared.
+    ClientsComeBeforeConfirmation,
 }
 
 impl Flaw {
     /// Each flaw, with the invariant that it breaks.
-    pub const ALL: [(Flaw, Invariant); 23] = [
+    pub const ALL: [(Flaw, Invariant); 28] = [
         (Flaw::MoveKeepsGeneration, Invariant::GenerationHasOneHost),
         (Flaw::LowestFreePort, Invariant::PortsAreNotReused),
         (Flaw::ParentGoesAtOnce, Invariant::NeededDataStays),
@@ -129,6 +146,11 @@ impl Flaw {
         (Flaw::MoveWaitsForOldHost, Invariant::EndpointsServe),
         (Flaw::CutOffHostTakesClients, Invariant::ClientsAreNotTrapped),
         (Flaw::LeaversStay, Invariant::PlanRunsOut),
+        (Flaw::SleepIsUnseen, Invariant::SleepersStayAsleep),
+        (Flaw::WaitingCommitsAreUnseen, Invariant::EndpointsServe),
+        (Flaw::SlowStoreCountsAsAway, Invariant::SomeController),
+        (Flaw::NoCopyOfCatalog, Invariant::OutagesStopNothing),
+        (Flaw::ClientsComeBeforeConfirmation, Invariant::PreparationComesFirst),
     ];
 }
 

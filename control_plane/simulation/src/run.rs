@@ -58,7 +58,7 @@ pub fn simulate(seed: u64, flaw: Option<Flaw>) -> Run {
             let pause = STEP * world.random.random_range(0..20);
             world.run_until(pause, |_| false);
         } else {
-            world.run_until(2 * SEARCH_TIME, World::check_rest);
+            world.run_until(3 * SEARCH_TIME, World::check_rest);
         }
     }
 
@@ -102,8 +102,9 @@ impl World {
         let capacity = random.random_ratio(1, 8).then(|| random.random_range(2..6));
         let mut world = World {
             capacity,
-            // No flaw needs it, and the search for one takes longer with it.
-            has_sleep: flaw.is_none() && seed % 4 == 3,
+            // The search for another flaw takes longer with it.
+            has_sleep: flaw.map_or(seed % 4 == 3, |flaw| flaw == Flaw::SleepIsUnseen),
+            store_delay: Duration::ZERO,
             random,
             flaw,
             now: Duration::ZERO,

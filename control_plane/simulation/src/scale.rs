@@ -101,7 +101,7 @@ fn the_thousand_endpoints_of_a_lost_host_move_evenly_in_one_put() {
     let mut next = Catalog { version: file.catalog.version + 1, ..Catalog::clone(&file.catalog) };
     let mut gains: BTreeMap<NodeId, usize> = BTreeMap::new();
     for planned in &plan.actions {
-        if let Action::Catalog(change @ CatalogChange::Place(_, target, _)) = &planned.action {
+        if let Action::Catalog(change @ CatalogChange::Place(_, target, ..)) = &planned.action {
             assert_eq!(change.apply(&mut next), Ok(true));
             *gains.entry(*target).or_default() += 1;
         }

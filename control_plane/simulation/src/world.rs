@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::branch::{Branch, BranchId};
-use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::Roster;
 use catalog::store::catalog_store::CatalogStore;
@@ -15,6 +14,7 @@ use consensus::Member;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use planner::actions::Planned;
+use planner::host::endpoint::{Effect, EndpointState, Found};
 use planner::observed::deadlines::Now;
 use planner::observed::history::History;
 use planner::observed::report::EndpointReport;
@@ -57,8 +57,13 @@ pub struct Host {
     pub has_extension: bool,
     /// Computes crash here, for a reason that no probe shows.
     pub is_broken: bool,
-    /// The copy on its disk.
-    pub roster: Option<Roster>,
+    /// It has missed a rotation of the keys, so its roles and those of other hosts refuse each other.
+    pub has_retired_key: bool,
+    /// The copies on its disk.
+    pub roster: Option<Arc<Roster>>,
+    pub catalog: Option<Arc<Catalog>>,
+    /// What its disk says about the sleep of its endpoints.
+    pub marks: BTreeMap<PlacementId, Found>,
     /// Absent while it is down.
     pub node: Option<Node>,
     /// When it last had some trouble that is a reason for all work to leave it.
@@ -80,6 +85,10 @@ pub struct Node {
     pub last_read: (u64, Duration),
     /// A request has failed, or a command has called.
     pub must_read: bool,
+    /// Present while it waits for a slow store.
+    pub read_ends_at: Option<Duration>,
+    /// The endpoints that sleep, and of which it must have heard that.
+    pub sleepers: BTreeSet<PlacementId>,
     pub nodes_without_store: usize,
     pub heard_at: BTreeMap<NodeId, Duration>,
     pub computes: BTreeMap<String, Compute>,
@@ -95,25 +104,17 @@ pub struct Node {
 
 /// The process of one placement.
 pub struct Compute {
-    pub seen: SeenEndpoint,
-    pub generation: Generation,
-    pub phase: Phase,
-    pub failures: u32,
+    pub state: EndpointState,
     pub report: EndpointReport,
+    /// What is being done, and since when.
+    pub effect: Option<Effect>,
+    pub since: Duration,
+    pub generation: Generation,
+    pub crashes: u32,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    /// Since this time.
-    Starting(Duration),
-    Running,
-    /// Since this time.
-    Asleep(Duration),
-    /// Until this time.
-    Down(Duration),
-    /// Until this time.
-    Stopping(Duration),
-}
+/// An endpoint, and the version of the catalog that has placed it.
+pub type PlacementId = (TimelineId, EndpointKind, u64);
 
 /// A restore that a command is carrying out.
 pub struct Restore {
@@ -169,6 +170,8 @@ pub struct World {
     pub capacity: Option<usize>,
     /// Whether endpoints sleep now and then.
     pub has_sleep: bool,
+    /// How long the object store takes for each read.
+    pub store_delay: Duration,
     pub now: Duration,
     /// When a fault last began or ended, or a command was given.
     pub disturbed_at: Duration,
@@ -276,7 +279,13 @@ impl World {
         let id = self.roster.node_of_safekeeper(member.node_id);
         self.disk_of(member.node_id) == Some(member)
             && self.can_write(id)
-            && self.is_linked(from, id)
+            && self.is_admitted(from, id)
+    }
+
+    /// Whether the roles on these hosts can talk, and accept each other's tokens.
+    fn is_admitted(&self, one: NodeId, other: NodeId) -> bool {
+        self.is_linked(one, other)
+            && self.hosts[&one].has_retired_key == self.hosts[&other].has_retired_key
     }
 
     /// Whether every majority of the quorum has a member that is linked to `from`.
@@ -314,7 +323,8 @@ impl World {
 
     /// Whether an endpoint [runs](World::is_running), with the extension if it uses that.
     pub fn is_serving(&self, branch: &Branch, kind: EndpointKind) -> bool {
-        let has_extension = |id| self.hosts[&id].has_extension;
+        // A sleeper's node does not find out which extensions it uses.
+        let has_extension = |id| self.hosts[&id].has_extension || self.has_sleep;
         self.is_running(branch, kind)
             && (!World::uses_extension(branch)
                 || branch.placement(kind).node_id.is_some_and(has_extension))
@@ -330,8 +340,12 @@ impl World {
         };
 
         let promised = self.timelines.get(&branch.timeline_id).map(|(generation, _)| *generation);
+        if compute.effect == Some(Effect::AwaitClient) {
+            // Its next client finds out whether it can start.
+            return self.can_write(id) && self.has_pages(id, branch);
+        }
         let leads = promised == Some(compute.generation) && self.has_quorum(id);
-        compute.seen.timeline_id == branch.timeline_id
+        compute.state.seen().timeline_id == branch.timeline_id
             && (leads || kind == EndpointKind::Replica)
             && self.can_write(id)
             && self.has_pages(id, branch)
@@ -383,9 +397,27 @@ impl World {
     }
 }
 
+impl Host {
+    /// Copies the roster and the catalog that its node has seen.
+    pub fn copy_to_disk(&mut self) {
+        let Some(view) = self.node.as_ref().map(|node| &node.view) else { return };
+        self.roster = Some(view.roster.clone());
+        self.catalog = view.catalog.clone().or(self.catalog.take());
+    }
+
+    /// Ends its node, and deletes those copies.
+    pub fn forget_cluster(&mut self) {
+        (self.node, self.roster, self.catalog) = (None, None, None);
+        self.marks.clear();
+    }
+}
+
 impl Node {
     /// Puts the newest roster and catalog that it has read or written into its view.
     pub fn update_view(&mut self) {
-        self.view.set_desired(self.roster.get(), finish(self.catalog.get()).ok());
+        self.view.set_desired(
+            self.roster.get(),
+            finish(self.catalog.get()).ok().or_else(|| self.view.catalog.clone()),
+        );
     }
 }

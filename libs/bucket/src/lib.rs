@@ -20,6 +20,7 @@ pub mod checked;
 mod folder;
 pub mod format;
 pub mod guard;
+mod offline;
 pub mod outage;
 mod probe;
 pub mod requests;
@@ -29,6 +30,7 @@ mod s3;
 pub mod testing;
 
 pub use folder::Folder;
+pub use offline::Offline;
 pub use probe::{probe, probe_at_start, route};
 #[cfg(feature = "s3")]
 pub use s3::S3;
@@ -162,16 +164,28 @@ pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
     Ok(Arc::new(Folder::open(path.as_ref()).await?))
 }
 
+/// Work that is given a timeout waits for no more requests, one after the other.
+const REQUESTS_IN_A_ROW: u32 = 16;
+
 /// Gives up on `work`, which waits for `bucket`, after `timeout`. A put may still land after that.
+/// A store that answers slowly gets more time.
 pub async fn within<T>(
     bucket: &dyn Bucket,
     timeout: Duration,
     work: impl Future<Output = T>,
 ) -> Result<T, BucketError> {
-    tokio::time::timeout(timeout, work).await.map_err(|_| {
-        requests::count_failure();
-        BucketError::Unavailable(outage::no_answer(&bucket.address(), timeout))
-    })
+    let began = tokio::time::Instant::now();
+    let mut work = std::pin::pin!(work);
+    loop {
+        let allowed = timeout + requests::answer_time() * REQUESTS_IN_A_ROW;
+        if began.elapsed() >= allowed {
+            requests::count_failure();
+            return Err(BucketError::Unavailable(outage::no_answer(&bucket.address(), allowed)));
+        }
+        if let Ok(outcome) = tokio::time::timeout_at(began + allowed, &mut work).await {
+            return Ok(outcome);
+        }
+    }
 }
 
 /// Stores an object and says whether the one that is there now is ours (hazard H-D10).

@@ -69,6 +69,8 @@ causes! {
         "wait, or see the server's log";
     NotS3: "the answer is not that of an S3 server",
         "check the address and its port";
+    NotAsked: "the pageserver has started during an outage",
+        "it is restarted as soon as its node reaches the store";
     FolderGone: "the folder is missing or empty",
         "mount it again, or put it back";
     Older: "it is not mounted, or was emptied or restored from a copy",

@@ -5,6 +5,7 @@
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,8 +19,13 @@ pub(crate) enum Kind {
 /// The label of each [`Kind`], in its order.
 const LABELS: [&str; 4] = ["get", "put", "list", "delete"];
 
+/// One very late answer must not make all timeouts endless.
+#[cfg(feature = "s3")]
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+
 static REQUESTS: [AtomicU64; 4] = [const { AtomicU64::new(0) }; 4];
 static FAILURES: AtomicU64 = AtomicU64::new(0);
+static ANSWER_MILLIS: AtomicU64 = AtomicU64::new(0);
 
 pub(crate) fn count(kind: Kind) {
     REQUESTS[kind as usize].fetch_add(1, Ordering::Relaxed);
@@ -27,6 +33,17 @@ pub(crate) fn count(kind: Kind) {
 
 pub(crate) fn count_failure() {
     FAILURES.fetch_add(1, Ordering::Relaxed);
+}
+
+#[cfg(feature = "s3")]
+pub(crate) fn note_answer(waited: Duration) {
+    ANSWER_MILLIS.store(waited.min(ANSWER_TIME_MAX).as_millis() as u64, Ordering::Relaxed);
+}
+
+/// How long the store took to begin its last answer, counted from the end of the request. Zero for
+/// a folder.
+pub fn answer_time() -> Duration {
+    Duration::from_millis(ANSWER_MILLIS.load(Ordering::Relaxed))
 }
 
 /// How many operations have failed since the process began. A missing object is an answer, not a

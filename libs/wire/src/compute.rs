@@ -51,6 +51,9 @@ pub struct Status {
     /// Its election needs the votes of all safekeepers, because some may have lost commits.
     #[serde(default)]
     pub needs_all_votes: bool,
+    /// It cannot commit, because it cannot connect to a majority of the safekeepers.
+    #[serde(default)]
+    pub is_shut_out: bool,
     /// Its start waits for its branch script, which may take hours.
     #[serde(default)]
     pub runs_script: bool,

@@ -5,12 +5,19 @@ use std::time::Duration;
 
 use types::{PageserverId, TenantId};
 
+use crate::OutageCopies;
+
 /// Settings of [`crate::Storage`].
 #[derive(Clone, Debug)]
 pub struct StorageConfig {
     /// Local directory for layers that are not uploaded yet and copies of those that are. Nothing
     /// in it is needed after a restart.
     pub dir: PathBuf,
+    /// Where each manifest is copied, if anywhere.
+    pub outage_copies: Option<OutageCopies>,
+    /// Timelines are opened from those copies. The bucket must then refuse all requests, since the
+    /// store may have newer manifests.
+    pub is_offline: bool,
     /// Objects are stored below `TENANT_ID/timelines/`.
     pub tenant_id: TenantId,
     /// New timelines get this number, and those with another one are refused.
@@ -51,6 +58,8 @@ impl StorageConfig {
     pub fn new(dir: PathBuf, tenant_id: TenantId) -> StorageConfig {
         StorageConfig {
             dir,
+            outage_copies: None,
+            is_offline: false,
             tenant_id,
             pageserver: PageserverId::FIRST,
             project_of: |_| 0,

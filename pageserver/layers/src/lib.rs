@@ -15,6 +15,7 @@
 mod config;
 mod error;
 mod materialize;
+mod outage_copies;
 
 mod backoff;
 mod backpressure;
@@ -56,6 +57,7 @@ pub use config::StorageConfig;
 pub use error::{DAMAGED, StorageError};
 pub use manifest::Origin;
 pub use materialize::{Materialize, Meaning};
+pub use outage_copies::OutageCopies;
 pub use parts::reader::Reader;
 pub use scrub::{Inventory, Scrubber, StoredLayer};
 pub use share::Share;

@@ -23,11 +23,13 @@ use crate::parts::object::Object;
 const BYTES_AT_ONCE: u64 = 16 << 20;
 
 /// Copies the layers of `timelines` and of their ancestors into `dir`, as far as they fit into
-/// `limit` bytes: all indexes first, and then the smallest layers. Other files there are removed.
+/// `limit` bytes: all indexes first, and then the smallest layers. The copies of `sleepers`
+/// stay as they are while there is room. Other files there are removed.
 pub async fn update(
     bucket: &Arc<dyn Bucket>,
     tenant_id: TenantId,
     timelines: &[TimelineId],
+    sleepers: &[TimelineId],
     dir: &Path,
     limit: u64,
 ) -> Result<(), StorageError> {
@@ -60,8 +62,12 @@ pub async fn update(
             cache.sweep(dir, objects).await;
         }
     }
-    for dir in others {
-        cache.sweep(dir, Vec::new()).await;
+    let sleepers = BTreeSet::from_iter(sleepers.iter().map(|id| dir.join(id.to_string())));
+    let needed: u64 = layers.iter().map(|layer| cache.missing_bytes(layer, &layer.all())).sum();
+    for dir in others.difference(&sleepers).chain(others.intersection(&sleepers)) {
+        if !sleepers.contains(dir) || cache.room() < needed {
+            cache.sweep(dir.clone(), Vec::new()).await;
+        }
     }
 
     layers.sort_by_key(|layer| layer.all().end);

@@ -114,6 +114,12 @@ impl Storage {
     }
 
     async fn newest_manifest(&self, id: TimelineId) -> Result<Option<Manifest>, StorageError> {
+        if let StorageConfig { is_offline: true, outage_copies: Some(copies), .. } =
+            &self.context.config
+            && let Some(copy) = sequence::read_copy(copies, id).await
+        {
+            return Ok(Some(copy));
+        }
         sequence::read_newest(&*self.context.bucket, &self.context.prefix(id)).await
     }
 
@@ -380,8 +386,9 @@ impl Storage {
             ))
         };
 
-        let timeline =
-            restore::restore(&self.context, id, ancestor, manifests.ok_or_else(exists)?).await;
+        let mut manifests = manifests.ok_or_else(exists)?;
+        manifests.copy_to(self.context.config.outage_copies.as_ref(), id).await;
+        let timeline = restore::restore(&self.context, id, ancestor, manifests).await;
         timeline.start();
         Ok(timeline)
     }

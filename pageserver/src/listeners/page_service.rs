@@ -125,7 +125,7 @@ async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(
 /// the slots are as new as those that its request would find.
 fn read_slots_early(timelines: &Timelines, claims: &Claims, id: TimelineId) -> EarlySlots {
     let context = timelines.context.clone();
-    let reading = async move { context.replication_slots.newest(id).await };
+    let reading = async move { context.replication_slots.for_start(id).await };
     (claims.can_write() && !timelines.is_open(id))
         .then(|| AbortOnDropHandle::new(wire::task::spawn(reading)))
 }

@@ -470,7 +470,7 @@ async fn answer_late(
             if term > Term(0) {
                 snapshot.slots = match OptionFuture::from(early_slots).await {
                     Some(Ok(Ok(slots))) => slots,
-                    _ => context.replication_slots.newest(timeline.id).await?,
+                    _ => context.replication_slots.for_start(timeline.id).await?,
                 };
             }
             Answer::Other(Response { id, body: ResponseBody::Snapshot(Box::new(snapshot)) })

@@ -50,6 +50,12 @@ pub struct Agenda {
 }
 
 impl Agenda {
+    /// An agenda that has read no notes.
+    pub fn empty(bucket: Arc<dyn Bucket>, own_folder: &str, history_seconds: u64) -> Agenda {
+        let folder = format!("{own_folder}agenda/");
+        Agenda { bucket, folder, history_seconds, notes: Mutex::default(), was_complete: true }
+    }
+
     /// Reads all notes. Those that assumed a longer retention period than the cluster's
     /// `history_seconds` are due.
     pub async fn load(
@@ -57,7 +63,7 @@ impl Agenda {
         own_folder: &str,
         history_seconds: u64,
     ) -> Result<Agenda, BucketError> {
-        let folder = format!("{own_folder}agenda/");
+        let Agenda { bucket, folder, .. } = Agenda::empty(bucket, own_folder, history_seconds);
         let keys = bucket.list(&folder, usize::MAX).await?;
         let parse = |key: &String| {
             let mut parts = key.strip_prefix(&folder)?.split('.');

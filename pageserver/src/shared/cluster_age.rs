@@ -35,16 +35,17 @@ pub struct ClusterAge {
 }
 
 impl ClusterAge {
+    /// Begins at zero, whatever was saved.
+    pub fn zero(bucket: Arc<dyn Bucket>, own_folder: &str) -> ClusterAge {
+        ClusterAge { bucket, folder: format!("{own_folder}age/"), milliseconds: AtomicU64::new(0) }
+    }
+
     /// Resumes from what was saved last.
     pub async fn load(
         bucket: Arc<dyn Bucket>,
         own_folder: &str,
     ) -> Result<ClusterAge, BucketError> {
-        let age = ClusterAge {
-            bucket,
-            folder: format!("{own_folder}age/"),
-            milliseconds: AtomicU64::new(0),
-        };
+        let age = ClusterAge::zero(bucket, own_folder);
         let saved = age.saved().await?.into_iter().max().unwrap_or(0);
         age.milliseconds.store(saved.saturating_mul(1000), Ordering::Relaxed);
         Ok(age)

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use archive::Archive;
 use bucket::{Bucket, BucketError};
 use jiff::Timestamp;
-use layers::{Storage, StorageConfig};
+use layers::{OutageCopies, Storage, StorageConfig};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use types::{Backoff, Lsn, NodeId, PageserverId, TenantId};
@@ -19,7 +19,7 @@ use wire::auth::Verifier;
 use wire::nodes::Nodes;
 use wire::problems::Problems;
 
-use crate::config::{Config, LAYERS_DIR};
+use crate::config::{Config, LAYERS_DIR, OUTAGE_DIR};
 use crate::rules::retention::{Mark, work_interval};
 use crate::shared::agenda::Agenda;
 use crate::shared::cache::Cache;
@@ -99,9 +99,15 @@ impl Context {
             .with_context(|| format!("cannot make {}", scratch_dir.display()))?;
 
         let (bucket, age, agenda) = open_bucket(&config).await?;
-        let storage =
-            Storage::open(storage_config(&config), bucket.clone(), Arc::new(PageMaterializer))
-                .await?;
+        let outage_dir = config.data_dir.join(OUTAGE_DIR);
+        if !config.is_offline {
+            OutageCopies::clear(&outage_dir)
+                .with_context(|| format!("cannot empty {}", outage_dir.display()))?;
+        }
+        // The layers of a folder are not cached, so nothing could be read without it.
+        let copies = (!bucket.is_local()).then(|| OutageCopies::resume(outage_dir));
+        let storage = StorageConfig { outage_copies: copies.clone(), ..storage_config(&config) };
+        let storage = Storage::open(storage, bucket.clone(), Arc::new(PageMaterializer)).await?;
 
         Ok(Arc::new(Context {
             node_id: config.node_id,
@@ -116,7 +122,7 @@ impl Context {
             agenda,
             history_seconds: config.history_seconds,
             idle_time: Duration::from_secs(config.limits.idle_seconds.into()),
-            replication_slots: KeptFiles::slots(bucket.clone(), config.tenant_id),
+            replication_slots: KeptFiles::slots(bucket.clone(), config.tenant_id).copied_to(copies),
             working_sets: KeptFiles::working_sets(bucket.clone(), config.tenant_id),
             scrub: ScrubState::new(bucket.clone(), &folder),
             scrub_interval_seconds: config.limits.scrub_interval_seconds.into(),
@@ -154,6 +160,7 @@ fn storage_config(config: &Config) -> StorageConfig {
     let bytes = |mib: u32| (mib as usize) << 20;
     StorageConfig {
         pageserver: config.pageserver_id,
+        is_offline: config.is_offline,
         project_of: |attributes| attributes["system_id"].as_u64().unwrap_or_default(),
         memory_bytes: bytes(config.limits.open_layers_mib),
         cache_bytes: bytes(config.limits.blocks_mib),
@@ -171,6 +178,13 @@ fn storage_config(config: &Config) -> StorageConfig {
 
 async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, ClusterAge, Agenda)> {
     let (url, folder) = (&config.object_store, &config.folder());
+    if config.is_offline {
+        // Age and agenda only steer work that begins with a write to the store.
+        let bucket = Arc::new(bucket::Offline(url.clone()));
+        let age = ClusterAge::zero(bucket.clone(), folder);
+        return Ok((bucket.clone(), age, Agenda::empty(bucket, folder, config.history_seconds)));
+    }
+
     let mut backoff = OBJECT_STORE_BACKOFF;
     loop {
         let probed = async {

@@ -19,27 +19,62 @@
 
 use std::io::Read as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bucket::{Bucket, BucketError, Put};
 use bytes::Bytes;
+use layers::OutageCopies;
 use types::{Lsn, TenantId, Term, TimelineId};
+
+/// A start that has a local copy waits no longer for the object store.
+const START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One kind of kept files, of all timelines.
 pub struct KeptFiles {
     bucket: Arc<dyn Bucket>,
     /// The folder that has one for each timeline, without a slash at the end.
     prefix: String,
+    copies: Option<OutageCopies>,
 }
 
 impl KeptFiles {
     /// The files of replication slots. Reads nothing yet.
     pub fn slots(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> KeptFiles {
-        KeptFiles { bucket, prefix: format!("{tenant_id}/slots") }
+        KeptFiles { bucket, copies: None, prefix: format!("{tenant_id}/slots") }
     }
 
     /// The working sets. Reads nothing yet.
     pub fn working_sets(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> KeptFiles {
-        KeptFiles { bucket, prefix: format!("{tenant_id}/working-sets") }
+        KeptFiles { bucket, copies: None, prefix: format!("{tenant_id}/working-sets") }
+    }
+
+    /// Has all files that are read or kept from now on copied for [`KeptFiles::for_start`].
+    pub fn copied_to(self, copies: Option<OutageCopies>) -> KeptFiles {
+        KeptFiles { copies, ..self }
+    }
+
+    async fn copy(&self, timeline_id: TimelineId, key: String, files: Bytes) -> Bytes {
+        if let Some(copies) = &self.copies {
+            copies.put(copy_name(timeline_id), key, files.clone()).await;
+        }
+        files
+    }
+
+    /// As [`KeptFiles::newest`], from the local copy during an outage. All changes pass through
+    /// this pageserver. A compute that finds slots still has to store them before it serves.
+    pub async fn for_start(&self, timeline_id: TimelineId) -> Result<Bytes, BucketError> {
+        let mut reading = std::pin::pin!(self.newest(timeline_id));
+        let early = bucket::within(&*self.bucket, START_TIMEOUT, &mut reading).await;
+        if !matches!(early, Ok(Ok(_)))
+            && let Some(copies) = &self.copies
+            && let Some(files) = copies.get(&copy_name(timeline_id)).await
+        {
+            return Ok(files);
+        }
+        match early {
+            Ok(outcome) => outcome,
+            Err(_) => reading.await,
+        }
     }
 
     fn folder(&self, timeline_id: TimelineId) -> String {
@@ -54,11 +89,13 @@ impl KeptFiles {
     /// The files that were kept last; empty if there are none.
     pub async fn newest(&self, timeline_id: TimelineId) -> Result<Bytes, BucketError> {
         loop {
-            let Some(newest) = self.list(timeline_id).await?.pop() else { return Ok(Bytes::new()) };
+            let Some(newest) = self.list(timeline_id).await?.pop() else {
+                return Ok(self.copy(timeline_id, String::new(), Bytes::new()).await);
+            };
             match self.bucket.get(&newest).await {
                 // A newer object has been stored since, and this one deleted.
                 Err(BucketError::NotFound(_)) => {}
-                other => return other,
+                found => return Ok(self.copy(timeline_id, newest, found?).await),
             }
         }
     }
@@ -103,6 +140,7 @@ impl KeptFiles {
             let key = format!("{keys_of_this_term}{next_number:016x}");
 
             if self.bucket.put_if_absent(&key, files.clone()).await? == Put::Created {
+                self.copy(timeline_id, key.clone(), files).await;
                 let older: Vec<String> =
                     existing.into_iter().filter(|other| *other < key).collect();
                 return self.bucket.delete_all(&older).await;
@@ -112,8 +150,15 @@ impl KeptFiles {
 
     /// Deletes the files of a timeline that is deleted.
     pub async fn delete(&self, timeline_id: TimelineId) -> Result<(), BucketError> {
+        if let Some(copies) = &self.copies {
+            copies.remove(&copy_name(timeline_id)).await;
+        }
         self.bucket.delete_all(&self.list(timeline_id).await?).await
     }
+}
+
+fn copy_name(timeline_id: TimelineId) -> String {
+    format!("{timeline_id}.slots")
 }
 
 /// Compares the files of replication slots with their checksum, and with those of tar and of

@@ -90,6 +90,7 @@ impl Pageserver {
             catalog_version_file: None,
             object_store_is_probed: false,
             probed_file: None,
+            is_offline: false,
             token_file: dir.join("token"),
             data_dir: dir.join("local"),
             listen_pg: free_address(),

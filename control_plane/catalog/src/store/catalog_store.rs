@@ -94,6 +94,8 @@ pub struct CatalogStore {
     /// The newest catalog that was read or written, `None` before the cluster has data, or why it
     /// cannot be read.
     current: RwLock<Result<Option<Arc<CatalogFile>>, String>>,
+    /// What readers get for as long as the catalog has never been read.
+    fallback: parking_lot::Mutex<Option<Arc<Catalog>>>,
     /// Signals each change of `current`.
     changed: watch::Sender<()>,
     writer: Mutex<Writer>,
@@ -165,6 +167,7 @@ impl CatalogStore {
             tenant_id,
             version_file: version_file.into(),
             current,
+            fallback: parking_lot::Mutex::default(),
             changed: watch::Sender::default(),
             writer: Mutex::default(),
             unsettled: parking_lot::Mutex::default(),
@@ -340,6 +343,7 @@ impl CatalogStore {
             self.remember_version(found);
         }
         *self.current.write().await = Ok(newest);
+        *self.fallback.lock() = None;
         self.changed.send_replace(());
         Ok(())
     }
@@ -389,7 +393,19 @@ impl CatalogStore {
 
     /// The catalog as of now; an error before the cluster has data.
     pub async fn get(&self) -> Result<Arc<Catalog>, ApiError> {
-        Ok(self.file().await?.catalog.clone())
+        let read = self.file().await.map(|file| file.catalog.clone());
+        read.or_else(|error| self.fallback.lock().clone().ok_or(error))
+    }
+
+    /// Lets [`CatalogStore::get`] return `copy` until the catalog can be read, if that has the
+    /// newest version which this machine has seen. Changes still fail.
+    pub async fn fall_back_to(&self, copy: Arc<Catalog>) {
+        let is_newest =
+            copy.tenant_id == self.tenant_id && copy.version == self.version_seen().await;
+        if is_newest && self.trouble().await.is_some() {
+            *self.fallback.lock() = Some(copy);
+            self.changed.send_replace(());
+        }
     }
 
     /// Whether the cluster has data.

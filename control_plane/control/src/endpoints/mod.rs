@@ -140,8 +140,7 @@ fn hosts_of(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Option<
     view.is_serving(branch, kind).then(|| hosts.join(","))
 }
 
-/// An endpoint of `branch` as it is now. A further project's endpoint that sleeps on another node
-/// counts as running.
+/// An endpoint of `branch` as it is now.
 pub fn describe(
     state: &SharedState,
     catalog: &Catalog,

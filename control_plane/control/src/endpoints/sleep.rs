@@ -1,4 +1,4 @@
-//! What commands need to know of sleep. Only an endpoint's own node knows whether it sleeps, so
+//! What commands need to know of sleep. Only an endpoint's own node knows what keeps it awake, so
 //! that node is asked (hazard H-V13).
 
 use std::collections::BTreeSet;

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
-use crate::peers::founding;
 use crate::peers::polling::{Polls, Read, SHORT_INTERVAL, Situation};
+use crate::peers::{catalog_copy, founding};
 use crate::shared::state::SharedState;
 use crate::supervisor::{storage_roles, tokens};
 
@@ -65,6 +65,9 @@ pub async fn keep_reading(state: Arc<SharedState>) {
     let view = node.view();
     let first = situation(&state, &view).await;
     let has_succeeded = read_and_report(&state, &view, Read::Everything).await;
+    if !has_succeeded {
+        catalog_copy::fall_back(&state).await;
+    }
     let mut polls = Polls::new(Instant::now(), first, has_succeeded);
 
     loop {
@@ -80,6 +83,17 @@ pub async fn keep_reading(state: Arc<SharedState>) {
             let versions = own_versions(&state).await;
             let _ = timeout(TICK, node.until(|view| is_behind(view, versions).then_some(()))).await;
         }
+    }
+}
+
+/// Tells the planner how slow the store is. That must not wait for the end of a slow read.
+pub async fn keep_reporting_delay(state: Arc<SharedState>) {
+    loop {
+        let seconds = bucket::requests::answer_time().as_secs_f32().round() as u32;
+        if state.node.subscribe().borrow().own().store_delay_seconds != seconds {
+            state.node.report(|report| report.store_delay_seconds = seconds);
+        }
+        sleep(TICK).await;
     }
 }
 

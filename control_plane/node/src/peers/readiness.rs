@@ -136,7 +136,8 @@ async fn check_safekeeper(state: &SharedState, view: &View, main: &Branch) -> Re
         .await
         .is_ok_and(|timeline| timeline.standing == Standing::InStep);
     // Only a primary brings a safekeeper in step.
-    let has_primary = view.is_serving(main, EndpointKind::Primary);
+    let primary = view.endpoint(main, EndpointKind::Primary);
+    let has_primary = primary.is_some_and(|report| report.boot_id.is_some() && !report.is_asleep);
     require(is_in_step || !has_primary, "its safekeeper is catching up with 'main'")
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use catalog::placement::SeenEndpoint;
+use planner::host::endpoint::Admission;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::proxy::Wake;
@@ -20,25 +21,14 @@ pub struct Gate {
 
 #[derive(Default)]
 struct State {
-    phase: Phase,
-    /// A client has come since the gate was closed.
+    admission: Admission,
+    /// The compute, while the gate is open.
+    record: Option<Arc<ProcessRecord>>,
+    /// A client has come since the gate was last open.
     is_wanted: bool,
     /// When a client or a command has last shown that it wants to use the endpoint.
     used_at: Option<Instant>,
     kept_awake_by: Vec<String>,
-}
-
-#[derive(Default)]
-enum Phase {
-    #[default]
-    Starting,
-    Open(Arc<ProcessRecord>),
-    /// The compute is about to stop, or has stopped.
-    Closed,
-    /// The last start has failed for this reason, and the next one has not begun.
-    Failed(String),
-    /// The placement is over.
-    Gone,
 }
 
 /// What a client finds at a gate.
@@ -66,11 +56,14 @@ impl Gate {
             if wake == Wake::ForLogin {
                 state.used_at = Some(Instant::now());
             }
-            if matches!(state.phase, Phase::Closed) && !state.is_wanted {
-                state.is_wanted = wake != Wake::No;
+            if state.admission == Admission::Open || state.is_wanted {
+                return false;
+            }
+            state.is_wanted = wake != Wake::No;
+            if state.admission == Admission::Wake {
                 outcome = state.is_wanted.then_some(true);
             }
-            outcome == Some(true)
+            state.is_wanted
         });
         outcome
     }
@@ -82,11 +75,15 @@ impl Gate {
         loop {
             let Some(wakes) = self.knock(wake) else { return Entry::Asleep };
             has_woken |= wakes;
-            match &changes.borrow_and_update().phase {
-                Phase::Open(record) => return Entry::Open(record.clone(), has_woken),
-                Phase::Failed(reason) => return Entry::Failed(reason.clone()),
-                Phase::Gone => return Entry::Gone,
-                Phase::Starting | Phase::Closed => {}
+            match &*changes.borrow_and_update() {
+                State { record: Some(record), .. } => {
+                    return Entry::Open(record.clone(), has_woken);
+                }
+                State { admission: Admission::Refuse(reason), .. } => {
+                    return Entry::Failed(reason.clone());
+                }
+                State { admission: Admission::Gone, .. } => return Entry::Gone,
+                _ => {}
             }
             // The sender is our own.
             let _ = changes.changed().await;
@@ -102,7 +99,7 @@ impl Gate {
 
     /// Whether the endpoint sleeps, or is about to.
     pub fn is_closed(&self) -> bool {
-        matches!(self.state.borrow().phase, Phase::Closed)
+        self.state.borrow().admission == Admission::Wake
     }
 
     /// See `State::used_at`.
@@ -115,13 +112,13 @@ impl Gate {
         self.state.send_if_modified(|state| {
             let is_unused = state.used_at == used_at;
             if is_unused {
-                (state.phase, state.is_wanted, state.used_at) = (Phase::Closed, false, None);
+                (state.admission, state.record, state.used_at) = (Admission::Wake, None, None);
             }
             is_unused
         })
     }
 
-    /// Whether a client waits at the closed gate.
+    /// Whether a client waits at the gate.
     pub fn is_wanted(&self) -> bool {
         self.state.borrow().is_wanted
     }
@@ -132,28 +129,13 @@ impl Gate {
         let _ = self.state.subscribe().wait_for(|state| state.is_wanted).await;
     }
 
-    fn set(&self, phase: Phase) {
-        self.state.send_modify(|state| state.phase = phase);
-    }
-
-    /// Clients wait for a start.
-    pub fn set_starting(&self) {
-        self.set(Phase::Starting);
-    }
-
-    /// Clients go to this compute.
-    pub fn open(&self, record: ProcessRecord) {
-        self.set(Phase::Open(Arc::new(record)));
-    }
-
-    /// Clients are told why the compute does not start.
-    pub fn fail(&self, reason: String) {
-        self.set(Phase::Failed(reason));
-    }
-
-    /// Clients have to look for the endpoint elsewhere.
-    pub fn end(&self) {
-        self.set(Phase::Gone);
+    /// Says what happens to clients from now on. An open gate leads to the compute of `record`.
+    pub fn set(&self, admission: Admission, record: Option<ProcessRecord>) {
+        self.state.send_modify(|state| {
+            state.is_wanted &= matches!(admission, Admission::Hold | Admission::Wake);
+            state.admission = admission;
+            state.record = record.map(Arc::new);
+        });
     }
 
     /// The work that the last look has found.
@@ -185,7 +167,7 @@ mod tests {
         let (timeline_id, kind) = (TimelineId([1; 16]), EndpointKind::Primary);
         let gate =
             Gate::new(SeenEndpoint { branch: "main".into(), timeline_id, kind, placed_at: 1 });
-        gate.open(record());
+        gate.set(Admission::Open, Some(record()));
         gate
     }
 
@@ -210,7 +192,7 @@ mod tests {
         assert!(waiting.iter_mut().all(|client| client.now_or_never().is_none()));
         assert!(gate.is_wanted() && !gate.admits());
 
-        gate.open(record());
+        gate.set(Admission::Open, Some(record()));
         let entries = waiting.map(|client| client.now_or_never());
         assert!(matches!(entries, [Some(Entry::Open(_, true)), Some(Entry::Open(_, false))]));
     }

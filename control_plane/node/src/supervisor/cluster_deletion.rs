@@ -15,6 +15,7 @@ use crate::directory::cluster::{
 };
 use crate::directory::local_dirs;
 use crate::directory::password;
+use crate::peers::catalog_copy;
 use crate::supervisor::tokens::OLD_KEY_FILE;
 
 /// What is deleted last, in this order.
@@ -117,6 +118,7 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         password::KEY_FILE,
         password::REPLACED_KEY_FILE,
         roster_store::COPY_FILE,
+        catalog_copy::FILE,
         "control-plane.log",
         "control-plane.old",
     ];

@@ -11,7 +11,6 @@ use std::time::Duration;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use planner::host::{duties, omissions};
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use types::TimelineId;
@@ -19,13 +18,12 @@ use types::TimelineId;
 use crate::directory::local_dirs;
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
+use crate::supervisor::compute_start::StartQueue;
 use crate::supervisor::endpoint_files;
-use crate::supervisor::hosted::Hosted;
+use crate::supervisor::hosted::{Age, Hosted};
 
 /// The poll interval while the view does not change: some duties depend on time.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Endpoints that begin their starts at the same time: after a reboot there may be many.
-const PARALLEL_STARTS: usize = 8;
 /// The interval between sweeps for files of endpoints that are not here any more.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -35,11 +33,11 @@ const NO_PLACEMENT: u64 = u64::MAX;
 /// Starts and stops this node's endpoints as their placements in the view change.
 pub async fn run(state: Arc<SharedState>) {
     let node = &state.node;
-    let starts = Arc::new(Semaphore::new(PARALLEL_STARTS));
+    let starts = Arc::new(StartQueue::default());
     let mut changes = node.subscribe();
     // By the id of its process, the placement for which each task runs, and how to end it.
     let mut tasks: BTreeMap<String, (SeenEndpoint, CancellationToken)> = BTreeMap::new();
-    let mut is_first_round = true;
+    let mut age = Age::Resumed;
 
     loop {
         changes.mark_unchanged();
@@ -53,16 +51,15 @@ pub async fn run(state: Arc<SharedState>) {
 
         if let Some(wanted) = wanted {
             tasks.retain(|id, _| view.own().endpoints.contains_key(id));
-            let survivors = if is_first_round { running_endpoints(&state) } else { vec![] };
+            let survivors = if age == Age::Resumed { running_endpoints(&state) } else { vec![] };
 
             for (id, seen) in wanted.clone().into_iter().chain(survivors) {
                 tasks.entry(id).or_insert_with(|| {
-                    let hosted = Hosted::new(state.clone(), seen.clone(), starts.clone());
                     let stop = CancellationToken::new();
                     if seen.placed_at == NO_PLACEMENT {
                         stop.cancel();
                     }
-                    wire::task::spawn(hosted.run(is_first_round, stop.clone()));
+                    Hosted::spawn(state.clone(), seen.clone(), age, starts.clone(), stop.clone());
                     (seen, stop)
                 });
             }
@@ -72,7 +69,7 @@ pub async fn run(state: Arc<SharedState>) {
                 .iter()
                 .filter(|(id, (seen, _))| is_outdated(id, seen))
                 .for_each(|(_, (_, stop))| stop.cancel());
-            is_first_round = false;
+            age = Age::New;
         }
 
         let version = view.catalog.as_ref().map_or(0, |catalog| catalog.version);

@@ -3,9 +3,10 @@
 
 pub mod caches;
 pub mod cluster_deletion;
+mod compute_start;
 pub mod computes;
 pub mod endpoint_files;
-pub mod hosted;
+mod hosted;
 pub mod hosting;
 pub mod pages;
 pub mod probes;

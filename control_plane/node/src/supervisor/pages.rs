@@ -13,7 +13,7 @@ use catalog::roles::pageserver_id;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use planner::host::duties;
+use planner::host::duties::{self, PageserverMode};
 use planner::host::health::Silence;
 use planner::observed::report::PageserverReport;
 use planner::observed::view::View;
@@ -88,34 +88,52 @@ async fn flush_for_drains(state: &SharedState) {
     }
 }
 
+/// What is remembered of a pageserver from one check to the next.
+#[derive(Default)]
+struct LastCheck {
+    mode: Option<PageserverMode>,
+    /// The sum of its positions in WAL.
+    ingested: u64,
+    /// The last process that has answered.
+    pid: Option<u32>,
+}
+
 async fn follow_roster(state: &SharedState, id: PageserverId) {
     let node = &state.node;
     let duty = |view: &View| {
-        let may_start = duties::may_start_pageserver(view, id);
-        (view.node_of_pageserver(id), may_start, view.roster.history_seconds)
+        (
+            view.node_of_pageserver(id),
+            duties::pageserver_mode(view, id),
+            view.roster.history_seconds,
+        )
     };
-    let (mut silence, mut checked_at, mut could_start, mut ingested) =
-        (Silence::default(), Instant::now(), false, 0);
+    let mut silence = Silence::default();
+    let mut checked_at = Instant::now();
+    let mut last = LastCheck::default();
 
     loop {
         let before = duty(&node.view());
-        let (owner, may_start, _) = before;
+        let (owner, mode, _) = before;
         let is_ours = owner == Some(node.id());
         let outcome = if is_ours {
             node.report(|own| own.set_pageserver(id, Some(own.pageserver(id).unwrap_or_default())));
-            supervise(state, id, may_start && !could_start, &mut ingested).await
+            supervise(state, id, mode, &mut last).await
         } else {
             give_up(state, id).await.map(|()| None)
         };
-        could_start = may_start;
+        last.mode = mode;
         let log = |error: &ApiError| tracing::warn!("{}: {error}", pageserver_id(id));
         let history_seconds = outcome.inspect_err(log).ok().flatten();
 
         // Time without the object store is not held against it: all nodes may have been without.
         let elapsed = std::mem::replace(&mut checked_at, Instant::now()).elapsed();
-        silence.note(elapsed, history_seconds.is_some() || !may_start, false);
-        let report =
-            PageserverReport { history_seconds, is_failing: silence.unanswered > SILENCE_MAX };
+        silence.note(
+            elapsed,
+            history_seconds.is_some() || mode != Some(PageserverMode::Online),
+            false,
+        );
+        let is_failing = silence.unanswered > node.view().own().allowing_for_store(SILENCE_MAX);
+        let report = PageserverReport { history_seconds, is_failing };
         node.report(|own| own.set_pageserver(id, is_ours.then_some(report)));
 
         let is_starting = !silence.unanswered.is_zero() && silence.unanswered < SILENCE_MAX;
@@ -125,47 +143,62 @@ async fn follow_roster(state: &SharedState, id: PageserverId) {
 }
 
 /// Starts or restarts a pageserver as needed. Returns its retention period if it answers and needs
-/// no restart. `ingested` is the sum of its positions in WAL at the last check.
+/// no restart.
 async fn supervise(
     state: &SharedState,
     id: PageserverId,
-    is_new: bool,
-    ingested: &mut u64,
+    mode: Option<PageserverMode>,
+    last: &mut LastCheck,
 ) -> Result<Option<u64>, ApiError> {
     let (node, role) = (&state.node, StorageRole::Pageserver(id, state.own_pageserver(id)));
-    if is_new {
+    if mode.is_some() && last.mode.is_none() {
         // Supervision would do so too, a little later.
         storage_roles::start(state, &role).await.map_err(internal)?;
     }
 
-    let Ok(report) = state.storage.pageserver(id).status().await else { return Ok(None) };
-    let positions = report.timelines.values().filter_map(|timeline| timeline.positions);
-    let sum = positions.map(|positions| positions.ingest_lsn.0).fold(0, u64::wrapping_add);
-    node.writes.fetch_add(sum.wrapping_sub(std::mem::replace(ingested, sum)), Ordering::Relaxed);
+    let running = state.processes.find(&role.id()).filter(|process| process.running);
+    let pid = running.map(|process| process.record.pid);
+    let configuration = process_start::last_configuration(&state.cluster, &role.id());
+    let Some(configuration) = configuration.map_err(internal)? else { return Ok(None) };
+    let history_seconds = history_in(&configuration);
+    let is_offline = configuration.contains_key("is_offline");
 
-    let configuration =
-        process_start::last_configuration(&state.cluster, &role.id()).map_err(internal)?;
-    let Some(history_seconds) = configuration.map(|last| history_in(&last)) else {
+    let Ok(report) = state.storage.pageserver(id).status().await else {
+        // It was started before this node knew of the outage, and waits for the store.
+        if mode == Some(PageserverMode::Offline) && !is_offline && pid.is_some() && pid != last.pid
+        {
+            restart(state, &role).await?;
+        }
         return Ok(None);
     };
+    last.pid = pid;
+    let positions = report.timelines.values().filter_map(|timeline| timeline.positions);
+    let sum = positions.map(|positions| positions.ingest_lsn.0).fold(0, u64::wrapping_add);
+    node.writes
+        .fetch_add(sum.wrapping_sub(std::mem::replace(&mut last.ingested, sum)), Ordering::Relaxed);
 
     // A standalone node has no predecessor, and must not fight a copy of its cluster.
     let is_moved = |timeline: &TimelineStatus| timeline.state == State::Moved;
     let is_fenced = !node.is_standalone() && report.timelines.values().any(is_moved);
     // Further projects have retention periods of their own.
-    let is_right = !is_fenced && (!id.is_first() || history_seconds == state.history_seconds());
+    let is_right =
+        !is_fenced && !is_offline && (!id.is_first() || history_seconds == state.history_seconds());
     if is_right || !node.view().own().reaches_store {
         return Ok(Some(history_seconds));
     }
 
     // If the pageserver has moved, it must not fence its successor by a new start.
     if node.roster.refresh().await.map_err(internal)?.node_of_pageserver(id) == Some(node.id()) {
-        let (processes, name) = (state.processes.clone(), role.id());
-        tracing::info!(is_fenced, "{name} is being restarted");
-        blocking::run(move || processes.stop(&name, STOP_TIMEOUT)).await?;
-        storage_roles::start(state, &role).await.map_err(internal)?;
+        restart(state, &role).await?;
     }
     Ok(None)
+}
+
+async fn restart(state: &SharedState, role: &StorageRole) -> Result<(), ApiError> {
+    let (processes, name) = (state.processes.clone(), role.id());
+    tracing::info!("{name} is being restarted");
+    blocking::run(move || processes.stop(&name, STOP_TIMEOUT)).await?;
+    storage_roles::start(state, role).await.map_err(internal)
 }
 
 /// Ends a pageserver that no longer belongs here. `successor` takes over its copies of layers. It
@@ -187,9 +220,11 @@ async fn give_up(state: &SharedState, id: PageserverId) -> Result<(), ApiError> 
         state.node.report(|report| report.set_pageserver(id, None));
     }
 
+    let copies = state.cluster.process_dir(&name).join("data").join(pageserver::OUTAGE_DIR);
     blocking::run(move || {
         processes.forget(&name);
-        Ok(())
+        // Its successor makes them outdated.
+        Ok(pageserver::OutageCopies::clear(&copies)?)
     })
     .await
 }

@@ -6,19 +6,24 @@
 //! 4. The compute is asked again, for clients that pass neither the gate nor the proxy.
 //!
 //! # Crash story
-//! A file in the endpoint's directory names the placement that sleeps. It is written after the stop
-//! and deleted before the next start. If it is lost, the endpoint starts and soon sleeps again.
+//! A file in the endpoint's directory names the placement, and says whether it sleeps. It is
+//! written after the stop and before the next start. If it is torn, the endpoint starts and soon
+//! sleeps again.
 
+use std::fs::File;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use catalog::placement::SeenEndpoint;
 use catalog::roles::PROXY;
+use planner::host::endpoint::{Admission, Found};
 use planner::host::sleep::{is_due, reasons};
 use tokio::time::{Instant, sleep};
 use wire::compute::{Activity, Status};
 use wire::proxy::{Close, PROXY_API, Usage};
 
+use crate::directory::private_files::make_private_dir;
 use crate::processes::ProcessRecord;
 use crate::processes::api_client::{ApiClient, CallError};
 use crate::shared::gate::Gate;
@@ -29,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Work that keeps an endpoint awake is looked for again after this time at most.
 const LOOK_INTERVAL: Duration = Duration::from_secs(30);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// What a wake appends to the mark.
+const AWAKE: &str = " awake";
 
 /// What the catalog says about the sleep of one placement.
 pub struct Rule {
@@ -83,7 +90,7 @@ pub async fn until_idle(state: &SharedState, gate: &Gate, record: &ProcessRecord
             Err(error) => vec![format!("it is not known whether it has work: {error}")],
         };
         if gate.is_closed() {
-            gate.open(record.clone());
+            gate.set(Admission::Open, Some(record.clone()));
         }
         worked_at = (!work.is_empty()).then(Instant::now);
         watcher.used_at = watcher.used_at.max(worked_at);
@@ -152,18 +159,28 @@ fn mark_file(state: &SharedState, endpoint: &SeenEndpoint) -> PathBuf {
     state.cluster.process_dir(&endpoint.process_id()).join("asleep")
 }
 
-/// Whether the endpoint slept when the node's last process ended.
-pub fn is_marked(state: &SharedState, endpoint: &SeenEndpoint) -> bool {
-    let mark = std::fs::read_to_string(mark_file(state, endpoint));
-    mark.is_ok_and(|placed_at| placed_at == endpoint.placed_at.to_string())
+/// Whether the endpoint slept when this host last ran its placement.
+pub fn read_mark(state: &SharedState, endpoint: &SeenEndpoint) -> Found {
+    let Ok(mark) = std::fs::read_to_string(mark_file(state, endpoint)) else {
+        return Found::Nothing;
+    };
+    match mark.trim_end_matches(AWAKE).parse::<u64>() {
+        Ok(placed_at) if placed_at != endpoint.placed_at => Found::Nothing,
+        Ok(_) if !mark.ends_with(AWAKE) => Found::Asleep,
+        _ => Found::Awake,
+    }
 }
 
 /// Notes that the endpoint sleeps. A failure costs one needless start.
-pub fn mark(state: &SharedState, endpoint: &SeenEndpoint) {
+pub fn mark_asleep(state: &SharedState, endpoint: &SeenEndpoint) {
+    let _ = make_private_dir(&state.cluster.process_dir(&endpoint.process_id()), None);
     let _ = std::fs::write(mark_file(state, endpoint), endpoint.placed_at.to_string());
 }
 
-/// Notes that it does not.
-pub fn unmark(state: &SharedState, endpoint: &SeenEndpoint) {
-    let _ = std::fs::remove_file(mark_file(state, endpoint));
+/// Notes that the endpoint does not sleep any more.
+pub fn mark_awake(state: &SharedState, endpoint: &SeenEndpoint) {
+    if read_mark(state, endpoint) == Found::Asleep {
+        let file = File::options().append(true).open(mark_file(state, endpoint));
+        let _ = file.and_then(|mut file| file.write_all(AWAKE.as_bytes()));
+    }
 }

@@ -8,7 +8,7 @@ use catalog::roles::{Role, pageserver_id, safekeeper_id};
 use catalog::store::catalog_store::UNREAD;
 use futures::future::join_all;
 use jiff::Timestamp;
-use planner::host::duties;
+use planner::host::duties::{self, PageserverMode};
 use tokio::time::{Instant, sleep};
 use types::PageserverId;
 use wire::auth::Scope;
@@ -66,7 +66,7 @@ pub fn all(state: &SharedState) -> Vec<StorageRole> {
 
     let view = state.node.view();
     let mut pageservers = Vec::from_iter(view.roster.pageservers_on(view.own_id));
-    pageservers.retain(|id| duties::may_start_pageserver(&view, *id));
+    pageservers.retain(|id| duties::pageserver_mode(&view, *id).is_some());
     let role = |id| StorageRole::Pageserver(id, state.own_pageserver(id));
     safekeepers.chain(pageservers.into_iter().rev().map(role)).collect()
 }
@@ -211,6 +211,7 @@ fn pageserver_config(
         catalog_version_file: Some(cluster.catalog_version_file()),
         object_store_is_probed: state.profile().probes_store,
         probed_file: Some(cluster.process_dir(&pageserver_id(id)).join("probed")),
+        is_offline: duties::pageserver_mode(&state.node.view(), id) != Some(PageserverMode::Online),
         history_seconds: state.history_seconds(),
         limits: pageserver::Limits {
             layer_mib: budget.layer_mib(),

@@ -75,30 +75,42 @@ async fn keep_copying(state: &SharedState, id: PageserverId, dir: &Path, copies:
             (copies.bytes, copies.is_next) = (bytes, wanted.is_some());
         }
 
-        let (Some(timelines), Some(share)) = (wanted, share) else { continue };
+        let (Some((timelines, sleepers)), Some(share)) = (wanted, share) else { continue };
         let view = state.node.view();
         let is_leaving = |owner| view.has_pageserver_to_drain(owner);
-        let is_fresh =
-            |(at, same): &(Instant, _)| *same == timelines && at.elapsed() < UPDATE_INTERVAL;
+        let is_fresh = |(at, known): &(Instant, Vec<_>)| {
+            timelines.iter().all(|id| known.contains(id)) && at.elapsed() < UPDATE_INTERVAL
+        };
         if updated.as_ref().is_some_and(is_fresh)
             && !view.node_of_pageserver(id).is_some_and(is_leaving)
         {
             continue;
         }
         let tenant_id = state.cluster.settings.tenant_id;
-        if let Err(error) = mirror::update(&state.bucket, tenant_id, &timelines, dir, share).await {
+        if let Err(error) =
+            mirror::update(&state.bucket, tenant_id, &timelines, &sleepers, dir, share).await
+        {
             tracing::debug!(%error, "layers were not copied ahead");
         }
         updated = Some((Instant::now(), timelines));
     }
 }
 
-/// The timelines that endpoints read from a pageserver, if this node would get that one.
-fn wanted_timelines(state: &SharedState, id: PageserverId) -> Option<Vec<TimelineId>> {
+/// If this node would get a pageserver: the timelines that endpoints read from it, and those that
+/// sleepers would read. The latter must cost no request.
+fn wanted_timelines(
+    state: &SharedState,
+    id: PageserverId,
+) -> Option<(Vec<TimelineId>, Vec<TimelineId>)> {
     state.node.decide(|view, history, now| {
         let (placer, owner) = (Placer::new(view, history, now), view.node_of_pageserver(id)?);
         let (next, _) = placer.choose_except(Subject::Pageserver(id), Some(owner))?;
-        let timelines = placer.readers(id).map(|(branch, _)| branch.timeline_id);
-        (next == view.own_id).then(|| timelines.collect())
+        let branches = &view.catalog.as_ref()?.branches;
+        let (asleep, awake): (Vec<_>, Vec<_>) =
+            placer.readers(id).partition(|(branch, kind)| history.is_asleep(branch, *kind));
+        let read = awake.iter().map(|(branch, _)| branch.timeline_id);
+        let unread = asleep.iter().flat_map(|(branch, _)| branches.lineage(branch));
+        (next == view.own_id)
+            .then(|| (read.collect(), unread.map(|older| older.timeline_id).collect()))
     })
 }

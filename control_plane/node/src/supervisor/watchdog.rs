@@ -11,9 +11,10 @@ use std::time::Duration;
 use catalog::branch_name;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
-use planner::host::duties;
-use planner::host::health::{ELECTION_TIMEOUT, HUNG, LATE, PROBE_INTERVAL, Silence};
-use planner::observed::report::{EndpointReport, ScriptState, major_suffix};
+use planner::host::endpoint::{Event, Wait};
+use planner::host::health::{HUNG, LATE, PROBE_INTERVAL, Silence};
+use planner::observed::report::major_suffix;
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use types::Term;
 use wire::client::{ask_for_tls, connect_unix};
@@ -29,19 +30,16 @@ use crate::supervisor::computes;
 /// each database.
 const EXTENSIONS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A change of the endpoint's report.
-type Change<'a> = &'a dyn Fn(&mut EndpointReport);
-
 /// Probes the compute of `endpoint` until the caller drops the future.
 pub async fn watch(
     state: &SharedState,
     endpoint: &SeenEndpoint,
-    report: impl Fn(Change<'_>),
+    findings: &UnboundedSender<Event>,
 ) -> Infallible {
     let id = endpoint.process_id();
     tokio::select! {
-        never = keep_probing(state, &id, endpoint.kind, &report) => never,
-        never = keep_listing_extensions(state, endpoint, &report) => never,
+        never = keep_probing(state, &id, endpoint.kind, findings) => never,
+        never = keep_listing_extensions(state, endpoint, findings) => never,
     }
 }
 
@@ -49,17 +47,14 @@ async fn keep_probing(
     state: &SharedState,
     id: &str,
     kind: EndpointKind,
-    report: &impl Fn(Change<'_>),
+    findings: &UnboundedSender<Event>,
 ) -> Infallible {
-    let mut started_at = Instant::now();
-    let (mut silence, mut postmaster, mut probed_at) = (Silence::default(), None, started_at);
+    let (mut silence, mut postmaster, mut probed_at) = (Silence::default(), None, Instant::now());
 
     loop {
         sleep_until(probed_at + PROBE_INTERVAL).await;
         let elapsed = std::mem::replace(&mut probed_at, Instant::now()).elapsed();
         let Some(process) = state.processes.find(id).filter(|process| process.running) else {
-            // Time in the queue of starts is not held against this node.
-            started_at = probed_at;
             continue;
         };
         let record = process.record;
@@ -80,17 +75,8 @@ async fn keep_probing(
             None
         };
 
-        if status.as_ref().is_some_and(|status| status.runs_script) {
-            // It may have begun to serve since that answer.
-            report(&|own| own.script = own.boot_id.is_none().then_some(ScriptState::Running));
-        }
-
-        let is_stuck = |status: &Status| {
-            let is_unelected = kind == EndpointKind::Primary && status.term == Term(0);
-            is_unelected && duties::may_win_elsewhere(&state.node.view(), status.needs_all_votes)
-        };
-        if status.as_ref().is_some_and(is_stuck) && started_at.elapsed() > ELECTION_TIMEOUT {
-            report(&|report| report.is_failing = true);
+        if let Some(status) = &status {
+            let _ = findings.send(Event::Probed(wait_of(status, kind)));
         }
 
         // A compute that was suspended together with its Postgres goes on with all its sessions
@@ -118,6 +104,18 @@ async fn keep_probing(
     }
 }
 
+fn wait_of(status: &Status, kind: EndpointKind) -> Wait {
+    if status.runs_script {
+        Wait::Script
+    } else if status.needs_all_votes {
+        Wait::AllVotes
+    } else if kind == EndpointKind::Primary && (status.term == Term(0) || status.is_shut_out) {
+        Wait::Quorum
+    } else {
+        Wait::Nothing
+    }
+}
+
 /// Whether Postgres begins a new session in time. `postmaster` gets the id of the process that
 /// listens.
 async fn takes_connection(record: &ProcessRecord, postmaster: &mut Option<u32>) -> bool {
@@ -138,7 +136,7 @@ async fn takes_connection(record: &ProcessRecord, postmaster: &mut Option<u32>) 
 async fn keep_listing_extensions(
     state: &SharedState,
     endpoint: &SeenEndpoint,
-    report: &impl Fn(Change<'_>),
+    findings: &UnboundedSender<Event>,
 ) -> Infallible {
     let id = &endpoint.process_id();
     let further_major = state.node.view().catalog.and_then(|catalog| {
@@ -160,7 +158,7 @@ async fn keep_listing_extensions(
         let api = ApiClient::new(&record.listen_http, &state.cluster, EXTENSIONS_INTERVAL);
         if let Ok(used) = api.get::<BTreeSet<String>>("/v1/extensions", &[]).await {
             let used: BTreeSet<String> = used.into_iter().map(|name| name + &suffix).collect();
-            report(&|report| report.extensions = &used & &disputed);
+            let _ = findings.send(Event::Uses(&used & &disputed));
         }
         last = Some((disputed, Instant::now()));
     }

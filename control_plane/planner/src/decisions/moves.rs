@@ -15,7 +15,7 @@ use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::roster::SAFEKEEPERS_MIN;
 use types::{Generation, NodeId};
 
-use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
+use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, Start, StorageWork};
 use crate::decisions::placement::{Objection, Placer, Subject};
 use crate::observed::deadlines::Now;
 use crate::observed::history::{Condition, History};
@@ -45,7 +45,10 @@ pub fn plan(view: &View, history: &History, now: Now, plan: &mut Plan) {
         plan_move(&mut placer, Subject::Pageserver(id), plan);
         placer.moving_pageservers.extend((plan.actions.len() > planned).then_some(id));
     }
-    for (branch, kind) in view.wanted_endpoints() {
+    // Endpoints with clients get the best places.
+    let mut endpoints = Vec::from_iter(view.wanted_endpoints());
+    endpoints.sort_by_cached_key(|(branch, kind)| history.is_asleep(branch, *kind));
+    for (branch, kind) in endpoints {
         plan_endpoint(&mut placer, branch, kind, plan);
     }
 
@@ -132,7 +135,7 @@ pub fn plan_endpoint(
     let fenced_by = report.and_then(|report| report.fenced_by);
     let is_outdated = branch.placement(kind).generation.is_some_and(|own| own < branch.generation);
     if (is_outdated || fenced_by.is_some()) && view.is_able(node_id) {
-        let place = |seen| CatalogChange::Place(seen, node_id, fenced_by.unwrap_or(Generation(0)));
+        let place = |_| place(placer, branch, kind, node_id);
         return change(&place, "restart", "the safekeepers know a newer generation than it has");
     }
 
@@ -217,7 +220,7 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
         }
         placer.note_move(subject, target);
         return plan.act(
-            assign(view, subject, Some(origin), None),
+            assign(placer, subject, Some(origin), None),
             &id,
             format!("stop and {what}"),
             why,
@@ -232,7 +235,7 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     }
 
     placer.note_move(subject, target);
-    plan.act(assign(view, subject, Some(origin), Some(target)), &id, what, why);
+    plan.act(assign(placer, subject, Some(origin), Some(target)), &id, what, why);
 }
 
 /// Places `subject`, which has no node, once its last process has stopped.
@@ -266,7 +269,7 @@ fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     placer.note_move(subject, target);
     let what = format!("start {id} on {}", view.roster.name_of(target));
     plan.act(
-        assign(view, subject, None, Some(target)),
+        assign(placer, subject, None, Some(target)),
         &id,
         what,
         "it should run, and has no node",
@@ -350,7 +353,7 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
     let (id, name) = (id_of(subject), view.roster.name_of(origin));
     let why = format!("{name} has more to run than another node");
     plan.act(
-        assign(view, subject, Some(origin), None),
+        assign(placer, subject, Some(origin), None),
         &id,
         format!("stop and move {id} from {name}"),
         why,
@@ -389,7 +392,12 @@ fn endpoint_to_spread<'a>(placer: &Placer<'a>) -> Option<(Subject<'a>, NodeId)> 
 }
 
 /// The action that gives `subject` to the node `to`, or releases it.
-fn assign(view: &View, subject: Subject<'_>, from: Option<NodeId>, to: Option<NodeId>) -> Action {
+fn assign(
+    placer: &Placer<'_>,
+    subject: Subject<'_>,
+    from: Option<NodeId>,
+    to: Option<NodeId>,
+) -> Action {
     let (branch, kind) = match subject {
         Subject::Endpoint(branch, kind) => (branch, kind),
         Subject::Pageserver(id) => {
@@ -397,12 +405,22 @@ fn assign(view: &View, subject: Subject<'_>, from: Option<NodeId>, to: Option<No
         }
     };
 
-    let seen = SeenEndpoint::of(branch, kind);
-    let fenced_by = view.endpoint(branch, kind).and_then(|report| report.fenced_by);
     Action::Catalog(match to {
-        Some(node_id) => CatalogChange::Place(seen, node_id, fenced_by.unwrap_or(Generation(0))),
-        None => CatalogChange::Release(seen),
+        Some(node_id) => place(placer, branch, kind, node_id),
+        None => CatalogChange::Release(SeenEndpoint::of(branch, kind)),
     })
+}
+
+fn place(placer: &Placer<'_>, branch: &Branch, kind: EndpointKind, to: NodeId) -> CatalogChange {
+    let fenced_by = placer.view.endpoint(branch, kind).and_then(|report| report.fenced_by);
+    let start =
+        if placer.history.is_asleep(branch, kind) { Start::ForNextClient } else { Start::Now };
+    CatalogChange::Place(
+        SeenEndpoint::of(branch, kind),
+        to,
+        fenced_by.unwrap_or(Generation(0)),
+        start,
+    )
 }
 
 fn id_of(subject: Subject<'_>) -> String {
@@ -532,7 +550,7 @@ mod tests {
         let seen = SeenEndpoint::of(&main, EndpointKind::Primary);
         assert_eq!(
             assign(&view, subject, Some(NodeId(1)), Some(NodeId(2))),
-            Action::Catalog(CatalogChange::Place(seen, NodeId(2), Generation(7)))
+            Action::Catalog(CatalogChange::Place(seen, NodeId(2), Generation(7), Start::Now))
         );
     }
 }

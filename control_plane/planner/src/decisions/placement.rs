@@ -191,7 +191,10 @@ impl<'a> Placer<'a> {
     }
 
     fn stays_behind(&self, id: NodeId, report: &Report) -> bool {
-        self.has_lasted(Condition::Behind(id, report.catalog_version), FOLLOW_TIMEOUT)
+        self.has_lasted(
+            Condition::Behind(id, report.catalog_version),
+            report.allowing_for_store(FOLLOW_TIMEOUT),
+        )
     }
 
     /// Whether the link between the node `id` and that of a pageserver has been cut for some

@@ -57,20 +57,32 @@ pub fn owner_of_seal(catalog: &Catalog, own_id: NodeId, id: TimelineId) -> Optio
     last.is_none_or(|last| last == own_id).then_some(branch)
 }
 
-/// Whether another host may do better with a primary that has not won its election here in time.
-/// One that needs the votes of all safekeepers would wait for the same ones anywhere, unless others
-/// reach a node that this one does not.
-pub fn may_win_elsewhere(view: &View, needs_all_votes: bool) -> bool {
-    !needs_all_votes || view.reports.keys().any(|id| view.is_cut(view.own_id, *id))
+/// Whether other nodes reach one that this node does not.
+pub fn others_reach_more(view: &View) -> bool {
+    view.reports.keys().any(|id| view.is_cut(view.own_id, *id))
 }
 
-/// Whether this node may start a pageserver.
+/// How a pageserver is started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageserverMode {
+    /// As the writer of its timelines.
+    Online,
+    /// Without the object store, to serve what its disk has.
+    Offline,
+}
+
+/// How this node may start a pageserver now, if at all.
 ///
-/// A start on a remembered roster could fence a successor, so the node must reach the object store,
-/// unless there is no other node.
-pub fn may_start_pageserver(view: &View, id: PageserverId) -> bool {
-    view.roster.node_of_pageserver(id) == Some(view.own_id)
-        && (view.own().reaches_store || view.roster.is_standalone())
+/// A start on a remembered roster could fence a successor. So without the object store the
+/// pageserver is kept from writing there, unless there is no other node.
+pub fn pageserver_mode(view: &View, id: PageserverId) -> Option<PageserverMode> {
+    if view.node_of_pageserver(id) != Some(view.own_id) {
+        None
+    } else if view.own().reaches_store || view.roster.is_standalone() {
+        Some(PageserverMode::Online)
+    } else {
+        (view.has_lost_store && view.catalog.is_some()).then_some(PageserverMode::Offline)
+    }
 }
 
 /// The value of [`Report::is_cut_from_pageserver`](crate::observed::report::Report).
@@ -122,8 +134,7 @@ mod tests {
     #[test]
     fn a_primary_that_needs_all_votes_moves_only_where_that_can_help() {
         let without_third = views(3, &[(1, 3), (2, 3)]).remove(0);
-        assert!(!may_win_elsewhere(&without_third, true));
-        assert!(may_win_elsewhere(&without_third, false));
-        assert!(may_win_elsewhere(&views(3, &[(1, 3)])[0], true));
+        assert!(!others_reach_more(&without_third));
+        assert!(others_reach_more(&views(3, &[(1, 3)])[0]));
     }
 }

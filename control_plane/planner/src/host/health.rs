@@ -13,8 +13,8 @@ pub const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 pub const LATE: Duration = Duration::from_secs(6);
 /// A compute that has neither answered nor run for this long hangs, and is killed.
 pub const HUNG: Duration = Duration::from_secs(12);
-/// A start that has not won its election after this long may do better on another node.
-pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(12);
+/// A primary that has found no quorum for this long may do better on another node.
+pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(12);
 /// After this number of early exits or failed starts in a row, another node may try.
 pub const FAILURES_MAX: u32 = 3;
 

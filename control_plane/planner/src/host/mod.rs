@@ -2,6 +2,7 @@
 
 pub mod budget;
 pub mod duties;
+pub mod endpoint;
 pub mod health;
 pub mod omissions;
 pub mod restarts;

@@ -1,7 +1,7 @@
 //! Which endpoints a node leaves out of the report that the others get (hazard H-V13).
 //!
 //! The catalog says where each endpoint is to run, so it is enough to report the number of those
-//! that serve, and to list those that do not. The first project's endpoints are always listed:
+//! that serve, and to list those that sleep or do not serve. The first project's endpoints are always listed:
 //! every node opens ports for them.
 
 use std::collections::BTreeSet;
@@ -131,6 +131,8 @@ mod tests {
         assert_eq!(pair.exchange(), (0, [true, true]));
 
         let id = PRIMARY.process_id("shop:a");
+        pair.views[0].own_mut().endpoints.get_mut(&id).unwrap().is_asleep = true;
+        assert_eq!(pair.exchange(), (1, [true, true]));
         pair.views[0].own_mut().endpoints.get_mut(&id).unwrap().boot_id = None;
         assert_eq!(pair.exchange(), (1, [false, true]));
     }

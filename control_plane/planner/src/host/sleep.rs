@@ -1,8 +1,8 @@
 //! When an endpoint sleeps, and when one that sleeps gives up its place on its node.
 //!
-//! Sleep and wake are the node's business and write no catalog. A sleeper that keeps its placement
-//! is listed in the node's routes and duties, though, and counts against its capacity. So the
-//! placement goes too after a long sleep, and the next client gets the endpoint a new one.
+//! Sleep and wake are the node's business and write no catalog, so they work while the object store
+//! is away. A sleeper counts against its node's capacity, though. On a node that is nearly full it
+//! gives its placement up, and the next client gets the endpoint a new one.
 
 use std::time::Duration;
 
@@ -17,9 +17,6 @@ pub const PERIOD_DEFAULT: Duration = Duration::from_secs(300);
 /// An endpoint that no client has logged in to since its start sleeps after this time at most
 /// (hazard H-V11).
 const UNUSED_MAX: Duration = Duration::from_secs(10);
-/// How long a sleeper keeps its place, and how long on a node that is nearly full.
-const PLACED_MAX: Duration = Duration::from_secs(3600);
-const PLACED_MAX_IF_FULL: Duration = Duration::from_secs(2);
 
 /// Whether an endpoint has been idle for long enough. `since_use` is the time since the last login,
 /// byte or work, if there was any since it has started.
@@ -41,13 +38,12 @@ pub fn reasons(mut work: Vec<String>, sessions: &[i32], proxied: &[i32]) -> Vec<
     work
 }
 
-/// Whether an endpoint of this node that has slept for this long should offer its placement. One of
-/// the first project keeps it, since its port is open only meanwhile.
-pub fn offers_placement(view: &View, branch: &Branch, asleep_for: Duration) -> bool {
+/// Whether a sleeper of this node should offer its placement. One of the first project keeps it,
+/// since its port is open only meanwhile.
+pub fn offers_placement(view: &View, branch: &Branch) -> bool {
     let own = view.own();
     let is_full = own.capacity.is_some_and(|capacity| 10 * own.load() >= 9 * capacity);
-    let limit = if is_full { PLACED_MAX_IF_FULL } else { PLACED_MAX };
-    !branch.has_ports() && view.controller().is_some() && asleep_for >= limit
+    is_full && !branch.has_ports() && view.controller().is_some()
 }
 
 #[cfg(test)]

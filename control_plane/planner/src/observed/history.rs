@@ -88,6 +88,8 @@ struct Failure {
 struct Past {
     node_id: Option<NodeId>,
     is_failing: bool,
+    /// Whether the endpoint slept when it was last seen to take clients.
+    is_asleep: Option<bool>,
     last_move: Option<Move>,
     failures: BTreeMap<NodeId, Failure>,
     extensions: BTreeSet<String>,
@@ -160,6 +162,9 @@ impl History {
             let is_failing = report.is_some_and(|report| report.is_failing)
                 && view.has_pageserver(view.pageserver_of(branch));
             past.observe(branch.placement(kind).node_id, is_failing, &self.boot_ids, now);
+            if let Some(report) = report.filter(|report| report.boot_id.is_some()) {
+                past.is_asleep = Some(report.is_asleep);
+            }
             past.extensions
                 .extend(report.iter().flat_map(|report| report.extensions.iter().cloned()));
             self.work.insert(work, past);
@@ -222,6 +227,15 @@ impl History {
     pub fn failed_at(&self, work: Work, node_id: NodeId, now: Now) -> Option<Duration> {
         let failure = self.work.get(&work)?.failures.get(&node_id)?;
         (now.uptime < failure.last_seen_at + failure.avoided_for).then_some(failure.last_seen_at)
+    }
+
+    /// Whether an endpoint sleeps, or slept until its node was lost. In doubt it counts as awake,
+    /// unless a recovery has taken it from its node.
+    pub fn is_asleep(&self, branch: &Branch, kind: EndpointKind) -> bool {
+        let placement = branch.placement(kind);
+        let past = self.work.get(&Work::Endpoint(branch.branch_id, kind));
+        let seen = past.and_then(|past| past.is_asleep);
+        seen.unwrap_or(placement.begins_asleep && placement.node_id.is_none())
     }
 
     /// The extensions that an endpoint was seen to use, of those that some node lacks.

@@ -5,11 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use catalog::branch::BranchId;
 use consensus::Member;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, Major, NodeId, PageserverId, TimelineId};
+
+/// Reading the catalog or starting a process waits for no more requests to the object store.
+const REQUESTS_IN_A_ROW: u32 = 16;
 
 /// The state of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +42,8 @@ pub struct Report {
     pub has_majority: bool,
     /// Whether its last read from the object store succeeded.
     pub reaches_store: bool,
+    /// How long the object store has lately taken for an answer, in whole seconds.
+    pub store_delay_seconds: u32,
     /// For some seconds it has not reached the node of some pageserver, although others do.
     pub is_cut_from_pageserver: bool,
     /// It [cannot commit](crate::observed::view::View::can_commit). Others could come to another
@@ -124,6 +130,12 @@ pub struct PageserverReport {
 }
 
 impl Report {
+    /// The time to allow this node for work that needs the object store, and that takes at most
+    /// `timeout` while the store is fast.
+    pub fn allowing_for_store(&self, timeout: Duration) -> Duration {
+        timeout + Duration::from_secs(self.store_delay_seconds.into()) * REQUESTS_IN_A_ROW
+    }
+
     /// How many endpoints the node runs, starts or stops.
     pub fn load(&self) -> usize {
         self.endpoints.len() + self.omissions.count
@@ -135,10 +147,8 @@ impl Report {
         let allowed = std::mem::take(&mut brief.omissions.allowed);
         brief.endpoints.retain(|id, endpoint| {
             let (placed_at, boot_id) = (endpoint.placed_at, endpoint.boot_id);
-            // Sleep is the business of this node alone.
-            let is_asleep = endpoint.is_asleep;
             let has_no_news =
-                *endpoint == EndpointReport { placed_at, boot_id, is_asleep, ..Default::default() };
+                *endpoint == EndpointReport { placed_at, boot_id, ..Default::default() };
             !(boot_id.is_some() && has_no_news && allowed.contains(id))
         });
         brief.omissions.count = self.endpoints.len() - brief.endpoints.len();
@@ -228,7 +238,7 @@ impl ScriptState {
     }
 }
 
-/// An endpoint as its node sees it.
+/// The wire form of an [`EndpointState`](crate::host::endpoint::EndpointState).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointReport {
@@ -248,7 +258,7 @@ pub struct EndpointReport {
     pub script: Option<ScriptState>,
     /// Why its last start failed, until one succeeds.
     pub failure: Option<String>,
-    /// It fails again and again, or its start makes no progress: another node may do better.
+    /// It fails again and again, or finds no quorum: another node may do better.
     pub is_failing: bool,
     /// It has no process now: it waits for its next attempt, or for a new placement.
     pub is_down: bool,

@@ -34,6 +34,9 @@ pub struct View {
     pub catalog: Option<Arc<Catalog>>,
     /// Its own report, and the latest one of each node that it or a neighbour can reach.
     pub reports: Reports,
+    /// Its last read from the object store has failed. Before the first read, that is not so
+    /// although the node does not report that it reaches the store.
+    pub has_lost_store: bool,
     /// Its own report as the others get it, once one has asked.
     brief: OnceLock<Arc<Report>>,
     /// What each node that it can reach has told it last.
@@ -74,6 +77,7 @@ impl View {
             roster,
             catalog: None,
             reports,
+            has_lost_store: false,
             brief: OnceLock::new(),
             told: BTreeMap::new(),
             newest_voters: None,
@@ -95,6 +99,7 @@ impl View {
 
     /// Notes whether the last read from the object store has succeeded.
     pub fn set_reaches_store(&mut self, reaches_store: bool) {
+        self.has_lost_store = !reaches_store;
         if self.own().reaches_store != reaches_store {
             self.own_mut().reaches_store = reaches_store;
             self.update();

@@ -147,6 +147,10 @@ impl HttpConnector for Route {
                 };
                 tokio::select! {
                     answer = &mut exchange => {
+                        let status = answer.as_ref().map(|answer| answer.status());
+                        if status.is_ok_and(|status| !status.is_server_error()) {
+                            crate::requests::note_answer(progress.lock().last.elapsed());
+                        }
                         return answer.inspect(|_| *pool.unanswered_since.lock() = None);
                     }
                     () = tokio::time::sleep(left) => {}

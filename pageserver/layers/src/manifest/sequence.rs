@@ -14,10 +14,11 @@ use bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
+use types::TimelineId;
 
 use super::stored::Manifest;
 use super::{Content, Stamp, rules};
-use crate::StorageError;
+use crate::{OutageCopies, StorageError};
 
 /// Edits that are read at the same time.
 const REQUESTS_AT_ONCE: usize = 32;
@@ -33,6 +34,8 @@ pub struct ManifestSequence {
     is_ours: bool,
     /// The manifest that follows, as it is put, until its outcome is known.
     unresolved: Option<(Manifest, Bytes)>,
+    /// The manifest that was last copied for an outage.
+    copied: Option<Stamp>,
 }
 
 /// What became of a manifest.
@@ -62,6 +65,7 @@ impl ManifestSequence {
             newest: first,
             is_ours: true,
             unresolved: None,
+            copied: None,
         }))
     }
 
@@ -73,7 +77,7 @@ impl ManifestSequence {
         newest: Manifest,
         is_ours: bool,
     ) -> ManifestSequence {
-        ManifestSequence { bucket, prefix, newest, is_ours, unresolved: None }
+        ManifestSequence { bucket, prefix, newest, is_ours, unresolved: None, copied: None }
     }
 
     /// Number and writer of the newest durable manifest.
@@ -167,6 +171,21 @@ impl ManifestSequence {
         Ok(Outcome::Durable)
     }
 
+    /// Makes sure that `copies` has the newest durable manifest of the timeline `id`.
+    pub async fn copy_to(&mut self, copies: Option<&OutageCopies>, id: TimelineId) {
+        let Some(copies) = copies else { return };
+        if self.copied == Some(self.stamp()) {
+            return;
+        }
+        match self.newest.to_copy() {
+            Ok((bytes, _)) if !self.content().head.deleted => {
+                copies.put(copy_name(id), format!("{:016x}", self.stamp().sequence), bytes).await;
+            }
+            _ => copies.remove(&copy_name(id)).await,
+        }
+        self.copied = Some(self.stamp());
+    }
+
     /// Deletes the manifests that the newest has made obsolete. A failure only leaves a few unused
     /// kilobytes behind.
     pub fn delete_obsolete(&self) -> impl Future<Output = ()> + use<> {
@@ -179,6 +198,15 @@ impl ManifestSequence {
             }
         }
     }
+}
+
+fn copy_name(id: TimelineId) -> String {
+    format!("{id}.manifest")
+}
+
+/// Reads what [`ManifestSequence::copy_to`] has written. No manifest can be put after this one.
+pub async fn read_copy(copies: &OutageCopies, id: TimelineId) -> Option<Manifest> {
+    Manifest::decode(None, &copies.get(&copy_name(id)).await?).ok()
 }
 
 /// Reads the newest manifest of the timeline whose objects lie below `prefix`; `None` if there is

@@ -16,6 +16,7 @@ impl Timeline {
     /// Changes that come during the put are left to the next call, since they may never end.
     pub(crate) async fn publish(&self) -> Result<(), StorageError> {
         let mut manifests = self.manifests.lock().await;
+        let copies = self.context.config.outage_copies.as_ref();
         loop {
             let content = {
                 let state = self.state();
@@ -30,6 +31,7 @@ impl Timeline {
             // Otherwise an earlier manifest may have to be put first.
             let is_last = manifests.is_settled();
             if !manifests.prepare(content)? {
+                manifests.copy_to(copies, self.id).await;
                 return Ok(());
             }
             let attaching_nonce = manifests.attaching_nonce();
@@ -44,6 +46,7 @@ impl Timeline {
                         state.lsns.remote_consistent_lsn =
                             state.lsns.remote_consistent_lsn.max(durable)
                     });
+                    manifests.copy_to(copies, self.id).await;
                     let deleting = manifests.delete_obsolete();
                     if attaching_nonce.is_some() {
                         // The start of a compute waits for this call.

@@ -416,7 +416,7 @@ async fn the_next_node_copies_layers_ahead_unless_its_disk_takes_none() {
     let bucket: Arc<dyn bucket::Bucket> = far.site.bucket.clone();
     let dir = far.site.dir.path();
     let update =
-        async || layers::mirror::update(&bucket, TenantId([9; 16]), &[id(1)], dir, ROOM).await;
+        async || layers::mirror::update(&bucket, TenantId([9; 16]), &[id(1)], &[], dir, ROOM).await;
 
     std::fs::write(dir.join(id(1).to_string()), "no folder").unwrap();
     assert_eq!(far.cost(async { update().await.unwrap_err() }).await.requests, 1);

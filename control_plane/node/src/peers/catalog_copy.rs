@@ -1,0 +1,67 @@
+//! Keeps a copy of the catalog on the node's disk, with which the node serves after a restart
+//! during an outage of the object store.
+//!
+//! The copy counts only if it has the newest version that the node has seen. The node then knows
+//! what it would know if it had kept running, and an old generation deposes no successor (hazard
+//! H-N10). Nothing is ever written to the store on the basis of the copy.
+//!
+//! A standalone node keeps none. Only the store can tell it that the cluster was restored on
+//! another machine meanwhile.
+//!
+//! # Crash story
+//! The file is replaced as a whole. A crash just after a change leaves an older copy, and the node
+//! then waits for the store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::store::catalog_file::{CatalogFile, Object};
+use planner::observed::view::View;
+use tokio::time::{Instant, sleep};
+
+use crate::shared::blocking;
+use crate::shared::state::SharedState;
+
+/// The copy, below the node's directory.
+pub const FILE: &str = "catalog.copy";
+/// After each write comes a pause that is this many times as long, since a catalog may be large.
+const PAUSE_FACTOR: u32 = 10;
+const ERROR_DELAY: Duration = Duration::from_secs(10);
+
+/// Copies each new catalog, for as long as the node runs.
+pub async fn run(state: Arc<SharedState>) {
+    let mut copied = None;
+    loop {
+        let is_new = |view: &View| view.catalog.clone().filter(|new| Some(new.nonce) != copied);
+        let catalog = state.node.until(is_new).await;
+        let nonce = catalog.nonce;
+        let file = state.cluster.dir.join(FILE);
+        let began = Instant::now();
+        let writing = blocking::run(move || {
+            let (_, bytes) = CatalogFile::write(None, Catalog::clone(&catalog));
+            Ok(wire::durable_file::write(&file, &bytes)?)
+        });
+
+        if let Err(error) = writing.await {
+            tracing::warn!("the catalog is not copied to this disk: {error}");
+            sleep(ERROR_DELAY).await;
+        } else {
+            copied = Some(nonce);
+            sleep((began.elapsed() * PAUSE_FACTOR).min(ERROR_DELAY)).await;
+        }
+    }
+}
+
+/// Lets the copy stand in for a catalog that could not be read from the object store.
+pub async fn fall_back(state: &SharedState) {
+    let file = state.cluster.dir.join(FILE);
+    if state.node.is_standalone() || !file.exists() {
+        return;
+    }
+    let read = move || Ok(CatalogFile::read(None, Object::decode(&std::fs::read(file)?)?)?);
+    match blocking::run(read).await {
+        Ok(copy) => state.catalog.fall_back_to(copy.catalog).await,
+        Err(error) => tracing::warn!("this node's copy of the catalog cannot be used: {error}"),
+    }
+}

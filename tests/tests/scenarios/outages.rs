@@ -1,0 +1,51 @@
+//! Hosts that are lost or restarted while their endpoints sleep, or while the object store is away.
+
+use harness::{Hosts, eventually, in_own_network, query};
+
+const SLEEPER: &str = "endpoint-shop%3Amain";
+
+#[test]
+fn a_sleeper_of_a_lost_host_starts_only_for_its_next_client() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_with_folder(3);
+        let shop = hosts.create_project("shop", &["--sleep-after", "2s"]);
+        shop.sql("CREATE TABLE t AS SELECT 7");
+        hosts.await_sleep(SLEEPER);
+        let has_run = |hosts: &Hosts, host| hosts.dir(host).join(SLEEPER).join("log").exists();
+        let home = (1..=3).find(|host| has_run(&hosts, *host)).expect("a host");
+
+        hosts.kill(home);
+        hosts.commit_through(home % 3 + 1).await;
+        hosts.await_sleep(SLEEPER);
+        assert!(hosts.running().into_iter().all(|host| !has_run(&hosts, host)));
+        assert_eq!(shop.at(&hosts.address(home % 3 + 1)).sql("TABLE t"), "7");
+    });
+}
+
+#[test]
+fn all_nodes_restart_and_serve_while_the_store_is_away() {
+    in_own_network(async {
+        let mut hosts = Hosts::start(3).await;
+        query(&hosts.url(1), "CREATE TABLE t AS SELECT generate_series(1, 1000) i");
+        query(&hosts.url(1), "ALTER SYSTEM SET work_mem = '7MB'");
+        let shop = hosts.create_project("shop", &["--sleep-after", "2s"]);
+        shop.sql("CREATE TABLE t AS SELECT 7");
+        hosts.await_sleep(SLEEPER);
+
+        for host in 1..=3 {
+            hosts.cut_store(host);
+        }
+        query(&hosts.url(1), "INSERT INTO t VALUES (0)");
+        (1..=3).for_each(|host| hosts.kill(host));
+        (1..=3).for_each(|host| hosts.boot(host));
+        hosts.commit_through(2).await;
+        query(&hosts.url(3), "INSERT INTO t VALUES (0)");
+        assert_eq!(query(&hosts.url(3), "SHOW work_mem"), "7MB");
+        eventually("the sleeper wakes", || shop.psql("TABLE t").as_deref() == Ok("7"));
+
+        hosts.heal();
+        hosts.await_ready();
+        hosts.varve(1, &["branch", "create", "later"]);
+        assert_eq!(hosts.varve(1, &["psql", "later", "-XAtc", "SELECT count(*) FROM t"]), "1002");
+    });
+}
