@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
-use wire::compute::StoredPassword;
 use wire::safekeeper::Boundary;
 
 use crate::branch_name::{self, DEFAULT_PROJECT, MAIN};
 use crate::error::CatalogError;
+use crate::preparation::Preparation;
 use crate::roles::EndpointKind;
 
 /// Marks the names of hidden branches. No name that a user can choose contains this character.
@@ -116,17 +116,6 @@ pub struct Password {
     pub encrypted: Option<String>,
 }
 
-/// Where and when a branch was made.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Beginning {
-    /// Its branch point.
-    #[schema(value_type = String)]
-    pub lsn: Lsn,
-    /// The time of its creation.
-    #[schema(value_type = String)]
-    pub time: Timestamp,
-}
-
 /// One branch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Branch {
@@ -218,16 +207,9 @@ pub struct Branch {
     /// replica's pages.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_standby: bool,
-    /// No start has confirmed yet that the subscriptions which the branch inherited are disabled.
-    /// The catalog records this, because the next start may be on another host
-    /// (hazard H-P6c).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(ignore)]
-    pub may_inherit_subscriptions: bool,
-    /// Present once a first start that had to change its data is confirmed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(ignore, value_type = Object)]
-    pub first_start: Option<FirstStart>,
+    /// What its first start has to do.
+    #[serde(flatten)]
+    pub preparation: Preparation,
     /// It cannot be deleted or reset, and a restore must keep its present state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub protected: bool,
@@ -239,17 +221,6 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore)]
     pub owner_verifier: Option<String>,
-    /// The passwords that its other roles had just before a restore, by name. They are here only
-    /// until the next start has put them back.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schema(ignore, value_type = Object)]
-    pub kept_passwords: BTreeMap<String, StoredPassword>,
-    /// Its data may have other passwords than its own. Until a start has confirmed it, each start
-    /// gives the owner [the newest](Branch::newest_verifier), and all other roles their
-    /// `kept_passwords` or none.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(ignore)]
-    pub resets_passwords: bool,
     /// It, or a branch that it came from, was given passwords of its own. Its past has others.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_own_passwords: bool,
@@ -271,23 +242,6 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub restored_at: Option<Timestamp>,
-    /// The number of the branch, this one or one that its data comes from, that was made without
-    /// the rows of its parent. The first start of each timeline makes sure that they are gone.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u32>)]
-    pub schema_only: Option<BranchId>,
-    /// Where and when that branch began.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schema_only_since: Option<Beginning>,
-    /// Its first start runs the project's branch script, unless the data has a mark with this
-    /// number.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u32>)]
-    pub script_mark: Option<BranchId>,
-    /// A recovery may have undone its masking, so it does not start if the script was removed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(ignore)]
-    pub needs_script: bool,
     /// What the client that made it through `/api/v2` has noted about it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
@@ -298,21 +252,9 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_connect_out: bool,
     /// Fields that only a newer program knows (hazard H-N18).
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "crate::preparation::other_fields")]
     #[schema(ignore, value_type = Object)]
     pub unknown: serde_json::Map<String, serde_json::Value>,
-}
-
-/// What a recovery must know of a first start. The catalog reaches the object store before the WAL,
-/// so it may outlive the work that it has confirmed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FirstStart {
-    /// The timeline that the branch had then.
-    pub pg_timeline_id: PgTimelineId,
-    /// The WAL of its work ends at or before this.
-    pub end_lsn: Lsn,
-    /// [`Branch::resets_passwords`] at that time.
-    pub resets_passwords: bool,
 }
 
 impl Branch {
@@ -352,23 +294,16 @@ impl Branch {
             placement: Placement::default(),
             replica_placement: Placement::default(),
             has_standby: false,
-            may_inherit_subscriptions: false,
-            first_start: None,
+            preparation: Preparation::default(),
             protected: false,
             password: None,
             owner_verifier: None,
-            kept_passwords: BTreeMap::new(),
-            resets_passwords: false,
             has_own_passwords: false,
             settings: BTreeMap::new(),
             sleep_after_seconds: None,
             created_by: None,
             branched_at: None,
             restored_at: None,
-            schema_only: None,
-            schema_only_since: None,
-            script_mark: None,
-            needs_script: false,
             annotations: BTreeMap::new(),
             is_followed: false,
             may_connect_out: false,
@@ -407,28 +342,7 @@ impl Branch {
 
     /// Whether this very branch was made without the rows of its parent.
     pub fn is_schema_only(&self) -> bool {
-        self.schema_only == Some(self.branch_id)
-    }
-
-    /// Makes it a branch without the rows of its parent.
-    pub fn make_schema_only(&mut self) {
-        self.schema_only = Some(self.branch_id);
-        self.schema_only_since = Some(Beginning { lsn: self.start_lsn, time: self.created_at });
-    }
-
-    /// Takes over [`Branch::schema_only`] from the `source` of its data, unless it begins in the
-    /// past before the branch that was to have no rows. `time` is that moment, if it is one.
-    pub fn inherit_schema_only(&mut self, source: &Branch, is_past: bool, time: Option<Timestamp>) {
-        let is_before = |since: Beginning| match time {
-            Some(time) => time < since.time,
-            // This position is both the parent's end and that branch's beginning.
-            None if self.start_lsn == since.lsn => !source.is_schema_only(),
-            None => self.start_lsn < since.lsn,
-        };
-        if !is_past || !source.schema_only_since.is_some_and(is_before) {
-            self.schema_only = source.schema_only;
-            self.schema_only_since = source.schema_only_since;
-        }
+        self.preparation.emptying.schema_only == Some(self.branch_id)
     }
 
     /// Fails if it [is followed](Branch::is_followed).
@@ -439,14 +353,6 @@ impl Branch {
     /// Fails if it is protected.
     pub fn check_unprotected(&self) -> Result<(), CatalogError> {
         if self.protected { Err(CatalogError::Protected(self.name.clone())) } else { Ok(()) }
-    }
-
-    /// Whether a timeline that is made from this branch, as it is now or as it was in the past,
-    /// must replace its passwords in order to have `password`.
-    pub fn needs_password_reset(&self, password: Option<&Password>, is_past: bool) -> bool {
-        self.password.as_ref() != password
-            || self.resets_passwords
-            || (self.has_own_passwords && is_past)
     }
 
     /// The verifier that its owner gets when its passwords are replaced.
@@ -496,7 +402,9 @@ impl Branch {
     /// Takes the generation after its own and after `seen`, for a start of its primary or a fence.
     pub fn take_generation(&mut self, seen: Generation) -> Generation {
         let is_first = self.generation == Generation(0);
-        self.may_inherit_subscriptions |= is_first && self.ancestor.is_some() && !self.is_followed;
+        if is_first && self.ancestor.is_some() && !self.is_followed {
+            self.preparation.begin();
+        }
         self.generation = Generation(self.generation.max(seen).0.saturating_add(1));
         self.generation
     }
@@ -553,28 +461,8 @@ impl Branch {
     /// Whether its primary has not completed the start that writes that checkpoint, and either
     /// should run or has secrets to remove.
     pub fn is_in_first_start(&self) -> bool {
-        (self.may_inherit_subscriptions && self.placement.should_run)
-            || self.may_have_parents_secrets()
-    }
-
-    /// Whether its first start has begun, and may not yet have removed the rows or passwords that
-    /// its clients must not get.
-    pub fn may_have_parents_secrets(&self) -> bool {
-        self.may_inherit_subscriptions
-            && (self.script_mark.is_some() || self.schema_only.is_some() || self.resets_passwords)
-    }
-
-    /// Records that its WAL after `end_lsn` is lost. If the first start has written some of that,
-    /// the next start does its work again.
-    pub fn note_lost_wal(&mut self, end_lsn: Lsn) {
-        let is_lost = |first: &mut FirstStart| {
-            first.pg_timeline_id == self.pg_timeline_id && end_lsn < first.end_lsn
-        };
-        if let Some(first) = self.first_start.take_if(is_lost) {
-            self.may_inherit_subscriptions = true;
-            self.resets_passwords |= first.resets_passwords;
-            self.needs_script = self.script_mark.is_some();
-        }
+        self.preparation.is_under_way()
+            && (self.placement.should_run || self.preparation.has_steps())
     }
 
     /// Deletes it for users, and frees its name. No endpoint of it may be left.

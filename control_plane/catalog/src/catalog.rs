@@ -16,6 +16,7 @@ use crate::branch_tree::BranchTree;
 use crate::clients::{Service, is_default};
 use crate::error::CatalogError;
 use crate::import::TIMELINE_GAP;
+use crate::preparation::{Descent, Point, Preparation, Purpose};
 use crate::project::{DatabaseSystem, Projects};
 use crate::roles::EndpointKind;
 
@@ -301,9 +302,9 @@ impl Catalog {
         let mut draft = self.next_branch(&seen.name, id, ancestor, start, now);
         draft.hide();
         (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
-        draft.resets_passwords = seen.has_own_passwords;
-        draft.inherit_schema_only(seen, false, None);
-        (draft.script_mark, draft.needs_script) = (seen.script_mark, seen.script_mark.is_some());
+        draft.password.clone_from(&seen.password);
+        let descent = Descent { source: seen, point: Point::PastLsn, purpose: Purpose::Recover };
+        draft.preparation = Preparation::derive(self, &draft, descent);
         if seen.is_followed {
             (draft.is_followed, draft.pg_timeline_id) = (true, seen.pg_timeline_id);
         }
@@ -343,12 +344,8 @@ impl Catalog {
             stage: Stage::Complete,
             former_ids: vec![],
             password: draft.password.clone().or_else(|| old.password.clone()),
-            resets_passwords: draft.resets_passwords,
+            preparation: draft.preparation.clone(),
             restored_at: Some(draft.created_at),
-            schema_only: draft.schema_only,
-            schema_only_since: draft.schema_only_since,
-            script_mark: draft.script_mark,
-            needs_script: draft.needs_script,
             is_followed: draft.is_followed,
             ..old.clone()
         };
@@ -369,9 +366,6 @@ impl Catalog {
             };
             new.set_placement(kind, stopped);
             old.set_placement(kind, Placement { last_node_id, ..Placement::default() });
-        }
-        if !old.resets_passwords {
-            old.kept_passwords.clear();
         }
         match keep_as {
             Some(name) => {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use types::{Generation, Lsn, NodeId, TimelineId};
 
 use crate::addresses::{FIRST_BRANCH_PORT, LAST_BRANCH_PORT, POSTGRES_PORT};
-use crate::branch::{Branch, FirstStart, Placement};
+use crate::branch::{Branch, Placement};
 use crate::roles::EndpointKind;
 use crate::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN};
 
@@ -197,22 +197,14 @@ impl Catalog {
         end_lsn: Option<Lsn>,
     ) -> Result<(), CatalogError> {
         let branch = self.same_endpoint(seen)?;
-        if !branch.may_inherit_subscriptions {
+        if !branch.preparation.is_under_way() {
             return Ok(());
         }
         // Whether subscriptions are still inherited shows in the data itself.
-        let has_worked = branch.may_have_parents_secrets() || self.begins_with_source(branch);
-        let Branch { pg_timeline_id, resets_passwords, .. } = *branch;
-        let first_start = end_lsn.filter(|_| has_worked).map(|end_lsn| FirstStart {
-            pg_timeline_id,
-            end_lsn,
-            resets_passwords,
-        });
-
+        let has_worked = branch.preparation.has_steps() || self.begins_with_source(branch);
+        let end_lsn = if has_worked { end_lsn } else { None };
         self.branches.change(seen.timeline_id, |branch| {
-            (branch.first_start, branch.needs_script) = (first_start, false);
-            (branch.may_inherit_subscriptions, branch.resets_passwords) = (false, false);
-            branch.kept_passwords.clear();
+            branch.preparation.confirm(branch.pg_timeline_id, end_lsn);
         });
         Ok(())
     }
@@ -278,7 +270,7 @@ mod tests {
     fn a_first_start_is_due_again_only_if_its_own_wal_is_lost() {
         let mut catalog = catalog();
         let dev = place(&mut catalog, "dev");
-        catalog.branches.change(dev.timeline_id, |dev| dev.resets_passwords = true);
+        catalog.branches.change(dev.timeline_id, |dev| dev.preparation.passwords.is_due = true);
         let seen = SeenEndpoint::of(&dev, EndpointKind::Primary);
         for _ in 0..2 {
             catalog.confirm_first_start(&seen, Some(Lsn(800))).unwrap();
@@ -287,8 +279,8 @@ mod tests {
         let is_due = |end, resets: u32| {
             let mut dev = catalog.branch("dev").unwrap().clone();
             dev.pg_timeline_id.0 += resets;
-            dev.note_lost_wal(Lsn(end));
-            dev.may_have_parents_secrets()
+            dev.preparation.note_lost_wal(dev.pg_timeline_id, Lsn(end));
+            dev.preparation.is_under_way() && dev.preparation.has_steps()
         };
         assert_eq!([is_due(792, 0), is_due(800, 0), is_due(792, 1)], [true, false, false]);
     }
@@ -318,7 +310,7 @@ mod tests {
         let placed = catalog.place(&seen, NodeId(1), Generation(7)).unwrap();
 
         assert_eq!(placed.placement.generation, Some(Generation(8)));
-        assert!(placed.may_inherit_subscriptions);
+        assert!(placed.preparation.is_under_way());
         assert!(catalog.place(&seen, NodeId(2), Generation(0)).is_err());
         assert!(catalog.release(&seen, false).is_err());
     }

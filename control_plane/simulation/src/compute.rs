@@ -108,7 +108,7 @@ impl World {
         let newest = self.catalog.as_ref()?.same_endpoint(seen).ok()?;
         let is_open =
             compute.state.admission() == Admission::Open && seen.kind == EndpointKind::Primary;
-        if is_open && newest.may_inherit_subscriptions {
+        if is_open && newest.preparation.is_under_way() {
             self.violate(Invariant::PreparationComesFirst, seen.process_id());
         }
         Some(())

@@ -486,7 +486,7 @@ impl World {
         let has_its_place = |(branch, kind): &(&Branch, EndpointKind)| {
             let promised = self.timelines.get(&branch.timeline_id).map(|(newest, _)| *newest);
             branch.placement(*kind).node_id.is_some_and(|id| self.has_quorum(id))
-                && !branch.may_inherit_subscriptions
+                && !branch.preparation.is_under_way()
                 && promised.is_some_and(|newest| Some(newest) <= branch.placement.generation)
                 && self.roster.node_of_pageserver(catalog.pageserver_of(branch)).is_some()
         };

@@ -81,8 +81,7 @@ pub fn shown(branch: Branch) -> Branch {
         name,
         password: None,
         owner_verifier: None,
-        kept_passwords: Default::default(),
-        first_start: None,
+        preparation: branch.preparation.shown(),
         // A field of a newer version may be a secret, too.
         unknown: Default::default(),
         ..branch

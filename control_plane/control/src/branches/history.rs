@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::{Branch, Position};
 use catalog::import::Consistent;
+use catalog::preparation::Point;
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use types::{Lsn, TimelineId};
@@ -23,6 +24,11 @@ pub enum Moment {
 }
 
 impl Moment {
+    /// How a branch point was chosen that is `at` a moment, or in the present.
+    pub fn point(at: Option<Moment>) -> Point {
+        at.map_or(Point::Present, |at| at.time().map_or(Point::PastLsn, Point::PastTime))
+    }
+
     /// The time, if it is one.
     pub fn time(self) -> Option<Timestamp> {
         if let Moment::Time(time) = self { Some(time) } else { None }

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use catalog::branch::{Branch, Placement, Stage};
+use catalog::preparation::{Descent, Preparation, Purpose};
 use catalog::{Catalog, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
@@ -188,24 +189,13 @@ pub async fn create(
         let present = catalog.same_branch(&parent)?.clone();
         let password = password.clone().or_else(|| parent.password.clone());
         let Extras { created_by, annotations, lacks_endpoint, .. } = new.extras.clone();
-        let mut next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
-        next.inherit_schema_only(&present, moment.is_some(), moment.and_then(Moment::time));
-        if new.schema_only {
-            next.make_schema_only();
-        }
+        let next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
         // A view of the past shows what its parent has had, to those who may read the parent.
-        next.script_mark = if created_by.is_none() && (new.ephemeral || new.without_script) {
-            present.script_mark
-        } else {
-            catalog.script_mark_for(&next, &present)
-        };
-        if !new.new_passwords && moment.is_none() {
-            next.kept_passwords = present.kept_passwords;
-        }
-        let branch = Branch {
+        let runs_script = created_by.is_some() || !(new.ephemeral || new.without_script);
+        let purpose = Purpose::Create { schema_only: new.schema_only, runs_script };
+        let mut branch = Branch {
             parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,
-            needs_script: present.needs_script,
             settings: present.settings,
             created_by,
             annotations,
@@ -219,12 +209,15 @@ pub async fn create(
             branched_at: moment.and_then(Moment::time),
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
-            resets_passwords: parent.needs_password_reset(password.as_ref(), moment.is_some()),
             has_own_passwords: new.new_passwords || parent.has_own_passwords,
             password,
             owner_verifier: if new.new_passwords { None } else { present.owner_verifier },
             ..next
         };
+        // `parent` is from before the branch point was chosen. A first start that has ended since
+        // is not in the child's data.
+        let descent = Descent { source: &parent, point: Moment::point(moment), purpose };
+        branch.preparation = Preparation::derive(catalog, &branch, descent);
         catalog.branches.put(branch.clone());
         Ok(branch)
     };

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use catalog::branch::{Branch, Position, Stage};
+use catalog::preparation::{Descent, Preparation, Purpose};
 use catalog::{Catalog, branch_name};
 use jiff::Timestamp;
 use node::shared::node::Operation;
@@ -211,7 +212,7 @@ async fn replace_timeline(
 
     let mut switched = Switched::new(switched, start_errors, staleness.clone());
     if let Passwords::Unknown(reason) = passwords
-        && switched.branch.resets_passwords
+        && switched.branch.preparation.passwords.is_due
     {
         switched.warnings.push(format!(
             "the passwords of '{}' were not kept, since {reason}. Its owner has the newest \
@@ -273,10 +274,9 @@ async fn make_draft_on(
         let is_shared = catalog.import_of(branch.project()).is_some()
             && !(branch.has_own_passwords || source.has_own_passwords);
         draft.password = if is_shared { source } else { branch }.password.clone();
-        draft.resets_passwords = source.needs_password_reset(draft.password.as_ref(), at.is_some());
-        draft.inherit_schema_only(source, at.is_some(), at.and_then(Moment::time));
-        draft.script_mark = catalog.script_mark_for_restore(branch, &draft, source);
-        draft.needs_script = source.needs_script && draft.script_mark.is_some();
+        let descent =
+            Descent { source, point: Moment::point(at), purpose: Purpose::Replace(branch) };
+        draft.preparation = Preparation::derive(catalog, &draft, descent);
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
         catalog.branches.put(draft.clone());
         Ok(draft)
@@ -319,10 +319,10 @@ fn switch_in(
         return Err(ApiError::conflict(ErrorCode::BranchChanged, message));
     }
     if let Passwords::Known { owner, others } = passwords
-        && catalog.branches.get(draft).is_some_and(|draft| draft.resets_passwords)
+        && catalog.branches.get(draft).is_some_and(|draft| draft.preparation.passwords.is_due)
     {
+        catalog.branches.change(draft, |draft| draft.preparation.passwords.kept.clone_from(others));
         catalog.change_branch(fenced, |branch| {
-            branch.kept_passwords.clone_from(others);
             if owner.is_some() && owner.as_ref() != branch.newest_verifier() {
                 branch.owner_verifier.clone_from(owner);
             }

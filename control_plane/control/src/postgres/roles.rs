@@ -227,9 +227,11 @@ pub async fn present_passwords(
     let catalog = state.catalog.get().await?;
     let branch = catalog.live_branch(name)?;
     let involved = [Some(branch), source.or_else(|| catalog.branches.parent(branch))];
-    let may_be_replaced =
-        involved.into_iter().flatten().any(|each| each.has_own_passwords || each.resets_passwords);
-    if !may_be_replaced || branch.resets_passwords || branch.is_followed {
+    let may_be_replaced = involved
+        .into_iter()
+        .flatten()
+        .any(|each| each.has_own_passwords || each.preparation.passwords.is_due);
+    if !may_be_replaced || branch.preparation.passwords.is_due || branch.is_followed {
         return Ok(Passwords::Unchanged);
     }
     // An earlier version would not put them back, and its API would show them.

@@ -187,7 +187,7 @@ async fn try_to_recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError>
             for (id, term, end_lsn) in &kept {
                 catalog.branches.change(*id, |branch| {
                     branch.quorum_term = *term;
-                    branch.note_lost_wal(*end_lsn);
+                    branch.preparation.note_lost_wal(branch.pg_timeline_id, *end_lsn);
                 });
             }
             for (branch, id, ancestor, start) in &new_starts {

@@ -357,7 +357,9 @@ fn with_placements(state: &SharedState, mut branch: Branch, placed_at: u64) -> B
 
     let notes =
         Notes::in_dir(state.cluster.process_dir(&EndpointKind::Primary.process_id(&branch.name)));
-    branch.may_inherit_subscriptions |= notes.has_inherited_subscriptions();
+    if notes.has_inherited_subscriptions() {
+        branch.preparation.begin();
+    }
     branch
 }
 

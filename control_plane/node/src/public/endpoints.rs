@@ -179,7 +179,9 @@ pub async fn wake(state: &SharedState, id: &str, how: Wake) -> Result<Option<Awa
 fn does_not_start(state: &SharedState, branch: &Branch, reason: &str) -> Refusal {
     let message = match state.node.view().script_state(branch) {
         Some(script) => format!("the endpoint is not ready: {}", script.in_words()),
-        None if branch.script_mark.is_some() => "the endpoint cannot start".into(),
+        None if branch.preparation.masking.script_mark.is_some() => {
+            "the endpoint cannot start".into()
+        }
         None => format!("the endpoint cannot start: {}", reason.lines().next().unwrap_or_default()),
     };
     Refusal::new(Refusal::NOT_NOW, message).with_hint("'varve status' tells more")

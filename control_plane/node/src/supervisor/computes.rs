@@ -77,7 +77,7 @@ pub async fn launch(
     let dir = state.cluster.process_dir(&kind.process_id(&branch.name));
     make_private_dir(&dir, None)?;
     let notes = Notes::in_dir(dir);
-    if branch.may_inherit_subscriptions && kind == EndpointKind::Primary {
+    if branch.preparation.is_under_way() && kind == EndpointKind::Primary {
         notes.keep_inherited_subscriptions()?;
     } else {
         notes.forget_inherited_subscriptions();
@@ -164,7 +164,12 @@ async fn spawn_compute(
             local_dir: replica.record.local_dir,
         }),
         new_password: new_password(state, catalog, branch),
-        schema_only: branch.schema_only.filter(|_| branch.may_inherit_subscriptions).map(|id| id.0),
+        schema_only: branch
+            .preparation
+            .emptying
+            .schema_only
+            .filter(|_| branch.preparation.is_under_way())
+            .map(|id| id.0),
         project: catalog.projects.get(branch.project()).map(|project| compute_ctl::Project {
             number: project.number,
             extensions: project.extensions.clone(),
@@ -217,7 +222,7 @@ fn new_password(
     catalog: &Catalog,
     branch: &Branch,
 ) -> Option<compute_ctl::NewPassword> {
-    if !branch.resets_passwords {
+    if !branch.preparation.passwords.is_due {
         return None;
     }
     let role = catalog.owner_of(branch.project()).into();
@@ -228,12 +233,16 @@ fn new_password(
         None if of_cluster.is_empty() => format!("md5{:032x}", rand::random::<u128>()),
         None => of_cluster,
     };
-    Some(compute_ctl::NewPassword { role, verifier, others: branch.kept_passwords.clone() })
+    Some(compute_ctl::NewPassword {
+        role,
+        verifier,
+        others: branch.preparation.passwords.kept.clone(),
+    })
 }
 
 /// The owner that the first start on a source's data has to make.
 fn new_owner(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassword> {
-    let is_due = branch.may_inherit_subscriptions
+    let is_due = branch.preparation.is_under_way()
         && catalog.projects.get(branch.project())?.origin.has_import_owner()
         && catalog.begins_with_source(branch);
     let verifier = branch.password.as_ref().filter(|_| is_due)?.verifier.clone();
@@ -249,7 +258,7 @@ fn script(
 ) -> anyhow::Result<Option<compute_ctl::Script>> {
     let Some((script, mark)) = catalog.script_due(branch) else {
         anyhow::ensure!(
-            !(branch.needs_script && branch.awaits_masking()),
+            !(branch.preparation.masking.needs_script && branch.awaits_masking()),
             "a recovery may have undone its masking, and the branch script was removed. Set it \
              again with 'varve project script', or delete the branch"
         );

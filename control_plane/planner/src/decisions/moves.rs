@@ -123,7 +123,7 @@ pub fn plan_endpoint(
     {
         return change(&CatalogChange::LetRest, "free the place of", "it sleeps");
     }
-    if branch.may_inherit_subscriptions
+    if branch.preparation.is_under_way()
         && let Some(report) = report.filter(|report| report.awaits_confirmation)
     {
         let confirm = |seen| CatalogChange::ConfirmFirstStart(seen, report.ready_lsn);

@@ -429,7 +429,7 @@ impl EndpointState {
     /// A replica gets its placement only once its branch is prepared.
     fn is_prepared(&self, view: &View) -> bool {
         self.seen.kind == EndpointKind::Replica
-            || self.branch(view).is_some_and(|branch| !branch.may_inherit_subscriptions)
+            || self.branch(view).is_some_and(|branch| !branch.preparation.is_under_way())
     }
 
     /// Without the object store, the node may have missed that the branch was prepared.

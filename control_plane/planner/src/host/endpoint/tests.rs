@@ -80,7 +80,7 @@ fn what_the_host_remembers_of_a_sleep_counts_before_the_catalog() {
 
 #[test]
 fn an_unprepared_branch_neither_sleeps_nor_lets_clients_in() {
-    let mut host = Host::new(Found::Asleep, |branch| branch.may_inherit_subscriptions = true);
+    let mut host = Host::new(Found::Asleep, |branch| branch.preparation.begin());
     assert_eq!(host.step(Event::Ready(Lsn(8))), Some(Effect::AwaitExit));
     assert_eq!((host.state.admission(), host.state.report().boot_id), (Admission::Hold, None));
 
