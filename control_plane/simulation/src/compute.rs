@@ -78,8 +78,12 @@ impl World {
     }
 
     fn step_endpoint(&mut self, id: NodeId, compute: &mut Compute, event: Event) -> Option<()> {
+        let SeenEndpoint { timeline_id, kind, placed_at, .. } = *compute.state.seen();
         if matches!(event, Event::Exited(..)) {
             compute.effect = None;
+        }
+        if compute.effect == Some(Effect::AwaitClient) {
+            self.ledger.slept_at.insert((timeline_id, kind), self.now);
         }
         let effect = compute.state.step(event, &self.node(id)?.view, self.now);
         compute.report = self.with_flaws(id, compute.state.report());
@@ -90,7 +94,7 @@ impl World {
         self.is_busy = true;
 
         let seen = compute.state.seen();
-        let key = (seen.timeline_id, seen.kind, seen.placed_at);
+        let key = (timeline_id, kind, placed_at);
         match effect? {
             Effect::Start => {
                 self.host(id).marks.insert(key, Found::Awake);
@@ -105,6 +109,7 @@ impl World {
             _ => {}
         }
 
+        self.read_store();
         let newest = self.catalog.as_ref()?.same_endpoint(seen).ok()?;
         let is_open =
             compute.state.admission() == Admission::Open && seen.kind == EndpointKind::Primary;
@@ -173,7 +178,8 @@ impl World {
                 self.note_election(id, branch, compute.generation);
             }
             Some(_) if self.has_quorum(id) => {}
-            _ => return Event::Probed(if is_primary { Wait::Quorum } else { Wait::Nothing }),
+            _ if is_primary => return Event::Probed(Wait::Quorum),
+            _ => return self.crash(id, compute),
         }
 
         if !self.has_pages(id, branch) {

@@ -31,7 +31,7 @@ impl World {
         let clocks = self.clocks(id);
         let Some(node) = self.node(id) else { return Plan::default() };
         let answering =
-            node.view.roster.nodes.iter().filter(|entry| self.is_linked(id, entry.node_id));
+            node.view.roster.nodes.iter().filter(|entry| self.is_admitted(id, entry.node_id));
         let disks =
             answering.flat_map(|entry| entry.safekeeper_ids()).filter_map(|id| self.disk_of(*id));
         let disks: Vec<Member> = disks.collect();

@@ -206,7 +206,10 @@ impl World {
     }
 
     pub fn repair_all(&mut self) {
-        self.store_delay = Duration::ZERO;
+        if !self.store_delay.is_zero() {
+            self.remembered_delay =
+                (std::mem::take(&mut self.store_delay), self.now + Duration::from_secs(5));
+        }
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         ids.into_iter().for_each(|id| self.repair(id));
     }

@@ -14,13 +14,13 @@ use planner::actions::{Action, CatalogChange, ObstacleKind, Planned, RosterChang
 use planner::decisions::moves::FLUSH_TIMEOUT;
 use planner::decisions::placement::{Placer, Subject};
 use planner::host::duties;
-use planner::host::endpoint::{Effect, Phase};
+use planner::host::endpoint::Effect;
 use planner::observed::history::Condition;
 use types::NodeId;
 
 use crate::rules::{Flaw, Invariant};
 use crate::store::Access;
-use crate::world::{Compute, ControlLapses, Disk, Host, World};
+use crate::world::{ControlLapses, Disk, Host, World};
 
 /// After this long at rest, reports have travelled and probes have spoken.
 const SETTLING_TIME: Duration = Duration::from_secs(12);
@@ -451,7 +451,9 @@ impl World {
             return is_over;
         }
 
-        let outage = self.now - self.disturbed_at.max(self.ledger.served_at);
+        let woken_at = self.ledger.slept_at.get(&(branch.timeline_id, kind)).copied();
+        let needed_since = self.disturbed_at.max(woken_at.unwrap_or_default());
+        let outage = self.now - needed_since.max(self.ledger.served_at);
         if outage
             > self.store_delay * 2 * SLOW_REQUESTS
                 + if is_searching { SEARCH_TIME } else { RECOVERY_TIME }
@@ -493,10 +495,7 @@ impl World {
         let is_down = |(branch, kind): &(&Branch, EndpointKind)| {
             let node = branch.placement(*kind).node_id.and_then(|id| self.node(id));
             let compute = node.and_then(|node| node.computes.get(&kind.process_id(&branch.name)));
-            let is_waking = |compute: &Compute| {
-                compute.report.is_asleep && matches!(compute.state.phase(), Phase::Starting(_))
-            };
-            !self.is_running(branch, *kind) && !compute.is_some_and(is_waking)
+            !self.is_running(branch, *kind) && !compute.is_some_and(|own| own.report.is_waking)
         };
         if let Some((branch, kind)) = wanted_endpoints(catalog).filter(has_its_place).find(is_down)
         {

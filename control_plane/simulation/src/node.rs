@@ -94,7 +94,7 @@ impl World {
         let (now, changes) = (self.now, self.objects.lock().changes);
         let read_time = self.store_delay * READ_REQUESTS;
         let gives_up = self.has(Flaw::SlowStoreCountsAsAway) && !read_time.is_zero();
-        let keeps_copy = !self.has(Flaw::NoCopyOfCatalog) && !self.roster.is_standalone();
+        let keeps_copy = !self.has(Flaw::NoCopyOfCatalog);
         let host = self.host(id);
         let Some(node) = &mut host.node else { return };
 
@@ -126,7 +126,8 @@ impl World {
             node.update_view();
             node.storage.is_empty = node.view.catalog.is_none();
         } else if !has_read && keeps_copy && node.view.catalog.is_none() {
-            node.view.set_desired(node.roster.get(), host.catalog.clone());
+            let copy = host.catalog.clone().filter(|copy| duties::may_use_copy(&node.view, copy));
+            node.view.set_desired(node.roster.get(), copy);
         }
         host.has_retired_key &= !has_read;
 
@@ -189,11 +190,13 @@ impl World {
             .iter()
             .filter(|restore| restore.node_id == id && !self.has(Flaw::OperationsAreNotShared));
 
+        let (last_delay, until) = self.remembered_delay;
+        let store_delay = if self.now < until { last_delay } else { self.store_delay };
         let mut report = Report {
             roster_version: view.roster.version,
             catalog_version: view.catalog.as_ref().map_or(0, |catalog| catalog.version),
             is_cut_from_pageserver: duties::is_cut_from_pageserver(view, &node.history, now),
-            store_delay_seconds: self.store_delay.as_secs() as u32,
+            store_delay_seconds: store_delay.as_secs() as u32,
             lacks_quorum: !view.can_commit(id),
             health: self.probe(id, node),
             disks: view.roster.node(id).map(|entry| {
@@ -262,6 +265,7 @@ impl World {
         let mut ours = node.view.pageservers();
         ours.retain(|pageserver| node.view.node_of_pageserver(*pageserver) == Some(id));
         node.pageservers.retain(|pageserver, _| ours.contains(pageserver));
+        node.pageservers.values_mut().for_each(|since| *since = (now + start_time).min(*since));
         let earlier_silences = std::mem::take(&mut node.silent_since);
         for pageserver in ours {
             let mode = duties::pageserver_mode(&node.view, pageserver);

@@ -105,6 +105,7 @@ impl World {
             // The search for another flaw takes longer with it.
             has_sleep: flaw.map_or(seed % 4 == 3, |flaw| flaw == Flaw::SleepIsUnseen),
             store_delay: Duration::ZERO,
+            remembered_delay: Default::default(),
             random,
             flaw,
             now: Duration::ZERO,

@@ -57,7 +57,8 @@ pub struct Host {
     pub has_extension: bool,
     /// Computes crash here, for a reason that no probe shows.
     pub is_broken: bool,
-    /// It has missed a rotation of the keys, so its roles and those of other hosts refuse each other.
+    /// It has missed a rotation of the keys, so its roles and those of other hosts refuse each
+    /// other.
     pub has_retired_key: bool,
     /// The copies on its disk.
     pub roster: Option<Arc<Roster>>,
@@ -156,6 +157,8 @@ pub struct Ledger {
     pub broken_at: Option<Duration>,
     /// When all endpoints last served.
     pub served_at: Duration,
+    /// When each endpoint was last asleep.
+    pub slept_at: BTreeMap<(TimelineId, EndpointKind), Duration>,
     /// What went wrong with control during the present rest.
     pub control: ControlLapses,
     /// Since when each node holds clients that it cannot lead anywhere.
@@ -172,6 +175,8 @@ pub struct World {
     pub has_sleep: bool,
     /// How long the object store takes for each read.
     pub store_delay: Duration,
+    /// The last such delay, and until when the nodes remember it.
+    pub remembered_delay: (Duration, Duration),
     pub now: Duration,
     /// When a fault last began or ended, or a command was given.
     pub disturbed_at: Duration,
@@ -283,7 +288,7 @@ impl World {
     }
 
     /// Whether the roles on these hosts can talk, and accept each other's tokens.
-    fn is_admitted(&self, one: NodeId, other: NodeId) -> bool {
+    pub fn is_admitted(&self, one: NodeId, other: NodeId) -> bool {
         self.is_linked(one, other)
             && self.hosts[&one].has_retired_key == self.hosts[&other].has_retired_key
     }

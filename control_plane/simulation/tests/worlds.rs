@@ -63,10 +63,9 @@ fn simulated_clusters_keep_all_invariants() {
 /// simulation draws the same numbers.
 fn known_seed(flaw: Flaw) -> Option<u64> {
     match flaw {
-        Flaw::GenerationIsNotLearned => Some(411),
-        Flaw::MissingMajorIsUnseen => Some(84),
-        Flaw::OtherMajorsAreUnseen => Some(501),
-        Flaw::QuorumChangesBlindly => Some(203),
+        Flaw::GenerationIsNotLearned => Some(1398),
+        Flaw::LoadsAreStale => Some(289),
+        Flaw::QuorumChangesBlindly => Some(393),
         _ => None,
     }
 }

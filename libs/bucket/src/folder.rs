@@ -82,7 +82,10 @@ impl Folder {
         });
         let mut folder = Folder { shared, is_on_local_disk: false };
         let inspect = |shared: &Shared, _: &str| {
-            shared.is_new.store(!shared.has_content()?, Ordering::Relaxed);
+            // A folder that cannot be read is an outage, which each request reports.
+            shared
+                .is_new
+                .store(shared.has_content().is_ok_and(|has_any| !has_any), Ordering::Relaxed);
             let nearest = shared.root.ancestors().find(|dir| dir.exists());
             Ok(nearest.is_some_and(cached::is_on_local_disk))
         };

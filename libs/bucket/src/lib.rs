@@ -182,7 +182,10 @@ pub async fn within<T>(
             requests::count_failure();
             return Err(BucketError::Unavailable(outage::no_answer(&bucket.address(), allowed)));
         }
-        if let Ok(outcome) = tokio::time::timeout_at(began + allowed, &mut work).await {
+        if let Ok(outcome) =
+            tokio::time::timeout(timeout.min(allowed.saturating_sub(began.elapsed())), &mut work)
+                .await
+        {
             return Ok(outcome);
         }
     }

@@ -5,7 +5,9 @@
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,13 +21,13 @@ pub(crate) enum Kind {
 /// The label of each [`Kind`], in its order.
 const LABELS: [&str; 4] = ["get", "put", "list", "delete"];
 
-/// One very late answer must not make all timeouts endless.
-#[cfg(feature = "s3")]
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+/// A store that has not answered for this long is not slow, but idle or away.
+const ANSWER_MEMORY: Duration = Duration::from_secs(20);
 
 static REQUESTS: [AtomicU64; 4] = [const { AtomicU64::new(0) }; 4];
 static FAILURES: AtomicU64 = AtomicU64::new(0);
-static ANSWER_MILLIS: AtomicU64 = AtomicU64::new(0);
+/// When the slowest of the last answers began, and how long it had taken.
+static SLOW_ANSWER: Mutex<Option<(Instant, Duration)>> = Mutex::new(None);
 
 pub(crate) fn count(kind: Kind) {
     REQUESTS[kind as usize].fetch_add(1, Ordering::Relaxed);
@@ -37,13 +39,18 @@ pub(crate) fn count_failure() {
 
 #[cfg(feature = "s3")]
 pub(crate) fn note_answer(waited: Duration) {
-    ANSWER_MILLIS.store(waited.min(ANSWER_TIME_MAX).as_millis() as u64, Ordering::Relaxed);
+    // One fast answer must not end the wait for work that slow ones have held up.
+    let mut last = SLOW_ANSWER.lock();
+    if last.is_none_or(|(at, slowest)| waited >= slowest || at.elapsed() > ANSWER_MEMORY / 2) {
+        *last = Some((Instant::now(), waited));
+    }
 }
 
-/// How long the store took to begin its last answer, counted from the end of the request. Zero for
-/// a folder.
+/// How long the store has lately taken to begin an answer, counted from the end of the request. Zero for
+/// a folder, and without a recent answer.
 pub fn answer_time() -> Duration {
-    Duration::from_millis(ANSWER_MILLIS.load(Ordering::Relaxed))
+    let recent = SLOW_ANSWER.lock().filter(|(at, _)| at.elapsed() < ANSWER_MEMORY);
+    recent.map_or(Duration::ZERO, |(_, waited)| waited)
 }
 
 /// How many operations have failed since the process began. A missing object is an answer, not a

@@ -5,8 +5,8 @@
 //! read, and that process copies each manifest before it acts on it.
 //!
 //! # Crash story
-//! A copy is durable before its caller goes on. After a crash between a put and its copy, the copies
-//! describe the moment before that put. A copy that cannot be replaced is removed.
+//! A copy is durable before its caller goes on. After a crash between a put and its copy, the
+//! copies describe the moment before that put. A copy that cannot be replaced is removed.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};

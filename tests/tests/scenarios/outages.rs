@@ -44,7 +44,7 @@ fn all_nodes_restart_and_serve_while_the_store_is_away() {
         eventually("the sleeper wakes", || shop.psql("TABLE t").as_deref() == Ok("7"));
 
         hosts.heal();
-        hosts.await_ready();
+        eventually("the outage is over", || hosts.status(1)["problems"] == serde_json::json!([]));
         hosts.varve(1, &["branch", "create", "later"]);
         assert_eq!(hosts.varve(1, &["psql", "later", "-XAtc", "SELECT count(*) FROM t"]), "1002");
     });

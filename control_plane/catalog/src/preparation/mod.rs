@@ -4,9 +4,10 @@
 //! subscriptions that came along (hazard H-P6c), and carries out the steps that are listed here.
 //!
 //! # Crash story
-//! The catalog says that the preparation is under way before any compute starts, and that it is done
-//! before any client gets in. Each start in between does all steps again. The catalog reaches the
-//! object store before the WAL does, so a recovery makes the steps due again if their WAL is lost.
+//! The catalog says that the preparation is under way before any compute starts, and that it is
+//! done before any client gets in. Each start in between does all steps again. The catalog reaches
+//! the object store before the WAL does, so a recovery makes the steps due again if their WAL is
+//! lost.
 
 pub mod emptying;
 pub mod masking;

@@ -151,7 +151,7 @@ pub fn describe(
     let (hosts, period) = (hosts_of(state, branch, kind), catalog.sleep_period(branch, kind));
     let rests = period.is_some() && !placement.should_run && branch.is_startable_by_clients(kind);
     let endpoint_state = match node.view().endpoint(branch, kind) {
-        Some(report) if report.is_asleep => EndpointState::Asleep,
+        Some(report) if report.is_asleep && !report.is_waking => EndpointState::Asleep,
         _ if hosts.is_some() => EndpointState::Running,
         _ if rests => EndpointState::Asleep,
         _ => EndpointState::Stopped,

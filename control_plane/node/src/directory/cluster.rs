@@ -51,6 +51,8 @@ use crate::directory::{config_file, postgres};
 pub const SAFEKEEPERS_FILE: &str = "safekeepers.toml";
 /// `auth.key`, below DIR.
 pub const KEY_FILE: &str = "auth.key";
+/// The node's copy of the catalog.
+pub const CATALOG_COPY_FILE: &str = "catalog.copy";
 /// `auth.keys`, below DIR.
 pub const PUBLIC_KEYS_FILE: &str = "auth.keys";
 /// `authority.key`, below DIR.

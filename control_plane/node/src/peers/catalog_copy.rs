@@ -1,8 +1,8 @@
 //! Keeps a copy of the catalog on the node's disk, with which the node serves after a restart
 //! during an outage of the object store.
 //!
-//! The copy counts only if it has the newest version that the node has seen. The node then knows
-//! what it would know if it had kept running, and an old generation deposes no successor (hazard
+//! The copy counts only if it has the newest version that the node has seen, and that the others
+//! report. A wrong guess loses no commit, because an old generation deposes no successor (hazard
 //! H-N10). Nothing is ever written to the store on the basis of the copy.
 //!
 //! A standalone node keeps none. Only the store can tell it that the cluster was restored on
@@ -17,26 +17,31 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::store::catalog_file::{CatalogFile, Object};
+use planner::host::duties;
 use planner::observed::view::View;
 use tokio::time::{Instant, sleep};
 
+use crate::directory::cluster::CATALOG_COPY_FILE;
 use crate::shared::blocking;
 use crate::shared::state::SharedState;
 
-/// The copy, below the node's directory.
-pub const FILE: &str = "catalog.copy";
 /// After each write comes a pause that is this many times as long, since a catalog may be large.
 const PAUSE_FACTOR: u32 = 10;
 const ERROR_DELAY: Duration = Duration::from_secs(10);
 
-/// Copies each new catalog, for as long as the node runs.
+/// Uses the copy if the node starts without the store, and then copies each new catalog.
 pub async fn run(state: Arc<SharedState>) {
+    tokio::select! {
+        _ = state.node.until(|view| view.catalog.clone()) => {}
+        () = fall_back(&state) => {}
+    }
+
     let mut copied = None;
     loop {
         let is_new = |view: &View| view.catalog.clone().filter(|new| Some(new.nonce) != copied);
         let catalog = state.node.until(is_new).await;
         let nonce = catalog.nonce;
-        let file = state.cluster.dir.join(FILE);
+        let file = state.cluster.dir.join(CATALOG_COPY_FILE);
         let began = Instant::now();
         let writing = blocking::run(move || {
             let (_, bytes) = CatalogFile::write(None, Catalog::clone(&catalog));
@@ -54,14 +59,15 @@ pub async fn run(state: Arc<SharedState>) {
 }
 
 /// Lets the copy stand in for a catalog that could not be read from the object store.
-pub async fn fall_back(state: &SharedState) {
-    let file = state.cluster.dir.join(FILE);
-    if state.node.is_standalone() || !file.exists() {
-        return;
-    }
+async fn fall_back(state: &SharedState) {
+    state.node.until(|view| view.has_lost_store.then_some(())).await;
+    let file = state.cluster.dir.join(CATALOG_COPY_FILE);
     let read = move || Ok(CatalogFile::read(None, Object::decode(&std::fs::read(file)?)?)?);
     match blocking::run(read).await {
-        Ok(copy) => state.catalog.fall_back_to(copy.catalog).await,
+        Ok(CatalogFile { catalog, .. }) => {
+            state.node.until(|view| duties::may_use_copy(view, &catalog).then_some(())).await;
+            state.catalog.fall_back_to(catalog).await;
+        }
         Err(error) => tracing::warn!("this node's copy of the catalog cannot be used: {error}"),
     }
 }

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
+use crate::peers::founding;
 use crate::peers::polling::{Polls, Read, SHORT_INTERVAL, Situation};
-use crate::peers::{catalog_copy, founding};
 use crate::shared::state::SharedState;
 use crate::supervisor::{storage_roles, tokens};
 
@@ -65,9 +65,6 @@ pub async fn keep_reading(state: Arc<SharedState>) {
     let view = node.view();
     let first = situation(&state, &view).await;
     let has_succeeded = read_and_report(&state, &view, Read::Everything).await;
-    if !has_succeeded {
-        catalog_copy::fall_back(&state).await;
-    }
     let mut polls = Polls::new(Instant::now(), first, has_succeeded);
 
     loop {

@@ -214,12 +214,17 @@ impl Node {
     /// Changes the view, and wakes the subscribers if anything is new. Heartbeats wait for the same
     /// lock, so `change` must do no IO.
     pub fn change_view(&self, change: impl FnOnce(&mut View)) {
-        let nonces =
-            |view: &View| (view.roster.nonce, view.catalog.as_ref().map(|catalog| catalog.nonce));
+        let stamps = |view: &View| {
+            (
+                view.has_lost_store,
+                view.roster.nonce,
+                view.catalog.as_ref().map(|catalog| catalog.nonce),
+            )
+        };
         self.view.send_if_modified(|view| {
-            let before = (nonces(view), view.reports.clone());
+            let before = (stamps(view), view.reports.clone());
             change(view);
-            before.0 != nonces(view) || before.1 != view.reports
+            before.0 != stamps(view) || before.1 != view.reports
         });
     }
 

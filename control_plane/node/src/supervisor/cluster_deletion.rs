@@ -10,12 +10,11 @@ use catalog::roles::{self, EndpointKind};
 use catalog::store::roster_store;
 
 use crate::directory::cluster::{
-    AUDIT_FILES, AUTHORITY_KEY_FILE, Cluster, GITIGNORE, KEY_FILE, MOVING_FILE, OBJECTS_DIR,
-    PROXY_PORTS_FILE, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR,
+    AUDIT_FILES, AUTHORITY_KEY_FILE, CATALOG_COPY_FILE, Cluster, GITIGNORE, KEY_FILE, MOVING_FILE,
+    OBJECTS_DIR, PROXY_PORTS_FILE, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR,
 };
 use crate::directory::local_dirs;
 use crate::directory::password;
-use crate::peers::catalog_copy;
 use crate::supervisor::tokens::OLD_KEY_FILE;
 
 /// What is deleted last, in this order.
@@ -118,7 +117,7 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         password::KEY_FILE,
         password::REPLACED_KEY_FILE,
         roster_store::COPY_FILE,
-        catalog_copy::FILE,
+        CATALOG_COPY_FILE,
         "control-plane.log",
         "control-plane.old",
     ];

@@ -103,15 +103,17 @@ impl Launcher {
             }
             _ => Exit::Other(ERROR_DELAY),
         };
-        let reason = match exit {
-            Exit::Fenced(_) => {
-                return Event::Exited(Exit::Fenced(self.newest_generation().await), reason);
+        match exit {
+            Exit::Fenced(_) => Event::Exited(Exit::Fenced(self.newest_generation().await), reason),
+            Exit::ScriptFailed => {
+                self.log_failure("the branch script has failed");
+                Event::Exited(exit, last_error(&state.cluster.process_log(id)).unwrap_or(reason))
             }
-            Exit::ScriptFailed => last_error(&state.cluster.process_log(id)).unwrap_or(reason),
-            Exit::ByHand | Exit::Other(_) => reason,
-        };
-        self.log_failure(&reason);
-        Event::Exited(exit, reason)
+            Exit::ByHand | Exit::Other(_) => {
+                self.log_failure(&reason);
+                Event::Exited(exit, reason)
+            }
+        }
     }
 
     fn log_failure(&self, reason: &str) {

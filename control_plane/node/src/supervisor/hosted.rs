@@ -8,7 +8,7 @@ use std::time::Duration;
 use catalog::placement::SeenEndpoint;
 use futures::FutureExt as _;
 use planner::host::duties;
-use planner::host::endpoint::{Admission, Effect, EndpointState, Event, Found, Phase};
+use planner::host::endpoint::{Admission, Effect, EndpointState, Event, Exit, Found, Phase};
 use planner::observed::report::{EndpointReport, Omissions, ScriptState};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -73,6 +73,9 @@ impl Hosted {
         }
         if self.state.processes.is_running(&self.id) {
             return Found::Awake;
+        }
+        if self.state.processes.is_stopped_alone(&self.id) {
+            return Found::Exited(Exit::ByHand);
         }
         match sleeping::read_mark(&self.state, &self.gate.endpoint) {
             found if found == Found::Asleep || age == Age::New => found,

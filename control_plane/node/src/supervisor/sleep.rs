@@ -10,8 +10,6 @@
 //! written after the stop and before the next start. If it is torn, the endpoint starts and soon
 //! sleeps again.
 
-use std::fs::File;
-use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -34,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Work that keeps an endpoint awake is looked for again after this time at most.
 const LOOK_INTERVAL: Duration = Duration::from_secs(30);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// What a wake appends to the mark.
+/// How the mark of an endpoint ends that is awake.
 const AWAKE: &str = " awake";
 
 /// What the catalog says about the sleep of one placement.
@@ -173,14 +171,18 @@ pub fn read_mark(state: &SharedState, endpoint: &SeenEndpoint) -> Found {
 
 /// Notes that the endpoint sleeps. A failure costs one needless start.
 pub fn mark_asleep(state: &SharedState, endpoint: &SeenEndpoint) {
-    let _ = make_private_dir(&state.cluster.process_dir(&endpoint.process_id()), None);
-    let _ = std::fs::write(mark_file(state, endpoint), endpoint.placed_at.to_string());
+    write_mark(state, endpoint, "");
 }
 
-/// Notes that the endpoint does not sleep any more.
+/// Notes that the endpoint does not sleep.
 pub fn mark_awake(state: &SharedState, endpoint: &SeenEndpoint) {
-    if read_mark(state, endpoint) == Found::Asleep {
-        let file = File::options().append(true).open(mark_file(state, endpoint));
-        let _ = file.and_then(|mut file| file.write_all(AWAKE.as_bytes()));
+    write_mark(state, endpoint, AWAKE);
+}
+
+fn write_mark(state: &SharedState, endpoint: &SeenEndpoint, ending: &str) {
+    let dir = state.cluster.process_dir(&endpoint.process_id());
+    if !dir.exists() {
+        let _ = make_private_dir(&dir, None);
     }
+    let _ = std::fs::write(mark_file(state, endpoint), format!("{}{ending}", endpoint.placed_at));
 }

@@ -323,7 +323,10 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
         // A script may take hours, and a replica may wait for a primary that nobody starts.
         let is_held = view.script_state(branch).is_some()
             || (branch.is_in_first_start() && !branch.placement.should_run);
+        let lacks_room = branch.placement(kind).node_id.is_none()
+            && placer.lack_of_room(Subject::Endpoint(branch, kind)).is_some();
         !is_held
+            && !lacks_room
             && report.is_none_or(|report| {
                 report.boot_id.is_none() && !report.is_down && !report.is_failing
             })
@@ -501,6 +504,7 @@ mod tests {
         view.catalog = Some(Arc::new(catalog));
         Arc::make_mut(&mut view.roster).pageserver = Some(NodeId(1));
         view.own_mut().history_seconds = Some(1);
+        view.own_mut().runs_pageserver = true;
 
         let mut planned = Plan::default();
         plan_rebalancing(&Placer::new(&view, &History::default(), now), &mut planned);
@@ -548,8 +552,10 @@ mod tests {
 
         let subject = Subject::Endpoint(&main, EndpointKind::Primary);
         let seen = SeenEndpoint::of(&main, EndpointKind::Primary);
+        let history = History::default();
+        let now = Now { clock: jiff::Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
         assert_eq!(
-            assign(&view, subject, Some(NodeId(1)), Some(NodeId(2))),
+            assign(&Placer::new(&view, &history, now), subject, Some(NodeId(1)), Some(NodeId(2))),
             Action::Catalog(CatalogChange::Place(seen, NodeId(2), Generation(7), Start::Now))
         );
     }

@@ -190,6 +190,11 @@ impl<'a> Placer<'a> {
         report.is_some_and(|report| !report.health.hangs() && !self.stays_behind(id, report))
     }
 
+    fn stays_without_store(&self, id: NodeId) -> bool {
+        let grace = self.view.reports[&id].allowing_for_store(TROUBLE_GRACE);
+        self.has_lasted(Condition::WithoutStore(id), grace)
+    }
+
     fn stays_behind(&self, id: NodeId, report: &Report) -> bool {
         self.has_lasted(
             Condition::Behind(id, report.catalog_version),
@@ -380,7 +385,7 @@ impl<'a> Placer<'a> {
             Objection::Lost => self.has_lasted(Condition::HasMajority, REUNION),
             Objection::NoQuorum => self.has_lasted(Condition::WithoutQuorum(id), TROUBLE_GRACE),
             Objection::NoStore if matches!(subject, Subject::Pageserver(_)) => {
-                self.has_lasted(Condition::WithoutStore(id), TROUBLE_GRACE)
+                self.stays_without_store(id)
             }
             // After an outage of the store, the first node to read it again must not take the
             // endpoints of all others.
@@ -439,11 +444,14 @@ impl<'a> Placer<'a> {
         note(is_failing && view.has_pageserver(pageserver), Objection::Failing);
 
         // An endpoint that serves needs no object store. One that was fenced needs it, to learn its
-        // next generation.
+        // next generation, and a first start needs it for its confirmation.
         let is_serving = endpoint.is_some_and(|endpoint| endpoint.boot_id.is_some());
         let is_fenced = endpoint.is_some_and(|endpoint| endpoint.fenced_by.is_some());
         note(!is_serving && self.stays_behind(id, report), Objection::NoStore);
+        let is_in_script = endpoint.is_some_and(|endpoint| endpoint.script.is_some());
+        let is_unprepared = branch.preparation.is_under_way() && !is_serving && !is_in_script;
         note(is_fenced && !report.reaches_store, Objection::NoStore);
+        note(is_unprepared && self.stays_without_store(id), Objection::NoStore);
 
         let owner = view.roster.node_of_pageserver(pageserver);
         let is_cut = owner.is_some_and(|owner| view.is_cut(id, owner));
@@ -599,6 +607,7 @@ mod tests {
     fn a_branch_that_fails_everywhere_does_not_take_the_pageserver_from_the_others() {
         let (mut seen, mut history) = (with_cut_link(2), History::default());
         report_of(&mut seen, 3).history_seconds = Some(60);
+        report_of(&mut seen, 3).runs_pageserver = true;
         for id in [2, 3] {
             let failing = EndpointReport { is_failing: true, ..EndpointReport::default() };
             report_of(&mut seen, id).endpoints.insert("endpoint-dev".into(), failing);

@@ -1,6 +1,7 @@
 //! What one node runs, and which clients it lets in.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::Catalog;
@@ -11,6 +12,7 @@ use types::{NodeId, PageserverId, TimelineId};
 
 use crate::observed::deadlines::Now;
 use crate::observed::history::{CUT_MIN, Condition, History};
+use crate::observed::report::Report;
 use crate::observed::view::View;
 
 /// A node without a majority ends its endpoints after this time: they may have successors, and
@@ -62,6 +64,15 @@ pub fn others_reach_more(view: &View) -> bool {
     view.reports.keys().any(|id| view.is_cut(view.own_id, *id))
 }
 
+/// Whether a node that has started without the object store may go by its `copy` of the catalog. It
+/// may have been down for long, so the others must not know better.
+pub fn may_use_copy(view: &View, copy: &Catalog) -> bool {
+    let is_newer = |report: &Arc<Report>| {
+        report.catalog_version > copy.version || report.roster_version > view.roster.version
+    };
+    !view.roster.is_standalone() && view.has_majority() && !view.reports.values().any(is_newer)
+}
+
 /// How a pageserver is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageserverMode {
@@ -85,7 +96,7 @@ pub fn pageserver_mode(view: &View, id: PageserverId) -> Option<PageserverMode> 
     }
 }
 
-/// The value of [`Report::is_cut_from_pageserver`](crate::observed::report::Report).
+/// The value of [`Report::is_cut_from_pageserver`].
 pub fn is_cut_from_pageserver(view: &View, history: &History, now: Now) -> bool {
     let is_cut = |owner| history.has_lasted(Condition::OnlyOthersHear(owner), CUT_MIN, now);
     view.nodes_with_pageservers().into_iter().any(is_cut)

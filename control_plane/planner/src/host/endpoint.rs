@@ -46,7 +46,7 @@ pub struct EndpointState {
     boot_id: Option<u64>,
     next_boot_id: u64,
     /// When the last start began.
-    started_at: Duration,
+    started_at: Option<Duration>,
     /// Why the last start failed, until one succeeds.
     failure: Option<String>,
     /// Failed starts and early exits in a row.
@@ -233,7 +233,7 @@ impl EndpointState {
             phase: Phase::Due,
             boot_id: None,
             next_boot_id: random,
-            started_at: Duration::ZERO,
+            started_at: None,
             failure: None,
             failures: 0,
             script_runs: 0,
@@ -337,11 +337,13 @@ impl EndpointState {
         match self.phase {
             Phase::Down(until) if now < until => None,
             Phase::Due | Phase::Down(_) if self.may_start(view) => {
-                self.started_at = now;
+                self.started_at = Some(now);
                 self.enter(Phase::Starting(Progress::Normal), Effect::Start)
             }
             Phase::Confirming(_) if self.is_prepared(view) => self.serve(),
-            Phase::Asleep(Offer::NotBefore(_)) if !self.may_sleep(view) => {
+            Phase::Asleep(Offer::NotBefore(_))
+                if !self.may_sleep(view) || self.is_awaited(branch, view) =>
+            {
                 self.phase = Phase::Due;
                 self.advance(view, now)
             }
@@ -372,7 +374,8 @@ impl EndpointState {
     }
 
     fn go_down(&mut self, halt: Option<Halt>, exit: Exit, now: Duration) {
-        let was_healthy = now.saturating_sub(self.started_at) > HEALTHY_UPTIME.unsigned_abs();
+        let was_healthy =
+            self.started_at.is_some_and(|at| now > at + HEALTHY_UPTIME.unsigned_abs());
         self.failures = if was_healthy { 1 } else { self.failures + 1 };
         self.boot_id = None;
 
@@ -437,6 +440,17 @@ impl EndpointState {
         view.has_majority() && (view.own().reaches_store || self.is_prepared(view))
     }
 
+    /// Whether a starting replica may wait for this primary. After a recovery, the WAL of the last
+    /// checkpoint may be missing, and only a start of the primary writes the next one.
+    fn is_awaited(&self, branch: &Branch, view: &View) -> bool {
+        let is_starting = |replica: &EndpointReport| {
+            replica.is_waking || (replica.boot_id.is_none() && !replica.is_down)
+        };
+        self.seen.kind == EndpointKind::Primary
+            && self.started_at.is_none()
+            && view.endpoint(branch, EndpointKind::Replica).is_some_and(is_starting)
+    }
+
     fn may_sleep(&self, view: &View) -> bool {
         let period = |branch| view.catalog.as_ref()?.sleep_period(branch, self.seen.kind);
         self.branch(view).and_then(period).is_some()
@@ -466,6 +480,7 @@ impl EndpointState {
             placed_at: self.seen.placed_at,
             boot_id: self.boot_id,
             is_asleep: self.boot_id.is_some() && !is_serving,
+            is_waking: self.boot_id.is_some() && self.admission() == Admission::Hold,
             failure: self.failure.clone(),
             is_failing: is_trying && self.failures >= FAILURES_MAX,
             extensions: self.extensions.clone(),

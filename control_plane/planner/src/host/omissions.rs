@@ -1,8 +1,8 @@
 //! Which endpoints a node leaves out of the report that the others get (hazard H-V13).
 //!
 //! The catalog says where each endpoint is to run, so it is enough to report the number of those
-//! that serve, and to list those that sleep or do not serve. The first project's endpoints are always listed:
-//! every node opens ports for them.
+//! that serve, and to list those that sleep or do not serve. The first project's endpoints are
+//! always listed: every node opens ports for them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

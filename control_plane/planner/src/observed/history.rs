@@ -162,8 +162,15 @@ impl History {
             let is_failing = report.is_some_and(|report| report.is_failing)
                 && view.has_pageserver(view.pageserver_of(branch));
             past.observe(branch.placement(kind).node_id, is_failing, &self.boot_ids, now);
-            if let Some(report) = report.filter(|report| report.boot_id.is_some()) {
-                past.is_asleep = Some(report.is_asleep);
+            match report {
+                Some(report) if report.boot_id.is_some() => {
+                    past.is_asleep = Some(report.is_asleep && !report.is_waking)
+                }
+                // A client has woken it, and its start has failed.
+                Some(report) if report.is_down || report.fenced_by.is_some() => {
+                    past.is_asleep = past.is_asleep.and(Some(false));
+                }
+                _ => {}
             }
             past.extensions
                 .extend(report.iter().flat_map(|report| report.extensions.iter().cloned()));

@@ -250,6 +250,9 @@ pub struct EndpointReport {
     /// It has no process until a client comes. It keeps its `boot_id`, and counts as serving.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_asleep: bool,
+    /// It still counts as asleep, but its next start has begun.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_waking: bool,
     /// It sleeps, and its node holds its clients for a moment so that it can lose its placement.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub offers_placement: bool,

@@ -55,8 +55,7 @@ enum Run {
     /// Connect with common drivers and tools through each node's proxy, also after a sleep and a
     /// failover. They are installed first.
     Clients,
-    /// Upgrade a cluster under load. If the earlier version knows no projects, check that its nodes
-    /// get none.
+    /// Upgrade a cluster under load.
     Upgrade {
         /// The `varve` program of the earlier version.
         earlier: PathBuf,

@@ -89,6 +89,21 @@ fn an_unprepared_branch_neither_sleeps_nor_lets_clients_in() {
     assert_eq!(host.step(Event::Tick), Some(Effect::Serve));
 }
 
+#[test]
+fn a_replica_that_starts_wakes_a_primary_that_has_not_run_yet() {
+    let mut host =
+        Host::new(Found::Asleep, |branch| branch.replica_placement.node_id = Some(NodeId(1)));
+    assert_eq!(host.step(Event::Suspended), Some(Effect::AwaitClient));
+    let replica = EndpointKind::Replica.process_id("shop:main");
+    host.view.own_mut().endpoints.insert(replica, EndpointReport::default());
+    assert_eq!(host.step(Event::Tick), Some(Effect::Start));
+    assert!(host.state.report().is_waking);
+
+    host.step(Event::Ready(Lsn(8)));
+    host.step(Event::Idle);
+    assert_eq!(host.step(Event::Suspended), Some(Effect::AwaitClient));
+}
+
 /// Hazard H-D26.
 #[test]
 fn only_a_refused_start_asks_for_a_newer_generation() {
