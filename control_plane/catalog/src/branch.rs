@@ -3,6 +3,8 @@
 //! A branch is the user's name for a timeline; restoring it gives the name to another one. Its
 //! endpoint is the compute that serves it; it may have a read replica besides.
 
+pub mod preparation;
+
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
@@ -10,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
 use wire::safekeeper::Boundary;
 
+use self::preparation::Preparation;
 use crate::branch_name::{self, DEFAULT_PROJECT, MAIN};
 use crate::error::CatalogError;
-use crate::preparation::Preparation;
 use crate::roles::EndpointKind;
 
 /// Marks the names of hidden branches. No name that a user can choose contains this character.
@@ -252,7 +254,7 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_connect_out: bool,
     /// Fields that only a newer program knows (hazard H-N18).
-    #[serde(flatten, deserialize_with = "crate::preparation::other_fields")]
+    #[serde(flatten, deserialize_with = "preparation::other_fields")]
     #[schema(ignore, value_type = Object)]
     pub unknown: serde_json::Map<String, serde_json::Value>,
 }

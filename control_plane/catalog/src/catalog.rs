@@ -10,13 +10,13 @@ use types::{Generation, PgTimelineId, TenantId, TimelineId};
 use wire::safekeeper::Boundary;
 
 use crate::addresses::FIRST_BRANCH_PORT;
+use crate::branch::preparation::{Descent, Point, Preparation, Purpose};
 use crate::branch::{Branch, Placement, Position, Stage};
 use crate::branch_name;
 use crate::branch_tree::BranchTree;
 use crate::clients::{Service, is_default};
 use crate::error::CatalogError;
 use crate::import::TIMELINE_GAP;
-use crate::preparation::{Descent, Point, Preparation, Purpose};
 use crate::project::{DatabaseSystem, Projects};
 use crate::roles::EndpointKind;
 
@@ -304,7 +304,7 @@ impl Catalog {
         (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
         draft.password.clone_from(&seen.password);
         let descent = Descent { source: seen, point: Point::PastLsn, purpose: Purpose::Recover };
-        draft.preparation = Preparation::derive(self, &draft, descent);
+        draft.preparation = Preparation::derive(self.system_of(seen), &draft, descent);
         if seen.is_followed {
             (draft.is_followed, draft.pg_timeline_id) = (true, seen.pg_timeline_id);
         }

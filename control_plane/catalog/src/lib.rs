@@ -14,12 +14,12 @@ pub mod roles;
 
 pub mod addresses;
 pub mod branch;
+mod branch_script;
 pub mod branch_tree;
 mod catalog;
 pub mod endpoint_id;
 mod import_changes;
 pub mod placement;
-pub mod preparation;
 mod project_changes;
 pub mod roster;
 mod service;

@@ -4,9 +4,9 @@ use std::str::FromStr;
 
 use axum::http::StatusCode;
 use catalog::Catalog;
+use catalog::branch::preparation::Point;
 use catalog::branch::{Branch, Position};
 use catalog::import::Consistent;
-use catalog::preparation::Point;
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use types::{Lsn, TimelineId};

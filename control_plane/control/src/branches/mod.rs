@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use catalog::branch::preparation::{Descent, Preparation, Purpose};
 use catalog::branch::{Branch, Placement, Stage};
-use catalog::preparation::{Descent, Preparation, Purpose};
 use catalog::{Catalog, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
@@ -217,7 +217,7 @@ pub async fn create(
         // `parent` is from before the branch point was chosen. A first start that has ended since
         // is not in the child's data.
         let descent = Descent { source: &parent, point: Moment::point(moment), purpose };
-        branch.preparation = Preparation::derive(catalog, &branch, descent);
+        branch.preparation = Preparation::derive(catalog.system(project), &branch, descent);
         catalog.branches.put(branch.clone());
         Ok(branch)
     };

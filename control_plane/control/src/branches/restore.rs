@@ -19,8 +19,8 @@
 use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
+use catalog::branch::preparation::{Descent, Preparation, Purpose};
 use catalog::branch::{Branch, Position, Stage};
-use catalog::preparation::{Descent, Preparation, Purpose};
 use catalog::{Catalog, branch_name};
 use jiff::Timestamp;
 use node::shared::node::Operation;
@@ -276,7 +276,7 @@ async fn make_draft_on(
         draft.password = if is_shared { source } else { branch }.password.clone();
         let descent =
             Descent { source, point: Moment::point(at), purpose: Purpose::Replace(branch) };
-        draft.preparation = Preparation::derive(catalog, &draft, descent);
+        draft.preparation = Preparation::derive(catalog.system_of(source), &draft, descent);
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
         catalog.branches.put(draft.clone());
         Ok(draft)

@@ -8,10 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Descent, FirstStart, Purpose, Step};
 use crate::branch::{Branch, BranchId};
-use crate::placement::SeenEndpoint;
-use crate::project::BranchScript;
-use crate::roles::EndpointKind;
-use crate::{Catalog, CatalogError, MAIN};
+use crate::branch_name::MAIN;
+use crate::project::DatabaseSystem;
 
 /// Whether a branch's data is masked by the branch script.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -28,7 +26,7 @@ pub struct Masking {
 }
 
 impl Step for Masking {
-    fn derive(catalog: &Catalog, own: &Branch, descent: Descent<'_>) -> Masking {
+    fn derive(system: &DatabaseSystem, own: &Branch, descent: Descent<'_>) -> Masking {
         let inherited = descent.source.preparation.masking;
         // No script ever changes `main`, or a branch that only goes back in its own past.
         let runs_script = match descent.purpose {
@@ -39,7 +37,7 @@ impl Step for Masking {
                 return Masking { needs_script: inherited.is_needed(), ..inherited };
             }
         };
-        let has_script = catalog.system_of(descent.source).branch_script.is_some();
+        let has_script = system.branch_script.is_some();
         let own_mark = (runs_script && has_script).then_some(own.branch_id);
         Masking { script_mark: inherited.script_mark.or(own_mark), ..inherited }
     }
@@ -65,32 +63,12 @@ impl Branch {
     }
 }
 
-impl Catalog {
-    /// Changes a project's script. Primaries that are trying the old one start again.
-    pub fn set_branch_script(
-        &mut self,
-        project: &str,
-        script: Option<BranchScript>,
-    ) -> Result<(), CatalogError> {
-        let is_trying = |own: &&Branch| own.placement.should_run && self.script_due(own).is_some();
-        let trying = self.live_branches_of(project).filter(is_trying);
-        for seen in Vec::from_iter(trying.map(|own| SeenEndpoint::of(own, EndpointKind::Primary))) {
-            self.release(&seen, true)?;
-        }
-        self.change_system(project, |system| system.branch_script = script)
-    }
-
-    /// The script that the next start of a branch's primary has to make sure of, with its mark.
-    pub fn script_due(&self, branch: &Branch) -> Option<(&BranchScript, BranchId)> {
-        let mark = branch.preparation.masking.script_mark.filter(|_| branch.awaits_masking());
-        self.system_of(branch).branch_script.as_ref().zip(mark)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::preparation::Point;
+    use crate::Catalog;
+    use crate::branch::preparation::Point;
+    use crate::project::BranchScript;
     use crate::testing::catalog;
 
     #[test]
@@ -99,8 +77,12 @@ mod tests {
         let [main, dev, draft] =
             [MAIN, "dev", "test"].map(|name| catalog.live_branch(name).unwrap().clone());
         let mark = |catalog: &Catalog, source, purpose| {
-            Masking::derive(catalog, &draft, Descent { source, point: Point::Present, purpose })
-                .script_mark
+            Masking::derive(
+                &catalog.first,
+                &draft,
+                Descent { source, point: Point::Present, purpose },
+            )
+            .script_mark
         };
         let create = Purpose::Create { schema_only: false, runs_script: true };
         assert_eq!(mark(&catalog, &main, create), None);

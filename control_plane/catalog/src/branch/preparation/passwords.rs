@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use wire::compute::StoredPassword;
 
 use super::{Descent, FirstStart, Point, Purpose, Step};
-use crate::Catalog;
 use crate::branch::Branch;
+use crate::project::DatabaseSystem;
 
 /// Whether a branch's data may have other passwords than its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -24,7 +24,7 @@ pub struct PasswordReset {
 }
 
 impl Step for PasswordReset {
-    fn derive(_: &Catalog, own: &Branch, descent: Descent<'_>) -> PasswordReset {
+    fn derive(_: &DatabaseSystem, own: &Branch, descent: Descent<'_>) -> PasswordReset {
         let Descent { source, point, purpose } = descent;
         let is_same = own.password == source.password;
         let is_due = !is_same

@@ -19,8 +19,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use types::{Lsn, PgTimelineId};
 
-use crate::Catalog;
 use crate::branch::Branch;
+use crate::project::DatabaseSystem;
 
 /// Where the data of a new timeline comes from.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +63,7 @@ pub enum Purpose<'a> {
 /// One thing that a first start may have to do.
 trait Step {
     /// What the timeline `own` owes. It has its branch point, its number and its password already.
-    fn derive(catalog: &Catalog, own: &Branch, descent: Descent<'_>) -> Self;
+    fn derive(system: &DatabaseSystem, own: &Branch, descent: Descent<'_>) -> Self;
     /// Whether a first start has to carry out this step.
     fn is_needed(&self) -> bool;
     /// A start has carried out all steps.
@@ -113,11 +113,11 @@ macro_rules! steps {
 
         impl Preparation {
             /// What the new timeline `own` owes.
-            pub fn derive(catalog: &Catalog, own: &Branch, descent: Descent<'_>) -> Preparation {
+            pub fn derive(system: &DatabaseSystem, own: &Branch, descent: Descent<'_>) -> Self {
                 Preparation {
                     is_under_way: false,
                     first_start: None,
-                    $($field: Step::derive(catalog, own, descent),)*
+                    $($field: Step::derive(system, own, descent),)*
                 }
             }
 

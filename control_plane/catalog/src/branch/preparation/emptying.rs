@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use types::Lsn;
 
 use super::{Descent, Point, Purpose, Step};
-use crate::Catalog;
 use crate::branch::{Branch, BranchId};
+use crate::project::DatabaseSystem;
 
 /// Where and when a branch was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -33,7 +33,7 @@ pub struct Emptying {
 }
 
 impl Step for Emptying {
-    fn derive(_: &Catalog, own: &Branch, descent: Descent<'_>) -> Emptying {
+    fn derive(_: &DatabaseSystem, own: &Branch, descent: Descent<'_>) -> Emptying {
         let inherited = descent.source.preparation.emptying;
         let is_before = |since: Beginning| match descent.point {
             Point::Present => false,
