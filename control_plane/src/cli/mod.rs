@@ -73,6 +73,7 @@ use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
 use serde::Serialize;
 use wire::http::ErrorCode;
+use wire::request_id::RequestId;
 
 /// Starting a cluster or an endpoint may take a while; a command never waits longer than this.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -259,6 +260,9 @@ impl Session {
     }
 
     fn with(local: Option<Cluster>, api: ApiClient) -> anyhow::Result<Session> {
+        let given = std::env::var("VARVE_REQUEST_ID").ok().and_then(|id| RequestId::parse(&id));
+        given.unwrap_or_else(RequestId::random).set_for_process();
+
         Ok(Session {
             local,
             api,
@@ -364,6 +368,12 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
     let call = error.downcast_ref::<CallError>();
     if call.is_some_and(|error| error.has_code(ErrorCode::PathNotFound)) {
         warn("the cluster seems to run an earlier version than this command: upgrade it first");
+    }
+
+    if matches!(call, Some(CallError::Refused { status, .. }) if status.as_u16() == 500)
+        && let Some(id) = RequestId::current()
+    {
+        warn(format_args!("the cluster's logs may have more under the request id {}", id.as_str()));
     }
 
     match call {

@@ -131,9 +131,17 @@ fn start_logging() {
     let levels: Targets = given.unwrap_or_else(|| {
         Targets::new().with_default(Level::INFO).with_target("fuser", Level::WARN)
     });
+    let levels = levels.with_target("wire::request_id", Level::ERROR);
     // Reporting that a line could not be written would panic, as the report goes to the same full
     // disk.
     let lines = fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
+    let is_json =
+        std::env::var("VARVE_LOG_FORMAT").is_ok_and(|given| given.eq_ignore_ascii_case("json"));
+    let lines = if is_json {
+        lines.json().flatten_event(true).with_span_list(false).boxed()
+    } else {
+        lines.boxed()
+    };
     tracing_subscriber::registry().with(levels).with(lines).init();
 }
 
@@ -302,6 +310,9 @@ impl RoleArguments {
             // This Postgres was stopped by hand, or through the compute's own API, so it must stay
             // stopped.
             processes.keep_stopped(&id)?;
+        }
+        if let Err(error) = &outcome {
+            background::record_error(&cluster_dir.join(&id).join(LOG_FILE), error);
         }
         registration.end(exit_code(&outcome));
         outcome

@@ -183,7 +183,10 @@ pub async fn to_the_end<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     // Through a channel, so that all these tasks have the same type: see `crate::task`.
     let (sender, mut receiver) = tokio::sync::oneshot::channel();
-    let task = crate::task::spawn(async move { drop(sender.send(work.await)) });
+    let task =
+        crate::task::spawn(crate::request_id::inherit(
+            async move { drop(sender.send(work.await)) },
+        ));
     task.await.map_err(|error| ApiError::internal(error.to_string()))?;
     receiver.try_recv().map_err(|error| ApiError::internal(error.to_string()))?
 }

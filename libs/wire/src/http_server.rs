@@ -1,11 +1,14 @@
 //! Serves a management API on a [`Listener`], and closes the connections of clients that stay
 //! silent. The caller supplies the routes.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::Request;
+use axum::http::{HeaderValue, Request};
+use axum::response::Response;
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -19,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::listener::{Accepted, Listener, Login, Peer};
+use crate::request_id::{self, RequestId};
 use crate::socket::Stream;
 
 /// Longest that a client may take to start a request and send its header. The same limit applies
@@ -83,6 +87,26 @@ fn boxed_connection(
     Box::pin(serve_connection(socket, caller, router, shutdown))
 }
 
+/// Answers a request under the id that its client has given it, or under a new one.
+fn answer(
+    router: &TowerToHyperService<Router>,
+    request: Request<Incoming>,
+) -> BoxFuture<'static, Result<Response, Infallible>> {
+    let given = request.headers().get(request_id::HEADER).and_then(|id| id.to_str().ok());
+    let id = given.and_then(RequestId::parse).unwrap_or_else(RequestId::random);
+    let header = HeaderValue::from_str(id.as_str());
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let answering = router.call(request).map(move |Ok(mut response)| {
+        let status = response.status().as_u16();
+        tracing::debug!(%method, path = uri.path(), status, "answered");
+        if let Ok(header) = header {
+            response.headers_mut().entry(request_id::HEADER).or_insert(header);
+        }
+        Ok(response)
+    });
+    id.scope(answering.boxed())
+}
+
 async fn serve_connection(
     socket: Box<dyn Stream>,
     caller: Caller,
@@ -93,7 +117,7 @@ async fn serve_connection(
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(caller.clone());
-        router.call(request)
+        answer(&router, request)
     });
 
     let mut builder = http1::Builder::new();

@@ -29,6 +29,7 @@ pub mod problems;
 pub mod proposer;
 pub mod proxy;
 pub mod replication;
+pub mod request_id;
 pub mod routing;
 pub mod safekeeper;
 pub mod scrub;

@@ -26,6 +26,7 @@ use reqwest::{Method, RequestBuilder, Response};
 
 use crate::client::Address;
 use crate::direct::Side;
+use crate::request_id::{self, RequestId};
 
 /// How long an unused connection is kept.
 const KEEP_OPEN: Duration = Duration::from_secs(2);
@@ -50,7 +51,11 @@ pub struct Sockets {
 /// A request for `path` to the management API at `address`, which is `host:port`. [`Sockets::send`]
 /// sends it.
 pub fn request(method: Method, address: &str, path: &str) -> RequestBuilder {
-    HTTP.request(method, format!("http://{address}{path}"))
+    let request = HTTP.request(method, format!("http://{address}{path}"));
+    match RequestId::current() {
+        Some(id) => request.header(request_id::HEADER, id.as_str()),
+        None => request,
+    }
 }
 
 impl Sockets {

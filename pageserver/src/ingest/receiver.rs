@@ -122,7 +122,7 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
             _ if timeline.store.is_hidden() => return timeline.set_following(false),
             Err(StreamEnd::Stop(reason)) => return timeline.stop_ingest(reason),
             Err(StreamEnd::Retry { safekeeper, message }) => {
-                tracing::info!(timeline = %timeline.id, %message, "WAL stream ended");
+                tracing::info!(timeline = %timeline.id, reason = %message, "WAL stream ended");
                 if let Some(failed) = safekeeper {
                     failures.note(failed, timeline.ingest_lsn());
                 }

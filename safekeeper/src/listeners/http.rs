@@ -179,9 +179,7 @@ pub fn router(
 async fn carry_through(
     change: impl Future<Output = Result<Arc<Timeline>, ApiError>> + Send + 'static,
 ) -> Answer<TimelineState> {
-    let timeline = wire::task::spawn(change)
-        .await
-        .map_err(|error| ApiError::internal(error.to_string()))??;
+    let timeline = wire::http::to_the_end(change).await?;
     Ok(Json(timeline.state()))
 }
 

@@ -155,3 +155,24 @@ fn a_stop_removes_the_mount_of_a_compute_that_was_killed_with_everything_else() 
         data.read_dir().expect("a plain directory");
     }
 }
+
+#[test]
+fn a_command_can_be_followed_through_the_logs_of_all_roles() {
+    let cluster = Cluster::start(&[]);
+    let lsn = cluster.varve(&["lsn"]);
+    cluster.varve(&["down"]);
+    let run = |arguments: &[&str], environment: &[(&str, &str)]| {
+        let output = cluster.command(arguments).envs(environment.iter().copied()).output();
+        assert!(output.expect("varve runs").status.success());
+    };
+    run(&["up"], &[("VARVE_LOG_FORMAT", "json"), ("VARVE_LOG", "info,wire::http_server=debug")]);
+    run(&["branch", "create", "dev", "--at", &lsn], &[("VARVE_REQUEST_ID", "job-7")]);
+
+    for log in ["control-plane.log", "pageserver/log", "safekeeper-1/log"] {
+        eventually(log, || {
+            let text = std::fs::read_to_string(cluster.dir.join(log)).expect("a log");
+            let mut lines = text.lines().flat_map(serde_json::from_str::<serde_json::Value>);
+            lines.any(|line| line["span"]["id"] == "job-7" && line["method"] != "GET")
+        });
+    }
+}

@@ -205,7 +205,7 @@ async fn run_and_log(
 
     // A change goes on if its client leaves, so its entry must too.
     let node = app.shared.node.clone();
-    let carrying_out = wire::task::spawn(async move {
+    let carrying_out = wire::task::spawn(wire::request_id::inherit(async move {
         let response = match next {
             Ok(next) => next.run(Request::from_parts(parts, Body::from(body))).await,
             Err(error) => error.into_response(),
@@ -213,7 +213,7 @@ async fn run_and_log(
         (entry.time, entry.status) = (Timestamp::now(), response.status().as_u16());
         audit::record(&app.shared, &entry).await;
         response
-    });
+    }));
 
     // The entry and many changes need this node's disk. The client had better ask its successor.
     let hangs =

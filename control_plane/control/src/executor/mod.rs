@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use wire::http::ApiError;
 use wire::problems::ProblemCode;
+use wire::request_id::RequestId;
 
 use crate::startup::up;
 use crate::usage;
@@ -200,7 +201,7 @@ impl Executor {
     ) {
         let state = self.state.clone();
         self.tasks.spawn(async move {
-            let outcome = work.await;
+            let outcome = RequestId::random().scope(Box::pin(work)).await;
             // The next plan must see what this action has changed.
             state.update_view().await;
             (actions, outcome)

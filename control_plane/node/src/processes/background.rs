@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
@@ -25,6 +25,7 @@ pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Resul
     // of one version.
     let mut command = Command::new("/proc/self/exe");
     let log_file = open_log(log)?;
+    let _ = std::fs::remove_file(error_file(log));
     command.arg0("varve").args(["role", role.name()]).args(arguments).current_dir("/");
     command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file);
 
@@ -101,21 +102,29 @@ pub fn start_failure(log: &Path) -> String {
     tail
 }
 
-/// What comes before the error with which a role ends its log.
-const EXITING: &str = " is exiting: ";
+/// Has the error with which the last process that wrote `log` has ended.
+fn error_file(log: &Path) -> PathBuf {
+    log.with_extension("error")
+}
+
+/// Records why this role ends. If that fails, its node quotes the log instead.
+pub fn record_error(log: &Path, error: &anyhow::Error) {
+    let _ = wire::durable_file::write(&error_file(log), format!("{error:#}").as_bytes());
+}
 
 /// The first line of that error, if there is one.
 pub fn last_error(log: &Path) -> Option<String> {
-    Some(log_tail(log).rsplit_once(EXITING)?.1.lines().next()?.into())
+    Some(std::fs::read_to_string(error_file(log)).ok()?.lines().next()?.into())
 }
 
 /// Why a role has exited, in the first line, and then the last lines of its log.
 pub fn exit_reason(log: &Path) -> String {
     let tail = log_tail(log);
-    let Some((_, reason)) = tail.rsplit_once(EXITING) else {
+    let Ok(reason) = std::fs::read_to_string(error_file(log)) else {
         return format!("its log ends with:\n{tail}");
     };
-    let earlier = Vec::from_iter(tail.lines().take_while(|line| !line.contains(EXITING)));
+    let repeats_it = |line: &str| reason.lines().any(|own| !own.is_empty() && line.ends_with(own));
+    let earlier = Vec::from_iter(tail.lines().filter(|line| !repeats_it(line)));
     format!("{reason}\nBefore that, its log has:\n{}", earlier.join("\n"))
 }
 
@@ -156,10 +165,12 @@ mod tests {
 
     #[test]
     fn the_reason_for_an_exit_comes_first_and_once() {
-        let log = tempfile::NamedTempFile::new().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
+        record_error(&log, &anyhow::anyhow!("no"));
         let text = "LOG ready\nERROR the compute is exiting: no\nERROR compute is exiting: no\n";
         std::fs::write(&log, text).unwrap();
-        assert_eq!(exit_reason(log.path()), "no\nBefore that, its log has:\nLOG ready");
+        assert_eq!(exit_reason(&log), "no\nBefore that, its log has:\nLOG ready");
     }
 
     #[test]

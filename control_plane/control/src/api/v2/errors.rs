@@ -7,10 +7,10 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 use wire::http::{ApiError, ErrorBody, ErrorCode, Json};
+use wire::request_id::{self, RequestId};
 
-use super::{PREFIX, ids};
+use super::PREFIX;
 
-const REQUEST_ID: &str = "x-request-id";
 /// An error may end with lines of a log.
 const ERROR_BYTES_MAX: usize = 4 << 20;
 
@@ -32,15 +32,10 @@ pub async fn shape(request: Request, next: Next) -> Response {
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let (mut parts, mut body) = next.run(request).await.into_parts();
     // The node in control has been here already.
-    if parts.headers.contains_key(REQUEST_ID) {
+    if parts.headers.contains_key(request_id::HEADER) {
         return Response::from_parts(parts, body);
     }
 
-    let request_id = ids::uuid(rand::random());
-    parts.headers.extend(
-        HeaderValue::from_str(&request_id)
-            .map(|id| (header::HeaderName::from_static(REQUEST_ID), id)),
-    );
     if !parts.status.is_success() {
         let bytes = to_bytes(body, ERROR_BYTES_MAX).await.unwrap_or_default();
         let ErrorBody { code, mut message } =
@@ -56,7 +51,8 @@ pub async fn shape(request: Request, next: Next) -> Response {
             message = format!("{method} {} is not available in Varve", uri.path());
         }
 
-        let error = json!({ "code": code, "message": message, "request_id": request_id });
+        let id = RequestId::current().unwrap_or_else(RequestId::random);
+        let error = json!({ "code": code, "message": message, "request_id": id.as_str() });
         body = Json(error).into_response().into_body();
         parts.headers.remove(header::CONTENT_LENGTH);
         parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
