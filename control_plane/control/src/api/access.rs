@@ -1,5 +1,5 @@
-//! Stands before all routes: lets the holder of an API key do what [`permissions`] allows, and
-//! writes each change into the [`audit`] log.
+//! Stands before all routes, and applies the [`Rule`] of each: checks the caller's API key, and
+//! writes the [`audit`] log.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use catalog::branch::Branch;
 use catalog::clients::{ApiKey, KEY_PREFIX};
-use catalog::{DEFAULT_PROJECT, branch_name};
+use catalog::{Catalog, DEFAULT_PROJECT, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
 use wire::http::{Admin, ApiError, ErrorCode, Path};
 use wire::http_server::{Caller, REQUEST_TIMEOUT};
 
-use super::permissions::{self, Holder, Wish};
-use super::scope::PROJECT_PREFIX;
+use super::permissions::{Need, Resource, Rights};
 use super::{AppState, PROJECT_PATHS, v2};
 use crate::audit::{self, Entry};
 
@@ -30,18 +30,27 @@ pub const BODY_BYTES_MAX: usize = 2 << 20;
 /// How much of a body and of a path the log keeps.
 const LOGGED_CHARS_MAX: usize = 1000;
 
-/// Among a request's extensions: the name of its key, if that is one for its own branches.
-#[derive(Clone)]
-pub struct OwnBranches(pub String);
+/// Who may call a route, and what is logged of that.
+#[derive(Clone, Copy)]
+pub(super) struct Rule {
+    pub need: Need,
+    pub audit: Audit,
+}
 
-/// Among the extensions of a request below `/api/v2`: who has made it. Those routes take ids from
-/// bodies and queries too, so they check for themselves what the caller may do.
-#[derive(Clone)]
-pub struct Rights {
-    /// The project of its key; `None` for an administrator.
-    pub project: Option<String>,
-    /// The name of its key, if that is one for its own branches.
-    pub own_branches: Option<String>,
+/// The rules by method and route, as in `GET /v1/branches/{name}`.
+pub(super) type Rules = BTreeMap<String, Rule>;
+
+/// What the audit log keeps of a call. A refusal of a key is always logged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Audit {
+    /// The call only reads, or is one of Varve's own.
+    Nothing,
+    /// The request, if it has a key and is for the first project: the answer has a password then.
+    Keys,
+    /// The request without its body, which may have passwords or data.
+    Request,
+    /// The request with the beginning of its body.
+    Body,
 }
 
 /// The name by which a caller on another machine knows this node.
@@ -68,44 +77,71 @@ pub fn unknown_key() -> ApiError {
 
 /// What a request's path says.
 struct Target {
-    project: Option<String>,
-    /// See [`Wish::route`].
     route: String,
-    /// The name of a branch, as the path has it.
-    branch: Option<String>,
+    rule: Rule,
+    project: Option<String>,
+    variables: BTreeMap<String, String>,
 }
 
 impl Target {
-    async fn of(parts: &mut Parts) -> Target {
-        let whole =
+    async fn of(app: &AppState, parts: &mut Parts) -> Result<Target, ApiError> {
+        let route =
             parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str).to_owned();
         let variables = Path::<BTreeMap<String, String>>::from_request_parts(parts, &()).await;
-        let mut variables = variables.map(|path| path.0).unwrap_or_default();
+        let variables = variables.map(|path| path.0).unwrap_or_default();
 
-        let is_of_project =
-            |rest: &&str| PROJECT_PATHS.iter().any(|own| rest[1..].starts_with(own));
-        let (project, route) = match whole.strip_prefix(PROJECT_PREFIX) {
-            Some(rest) => (variables.remove("project"), rest),
-            None => match whole.strip_prefix("/v1").filter(is_of_project) {
-                Some(rest) => (Some(DEFAULT_PROJECT.into()), rest),
-                None => (None, whole.as_str()),
-            },
-        };
-        let branch = variables.remove("name").or_else(|| variables.remove("branch"));
-        Target { project, route: route.into(), branch }
-    }
+        // Neon's tools have to learn from any key that a route is not available.
+        let need = if is_neons(parts) { Need::AnyKey } else { Need::Cluster };
+        let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
+        let listed = app.rules.get(&format!("{method} {route}")).copied();
+        let rule = listed.unwrap_or(Rule { need, audit: Audit::Nothing });
 
-    /// Whether the request changes something or shows a password, and is not one of Varve's own.
-    fn is_logged(&self, method: &Method) -> bool {
-        let last = self.route.rsplit('/').next().unwrap_or_default();
-        let is_known = self.project.is_some() || !self.route.is_empty();
-        if [Method::GET, Method::HEAD].contains(method) {
-            ["login", "connection", "password", "connection_uri", "reveal_password"].contains(&last)
+        let first_part = route.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());
+        let project = if let Some(id) = variables.get("project_id") {
+            v2::ids::project_with(&*app.shared.catalog.get().await?, id)
+        } else if first_part.is_some_and(|part| PROJECT_PATHS.contains(&part)) {
+            Some(DEFAULT_PROJECT.into())
         } else {
-            let own = ["up", "renew", "place", "storage", "wake", "tasks", "findings", "follower"];
-            is_known && !own.contains(&last)
-        }
+            variables.get("project").cloned()
+        };
+        Ok(Target { route, rule, project, variables })
     }
+
+    /// The branch that the path names, by itself or by one of its endpoints. A hidden branch is not
+    /// found: it may have the passwords of its parent.
+    fn branch<'a>(&self, catalog: &'a Catalog) -> Result<&'a Branch, ApiError> {
+        let project = self.project.as_deref().unwrap_or_default();
+        let missing = |code, what, id| {
+            ApiError::not_found(code, format!("this project has no {what} '{id}'"))
+        };
+        if let Some(id) = self.variables.get("branch_id") {
+            let found = v2::ids::branch_with(catalog, project, id);
+            return found.ok_or_else(|| missing(ErrorCode::BranchNotFound, "branch", id));
+        }
+        if let Some(id) = self.variables.get("endpoint_id") {
+            let found =
+                catalog.endpoint_with(id).and_then(|(number, _)| catalog.branches.live(number));
+            let found = found.filter(|branch| branch.project() == project);
+            return found.ok_or_else(|| missing(ErrorCode::EndpointNotFound, "endpoint", id));
+        }
+        let name = self.variables.get("name").or_else(|| self.variables.get("branch"));
+        Ok(catalog.live_branch(&branch_name::full(project, name.map_or("", String::as_str)))?)
+    }
+
+    /// Fails unless a key with these `rights` may make the request.
+    fn check(&self, rights: &Rights, catalog: &Catalog) -> Result<(), ApiError> {
+        let mut resource = Resource { project: self.project.as_deref(), created_by: None };
+        if self.rule.need == Need::Creator && rights.own_branches.is_some() {
+            // Any key of the project may learn that a branch is missing.
+            rights.authorize(Need::Member, resource)?;
+            resource.created_by = self.branch(catalog)?.created_by.as_deref();
+        }
+        rights.authorize(self.rule.need, resource)
+    }
+}
+
+fn is_neons(parts: &Parts) -> bool {
+    parts.uri.path().starts_with(v2::PREFIX)
 }
 
 /// The middleware.
@@ -120,69 +156,32 @@ pub async fn guard(State(app): State<AppState>, request: Request, next: Next) ->
 }
 
 async fn handle(app: AppState, request: Request, next: Next) -> Result<Response, ApiError> {
-    if request.uri().path().starts_with(v2::PREFIX) {
-        return handle_v2(app, request, next).await;
-    }
     let (mut parts, body) = request.into_parts();
-    let target = Target::of(&mut parts).await;
-    let mut is_logged = target.is_logged(&parts.method);
-    let (actor, permission) = match secret_in(&parts.headers).map(String::from) {
-        Some(secret) => {
-            let (name, permission) = authorize(&app, &secret, &target, &mut parts).await?;
-            // The first project's list of endpoints has their connection strings.
-            is_logged |= permission.is_err()
-                || (target.route == "/endpoints"
-                    && target.project.as_deref() == Some(DEFAULT_PROJECT));
-            (Some(format!("key {name}")), permission)
-        }
-        None => {
-            let token = bearer(&parts.headers).filter(|_| is_logged);
-            let claims = token.and_then(|token| app.verifier.verify(token).ok());
-            (claims.map(|claims| format!("token {}", claims.sub)), Ok(()))
-        }
-    };
-    let Some(actor) = actor.filter(|_| is_logged) else {
-        permission?;
-        return Ok(next.run(Request::from_parts(parts, body)).await);
-    };
-    run_and_log(app, Request::from_parts(parts, body), permission.map(|()| next), actor, target)
-        .await
-}
+    let target = Target::of(&app, &mut parts).await?;
+    let mut is_logged = matches!(target.rule.audit, Audit::Request | Audit::Body);
 
-async fn handle_v2(app: AppState, request: Request, next: Next) -> Result<Response, ApiError> {
-    let (mut parts, body) = request.into_parts();
-    let catalog = app.shared.catalog.get().await?;
-    let (actor, rights) = match secret_in(&parts.headers) {
-        Some(secret) => {
-            let key = catalog.key_with(secret).ok_or_else(unknown_key)?;
-            let project = ApiKey::project_in(secret).map(String::from);
-            let own_branches = key.own_branches.then(|| key.name.clone());
-            (format!("key {}", key.name), Rights { project, own_branches })
-        }
-        None => {
-            let Admin(claims) = Admin::from_request_parts(&mut parts, &app).await?;
-            (format!("token {}", claims.sub), Rights { project: None, own_branches: None })
-        }
+    let (actor, permission) = if let Some(secret) = secret_in(&parts.headers).map(String::from) {
+        let (name, permission) = admit_key(&app, &secret, &target, &mut parts).await?;
+        let is_first = target.project.as_deref() == Some(DEFAULT_PROJECT);
+        is_logged |= permission.is_err() || (target.rule.audit == Audit::Keys && is_first);
+        (Some(format!("key {name}")), permission)
+    } else if is_neons(&parts) {
+        let Admin(claims) = Admin::from_request_parts(&mut parts, &app).await?;
+        parts.extensions.insert(Rights::default());
+        (Some(format!("token {}", claims.sub)), Ok(()))
+    } else {
+        // The handler checks the token, since some routes take those of other roles.
+        let token = if is_logged { bearer(&parts.headers) } else { None };
+        let claims = token.and_then(|token| app.verifier.verify(token).ok());
+        (claims.map(|claims| format!("token {}", claims.sub)), Ok(()))
     };
-    parts.extensions.get::<Caller>().inspect(|caller| caller.login.succeed());
-    parts.extensions.insert(rights);
 
-    let mut target = Target::of(&mut parts).await;
-    let id =
-        parts.uri.path().strip_prefix("/api/v2/projects/").and_then(|rest| rest.split('/').next());
-    target.project =
-        id.filter(|_| !target.route.is_empty()).and_then(|id| v2::ids::project_with(&catalog, id));
-    if target.is_logged(&parts.method) {
-        return run_and_log(app, Request::from_parts(parts, body), Ok(next), actor, target).await;
+    let request = Request::from_parts(parts, body);
+    let next = permission.map(|()| next);
+    match actor {
+        Some(actor) if is_logged => run_and_log(app, request, next, actor, target).await,
+        _ => Ok(next?.run(request).await),
     }
-
-    let mut entry = describe(&parts, actor, target, b"");
-    let response = next.run(Request::from_parts(parts, body)).await;
-    if response.status() == StatusCode::FORBIDDEN {
-        entry.status = response.status().as_u16();
-        wire::task::spawn(async move { audit::record(&app.shared, &entry).await });
-    }
-    Ok(response)
 }
 
 /// Passes a request on to `next`, or refuses it, and writes its entry.
@@ -235,9 +234,7 @@ fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry 
         let fields = serde_json::from_slice::<serde_json::Value>(body).ok()?;
         fields.get(name)?.as_str().map(String::from)
     };
-    // Statements may have passwords and data, and an import has the source's password.
-    let is_kept = body != b"null"
-        && !["/sql", "/branch-script", "/v1/imports"].iter().any(|end| target.route.ends_with(end));
+    let is_kept = target.rule.audit == Audit::Body && body != b"null";
     let project = match target.route.as_str() {
         "/v1/projects" | "/v1/imports" => field("name"),
         "/v1/api-keys" => field("project"),
@@ -259,7 +256,7 @@ fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry 
 
 /// Returns the name of a key, and whether it may make this request. If so, the request gets an
 /// administrator's token in its place. Fails if there is no such key.
-async fn authorize(
+async fn admit_key(
     app: &AppState,
     secret: &str,
     target: &Target,
@@ -267,30 +264,18 @@ async fn authorize(
 ) -> Result<(String, Result<(), ApiError>), ApiError> {
     let catalog = app.shared.catalog.get().await?;
     let key = catalog.key_with(secret).ok_or_else(unknown_key)?;
-    let project = target.project.as_deref();
-
-    // A hidden branch is nobody's own: it may have the passwords of its parent.
-    let name =
-        project.zip(target.branch.as_deref()).map(|(one, name)| branch_name::full(one, name));
-    let found = name.map(|name| catalog.live_branch(&name));
-    let is_own_branch =
-        matches!(&found, Some(Ok(own)) if own.created_by.as_ref() == Some(&key.name));
-    let holder = Holder { project: ApiKey::project_in(secret), has_own_branches: key.own_branches };
-    let wish = Wish { method: &parts.method, project, route: &target.route, is_own_branch };
-    if let Err(reason) = permissions::check(holder, &wish) {
-        // Any key may list the branches of its project.
-        let refusal = match found {
-            Some(Err(missing)) if project.is_some() && project == holder.project => missing.into(),
-            _ => ApiError::new(StatusCode::FORBIDDEN, ErrorCode::Authentication, reason),
-        };
+    let rights = Rights {
+        project: ApiKey::project_in(secret).map(String::from),
+        own_branches: key.own_branches.then(|| key.name.clone()),
+    };
+    parts.extensions.get::<Caller>().inspect(|caller| caller.login.succeed());
+    if let Err(refusal) = target.check(&rights, &catalog) {
         return Ok((key.name.clone(), Err(refusal)));
     }
 
     let token = format!("Bearer {}", app.shared.cluster.admin_token().map_err(internal)?);
     let token = HeaderValue::from_str(&token).map_err(|error| internal(error.into()))?;
     parts.headers.insert(header::AUTHORIZATION, token);
-    if key.own_branches {
-        parts.extensions.insert(OwnBranches(key.name.clone()));
-    }
+    parts.extensions.insert(rights);
     Ok((key.name.clone(), Ok(())))
 }

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::http::{ErrorBody, Json, Query};
 
-use super::access::OwnBranches;
+use super::permissions::Rights;
 use super::scope::{BranchName, InProject, Page, shown};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
@@ -71,11 +71,11 @@ pub async fn create_branch(
     InProject(project): InProject,
     State(state): Shared,
     Query(CreateQuery { wait }): Query<CreateQuery>,
-    key: Option<Extension<OwnBranches>>,
+    rights: Option<Extension<Rights>>,
     Json(mut new): Json<NewBranch>,
 ) -> Answer<Created> {
     // The holder of such a key must not get the passwords of the parent.
-    new.extras.created_by = key.map(|Extension(OwnBranches(name))| name);
+    new.extras.created_by = rights.and_then(|Extension(rights)| rights.own_branches);
     new.new_passwords |= new.extras.created_by.is_some();
     let created =
         to_the_end(async move { branches::create(&state, &project, &new, wait).await }).await?;

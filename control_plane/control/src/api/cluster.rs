@@ -8,7 +8,7 @@ use node::shared::state::SharedState;
 use serde::Deserialize;
 use types::NodeId;
 use utoipa::IntoParams;
-use wire::http::{Admin, ApiError, ErrorBody, ErrorCode, Json, Query};
+use wire::http::{Admin, ApiError, ErrorBody, ErrorCode, Json, Monitor, Query};
 use wire::pageserver::LayerMap;
 use wire::scrub::Scrub;
 
@@ -170,4 +170,8 @@ fn of_all(state: &SharedState, scrubs: Vec<Scrub>) -> Answer<Scrub> {
         }
     }
     Ok(Json(scrub))
+}
+
+pub async fn node_metrics(_: Monitor, State(state): Shared) -> Result<String, ApiError> {
+    status::node_metrics::collect(&state).await
 }

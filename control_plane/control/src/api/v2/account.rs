@@ -92,7 +92,6 @@ fn describe_key(key: &ApiKey, created_by: Value) -> Value {
 
 /// The keys for the whole cluster.
 pub async fn list_keys(account: Account) -> Answer {
-    account.require_cluster()?;
     let user = json!({ "id": user_id(&account), "name": "Varve", "image": "" });
     Ok(Json(
         account.catalog.keys_of(None).iter().map(|key| describe_key(key, user.clone())).collect(),
@@ -100,7 +99,6 @@ pub async fn list_keys(account: Account) -> Answer {
 }
 
 pub async fn create_key(account: Account, Json(request): Json<KeyRequest>) -> Answer {
-    account.require_cluster()?;
     // Neon's keys have any text as their name.
     let is_foreign = |letter: char| !letter.is_ascii_alphanumeric() && !"-_.@".contains(letter);
     let words = request.key_name.split(is_foreign).filter(|word| !word.is_empty());
@@ -114,7 +112,6 @@ pub async fn create_key(account: Account, Json(request): Json<KeyRequest>) -> An
 }
 
 pub async fn revoke_key(account: Account) -> Answer {
-    account.require_cluster()?;
     let mut keys = account.catalog.keys_of(None).iter();
     let key =
         keys.find(|key| account.name().parse() == Ok(key_id(&key.hash))).ok_or_else(|| {

@@ -247,7 +247,7 @@ pub async fn change(
     scope: InProject,
     Json(ChangeRequest { branch: fields }): Json<ChangeRequest>,
 ) -> Answer {
-    let (mut branch, state) = (scope.own_branch()?, &scope.state);
+    let (mut branch, state) = (scope.branch()?, &scope.state);
     let expiry = fields.expires_at.map(seconds_until).transpose()?;
     let protection = fields.protected.filter(|protected| *protected != branch.protected);
     if protection.is_some() {
@@ -270,7 +270,7 @@ pub async fn change(
 }
 
 pub async fn delete(scope: InProject) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     scope.catalog.check_dispensable(&branch)?;
     if has_children(&scope, &branch) {
         let message = "this branch has children: delete them first";
@@ -284,7 +284,7 @@ pub async fn delete(scope: InProject) -> Answer {
 }
 
 pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> Answer {
-    let (branch, source) = (scope.own_branch()?, scope.branch_with(&request.source_branch_id)?);
+    let (branch, source) = (scope.branch()?, scope.branch_with(&request.source_branch_id)?);
     let at = moment(request.source_lsn, request.source_timestamp)?;
     let (keep_as, is_own_past) =
         (request.preserve_under_name, source.branch_id == branch.branch_id);
@@ -318,14 +318,13 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
 }
 
 pub async fn finalize_restore(scope: InProject) -> Answer {
-    scope.own_branch()?;
+    scope.branch()?;
     let message = "this branch does not come from a snapshot, and every restore is final at once";
     Err(ApiError::conflict(ErrorCode::Unsupported, message))
 }
 
 pub async fn set_as_default(scope: InProject) -> Answer {
     let branch = scope.branch()?;
-    scope.require_project()?;
     if branch.expires_at.is_some() {
         return Err(malformed("a branch that expires cannot be the default"));
     }

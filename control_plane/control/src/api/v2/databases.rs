@@ -51,34 +51,34 @@ fn changed(scope: &InProject, branch: &Branch, database: &Database) -> Value {
 }
 
 pub async fn list(scope: InProject) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     let all = listed(&scope, &branch).await?;
     let all = Vec::from_iter(all.iter().map(|database| describe(&scope, &branch, database)));
     Ok(Json(json!({ "databases": all })))
 }
 
 pub async fn get(scope: InProject) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     let database = databases::get(&scope.state, &branch, scope.name()).await?;
     Ok(Json(json!({ "database": describe(&scope, &branch, &database) })))
 }
 
 pub async fn create(scope: InProject, Json(Request { database }): Json<Request>) -> Created {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     let name = database.name.ok_or_else(|| malformed("the database needs a name"))?;
     let new = NewDatabase { name, owner: database.owner_name };
     created(changed(&scope, &branch, &databases::create(&scope.state, &branch, &new).await?))
 }
 
 pub async fn change(scope: InProject, Json(Request { database }): Json<Request>) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     let change = ChangeDatabase { name: database.name, owner: database.owner_name };
     let database = databases::change(&scope.state, &branch, scope.name(), &change).await?;
     Ok(Json(changed(&scope, &branch, &database)))
 }
 
 pub async fn delete(scope: InProject) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     let database = databases::delete(&scope.state, &branch, scope.name()).await?;
     Ok(Json(changed(&scope, &branch, &database)))
 }

@@ -184,7 +184,7 @@ pub async fn create(scope: InProject, Json(Request { endpoint }): Json<Request>)
 }
 
 pub async fn change(scope: InProject, Json(Request { endpoint }): Json<Request>) -> Answer {
-    let (branch, kind) = scope.own_endpoint()?;
+    let (branch, kind) = scope.endpoint()?;
     let own_id = ids::of_branch(&scope.catalog, branch.branch_id);
     if endpoint.branch_id.as_ref().is_some_and(|id| *id != own_id) {
         return Err(unsupported("endpoints that move to another branch: restore this one from it"));
@@ -205,7 +205,7 @@ pub async fn change(scope: InProject, Json(Request { endpoint }): Json<Request>)
 }
 
 pub async fn delete(scope: InProject) -> Answer {
-    let (branch, kind) = scope.own_endpoint()?;
+    let (branch, kind) = scope.endpoint()?;
     if branch.protected {
         let message = format!(
             "the endpoint stays, because its branch '{}' is protected",
@@ -221,7 +221,7 @@ pub async fn delete(scope: InProject) -> Answer {
 }
 
 pub async fn start(scope: InProject) -> Answer {
-    let (branch, kind) = scope.own_endpoint()?;
+    let (branch, kind) = scope.endpoint()?;
     check_startable(&branch, kind)?;
     await_storage(&scope.state, &branch.name).await?;
     endpoints::start(&scope.state, &branch.name, kind).await?;
@@ -229,13 +229,13 @@ pub async fn start(scope: InProject) -> Answer {
 }
 
 pub async fn suspend(scope: InProject) -> Answer {
-    let (branch, kind) = scope.own_endpoint()?;
+    let (branch, kind) = scope.endpoint()?;
     endpoints::stop(&scope.state, &branch.name, kind).await?;
     changed(scope, &branch, kind, Action::Suspend(kind)).await.map(Json)
 }
 
 pub async fn restart(scope: InProject) -> Answer {
-    let (branch, kind) = scope.own_endpoint()?;
+    let (branch, kind) = scope.endpoint()?;
     check_startable(&branch, kind)?;
     await_storage(&scope.state, &branch.name).await?;
     endpoints::restart(&scope.state, &branch.name, kind).await?;

@@ -135,7 +135,6 @@ pub async fn get(scope: InProject) -> Answer {
 }
 
 pub async fn create(account: Account, Json(Request { project: fields }): Json<Request>) -> Created {
-    account.require_cluster()?;
     fields.check_name()?;
     check_annotations(&fields.branch.annotations)?;
     if fields.branch.name.as_ref().is_some_and(|name| name != MAIN) {
@@ -215,7 +214,6 @@ async fn complete(
 }
 
 pub async fn change(scope: InProject, Json(Request { project: fields }): Json<Request>) -> Answer {
-    scope.require_cluster()?;
     fields.check_name()?;
     let (state, name) = (&scope.state, &scope.project);
     let (limits, clients, settings) =
@@ -239,7 +237,6 @@ pub async fn change(scope: InProject, Json(Request { project: fields }): Json<Re
 }
 
 pub async fn delete(scope: InProject) -> Answer {
-    scope.require_cluster()?;
     let deleted = projects::delete(&scope.state, &scope.project, false).await?;
     let scope = scope.refreshed().await?;
     Ok(Json(json!({ "project": objects::project(&scope, &deleted) })))
@@ -247,7 +244,6 @@ pub async fn delete(scope: InProject) -> Answer {
 
 pub async fn recover(account: Account) -> Answer {
     let name = account.project_in_path()?;
-    account.require_cluster()?;
     let recovered = projects::recover(&account.state, &name).await?;
     let scope = account.enter(name).await?;
     let branches = Vec::from_iter(scope.branches().map(|branch| objects::branch(&scope, branch)));

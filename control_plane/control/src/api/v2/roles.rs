@@ -43,35 +43,35 @@ fn changed(scope: &InProject, branch: &Branch, role: &Role) -> Value {
 }
 
 pub async fn list(scope: InProject) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     let all = roles::list(&scope.state, &branch).await?;
     let all = Vec::from_iter(all.iter().map(|role| describe(&scope, &branch, role)));
     Ok(Json(json!({ "roles": all })))
 }
 
 pub async fn get(scope: InProject) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     let role = roles::get(&scope.state, &branch, scope.name()).await?;
     Ok(Json(json!({ "role": describe(&scope, &branch, &role) })))
 }
 
 pub async fn create(scope: InProject, Json(Request { role }): Json<Request>) -> Created {
-    let (branch, new) = (scope.own_branch()?, NewRole { name: role.name, no_login: role.no_login });
+    let (branch, new) = (scope.branch()?, NewRole { name: role.name, no_login: role.no_login });
     created(changed(&scope, &branch, &roles::create(&scope.state, &branch, &new).await?))
 }
 
 pub async fn delete(scope: InProject) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     Ok(Json(changed(&scope, &branch, &roles::delete(&scope.state, &branch, scope.name()).await?)))
 }
 
 pub async fn reveal(scope: InProject) -> Answer {
-    let role = roles::reveal(&scope.state, &scope.own_branch()?, scope.name()).await?;
+    let role = roles::reveal(&scope.state, &scope.branch()?, scope.name()).await?;
     Ok(Json(json!({ "password": role.password })))
 }
 
 pub async fn reset_password(scope: InProject) -> Answer {
-    let branch = scope.own_branch()?;
+    let branch = scope.branch()?;
     let role = roles::reset_password(&scope.state, &branch, scope.name()).await?;
     Ok(Json(changed(&scope, &branch, &role)))
 }

@@ -1,13 +1,12 @@
-//! Finds what a request's ids mean, and checks that its caller may use that (hazard H-V12).
+//! Finds what a request's ids mean (hazard H-V12).
 //!
 //! Handlers get to the cluster only through these extractors, and ids are found only within the
-//! project of the request's path.
+//! project of the request's path. The caller's right to that path has been checked already.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
 use catalog::branch::{Branch, BranchId};
 use catalog::roles::EndpointKind;
@@ -17,7 +16,8 @@ use wire::http::{ApiError, ErrorCode, Path};
 
 use super::ids;
 use crate::api::AppState;
-use crate::api::access::{Rights, called_host, unknown_key};
+use crate::api::access::{called_host, unknown_key};
+use crate::api::permissions::{Need, Resource, Rights};
 
 /// Extractor: any caller.
 pub struct Account {
@@ -45,10 +45,6 @@ impl std::ops::Deref for InProject {
     fn deref(&self) -> &Account {
         &self.account
     }
-}
-
-fn forbidden(message: impl Into<String>) -> ApiError {
-    ApiError::new(StatusCode::FORBIDDEN, ErrorCode::Authentication, message)
 }
 
 impl FromRequestParts<AppState> for Account {
@@ -94,17 +90,13 @@ impl Account {
     /// The project in the path, also if it is deleted.
     pub fn project_in_path(&self) -> Result<String, ApiError> {
         let id = self.variable("project_id");
-        match (ids::project_with(&self.catalog, id), &self.rights.project) {
-            (Some(name), _) if self.sees(&name) => Ok(name),
-            (_, Some(own)) => Err(forbidden(format!("this key is for the project '{own}'"))),
-            (_, None) => Err(CatalogError::NoProject(id.into()).into()),
-        }
+        let found = ids::project_with(&self.catalog, id).filter(|name| self.sees(name));
+        found.ok_or_else(|| CatalogError::NoProject(id.into()).into())
     }
 
     /// Fails unless the caller is an administrator.
     pub fn require_cluster(&self) -> Result<(), ApiError> {
-        let Some(own) = &self.rights.project else { return Ok(()) };
-        Err(forbidden(format!("this needs a key for the cluster, and this one is for '{own}'")))
+        self.rights.authorize(Need::Cluster, Resource::default())
     }
 
     /// The view of an administrator from within a project, with the newest catalog.
@@ -123,18 +115,14 @@ impl InProject {
 
     /// Fails for a key that has only its own branches.
     pub fn require_project(&self) -> Result<(), ApiError> {
-        match self.rights.own_branches {
-            Some(_) => Err(forbidden("this needs a key for the whole project")),
-            None => Ok(()),
-        }
+        self.rights
+            .authorize(Need::Project, Resource { project: Some(&self.project), created_by: None })
     }
 
     /// Fails unless the caller may change `branch`, and read its passwords.
     pub fn require_own(&self, branch: &Branch) -> Result<(), ApiError> {
-        if self.rights.own_branches.is_none() || self.rights.own_branches == branch.created_by {
-            return Ok(());
-        }
-        Err(forbidden("this key may do that only with the branches that were made with it"))
+        let created_by = branch.created_by.as_deref();
+        self.rights.authorize(Need::Creator, Resource { project: Some(&self.project), created_by })
     }
 
     /// The project's branches, without views of the past.
@@ -152,15 +140,9 @@ impl InProject {
         })
     }
 
-    /// The branch in the path, for the same.
+    /// The branch in the path.
     pub fn branch(&self) -> Result<Branch, ApiError> {
         self.branch_with(self.variable("branch_id"))
-    }
-
-    /// The branch in the path, if it is [the caller's own](InProject::require_own).
-    pub fn own_branch(&self) -> Result<Branch, ApiError> {
-        let branch = self.branch()?;
-        self.require_own(&branch).map(|()| branch)
     }
 
     /// The branch that is meant when none is named.
@@ -189,15 +171,9 @@ impl InProject {
         found.ok_or_else(|| ApiError::not_found(ErrorCode::EndpointNotFound, message()))
     }
 
-    /// The endpoint in the path, for the same.
+    /// The endpoint in the path.
     pub fn endpoint(&self) -> Result<(Branch, EndpointKind), ApiError> {
         self.endpoint_with(self.variable("endpoint_id"))
-    }
-
-    /// The endpoint in the path, if its branch is the caller's own.
-    pub fn own_endpoint(&self) -> Result<(Branch, EndpointKind), ApiError> {
-        let (branch, kind) = self.endpoint()?;
-        self.require_own(&branch).map(|()| (branch, kind))
     }
 
     /// A branch as it is in this catalog, after a change of it.
