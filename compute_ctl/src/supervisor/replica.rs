@@ -266,7 +266,8 @@ async fn start(
         read_lsn.subscribe(),
         board.problems.clone(),
     );
-    let snapshot = page_client.get_snapshot(base_lsn, false).await?;
+    let fetching = page_client.get_snapshot(base_lsn, false);
+    let snapshot = report::if_slow(board, report::SNAPSHOT, fetching).await?;
     let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
 

@@ -1,6 +1,8 @@
 //! Reports what a start could not do: what is missing, and what the user can do about it.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
 
 use wire::compute::LostSlot;
 use wire::problems::ProblemCode;
@@ -8,6 +10,12 @@ use wire::problems::ProblemCode;
 use crate::configuration::settings::{self, LeftOut, Source, UserSetting};
 use crate::endpoint::status::Board;
 use crate::postgres::single_user::Locked;
+
+/// A step of the start that takes longer is reported.
+const SLOW_STEP: Duration = Duration::from_secs(5);
+/// What a start waits for until it has its snapshot.
+pub const SNAPSHOT: &str =
+    "the pageserver, which needs the object store for whatever is not on its disk";
 
 /// Reports the settings that Postgres runs without, replacing the reports of an earlier start. Each
 /// name is one problem.
@@ -164,9 +172,34 @@ pub fn unprotected_slots(board: &Board) {
     board.problems.set(ProblemCode::SlotUnprotected, "", message);
 }
 
+/// Awaits a step of the start. While that is slow, the status says that the start waits `for_what`.
+pub async fn if_slow<T>(board: &Board, for_what: &str, step: impl Future<Output = T>) -> T {
+    let mut step = pin!(step);
+    if let Ok(outcome) = tokio::time::timeout(SLOW_STEP, &mut step).await {
+        return outcome;
+    }
+    board.problems.set(ProblemCode::Waiting, "", format!("its start waits for {for_what}"));
+    let outcome = step.await;
+    board.problems.clear(ProblemCode::Waiting, "");
+    outcome
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_step_is_a_problem_only_while_it_is_slow() {
+        let board = Board::new(&crate::testing::config("/nonexistent".as_ref()));
+        let step = async {
+            tokio::time::sleep(SLOW_STEP / 2).await;
+            assert!(board.status().problems.is_empty());
+            tokio::time::sleep(SLOW_STEP).await;
+            board.status().problems.remove(0).message
+        };
+        assert_eq!(if_slow(&board, "pages", step).await, "its start waits for pages");
+        assert!(board.status().problems.is_empty());
+    }
 
     fn message(source: Source, library: &str) -> String {
         let board = Board::new(&crate::testing::config("/nonexistent".as_ref()));

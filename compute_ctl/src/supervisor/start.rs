@@ -94,7 +94,8 @@ pub async fn start(
     // 1. Snapshot
     let page_client =
         PageClient::new(config, leader.term(), leader.commit_lsn(), board.problems.clone());
-    let (mut snapshot, found) = get_snapshot(config, &page_client, leader.start_lsn()).await?;
+    let fetching = get_snapshot(config, &page_client, leader.start_lsn());
+    let (mut snapshot, found) = report::if_slow(board, report::SNAPSHOT, fetching).await?;
     let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
 
@@ -130,7 +131,8 @@ pub async fn start(
         Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
     boot.control.unlogged_lsn = boot.control.unlogged_lsn.max(sealed.unlogged_lsn);
     eager::write_wal(&local.join("wal"), &boot.wal_files(&config.ancestors), local.owner())?;
-    give_old_wal(config, board, &local, &boot, &mut slots, &mut snapshot).await?;
+    let fetching = give_old_wal(config, board, &local, &boot, &mut slots, &mut snapshot);
+    report::if_slow(board, "the WAL that its replication slots need", fetching).await?;
 
     // 4. Data directory
     let links = local.links(&launch.settings());
@@ -146,7 +148,8 @@ pub async fn start(
     if slots.had_slots() {
         // Store them in this compute's term, so that an earlier compute that may still run can no
         // longer change them.
-        pages.keep_slots(slots.to_keep(compute.mount.is_some())?).await?;
+        let storing = pages.keep_slots(slots.to_keep(compute.mount.is_some())?);
+        report::if_slow(board, "the object store to take its replication slots", storing).await?;
     }
     end_seal(compute, sealed, &snapshot);
     board.step("data directory");

@@ -35,6 +35,8 @@ use crate::cli::{
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// Longest wait for the answer whether a node is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for reading the roster from the object store.
+const ROSTER_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Options of `varve node`.
@@ -160,7 +162,8 @@ impl Store {
             None if Cluster::exists(&options.dir) => {
                 let settings = Cluster::open(&options.dir)?.settings;
                 let bucket = bucket::open(&settings.object_store).await?;
-                let store = RosterStore::of_tenant(bucket, settings.tenant_id).await;
+                let reading = RosterStore::of_tenant(bucket.clone(), settings.tenant_id);
+                let store = bucket::within(&*bucket, ROSTER_TIMEOUT, reading).await?;
                 let advice = "if an earlier version runs this cluster, 'varve down' and 'varve up' \
                               come first";
                 return Ok(store.context(advice)?.announcing());
@@ -181,7 +184,9 @@ async fn find_roster(url: &str) -> anyhow::Result<RosterStore> {
     {
         bail!("there is no folder {folder}: name the one that 'varve init' was given");
     }
-    Ok(RosterStore::find(bucket::open(url).await?).await?.announcing())
+    let bucket = bucket::open(url).await?;
+    let reading = RosterStore::find(bucket.clone());
+    Ok(bucket::within(&*bucket, ROSTER_TIMEOUT, reading).await??.announcing())
 }
 
 /// Tells the node in `--dir`, if there is one, that the roster has changed. A standalone node has

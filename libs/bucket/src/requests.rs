@@ -46,8 +46,8 @@ pub(crate) fn note_answer(waited: Duration) {
     }
 }
 
-/// How long the store has lately taken to begin an answer, counted from the end of the request. Zero for
-/// a folder, and without a recent answer.
+/// How long the store has lately taken to begin an answer, counted from the end of the request.
+/// Zero for a folder, and without a recent answer.
 pub fn answer_time() -> Duration {
     let recent = SLOW_ANSWER.lock().filter(|(at, _)| at.elapsed() < ANSWER_MEMORY);
     recent.map_or(Duration::ZERO, |(_, waited)| waited)

@@ -69,7 +69,11 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     check_seals(state, &mut findings);
 
     if let Some(reason) = state.catalog.trouble().await {
-        let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
+        let effect = match state.catalog.get().await {
+            Ok(_) => "this node works with its local copy",
+            Err(_) => "no endpoint starts",
+        };
+        let message = format!("{reason}. Until then {effect}, and no branch is made");
         findings.add(CONTROL_PLANE, ProblemCode::CatalogUnreadable, "", message);
     }
     if let Some(change) = state.catalog.unsettled_change() {

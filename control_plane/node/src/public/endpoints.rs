@@ -17,6 +17,7 @@ use wire::proxy::{Awake, Home, Location, PostgresAddress, Refusal, Wake};
 use crate::processes::api_client::{ApiClient, CallError};
 use crate::shared::gate::Entry;
 use crate::shared::state::SharedState;
+use crate::supervisor::computes::why_not_ready;
 
 /// Longest that a client waits for a start before it is told why that takes so long.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -193,8 +194,6 @@ async fn why_slow(state: &SharedState, process: &str) -> String {
     };
     let api = ApiClient::new(&process.record.listen_http, &state.cluster, CATALOG_TIMEOUT);
     let status = api.get::<Status>("/v1/status", &[]).await.ok();
-    let reason = status.and_then(|status| {
-        status.reason.or_else(|| status.problems.into_iter().next().map(|first| first.message))
-    });
+    let reason = status.and_then(why_not_ready);
     reason.unwrap_or_else(|| format!("it is not ready after {} s", START_TIMEOUT.as_secs()))
 }

@@ -19,6 +19,7 @@ use types::Lsn;
 use wire::auth::Scope;
 use wire::compute;
 use wire::http::{ApiError, ErrorCode};
+use wire::problems::ProblemCode;
 
 use crate::directory::cluster::Cluster;
 use crate::directory::private_files::make_private_dir;
@@ -345,7 +346,7 @@ pub async fn await_ready(
             if status.runs_script {
                 deadline = Instant::now() + START_TIMEOUT;
             }
-            reason = status.reason.unwrap_or_else(|| "it is not ready".into());
+            reason = why_not_ready(status).unwrap_or_else(|| "it is not ready".into());
         }
 
         if Instant::now() > deadline {
@@ -356,6 +357,12 @@ pub async fn await_ready(
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// What holds up a compute that is starting, if it has said so.
+pub fn why_not_ready(status: compute::Status) -> Option<String> {
+    let problem = status.problems.into_iter().min_by_key(|it| it.code != ProblemCode::Waiting);
+    status.reason.or(problem.map(|problem| problem.message))
 }
 
 /// Stops the compute `id` cleanly; committed data stays. Needs its lock.

@@ -57,18 +57,17 @@ pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<Cluster
     ([vec![outage], others].concat(), merged)
 }
 
-/// The cause that most witnesses name. A timeout ranks last: a job that gave up early never learned
-/// the real cause.
+/// The cause that most witnesses name. A job that gave up early never learned the real cause, and
+/// an offline pageserver has not even asked, so those rank last.
 fn best_sentence(problems: &[ClusterProblem]) -> Option<String> {
     let witnesses =
         problems.iter().filter(|found| WITNESSES.iter().any(|code| found.problem.code == *code));
     let said: Vec<(Cause, &str)> =
         witnesses.filter_map(|found| outage::find(&found.problem.message)).collect();
     let votes = |cause: Cause| said.iter().filter(|(other, _)| *other == cause).count();
-    let best = Cause::ALL
-        .iter()
-        .filter(|cause| votes(**cause) > 0)
-        .min_by_key(|cause| (**cause == Cause::Timeout, Reverse(votes(**cause))));
+    let best = Cause::ALL.iter().filter(|cause| votes(**cause) > 0).min_by_key(|cause| {
+        (**cause == Cause::NotAsked, **cause == Cause::Timeout, Reverse(votes(**cause)))
+    });
     if let Some((_, sentence)) = said.iter().find(|(cause, _)| Some(cause) == best) {
         return Some((*sentence).to_owned());
     }
@@ -158,6 +157,16 @@ mod tests {
             merged(&problems),
             [("nodes".into(), ProblemCode::StoreAway.into(), format!("on n1, n2, {refused}"))]
         );
+    }
+
+    #[test]
+    fn an_offline_pageserver_does_not_hide_the_cause() {
+        let [late, offline] = [Cause::Timeout, Cause::NotAsked].map(|it| it.sentence("s3://b", ""));
+        let shown = merged(&[
+            ("pageserver", ProblemCode::StorageWorkFailing, &offline),
+            ("n1", ProblemCode::StoreAway, &late),
+        ]);
+        assert_eq!(shown[0].2, late);
     }
 
     /// Hazard H-S71.
