@@ -106,8 +106,9 @@ impl Launcher {
         match exit {
             Exit::Fenced(_) => Event::Exited(Exit::Fenced(self.newest_generation().await), reason),
             Exit::ScriptFailed => {
-                self.log_failure("the branch script has failed");
-                Event::Exited(exit, last_error(&state.cluster.process_log(id)).unwrap_or(reason))
+                let error = last_error(&state.cluster.process_log(id)).unwrap_or(reason);
+                self.log_failure(&format!("the branch script has failed: {error}"));
+                Event::Exited(exit, error)
             }
             Exit::ByHand | Exit::Other(_) => {
                 self.log_failure(&reason);
