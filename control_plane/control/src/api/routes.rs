@@ -260,7 +260,7 @@ mod tests {
         let description: Value = serde_json::from_str(&crate::api::openapi()).unwrap();
         let paths = description["paths"].as_object().unwrap();
         for (path, methods) in paths.iter().filter(|(path, _)| path.starts_with("/v1/")) {
-            for method in methods.as_object().unwrap().keys() {
+            for method in methods.as_object().unwrap().keys().filter(|key| *key != "parameters") {
                 let route = format!("{} {path}", method.to_uppercase());
                 assert!(rules.contains_key(&route), "{route}");
             }
