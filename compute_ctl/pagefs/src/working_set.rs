@@ -64,6 +64,14 @@ impl WorkingSet {
         });
     }
 
+    /// Its chunks, each with a time of last use that falls from `newest` in their order.
+    pub fn uses(&self, newest: Millis) -> impl Iterator<Item = (Segment, ChunkNumber, Millis)> {
+        let count = self.0.len() as u64;
+        self.0.iter().zip(0_u64..).map(move |((segment, number, _), position)| {
+            (*segment, *number, newest - newest * position / count)
+        })
+    }
+
     /// Whether it is worth storing in place of `stored`: a tenth of its blocks are new. If the
     /// order counts, it is also enough that a smaller cache would get many other blocks.
     pub fn replaces(&self, stored: &WorkingSet, order_counts: bool) -> bool {
@@ -167,6 +175,7 @@ mod tests {
         let set = WorkingSet::decode(&WorkingSet::new(Hottest::new(), chunks).encode()).unwrap();
 
         assert_eq!(Vec::from_iter(set.requests(3 * 8192)), [(FILE, vec![32, 34, 64])]);
+        assert_eq!(Vec::from_iter(set.uses(90)), [(FILE, 2, 90), (FILE, 1, 60), (FILE, 0, 30)]);
         assert!(set.replaces(&WorkingSet::default(), false) && !set.replaces(&set, true));
 
         let beyond = WorkingSet::new(Hottest::new(), vec![(FILE, (u32::MAX, 0b11, 0))]);

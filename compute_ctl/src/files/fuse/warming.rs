@@ -40,6 +40,14 @@ type Requests = Box<dyn Iterator<Item = Request> + Send>;
 
 /// Fetches as much of `working_set` as fits.
 pub async fn fetch_working_set(files: &Files, store: &Store, working_set: &WorkingSet) {
+    // A seal keeps no times of use, so the first eviction could otherwise take the busiest pages.
+    for (segment, number, used_at) in working_set.uses(LEAD_MILLIS) {
+        tokio::task::consume_budget().await;
+        if let Some(file) = files.find_segment(segment) {
+            file.contents().note_use(number, used_at);
+        }
+    }
+
     // The node leaves a part of its budget to the other caches.
     let requests = working_set.requests(store.cache.first_share / 32 * 31);
     let total_bytes = requests.clone().map(|(_, blocks)| bytes_of(&blocks)).sum();
