@@ -54,16 +54,6 @@ impl WorkingSet {
         WorkingSet(chunks.into_iter().take(CHUNKS_MAX).map(|(_, chunk)| chunk).collect())
     }
 
-    /// Sorts `local` chunks into its own order, which [`WorkingSet::new`] keeps among equals.
-    /// Chunks from a seal have no time of their last use.
-    pub fn impose_order(&self, local: &mut [(Segment, (ChunkNumber, Halves, Millis))]) {
-        let places = self.0.iter().map(|(file, number, _)| (*file, *number));
-        let positions = BTreeMap::from_iter(places.zip(0_u32..));
-        local.sort_by_cached_key(|(file, (number, ..))| {
-            positions.get(&(*file, *number)).copied().unwrap_or(u32::MAX)
-        });
-    }
-
     /// Its chunks, each with a time of last use that falls from `newest` in their order.
     pub fn uses(&self, newest: Millis) -> impl Iterator<Item = (Segment, ChunkNumber, Millis)> {
         let count = self.0.len() as u64;
@@ -208,15 +198,6 @@ mod tests {
                 .replaces(&set_of(&[(1, 4000, 5), (2, busy, 1)]), order_counts)
         };
         assert!(replaces(100, true) && !replaces(10, true) && !replaces(100, false));
-    }
-
-    #[test]
-    fn a_start_from_a_seal_keeps_the_order() {
-        let chunks = |used_at| vec![(FILE, (0, 0b11, 0)), (FILE, (1, 0b11, used_at))];
-        let stored = WorkingSet::new(Hottest::new(), chunks(9));
-        let mut sealed = chunks(0);
-        stored.impose_order(&mut sealed);
-        assert_eq!(WorkingSet::new(Hottest::new(), sealed), stored);
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub async fn store(
     stored: &mut WorkingSet,
     order_counts: bool,
 ) {
-    let current = mount.working_set(stored.clone()).await;
+    let current = mount.working_set().await;
     if current.replaces(stored, order_counts) {
         match pages.keep_working_set(current.encode().into()).await {
             Ok(()) => *stored = current,

@@ -265,7 +265,7 @@ impl Files {
     }
 
     /// The blocks that were used last, of those that the pageserver has.
-    pub fn working_set(&self, hottest: Hottest, earlier: &WorkingSet) -> WorkingSet {
+    pub fn working_set(&self, hottest: Hottest) -> WorkingSet {
         let mut chunks = Vec::new();
         for (_, file) in self.on_disk() {
             if let Some(Origin { file: tag, segment }) =
@@ -274,7 +274,6 @@ impl Files {
                 chunks.extend(file.contents().in_use().map(|chunk| ((tag, segment), chunk)));
             }
         }
-        earlier.impose_order(&mut chunks);
         WorkingSet::new(hottest, chunks)
     }
 

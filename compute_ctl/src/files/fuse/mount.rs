@@ -303,11 +303,11 @@ impl Mounted {
             .map_or(Ok(given), |reason| Err(io::Error::other(reason)))
     }
 
-    /// The blocks that were used last. Those without a use keep the order of the `earlier` set.
-    pub async fn working_set(&self, earlier: WorkingSet) -> WorkingSet {
+    /// The blocks that were used last.
+    pub async fn working_set(&self) -> WorkingSet {
         let files = self.files.clone();
         let hottest = self.store.hottest.lock().clone();
-        spawn_blocking(move || files.working_set(Arc::unwrap_or_clone(hottest), &earlier))
+        spawn_blocking(move || files.working_set(Arc::unwrap_or_clone(hottest)))
             .await
             .unwrap_or_default()
     }

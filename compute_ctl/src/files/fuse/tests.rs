@@ -20,7 +20,7 @@ use wire::problems::Problems;
 
 use super::*;
 use crate::endpoint::cache::Cache;
-use crate::files::data_directory::{DataDirectory, PagedFile};
+use crate::files::data_directory::{DataDirectory, PagedFile, WarmFile};
 use crate::page_client::{PageClientError, PageSource};
 
 mod eviction;
@@ -92,6 +92,14 @@ impl Setup {
 
 impl<F: PageSource + Default + 'static> Setup<F> {
     async fn with_cache(blocks: BlockNumber, prepare: impl FnOnce(&Path)) -> Setup<F> {
+        Setup::with_warm_files(blocks, prepare, BTreeMap::new()).await
+    }
+
+    async fn with_warm_files(
+        blocks: BlockNumber,
+        prepare: impl FnOnce(&Path),
+        warm_files: BTreeMap<String, WarmFile>,
+    ) -> Setup<F> {
         available().expect("these tests need FUSE");
 
         let dir = tempfile::tempdir().unwrap();
@@ -118,6 +126,7 @@ impl<F: PageSource + Default + 'static> Setup<F> {
             directories: vec!["pg_tblspc".into(), "base/5".into()],
             small_files: vec![("PG_VERSION".into(), Bytes::from_static(b"17\n"))],
             paged_files: vec![PagedFile { file: FILE, source: FILE, blocks }],
+            warm_files,
             ..DataDirectory::default()
         };
 
@@ -488,4 +497,24 @@ async fn a_process_that_is_killed_while_it_waits_for_its_own_mount_can_be_ended(
     crate::unmount_below(dir.path()).unwrap();
     assert_eq!(child.wait().await.unwrap().code(), None, "it was killed");
     assert!(attempts > 0, "it did not hang");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sealed_pages_get_their_order_of_use_from_the_working_set() {
+    let first = Setup::new(128).await;
+    first.blocking(|mount| fs::read(mount.join(PATH)).unwrap()).await;
+    let seal = tempfile::tempdir().unwrap();
+    let (logged, _) = first.mounted.seal(seal.path(), seal.path()).await.unwrap();
+    first.mounted.unmount().await.unwrap();
+
+    let contents = pagefs::Contents::sealed(128, &logged[0].chunks);
+    let warm = [(PATH.to_owned(), WarmFile { content: seal.path().join("0"), contents })];
+    let second: Setup = Setup::with_warm_files(128, |_| (), warm.into()).await;
+    let last_is_busiest = (0..4).map(|number| ((FILE, 0), (number, u64::MAX, number.into())));
+    let stored = pagefs::WorkingSet::new(Default::default(), last_is_busiest.collect());
+    assert_ne!(second.mounted.working_set().await, stored);
+
+    second.mounted.prefetch(&stored).await;
+    assert_eq!(second.mounted.working_set().await, stored);
+    second.mounted.unmount().await.unwrap();
 }
