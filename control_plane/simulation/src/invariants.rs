@@ -446,7 +446,8 @@ impl World {
         };
 
         let is_full = |host: &NodeId| self.capacity.is_some_and(|max| load(&catalog, *host) >= max);
-        if group.iter().any(is_full) {
+        let is_able = |id: &&NodeId| is_sound(&self.hosts[id]) && can_compute(&self.hosts[id]);
+        if self.hosts.keys().filter(is_able).chain(&group).any(is_full) {
             self.ledger.served_at = self.now;
             return is_over;
         }

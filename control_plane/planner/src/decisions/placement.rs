@@ -510,10 +510,9 @@ impl<'a> Placer<'a> {
             let report = &view.reports[&node.node_id];
             // Where another endpoint serves, a failure is the fault of its branch, not of the host.
             let works = report.omissions.count > 0
-                || report
-                    .endpoints
-                    .values()
-                    .any(|endpoint| endpoint.boot_id.is_some() && !endpoint.is_failing);
+                || report.endpoints.values().any(|endpoint| {
+                    endpoint.boot_id.is_some() && !endpoint.is_failing && !endpoint.is_asleep
+                });
             self.readers(pageserver).all(|(branch, kind)| {
                 let work = Subject::Endpoint(branch, kind).work();
                 !self.lacks_extension(work, report)
