@@ -120,9 +120,8 @@ impl Entries {
 pub struct Timelines {
     /// What they share.
     pub context: Context,
-    /// Held while the files of a timeline that is not in use yet are copied or put together. One
-    /// such job at a time is enough.
-    pub copying: tokio::sync::Mutex<()>,
+    /// See [`Timelines::lock_for_copy`].
+    copying: [tokio::sync::Mutex<()>; 32],
     data_dir: DataDir,
     entries: RwLock<Entries>,
     /// See [`tombstones`]. Taken before any other lock.
@@ -162,7 +161,7 @@ impl Timelines {
 
         Ok(Timelines {
             context,
-            copying: tokio::sync::Mutex::new(()),
+            copying: Default::default(),
             catalog_version_min: RwLock::new(data_dir.catalog_version_min()?),
             data_dir,
             entries: RwLock::new(entries),
@@ -437,6 +436,12 @@ impl Timelines {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Held while the files of a timeline that is not in use yet are copied or put together.
+    /// Timelines share a few locks, which also bounds the number of such jobs.
+    pub async fn lock_for_copy(&self, id: TimelineId) -> tokio::sync::MutexGuard<'_, ()> {
+        self.copying[usize::from(id.0[0]) % self.copying.len()].lock().await
     }
 
     /// Makes a timeline. Repeating it changes nothing. Blocks on the disk.

@@ -47,6 +47,25 @@ pub enum Stage {
     Gone,
 }
 
+/// How a timeline stands after too few safekeepers could tell what was committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case", tag = "state")]
+pub enum Recovery {
+    /// A change of the quorum could not hand it over. People have to allow its recovery, which may
+    /// lose commits.
+    LeftBehind,
+    /// It is recovered in the background, or as soon as it is needed.
+    Due,
+    /// It was recovered.
+    Resumed {
+        /// What had been committed after this was lost.
+        #[schema(value_type = String)]
+        lsn: Lsn,
+    },
+    /// It has replaced a timeline whose branch point was lost.
+    BeganAgain,
+}
+
 /// A point in a timeline's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Position {
@@ -174,6 +193,9 @@ pub struct Branch {
     /// What storage is known to have of it.
     #[serde(default)]
     pub stage: Stage,
+    /// Present if its quorum was ever lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
     /// How far back its history reaches, in seconds; absent if as far as its project's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_seconds: Option<u64>,
@@ -287,6 +309,7 @@ impl Branch {
             parent_id: None,
             former_ids: vec![],
             stage: Stage::Complete,
+            recovery: None,
             history_seconds: None,
             project_history_seconds: None,
             history_pending: false,
@@ -326,6 +349,11 @@ impl Branch {
     /// Where its own WAL begins.
     pub fn start(&self) -> Boundary {
         Boundary { lsn: self.start_lsn, prev_record_lsn: self.prev_record_lsn }
+    }
+
+    /// Whether the catalog's quorum may lack some of its commits.
+    pub fn awaits_recovery(&self) -> bool {
+        matches!(self.recovery, Some(Recovery::LeftBehind | Recovery::Due))
     }
 
     /// Whether its endpoints get ports. Only those of the first project do.

@@ -1,8 +1,6 @@
 //! What the cluster consists of, as a value: projects, branches, their endpoints, the quorum's
 //! members. No IO: `catalog_store` keeps it in the object store.
 
-use std::collections::BTreeSet;
-
 use consensus::{Configuration, ConfigurationError, Member};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -10,7 +8,6 @@ use types::{Generation, PgTimelineId, TenantId, TimelineId};
 use wire::safekeeper::Boundary;
 
 use crate::addresses::FIRST_BRANCH_PORT;
-use crate::branch::preparation::{Descent, Point, Preparation, Purpose};
 use crate::branch::{Branch, Placement, Position, Stage};
 use crate::branch_name;
 use crate::branch_tree::BranchTree;
@@ -52,18 +49,13 @@ pub struct Catalog {
     pub format_min: Option<u64>,
     /// The WAL quorum of every timeline. Deciding a change of it is putting the next catalog.
     pub quorum: Configuration,
-    /// Generation of the last quorum that a recovery started to form. Safekeepers may have seen
-    /// this generation even if the recovery never finished.
+    /// Generation of the last quorum that an earlier version's recovery started to form.
+    /// Safekeepers may have seen this generation even if the recovery never finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_generation: Option<Generation>,
-    /// A recovery has begun and has not ended. No endpoint runs meanwhile (hazard H-D90).
+    /// Such a recovery has not ended. No endpoint runs until it is repeated (hazard H-D90).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_recovering: bool,
-    /// The timelines that a change of the quorum could not hand over, because too many of their
-    /// copies were damaged or lost. No safekeeper is told their quorum before a recovery (hazard
-    /// H-D91).
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub left_behind: BTreeSet<TimelineId>,
     /// The highest number that a branch or project ever got, so that none is used twice.
     pub pg_timeline_id_last: PgTimelineId,
     /// The port that an endpoint got last. Absent in catalogs of earlier versions.
@@ -100,7 +92,6 @@ impl Catalog {
             quorum,
             recovery_generation: None,
             is_recovering: false,
-            left_behind: BTreeSet::new(),
             pg_timeline_id_last: main.pg_timeline_id,
             port_last: Some(FIRST_BRANCH_PORT - 1),
             service: Service::default(),
@@ -223,17 +214,6 @@ impl Catalog {
                 && self.branches.children(branch.timeline_id).next().is_some())
     }
 
-    /// All branches that [are needed](Catalog::is_needed).
-    pub fn needed_branches(&self) -> impl Iterator<Item = &Branch> {
-        self.branches.all().filter(|branch| self.is_needed(branch))
-    }
-
-    /// Those of them that were [left behind](Catalog::left_behind), and so wait for a recovery.
-    pub fn branches_left_behind(&self) -> impl Iterator<Item = &Branch> {
-        let branches = self.left_behind.iter().filter_map(|id| self.branches.get(*id));
-        branches.filter(|branch| self.is_needed(branch))
-    }
-
     /// Refuses a branch that others stand on, or were made from.
     pub fn check_childless(&self, branch: &Branch) -> Result<(), CatalogError> {
         let mut children = self.branches.descendant_names(branch.timeline_id);
@@ -289,34 +269,6 @@ impl Catalog {
         }
     }
 
-    /// Lets a branch whose branch point is lost begin again, with the timeline `id` that leaves
-    /// `ancestor` at `start`. The planner makes its storage.
-    pub fn begin_again(
-        &mut self,
-        seen: &Branch,
-        id: TimelineId,
-        ancestor: TimelineId,
-        start: Boundary,
-        now: Timestamp,
-    ) -> Result<(), CatalogError> {
-        let mut draft = self.next_branch(&seen.name, id, ancestor, start, now);
-        draft.hide();
-        (draft.stage, draft.history_seconds) = (Stage::Draft, seen.history_seconds);
-        draft.password.clone_from(&seen.password);
-        let descent = Descent { source: seen, point: Point::PastLsn, purpose: Purpose::Recover };
-        draft.preparation = Preparation::derive(self.system_of(seen), &draft, descent);
-        if seen.is_followed {
-            (draft.is_followed, draft.pg_timeline_id) = (true, seen.pg_timeline_id);
-        }
-        self.branches.put(draft);
-
-        let unprotected = self.change_branch(seen, |branch| branch.protected = false)?;
-        self.switch_timeline(&unprotected, id, None)?;
-        self.branches
-            .change(id, |new| (new.stage, new.protected) = (Stage::Incomplete, seen.protected));
-        Ok(())
-    }
-
     /// Gives the branch `seen` the timeline of a draft, whose storage is complete, and returns it.
     /// Its old timeline becomes the branch `keep_as`, or is deleted. Refused if its endpoint was
     /// started since it was seen, because the endpoint may be writing.
@@ -341,6 +293,7 @@ impl Catalog {
             prev_record_lsn: draft.prev_record_lsn,
             generation: draft.generation,
             quorum_term: draft.quorum_term,
+            recovery: draft.recovery,
             stage: Stage::Complete,
             former_ids: vec![],
             password: draft.password.clone().or_else(|| old.password.clone()),
@@ -450,10 +403,13 @@ mod tests {
             (2, None)
         );
         assert_eq!(catalog.branches.descendant_names(TimelineId([1; 16])), ["test"]);
-        assert_eq!((catalog.live_branches().count(), catalog.needed_branches().count()), (2, 3));
+        let is_needed = |catalog: &Catalog| {
+            catalog.is_needed(catalog.branches.get(TimelineId([2; 16])).unwrap())
+        };
+        assert!(is_needed(&catalog));
 
         catalog.branches.remove(TimelineId([3; 16]));
-        assert_eq!(catalog.needed_branches().count(), 1);
+        assert!(!is_needed(&catalog));
     }
 
     #[test]

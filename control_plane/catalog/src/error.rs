@@ -39,15 +39,15 @@ pub enum CatalogError {
          branch, and repeat the command if it is still right"
     )]
     Changed(String),
-    /// No endpoint may start during a recovery of the quorum.
+    /// See [`Catalog::is_recovering`](crate::Catalog::is_recovering).
+    #[error("a recovery of the safekeepers was interrupted: repeat 'varve safekeeper recover'")]
+    RecoveryInterrupted,
+    /// The recovery of the branch with this name is due.
+    #[error("'{0}' is not recovered yet: 'varve status' shows what that waits for")]
+    Recovering(String),
+    /// The branch with this name [was left behind](crate::branch::Recovery::LeftBehind).
     #[error(
-        "a recovery of the safekeepers has begun, and no endpoint starts before it has ended. If \
-         it was interrupted, repeat 'varve safekeeper recover'"
-    )]
-    Recovering,
-    /// The branch with this name [was left behind](crate::Catalog::left_behind).
-    #[error(
-        "'{0}' waits for a recovery: when the safekeepers changed, too few had intact files of it. \
+        "'{0}' waits for a recovery: when the safekeepers changed, too few had its newest WAL. \
          'varve safekeeper recover' continues it"
     )]
     LeftBehind(String),
@@ -177,7 +177,9 @@ impl CatalogError {
             Error::MainStays | Error::ProjectMainStays(_) | Error::DefaultStays(_) => {
                 conflict(Code::BranchIsMain)
             }
-            Error::Recovering | Error::LeftBehind(_) => conflict(Code::QuorumLost),
+            Error::RecoveryInterrupted | Error::Recovering(_) | Error::LeftBehind(_) => {
+                conflict(Code::QuorumLost)
+            }
             Error::NoPort => conflict(Code::NoPort),
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
             Error::Protected(_) | Error::ProtectedInProject(_) => conflict(Code::BranchProtected),

@@ -14,8 +14,10 @@ impl FeatureLevel {
     pub const OLDEST: FeatureLevel = FeatureLevel(1);
     /// A restore keeps the passwords of all roles, and a major upgrade keeps the owner's rights.
     pub const KEPT_ROLES: FeatureLevel = FeatureLevel(2);
+    /// Timelines are recovered one by one, and the catalog has operations.
+    pub const OPERATIONS: FeatureLevel = FeatureLevel(3);
     /// The level of this program.
-    pub const OWN: FeatureLevel = FeatureLevel::KEPT_ROLES;
+    pub const OWN: FeatureLevel = FeatureLevel::OPERATIONS;
 
     /// The level of a node that has last started with `version`.
     pub(crate) fn of(version: &str, recorded: Option<&RecordedLevel>) -> FeatureLevel {

@@ -21,6 +21,7 @@ pub mod endpoint_id;
 mod import_changes;
 pub mod placement;
 mod project_changes;
+pub mod recovery;
 pub mod roster;
 mod service;
 pub mod settings;

@@ -64,17 +64,6 @@ impl Catalog {
         placements.filter(|placement| placement.node_id == Some(node_id)).count()
     }
 
-    /// Fails if nothing may write to a branch until a recovery has ended.
-    pub fn check_no_recovery_due(&self, branch: &Branch) -> Result<(), CatalogError> {
-        if self.is_recovering {
-            Err(CatalogError::Recovering)
-        } else if self.left_behind.contains(&branch.timeline_id) {
-            Err(CatalogError::LeftBehind(branch.name_for_users().into()))
-        } else {
-            Ok(())
-        }
-    }
-
     /// Gives an endpoint to a node, and returns its branch.
     ///
     /// A primary gets a generation above all that the catalog knows, and above `generation_seen`.
@@ -112,7 +101,7 @@ impl Catalog {
         Ok(branch)
     }
 
-    /// Sets [`Placement::begins_asleep`], in the change that places or releases an endpoint.
+    /// Sets [`Placement::begins_asleep`], in the change that places an endpoint.
     pub fn let_begin_asleep(&mut self, seen: &SeenEndpoint) {
         self.branches.change(seen.timeline_id, |branch| {
             let placement = Placement { begins_asleep: true, ..branch.placement(seen.kind) };
@@ -159,25 +148,6 @@ impl Catalog {
             branch.set_placement(seen.kind, placement);
         });
         Ok(())
-    }
-
-    /// Begins a recovery of the quorum, and returns the generation for its new quorum. All
-    /// endpoints are taken from their nodes: they may have WAL that is lost now.
-    pub fn begin_recovery(&mut self) -> Result<Generation, CatalogError> {
-        let mut placed = Vec::new();
-        for branch in self.branches.all() {
-            let has_node = |kind: &EndpointKind| branch.placement(*kind).node_id.is_some();
-            let kinds = EndpointKind::ALL.into_iter().filter(has_node);
-            placed.extend(kinds.map(|kind| SeenEndpoint::of(branch, kind)));
-        }
-        for endpoint in &placed {
-            self.release(endpoint, true)?;
-            self.let_begin_asleep(endpoint);
-        }
-
-        let generation = self.next_generation();
-        (self.recovery_generation, self.is_recovering) = (Some(generation), true);
-        Ok(generation)
     }
 
     /// Gives a generation to a placement that an earlier version has written. Returns its branch.
@@ -289,12 +259,15 @@ mod tests {
     fn no_endpoint_has_a_node_during_a_recovery() {
         let mut catalog = catalog();
         place(&mut catalog, "dev");
-        catalog.begin_recovery().unwrap();
+        catalog.replace_lost_quorum(catalog.quorum.members.clone()).unwrap();
 
         let dev = catalog.branch("dev").unwrap();
         assert_eq!((dev.placement.node_id, dev.placement.should_run), (None, true));
         let seen = SeenEndpoint::of(dev, EndpointKind::Primary);
-        assert_eq!(catalog.place(&seen, NodeId(1), Generation(0)), Err(CatalogError::Recovering));
+        assert_eq!(
+            catalog.place(&seen, NodeId(1), Generation(0)),
+            Err(CatalogError::Recovering("dev".into()))
+        );
     }
 
     #[test]

@@ -37,7 +37,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::safekeepers::membership;
+use crate::safekeepers::copies;
 use crate::{audit, executor, gateway, monitoring, server, usage};
 
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
@@ -186,7 +186,7 @@ async fn start_tasks(
     }
     tasks.spawn(audit::run(state.clone()).boxed());
     tasks.spawn(executor::run(state.clone()).boxed());
-    tasks.spawn(membership::keep_filling_gaps_across_cuts(state.clone()).boxed());
+    tasks.spawn(copies::keep_filling_gaps_across_cuts(state.clone()).boxed());
     Ok(tasks)
 }
 

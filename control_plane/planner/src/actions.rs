@@ -120,6 +120,8 @@ pub enum StorageWork {
     Bootstrap(Vec<Member>),
     /// Lets the successors of the joint quorum go on alone, once they have all WAL.
     FinishQuorumChange,
+    /// Runs the primary of this timeline until it has brought the successors that WAL.
+    ElectLeader(TimelineId),
     /// Gives safekeepers the branches and the quorum that they have missed.
     Repair,
     /// The same, for single branches that were made while a safekeeper did not answer.
@@ -128,7 +130,7 @@ pub enum StorageWork {
     Fence(SeenEndpoint),
     /// Runs the primary of this branch for a moment, so that its replica has a checkpoint.
     WriteCheckpoint(String),
-    /// The next step of creating or deleting a branch.
+    /// The next step of creating, recovering or deleting a branch.
     Branch(TimelineId, Step),
     /// Deletes a branch whose time is over.
     Expire(BranchId),
@@ -149,6 +151,8 @@ pub enum Step {
     FreeName,
     /// Delete its timeline everywhere, and forget it.
     Delete,
+    /// Give the quorum what is left of its WAL.
+    Recover,
     /// Make its timeline where that is missing.
     Complete,
     /// Tell the pageserver to keep only what its children need.
@@ -210,7 +214,10 @@ impl CatalogChange {
 
         match outcome {
             Err(
-                CatalogError::Changed(_) | CatalogError::Recovering | CatalogError::LeftBehind(_),
+                CatalogError::Changed(_)
+                | CatalogError::RecoveryInterrupted
+                | CatalogError::Recovering(_)
+                | CatalogError::LeftBehind(_),
             ) => Ok(false),
             outcome => outcome.map(|()| true),
         }

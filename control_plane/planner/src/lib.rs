@@ -12,6 +12,8 @@
 //! | Does an endpoint move? | [`decisions::moves::plan_endpoint`] |
 //! | To which node does it go? | [`decisions::placement::Placer::choose`] |
 //! | Which safekeepers should the quorum have? | [`decisions::quorum::wanted_members`] |
+//! | When can a timeline do without the old safekeepers? | [`timeline::handover`] |
+//! | How does it go on after their loss? | [`timeline::recovery`] |
 //! | What is left of creating or deleting a branch? | [`decisions::steps::due`] |
 //! | How much history does a timeline keep? | [`decisions::retention::updates`] |
 //! | Has a branch expired? | [`observed::deadlines::Deadlines`] |
@@ -21,6 +23,8 @@
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod actions;
 pub mod observed;
+
+pub mod timeline;
 
 pub mod decisions;
 pub mod host;

@@ -145,7 +145,14 @@ impl World {
                 Some(self.crash(id, compute))
             }
             Effect::Start => Some(self.try_start(id, branch, compute)),
-            Effect::AwaitExit | Effect::Serve => self.keep_running(id, branch, compute),
+            Effect::AwaitExit | Effect::Serve => {
+                if compute.state.seen().kind == EndpointKind::Primary
+                    && self.random.random_ratio(1, 4)
+                {
+                    self.write_wal(id, branch, compute.generation);
+                }
+                self.keep_running(id, branch, compute)
+            }
             Effect::Suspend => Some(Event::Suspended),
             Effect::AwaitClient => self.keep_sleeping(compute),
             Effect::Stop => None,

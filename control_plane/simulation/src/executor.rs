@@ -12,18 +12,13 @@ use planner::actions::{
 use planner::decisions::branches::cluster_retention;
 use planner::decisions::placement::Placer;
 use planner::decisions::{quorum, retention};
+use planner::timeline::recovery::RecoveryState;
 use rand::Rng as _;
 use types::{Generation, NodeId, PageserverId, TimelineId};
-use wire::http::{ApiError, ErrorCode};
 
 use crate::rules::{Flaw, Invariant};
 use crate::store::finish;
-use crate::world::{TENANT, World};
-
-/// The error of a change that no longer fits the catalog.
-pub fn outdated() -> ApiError {
-    ApiError::conflict(ErrorCode::BranchChanged, "")
-}
+use crate::world::{TENANT, World, outdated};
 
 impl World {
     /// The plan of a node, after it has asked the safekeepers.
@@ -35,6 +30,10 @@ impl World {
         let disks =
             answering.flat_map(|entry| entry.safekeeper_ids()).filter_map(|id| self.disk_of(*id));
         let disks: Vec<Member> = disks.collect();
+        let catalog = node.view.catalog.as_ref();
+        let generation = catalog.map(|catalog| catalog.quorum.generation);
+        let has_gaps = self.now.as_secs().is_multiple_of(10)
+            && catalog.is_some_and(|catalog| self.has_gaps(id, catalog));
 
         let Some(node) = self.node_mut(id) else { return Plan::default() };
         let has_returned = node
@@ -42,7 +41,9 @@ impl World {
             .disks
             .as_ref()
             .is_none_or(|last| disks.iter().any(|disk| !last.contains(disk)));
-        node.storage.needs_repair |= has_returned;
+        node.storage.needs_repair |=
+            has_returned | (std::mem::replace(&mut node.generation, generation) != generation);
+        node.storage.has_gaps = has_gaps;
         node.storage.disks = Some(disks);
 
         node.history.observe(&node.view, clocks);
@@ -52,6 +53,7 @@ impl World {
     /// Lets a node plan and act, if it believes that it is in control. Some actions take effect
     /// only in the next step, even if another node is in control by then.
     pub fn execute(&mut self, id: NodeId) {
+        self.continue_recoveries(id);
         let Some(node) = self.node_mut(id) else { return };
         let mut actions = std::mem::take(&mut node.slow_actions);
 
@@ -103,7 +105,12 @@ impl World {
         };
 
         let mut first_target = None;
+        let mut is_recovering = false;
         actions.retain_mut(|planned| match (&mut planned.action, self.flaw) {
+            (
+                Action::Storage(StorageWork::Branch(_, Step::Recover)),
+                Some(Flaw::RecoveriesWaitInLine),
+            ) => !std::mem::replace(&mut is_recovering, true),
             (Action::Catalog(CatalogChange::Place(_, target, ..)), Some(Flaw::LoadsAreStale)) => {
                 *target = *first_target.get_or_insert(*target);
                 true
@@ -181,16 +188,21 @@ impl World {
         match work {
             StorageWork::Bootstrap(members) => self.bootstrap(id, members),
             StorageWork::FinishQuorumChange => {
-                let joint = catalog?.quorum.clone();
-                joint.has_majority(|member| self.member_works(member, id)).then_some(())?;
-                self.change_catalog(id, |catalog| {
-                    (catalog.quorum == joint)
-                        .then(|| catalog.quorum = joint.settled())
-                        .ok_or_else(outdated)
-                })
+                self.hand_over(id, &*catalog.filter(|own| !own.quorum.successors.is_empty())?)
             }
-            StorageWork::Repair => {
-                self.node_mut(id)?.storage.needs_repair = false;
+            StorageWork::ElectLeader(timeline_id) => {
+                let promised =
+                    self.wal.get(timeline_id)?.copies.values().map(|copy| copy.term).max()?;
+                (!self.hosts[&id].is_broken).then_some(())?;
+                self.write_wal(id, catalog?.branches.get(*timeline_id)?, promised.generation())
+            }
+            StorageWork::Repair | StorageWork::FillGaps => {
+                // Hazard H-N17.
+                let newest = self.catalog.clone().filter(|_| self.hosts[&id].store.works())?;
+                let storage = &mut self.node_mut(id)?.storage;
+                storage.needs_repair &= *work != StorageWork::Repair;
+                storage.has_gaps = false;
+                self.repair_copies(id, &newest);
                 None
             }
             StorageWork::Fence(seen) => {
@@ -217,9 +229,7 @@ impl World {
                     Ok(())
                 })
             }
-            StorageWork::FillGaps
-            | StorageWork::DeleteDroppedParent(_)
-            | StorageWork::RemoveTombstones => {
+            StorageWork::DeleteDroppedParent(_) | StorageWork::RemoveTombstones => {
                 unreachable!("simulated storage reports no such work")
             }
         }
@@ -235,6 +245,11 @@ impl World {
         catalog.service.first_project.sleep_after_seconds = self.has_sleep.then_some(2);
         self.has_pageserver(id, PageserverId::FIRST).then_some(())?;
         self.timelines.entry(main.timeline_id).or_default();
+        // In production each attempt has a timeline of its own.
+        if self.catalog.is_none() {
+            self.wal.clear();
+            self.create_copies(id, &catalog, &main);
+        }
 
         let node = self.node_mut(id)?;
         node.must_read = true;
@@ -299,7 +314,19 @@ impl World {
         let needs_storage = matches!(step, Step::Complete | Step::Reduce | Step::Delete);
         (!needs_storage || (self.has_pages(id, branch) && self.has_quorum(id))).then_some(())?;
         match step {
-            Step::Complete => _ = self.timelines.entry(timeline_id).or_default(),
+            Step::Recover => {
+                if self.has_pages(id, branch) && self.damaged_pages != Some(timeline_id) {
+                    let begun = (RecoveryState::Asking, catalog.clone());
+                    self.node_mut(id)?.recoveries.entry(timeline_id).or_insert(begun);
+                }
+                return None;
+            }
+            Step::Complete => {
+                self.timelines.entry(timeline_id).or_default();
+                self.create_copies(id, &catalog, branch);
+                let copies = &self.wal.get(&timeline_id)?.copies;
+                catalog.quorum.has_majority(|member| copies.contains_key(&member)).then_some(())?;
+            }
             Step::Delete => self.delete_timeline(timeline_id),
             _ => {}
         }
@@ -321,6 +348,7 @@ impl World {
                     catalog.branches.change(timeline_id, advance(Stage::Complete, Stage::Reduced))
                 }
                 Step::Delete => catalog.forget_branch(timeline_id),
+                Step::Recover => {}
                 Step::MergeGone => catalog.branches.merge_gone_ancestors(timeline_id),
                 Step::FreeName => {
                     let branch = catalog.branches.get(timeline_id).ok_or_else(outdated)?.clone();
@@ -336,6 +364,7 @@ impl World {
 
     fn delete_timeline(&mut self, id: TimelineId) {
         self.timelines.remove(&id);
+        self.wal.remove(&id);
         self.backup = None;
 
         let Some(catalog) = self.catalog.clone() else { return };

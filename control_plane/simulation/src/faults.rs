@@ -16,6 +16,11 @@ enum Fault {
     Crash,
     /// A host comes back with an empty disk.
     LoseDisk,
+    /// Most safekeepers lose their disks, and the cluster goes on without them. Sometimes the
+    /// manifest of one timeline is damaged too.
+    LoseQuorum,
+    /// One safekeeper's files of one timeline are damaged.
+    DamageCopy,
     CutLink,
     /// One host cannot call another, which can call it.
     CutOneWay,
@@ -47,13 +52,15 @@ enum Fault {
     RepairAll,
 }
 
-const FAULTS: [Fault; 30] = {
+const FAULTS: [Fault; 32] = {
     use Fault::*;
     [
         Crash,
         Crash,
         Crash,
         LoseDisk,
+        LoseQuorum,
+        DamageCopy,
         CutLink,
         CutLink,
         CutOneWay,
@@ -96,6 +103,8 @@ impl World {
         match fault {
             Fault::Crash => host.node = None,
             Fault::LoseDisk => self.lose_disk(id)?,
+            Fault::LoseQuorum => self.lose_quorum(other)?,
+            Fault::DamageCopy => self.damage_copy()?,
             Fault::CutLink => self.cuts.extend([(id, other), (other, id)]),
             Fault::CutOneWay => _ = self.cuts.insert((id, other)),
             Fault::Isolate => {
@@ -159,6 +168,35 @@ impl World {
         Some(())
     }
 
+    fn lose_quorum(&mut self, survivor: NodeId) -> Option<()> {
+        let old = self.catalog.as_ref()?.quorum.members.clone();
+        let is_spared =
+            self.random.random_ratio(3, 4) && self.roster.node(survivor)?.safekeepers.is_none();
+        for (id, host) in &mut self.hosts {
+            host.disks_lost += u8::from(*id != survivor || !is_spared);
+        }
+        if self.random.random() {
+            self.damaged_pages = self.wal.keys().copied().choose(&mut self.random);
+        }
+        let members = Vec::from_iter(old.iter().filter_map(|member| self.disk_of(member.node_id)));
+        self.decide_on_recovery(|catalog| {
+            assert_eq!(catalog.replace_lost_quorum(members.clone()), Ok(()))
+        });
+        Some(())
+    }
+
+    fn damage_copy(&mut self) -> Option<()> {
+        let member = *self.catalog.as_ref()?.quorum.members.choose(&mut self.random)?;
+        let wal = self
+            .wal
+            .values_mut()
+            .choose(&mut self.random)
+            .filter(|wal| wal.damaged_on.is_none())?;
+        wal.copies.remove(&member)?;
+        wal.damaged_on = Some(member);
+        Some(())
+    }
+
     pub fn back_up_store(&mut self) -> Option<()> {
         self.backup =
             Some((self.objects.lock().clone(), self.roster.clone(), self.catalog.clone()?));
@@ -206,6 +244,7 @@ impl World {
     }
 
     pub fn repair_all(&mut self) {
+        self.damaged_pages = None;
         if !self.store_delay.is_zero() {
             self.remembered_delay =
                 (std::mem::take(&mut self.store_delay), self.now + Duration::from_secs(5));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::MAIN;
-use catalog::branch::Branch;
+use catalog::branch::{Branch, Recovery};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState};
@@ -437,7 +437,9 @@ impl World {
         let is_searching = self.ledger.broken_at.is_some_and(|at| self.now - at < SEARCH_TIME)
             || self.roster.is_rebalancing;
         let is_down = |(branch, kind): &(&Branch, EndpointKind)| {
-            !self.is_serving(branch, *kind) && !self.waits_for_extension(branch, *kind, &group)
+            !self.is_serving(branch, *kind)
+                && !self.waits_for_extension(branch, *kind, &group)
+                && !self.waits_for_storage(&catalog, branch)
         };
         let Some((branch, kind)) = wanted_endpoints(&catalog).find(is_down) else {
             self.ledger.served_at = self.now;
@@ -502,6 +504,17 @@ impl World {
         {
             self.violate(Invariant::OutagesStopNothing, kind.process_id(&branch.name));
         }
+    }
+
+    /// Whether a branch cannot be recovered yet. A recovery needs all members, and damage
+    /// may hold up only the timelines that stand on it.
+    fn waits_for_storage(&self, catalog: &Catalog, branch: &Branch) -> bool {
+        let has_faults = || !self.is_without_faults() || !catalog.quorum.successors.is_empty();
+        catalog.branches.lineage(branch).any(|timeline| match timeline.recovery {
+            Some(Recovery::LeftBehind) => true,
+            Some(Recovery::Due) => self.damaged_pages == Some(timeline.timeline_id) || has_faults(),
+            _ => false,
+        })
     }
 
     /// Whether an endpoint does without its extension, because it has lately failed on each host of
@@ -596,8 +609,12 @@ impl World {
                         *kind,
                         self.clocks(id),
                     );
-                let newest =
-                    catalog.branches.live(known.branch_id).map(|branch| branch.placement(*kind));
+                // No other node could lead them to a branch that is not recovered.
+                let newest = catalog
+                    .branches
+                    .live(known.branch_id)
+                    .filter(|own| !own.awaits_recovery())
+                    .map(|branch| branch.placement(*kind));
                 let leads_there =
                     known.placement(*kind).node_id.is_some_and(|host| self.is_linked(id, host))
                         && node.view.is_serving(known, *kind);

@@ -11,6 +11,7 @@
 // From the bottom up: a module uses only those in its own paragraph and above it.
 mod rules;
 mod store;
+mod wal;
 
 mod world;
 
@@ -20,6 +21,7 @@ mod faults;
 mod invariants;
 mod node;
 mod operator;
+mod safekeepers;
 
 mod run;
 #[cfg(test)]

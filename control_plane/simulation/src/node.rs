@@ -57,6 +57,8 @@ impl World {
             silent_since: BTreeMap::new(),
             flushed_at: None,
             slow_actions: vec![],
+            recoveries: BTreeMap::new(),
+            generation: None,
             sleepers: BTreeSet::new(),
             read_ends_at: None,
         });

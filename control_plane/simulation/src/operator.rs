@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catalog::addresses::NODE_PORT;
-use catalog::branch::{Branch, Stage};
+use catalog::branch::{Branch, Recovery, Stage};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState, Roster};
@@ -15,10 +15,9 @@ use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use types::{Lsn, NodeId, PgTimelineId, TimelineId};
 use wire::safekeeper::Boundary;
 
-use crate::executor::outdated;
 use crate::rules::Invariant;
 use crate::store::{Route, finish};
-use crate::world::{Disk, Host, OTHER_MAJOR, OTHER_MAJOR_PREFIX, Restore, World};
+use crate::world::{Disk, Host, OTHER_MAJOR, OTHER_MAJOR_PREFIX, Restore, World, outdated};
 
 const NODES_MAX: usize = 9;
 /// A restore waits no longer for its endpoints to stop.
@@ -41,9 +40,10 @@ enum Command {
     RecoverProject,
     Import,
     GoOnWithImport,
+    Recover,
 }
 
-const COMMANDS: [Command; 22] = {
+const COMMANDS: [Command; 23] = {
     use {Command::*, EndpointKind::*, NodeState::*};
     [
         Create,
@@ -66,6 +66,7 @@ const COMMANDS: [Command; 22] = {
         DeleteProject,
         RecoverProject,
         Import,
+        Recover,
         GoOnWithImport,
         GoOnWithImport,
     ]
@@ -134,6 +135,13 @@ impl World {
         };
         self.restore.iter_mut().for_each(|restore| restore.is_calm = false);
         let outcome = match command {
+            Command::Recover => self.allow_recovery(),
+            // These would wait for the recovery.
+            Command::Create | Command::Restore | Command::GoOnWithImport
+                if self.catalog.as_ref()?.unrecovered().next().is_some() =>
+            {
+                None
+            }
             Command::CreateProject => self.create_project(id),
             Command::DeleteProject => self.delete_project(id, branch.project()),
             Command::RecoverProject => {
@@ -182,9 +190,20 @@ impl World {
         outcome
     }
 
+    /// Has the branches recovered that were left behind, if there are any.
+    pub fn allow_recovery(&mut self) -> Option<()> {
+        self.catalog
+            .as_ref()?
+            .unrecovered()
+            .find(|own| own.recovery == Some(Recovery::LeftBehind))?;
+        self.decide_on_recovery(Catalog::allow_recovery);
+        Some(())
+    }
+
     /// Makes a branch, and starts its endpoint. Its storage is left to the planner.
     pub fn create_branch(&mut self, id: NodeId, parent: &Branch) -> Option<()> {
         let (timeline_id, clock) = (TimelineId(self.random.random()), self.clocks(id).clock);
+        let start = self.branch_point(parent, timeline_id);
         let lifetime = self
             .random
             .random_ratio(1, 4)
@@ -195,7 +214,7 @@ impl World {
             let branch = Branch {
                 parent_id: Some(catalog.same_branch(parent)?.branch_id),
                 expires_at: lifetime.map(|lifetime| clock + lifetime),
-                ..catalog.next_branch(&name, timeline_id, parent.timeline_id, START, clock)
+                ..catalog.next_branch(&name, timeline_id, parent.timeline_id, start, clock)
             };
             catalog.branches.put(branch.clone());
             Ok(branch)
@@ -330,12 +349,13 @@ impl World {
             && branch.expires_at.is_none();
         is_possible.then_some(())?;
 
+        let start = self.branch_point(branch, draft);
         self.change_catalog(id, |catalog| {
             let mut new = catalog.next_branch(
                 &branch.name,
                 draft,
                 catalog.same_branch(branch)?.timeline_id,
-                START,
+                start,
                 clock,
             );
             new.hide();
@@ -344,6 +364,8 @@ impl World {
         })?;
 
         self.timelines.entry(draft).or_default();
+        let catalog = self.node(id)?.view.catalog.clone()?;
+        self.create_copies(id, &catalog, catalog.branches.get(draft)?);
         let boot_id = self.node(id)?.view.own().boot_id;
         self.restore = Some(Restore {
             node_id: id,

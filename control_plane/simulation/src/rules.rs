@@ -8,6 +8,11 @@ pub enum Invariant {
     GenerationHasOneHost,
     /// A port that has led to one branch never leads to another.
     PortsAreNotReused,
+    /// Each leader has all acknowledged commits, and a recovery keeps those that a member, the
+    /// archive or the pageserver still has.
+    CommitsAreKept,
+    /// No branch is written whose ancestors have lost the WAL at its branch points.
+    BranchesKeepTheirPast,
     /// No timeline is deleted while a branch stands on it.
     NeededDataStays,
     /// A branch stands only on timelines of its own project, and no project is forgotten before its
@@ -118,11 +123,19 @@ pub enum Flaw {
     NoCopyOfCatalog,
     /// A node does not wait until the catalog says that a branch is prepared.
     ClientsComeBeforeConfirmation,
+    /// A recovery goes on from a surviving disk although the archive has more.
+    SurvivorIgnoresArchive,
+    /// A change of the quorum waits for a timeline with too few intact copies.
+    DamageHoldsUpQuorum,
+    /// A recovery that fails holds up all later ones.
+    RecoveriesWaitInLine,
+    /// A branch goes on although its parent resumes before the branch point.
+    LostBranchPointsStay,
 }
 
 impl Flaw {
     /// Each flaw, with the invariant that it breaks.
-    pub const ALL: [(Flaw, Invariant); 28] = [
+    pub const ALL: [(Flaw, Invariant); 32] = [
         (Flaw::MoveKeepsGeneration, Invariant::GenerationHasOneHost),
         (Flaw::LowestFreePort, Invariant::PortsAreNotReused),
         (Flaw::ParentGoesAtOnce, Invariant::NeededDataStays),
@@ -151,6 +164,10 @@ impl Flaw {
         (Flaw::SlowStoreCountsAsAway, Invariant::SomeController),
         (Flaw::NoCopyOfCatalog, Invariant::OutagesStopNothing),
         (Flaw::ClientsComeBeforeConfirmation, Invariant::PreparationComesFirst),
+        (Flaw::SurvivorIgnoresArchive, Invariant::CommitsAreKept),
+        (Flaw::DamageHoldsUpQuorum, Invariant::PlanRunsOut),
+        (Flaw::RecoveriesWaitInLine, Invariant::EndpointsServe),
+        (Flaw::LostBranchPointsStay, Invariant::BranchesKeepTheirPast),
     ];
 }
 

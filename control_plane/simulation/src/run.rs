@@ -116,6 +116,8 @@ impl World {
             objects,
             backup: None,
             timelines: BTreeMap::new(),
+            wal: BTreeMap::new(),
+            damaged_pages: None,
             restore: None,
             roster: Arc::new(roster.clone()),
             catalog: None,
@@ -205,7 +207,10 @@ impl World {
         self.disturbed_at = self.now;
         self.restore.iter_mut().for_each(|restore| restore.is_calm = false);
 
-        self.run_until(3 * SEARCH_TIME, |world| world.check_rest() && world.work_left().is_none());
+        self.run_until(3 * SEARCH_TIME, |world| {
+            world.allow_recovery();
+            world.check_rest() && world.work_left().is_none()
+        });
         if let Some(left) = self.work_left().filter(|_| self.violations.is_empty()) {
             self.violate(Invariant::PlanRunsOut, left);
         }

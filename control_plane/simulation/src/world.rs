@@ -10,7 +10,7 @@ use catalog::roles::EndpointKind;
 use catalog::roster::Roster;
 use catalog::store::catalog_store::CatalogStore;
 use catalog::store::roster_store::RosterStore;
-use consensus::Member;
+use consensus::{Committed, Member};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use planner::actions::Planned;
@@ -20,12 +20,14 @@ use planner::observed::history::History;
 use planner::observed::report::EndpointReport;
 use planner::observed::storage::StorageReport;
 use planner::observed::view::View;
+use planner::timeline::recovery::RecoveryState;
 use rand::rngs::StdRng;
 use types::{Generation, Incarnation, NodeId, PageserverId, TenantId, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 
 use crate::rules::{Flaw, Invariant, Violation};
 use crate::store::{Objects, Route, finish};
+use crate::wal::Wal;
 
 /// The major of the projects whose names begin with [`OTHER_MAJOR_PREFIX`].
 pub const OTHER_MAJOR: types::Major = types::Major::V18;
@@ -101,6 +103,10 @@ pub struct Node {
     pub flushed_at: Option<Duration>,
     /// Actions that were planned in the last step, and are slow.
     pub slow_actions: Vec<Planned>,
+    /// The recoveries that it runs, each with the catalog that it began with.
+    pub recoveries: BTreeMap<TimelineId, (RecoveryState, Arc<Catalog>)>,
+    /// The quorum's generation at its last plan.
+    pub generation: Option<Generation>,
 }
 
 /// The process of one placement.
@@ -144,6 +150,8 @@ pub struct Ledger {
     /// When there was last a fault or a completed flush, of which reports may still tell.
     pub unsettled_at: Option<Duration>,
     pub generations: BTreeMap<(TimelineId, Generation), NodeId>,
+    /// For each child, its ancestor and the last record that it has from there.
+    pub branch_points: BTreeMap<TimelineId, (TimelineId, Committed)>,
     pub ports: BTreeMap<u16, BranchId>,
     /// When each branch really expires.
     pub expiries: BTreeMap<BranchId, Duration>,
@@ -191,6 +199,9 @@ pub struct World {
     /// The timelines that storage has: each with the newest generation that the safekeepers have
     /// promised, and when they did.
     pub timelines: BTreeMap<TimelineId, (Generation, Duration)>,
+    pub wal: BTreeMap<TimelineId, Wal>,
+    /// The timeline that cannot be recovered, because its manifest is damaged.
+    pub damaged_pages: Option<TimelineId>,
     pub restore: Option<Restore>,
     /// The newest roster and catalog in the store.
     pub roster: Arc<Roster>,
@@ -200,6 +211,11 @@ pub struct World {
     pub ledger: Ledger,
     pub log: Vec<String>,
     pub violations: Vec<Violation>,
+}
+
+/// The error of a change that no longer fits the catalog.
+pub fn outdated() -> ApiError {
+    ApiError::conflict(ErrorCode::BranchChanged, "")
 }
 
 impl World {
@@ -369,6 +385,23 @@ impl World {
             finish(catalogs.catch_up()).unwrap_or_else(|error| unreadable(&error));
             self.catalog = finish(catalogs.get()).ok();
         }
+    }
+
+    /// Changes the catalog as `varve safekeeper recover` does, and calls all nodes.
+    pub fn decide_on_recovery(&mut self, change: impl Fn(&mut Catalog) + Sync) {
+        let outcome = finish(self.reader.1.update(|catalog| {
+            change(catalog);
+            Ok(())
+        }));
+        assert!(outcome.is_ok(), "the reader's way to the store has no faults");
+        self.ledger.epochs_allowed += 2;
+        self.backup = None;
+        self.disturbed_at = self.now;
+        self.read_store();
+        self.hosts
+            .values_mut()
+            .flat_map(|host| &mut host.node)
+            .for_each(|node| node.must_read = true);
     }
 
     /// Changes the catalog through a node, for its executor or a command. `None` if that has

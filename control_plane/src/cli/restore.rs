@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use bucket::Bucket;
-use catalog::branch::Branch;
+use catalog::branch::{Branch, Recovery};
 use catalog::branch_name::encode;
 use catalog::roster::SAFEKEEPERS_MIN;
 use catalog::store::catalog_store::CatalogStore;
@@ -21,13 +21,13 @@ use control::endpoints::Endpoint;
 use control::projects::{ProjectInfo, ProjectState};
 use control::safekeepers::lost_quorum::Recovered;
 use control::status::ClusterStatus;
+use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use node::directory::cluster::{Cluster, NewCluster, StoredCluster, object_store_url};
 use node::directory::password::{self, PasswordKey};
 use node::directory::private_files::{sync_dir, write_private};
 use node::peers::founding;
 use node::peers::polling::WATCH_TIME;
-use node::processes::api_client::CallError;
 use node::processes::control_plane_process;
 use serde::Serialize;
 use types::{Lsn, TenantId};
@@ -37,7 +37,7 @@ use wire::pageserver::History;
 use crate::cli::branch::path_of;
 use crate::cli::node::tell_own_node;
 use crate::cli::path_in;
-use crate::cli::safekeeper::warn_of_new_beginnings;
+use crate::cli::safekeeper::warn_of_new_beginning;
 use crate::cli::{Options, Session, block_on, confirm, moment, print, print_table, psql, warn};
 
 /// Exists in the cluster's directory until the restore is finished.
@@ -62,12 +62,14 @@ pub struct RestoredBranch {
 
 /// Brings the cluster in `new.object_store` back into `options.dir`. `tenant` names it if the store
 /// has several. Without `force`, a cluster that still writes there is refused.
+///
+/// Returns once the first project is back. Any other serves as soon as it is asked for.
 pub fn run(
     options: &Options,
     mut new: NewCluster,
     tenant: Option<TenantId>,
     force: bool,
-) -> anyhow::Result<Vec<RestoredBranch>> {
+) -> anyhow::Result<Restored> {
     let url =
         object_store_url(new.object_store.as_deref().context("--restore needs --object-store")?)?;
     let marker = options.dir.join(UNFINISHED_FILE);
@@ -104,7 +106,10 @@ pub fn run(
     session.block_on(founding::replace_nodes(session.cluster()?, bucket.clone()))?;
     session.block_on(control_plane_process::start(session.cluster()?))?;
 
-    let restored = recover(&session)?;
+    begin_recovery(&session)?;
+    // The commit of a new password must not count as the last one.
+    let mut restored = Restored::default();
+    restored.await_project(&session, DEFAULT_PROJECT)?;
     let rosters =
         session.block_on(RosterStore::of_tenant(bucket, session.cluster()?.settings.tenant_id))?;
     if !key.fits(&rosters.get()) {
@@ -225,51 +230,82 @@ async fn choose_catalog(
     }
 }
 
-/// Gives the new safekeepers what the store has of each branch, and finds out how far that goes.
-fn recover(session: &Session) -> anyhow::Result<Vec<RestoredBranch>> {
-    let is_lost = |error: &CallError| match error {
-        CallError::Refused { body, .. } => body.code == ErrorCode::QuorumLost.as_str(),
-        _ => false,
-    };
-    let up = || session.block_on(session.api.post::<ClusterStatus>("/v1/up", &()));
-    match up() {
-        Err(error) if is_lost(&error) => {
+/// Starts the storage roles, and decides to go on without the old safekeepers.
+fn begin_recovery(session: &Session) -> anyhow::Result<()> {
+    match session.block_on(session.api.post::<ClusterStatus>("/v1/up?only_active=true", &())) {
+        Err(error) if error.has_code(ErrorCode::QuorumLost) => {
             let leaving = session.api.post::<Vec<String>>("/v1/imports/leave", &());
             session.wait(leaving)?.iter().for_each(warn);
-            let recovering = session.api.post::<Vec<Recovered>>("/v1/safekeepers/recover", &());
-            warn_of_new_beginnings(&session.wait(recovering)?);
-            up()?
+            let path = "/v1/safekeepers/recover?no_wait=true";
+            session.wait(session.api.post::<Vec<Recovered>>(path, &())).map(drop)
         }
-        outcome => outcome?,
+        outcome => Ok(outcome.map(drop)?),
+    }
+}
+
+/// The branches that have been waited for.
+#[derive(Default)]
+pub struct Restored {
+    /// Those that are back.
+    pub branches: Vec<RestoredBranch>,
+    /// How many are not.
+    pub failures: usize,
+}
+
+impl Restored {
+    /// Waits for all projects but the first.
+    pub fn await_others(&mut self, options: &Options) -> anyhow::Result<()> {
+        let session = Session::connect(options)?;
+        let mut projects: Vec<ProjectInfo> = session.wait(session.api.get("/v1/projects", &[]))?;
+        projects.retain(|project| {
+            project.state == ProjectState::Active && project.name != DEFAULT_PROJECT
+        });
+        if !projects.is_empty() {
+            warn("clients can connect now. The recovery goes on if this command is interrupted");
+        }
+
+        let style = ProgressStyle::with_template("{bar:40} {pos} of {len} projects, {eta} left")?;
+        let bar = ProgressBar::new(projects.len() as u64).with_style(style);
+        bar.wrap_iter(projects.iter())
+            .try_for_each(|project| self.await_project(&session, &project.name))
+    }
+
+    fn await_project(&mut self, session: &Session, project: &str) -> anyhow::Result<()> {
+        for branch in branches(session, project)? {
+            match await_branch(session, branch.name) {
+                Ok(found) => self.branches.push(found),
+                // Its import has not ended.
+                Err(_) if branch.is_followed => {}
+                Err(error) => {
+                    warn(format_args!("{error:#}"));
+                    self.failures += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn await_branch(session: &Session, name: String) -> anyhow::Result<RestoredBranch> {
+    let path = path_of(&name)?;
+    let end: BranchLsn = session.wait(session.api.get(&format!("{path}/lsn"), &[]))?;
+    let branch: Branch = session.wait(session.api.get(&path, &[]))?;
+    let lsn = match branch.recovery {
+        // Clients may have written since.
+        Some(Recovery::Resumed { lsn }) => lsn,
+        Some(Recovery::BeganAgain) => {
+            warn_of_new_beginning(&name);
+            branch.start_lsn
+        }
+        _ => end.lsn,
     };
 
-    let mut restored = Vec::new();
-    let projects: Vec<ProjectInfo> = session.wait(session.api.get("/v1/projects", &[]))?;
-    let mut all = Vec::new();
-    for project in projects.iter().filter(|project| project.state == ProjectState::Active) {
-        all.extend(branches(session, &project.name)?);
-    }
-
-    for branch in all {
-        // Asking for a time makes the pageserver apply all WAL first.
-        let path = path_of(&branch.name)?;
-        let _ = session.wait(
-            session
-                .api
-                .get::<BranchLsn>(&format!("{path}/lsn"), &[("at", Timestamp::now().to_string())]),
-        );
-        let end: BranchLsn = match session.wait(session.api.get(&format!("{path}/lsn"), &[])) {
-            // Its import has not ended.
-            Err(_) if branch.is_followed => continue,
-            end => end?,
-        };
-
-        let history =
-            session.wait(session.api.get::<History>(&format!("{path}/history"), &[])).ok();
-        let last_commit = history.and_then(|history| history.last_commit_time?.parse().ok());
-        restored.push(RestoredBranch { branch: branch.name, lsn: end.lsn, last_commit });
-    }
-    Ok(restored)
+    // Asking for a time makes the pageserver apply all WAL first.
+    let now = [("at", Timestamp::now().to_string())];
+    let _ = session.wait(session.api.get::<BranchLsn>(&format!("{path}/lsn"), &now));
+    let history = session.wait(session.api.get::<History>(&format!("{path}/history"), &[])).ok();
+    let last_commit = history.and_then(|history| history.last_commit_time?.parse().ok());
+    Ok(RestoredBranch { branch: name, lsn, last_commit })
 }
 
 /// The lasting branches of a project, with their full names.

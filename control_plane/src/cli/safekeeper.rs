@@ -22,7 +22,11 @@ pub enum Safekeeper {
     },
     /// Go on after a majority of the safekeepers' disks was lost for good, with what the object
     /// store, old copies and the pageserver have. Commits that only the lost disks had are gone.
-    Recover,
+    Recover {
+        /// Do not wait for the branches. Each serves as soon as it is asked for.
+        #[arg(long)]
+        no_wait: bool,
+    },
     /// Admit a safekeeper's new disk in place of the one that it lost. Branches can be written all
     /// the time.
     Replace {
@@ -61,11 +65,11 @@ impl Safekeeper {
                 let all = list()?;
                 print_all(&all, Some(describe_strength(&all)), options.json)
             }
-            Safekeeper::Recover => {
+            Safekeeper::Recover { no_wait } => {
                 let loss = "This discards the commits that only the lost disks had, for good, \
                             even if those disks come back.";
                 confirm::ask(options, || Ok(Some(loss.into())))?;
-                recover(&session, options.json)
+                recover(&session, no_wait, options)
             }
             Safekeeper::Replace { node_id } => {
                 let path = format!("/v1/safekeepers/{}/replace", NodeId(node_id));
@@ -78,29 +82,35 @@ impl Safekeeper {
     }
 }
 
-fn recover(session: &Session, json: bool) -> anyhow::Result<()> {
-    let branches: Vec<Recovered> =
-        session.wait(session.api.post("/v1/safekeepers/recover", &()))?;
-    if json {
+fn recover(session: &Session, no_wait: bool, options: &Options) -> anyhow::Result<()> {
+    let path = format!("/v1/safekeepers/recover?no_wait={no_wait}");
+    let branches: Vec<Recovered> = session.wait(session.api.post(&path, &()))?;
+    if options.json {
         return print_json(&branches);
+    }
+    if no_wait {
+        return print(
+            "The branches are being recovered. 'varve status' lists those that are left.",
+        );
     }
 
     let rows = branches.iter().map(|one| vec![one.branch.clone(), one.lsn.to_string()]);
     print_table(&["BRANCH", "RESUMES AT"], &rows.collect::<Vec<_>>())?;
-    warn_of_new_beginnings(&branches);
+    branches
+        .iter()
+        .filter(|one| one.begins_again)
+        .for_each(|one| warn_of_new_beginning(&one.branch));
 
     let start = if session.is_made_by_up() { "'varve up'" } else { "'varve endpoint start'" };
     print(format_args!("What was committed later is lost. {start} starts the branch main."))
 }
 
-/// Names the branches that have lost more than their last commits.
-pub fn warn_of_new_beginnings(branches: &[Recovered]) {
-    for Recovered { branch, .. } in branches.iter().filter(|one| one.begins_again) {
-        warn(format_args!(
-            "'{branch}' was made at a point that is lost. It has lost all its own changes, and \
-             begins again where its parent ends"
-        ));
-    }
+/// Names a branch that has lost more than its last commits.
+pub fn warn_of_new_beginning(branch: &str) {
+    warn(format_args!(
+        "'{branch}' was made at a point that is lost. It has lost all its own changes, and begins \
+         again where its parent ends"
+    ));
 }
 
 /// Prints the outcome of a change, if there was one, and all safekeepers after it.

@@ -82,6 +82,9 @@ pub struct Up {
     /// With --restore: do not watch the store first for signs that the old cluster still runs
     #[arg(long, requires = "restore")]
     force: bool,
+    /// With --restore: do not wait for the further projects. Each serves as soon as it is asked for
+    #[arg(long, requires = "restore")]
+    no_wait: bool,
     /// Stay until SIGTERM or SIGINT, and then stop the cluster, as a container's command must
     #[arg(long)]
     foreground: bool,
@@ -144,11 +147,24 @@ impl Up {
             options.dir.display()
         );
 
-        if let Some(branches) = restored.as_ref().filter(|_| !options.json) {
-            restore::print_branches(branches)?;
+        let mut ready = self.start(options)?;
+        let Some(mut restored) = restored else { return self.print_ready(ready, options) };
+        if !self.no_wait {
+            restored.await_others(options)?;
         }
+        if !options.json {
+            restore::print_branches(&restored.branches)?;
+        }
+        ready.restored = Some(restored.branches);
+        self.print_ready(ready, options)?;
+        ensure!(
+            restored.failures == 0 || self.foreground,
+            "the cluster serves, but not all branches are back: 'varve status' names the others"
+        );
+        Ok(())
+    }
 
-        let mut ready = Ready { restored, ..self.start(options)? };
+    fn print_ready(&self, mut ready: Ready, options: &Options) -> anyhow::Result<()> {
         if self.foreground {
             // The output goes into a log, which must not have the password.
             ready.connection_string = None;

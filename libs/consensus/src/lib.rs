@@ -60,6 +60,7 @@ mod invariants;
 mod membership;
 mod messages;
 mod proposer;
+mod recovery;
 
 pub use acceptor::{Acceptor, Change, Effect, Event, Saved, WriteId};
 pub use commit::{commit_lsn_of_leader, commit_lsn_without_leader};
@@ -72,3 +73,4 @@ pub use membership::{
 };
 pub use messages::{PeerState, Refusal, Reply, Request, Standing, State};
 pub use proposer::{Effect as ProposerEffect, Event as ProposerEvent, Phase, Proposer};
+pub use recovery::{Log, NewerIn};

@@ -134,6 +134,16 @@ impl Configuration {
             Some(by_members.min(reached_by(&self.successors)?))
         }
     }
+
+    /// Whether a safekeeper is a member, even if with another disk than it has now.
+    pub fn has_node(&self, node_id: NodeId) -> bool {
+        self.members.iter().any(|member| member.node_id == node_id)
+    }
+
+    /// Whether `member` has reported that it has this configuration on disk.
+    pub fn is_known_by(&self, member: Member, reports: &[Report]) -> bool {
+        reports.iter().any(|report| report.member == member && report.generation == self.generation)
+    }
 }
 
 /// What a member answered when it was told of a joint configuration. All of it is on its disk.
@@ -150,7 +160,7 @@ pub struct Report {
 }
 
 /// What a change of members waits for.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotYet {
     /// Too few of the old members have answered, and only a majority of them knows all that was
     /// committed.

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use archive::ArchiveError;
 use axum::http::StatusCode;
 use bytes::Bytes;
-use consensus::{Event, HISTORY_LEN_MAX, History, HistoryError, TermStart};
+use consensus::{Event, HISTORY_LEN_MAX, History, HistoryError, Log, NewerIn, TermStart};
 use types::{Lsn, Term, TimelineId};
 use wire::durable_file;
 use wire::http::{ApiError, ErrorCode};
@@ -39,9 +39,7 @@ use crate::timelines::{Timelines, on_disk, step_on_disk};
 
 /// A log that is left somewhere.
 struct SurvivingLog {
-    /// Which leader wrote which part of it.
-    history: History,
-    end: Lsn,
+    log: Log,
     source: Source,
 }
 
@@ -64,13 +62,6 @@ struct FromArchive {
     log: Option<SurvivingLog>,
 }
 
-impl SurvivingLog {
-    /// The measure by which logs are compared: newest term first, then length.
-    fn position(&self) -> (Term, Lsn) {
-        (self.history.last_log_term(self.end), self.end)
-    }
-}
-
 /// Last term and end of the newest log that this disk has: of the timeline in use, or else of one
 /// that an earlier member on this disk left. Blocks on the disk.
 pub fn newest_log_here(timelines: &Timelines, id: TimelineId) -> Option<(Term, Lsn)> {
@@ -78,7 +69,7 @@ pub fn newest_log_here(timelines: &Timelines, id: TimelineId) -> Option<(Term, L
         let state = timeline.published().peer_state;
         return Some((state.last_log_term, state.flush_lsn));
     }
-    newest_earlier_copy(timelines, id).as_ref().map(SurvivingLog::position)
+    newest_earlier_copy(timelines, id).as_ref().map(|found| found.log.position())
 }
 
 fn newest_earlier_copy(timelines: &Timelines, id: TimelineId) -> Option<SurvivingLog> {
@@ -86,12 +77,15 @@ fn newest_earlier_copy(timelines: &Timelines, id: TimelineId) -> Option<Survivin
         let control = ControlFile::read(&dir).ok()?;
         let end = WalSegments::new(&dir, &control.identity).recover(control.commit_lsn).ok()?;
         Some(SurvivingLog {
-            history: control.history,
-            end,
+            log: Log { history: control.history, end },
             source: Source::Disk { dir, local_from_lsn: control.local_from_lsn },
         })
     };
-    timelines.earlier_copies(id).into_iter().filter_map(read).max_by_key(SurvivingLog::position)
+    timelines
+        .earlier_copies(id)
+        .into_iter()
+        .filter_map(read)
+        .max_by_key(|found| found.log.position())
 }
 
 /// The archived log. If the archive notes no terms, the leader of `applied_term` is taken for the
@@ -121,8 +115,7 @@ async fn find_in_archive(
     );
 
     let log = history.map(|history| SurvivingLog {
-        history,
-        end,
+        log: Log { history, end },
         source: Source::Archive { number: last.number, wal },
     });
     Ok(FromArchive { terms, log })
@@ -180,15 +173,17 @@ pub async fn recover(
     id: TimelineId,
     lost: LostTimeline,
 ) -> Result<Arc<Timeline>, ApiError> {
-    let _copying = timelines.copying.lock().await;
+    let _copying = timelines.lock_for_copy(id).await;
     match timelines.get(id) {
         Ok(survivor) => {
-            let generation = survivor.published().peer_state.generation;
-            let may_go =
-                lost.replaces_lagging_copy && generation < lost.timeline.configuration.generation;
+            // An earlier request has made it. This one may be late, and find a leader writing.
+            if survivor.published().peer_state.generation >= lost.timeline.configuration.generation
+            {
+                return Ok(survivor);
+            }
             match keep_survivor(timelines, survivor, lost.applied).await {
                 // After a crash behind this step, the disk counts as one without the timeline.
-                Err(error) if may_go && error.code == ErrorCode::WalBehind => {
+                Err(error) if lost.replaces_lagging_copy && error.code == ErrorCode::WalBehind => {
                     let timelines = timelines.clone();
                     on_disk(move || timelines.retire(id)).await?;
                 }
@@ -215,7 +210,13 @@ pub async fn recover(
         ApiError::internal(format!("cannot recover timeline {id}: {error}"))
     };
     let from_archive = find_in_archive(timelines, id, &control.identity, lost.applied.term).await;
-    let from_archive = from_archive.map_err(|error| failed(&error))?;
+    let from_archive = from_archive.map_err(|error| {
+        if error.needs_another_copy() {
+            failed(&error)
+        } else {
+            ApiError { status: StatusCode::SERVICE_UNAVAILABLE, ..failed(&error) }
+        }
+    })?;
 
     let timelines = timelines.clone();
     on_disk(move || {
@@ -224,26 +225,15 @@ pub async fn recover(
     .await
 }
 
-/// Goes on with a timeline that this disk has kept, if it has at least what the pageserver has
-/// applied, and the archive has no newer log. No compute would start on a log that lacks archived
-/// WAL (hazard H-N3).
+/// Goes on with a timeline that this disk has kept, if nothing newer is left elsewhere.
 async fn keep_survivor(
     timelines: &Timelines,
     survivor: Arc<Timeline>,
     applied: Applied,
 ) -> Result<Arc<Timeline>, ApiError> {
-    let (id, node_id) = (survivor.id, timelines.member().node_id);
-    let has_less_than = |other: &str| {
-        let message = format!("safekeeper {node_id} has less of timeline {id} than {other}");
-        Err(ApiError::conflict(ErrorCode::WalBehind, message))
-    };
-
-    let Published { history, peer_state: own, .. } = survivor.published();
-    if !history.contains_committed(own.flush_lsn, applied.into()) {
-        return has_less_than("the page store has applied");
-    }
+    let id = survivor.id;
     let archived = match find_in_archive(timelines, id, &survivor.identity, applied.term).await {
-        Ok(found) => found.log,
+        Ok(found) => found.log.map(|archived| archived.log),
         // No member could rebuild a log from it.
         Err(error) if error.needs_another_copy() => {
             tracing::warn!(timeline = %id, "the end of the archive cannot be used: {error}");
@@ -254,9 +244,17 @@ async fn keep_survivor(
             return Err(ApiError::unavailable(ErrorCode::ObjectStore, message));
         }
     };
-    if archived.is_some_and(|log| log.position() > (own.last_log_term, own.flush_lsn)) {
-        return has_less_than("the archive");
-    }
+    let Published { history, peer_state, .. } = survivor.published();
+    let own = Log { history, end: peer_state.flush_lsn };
+    own.check_newest(applied.into(), archived.as_ref()).map_err(|newer| {
+        let other = match newer {
+            NewerIn::Pages => "the page store has applied",
+            NewerIn::Archive => "the archive",
+        };
+        let node_id = timelines.member().node_id;
+        let message = format!("safekeeper {node_id} has less of timeline {id} than {other}");
+        ApiError::conflict(ErrorCode::WalBehind, message)
+    })?;
 
     // The others copy only what is committed, and can win an election without this member. So all
     // of this log counts as committed from now on.
@@ -280,7 +278,7 @@ fn rebuild(
     let newest = newest_earlier_copy(timelines, id)
         .into_iter()
         .chain(from_archive.log)
-        .max_by_key(SurvivingLog::position);
+        .max_by_key(|found| found.log.position());
     let unused = UnusedWal {
         id,
         identity: &control.identity,
@@ -299,15 +297,17 @@ fn rebuild(
             }
         }
         Some(SurvivingLog {
-            history,
-            end,
+            log: Log { history, end },
             source: Source::Disk { dir: earlier, local_from_lsn },
         }) => {
             local_from = local_from_lsn;
             copy_files(&earlier, &dir)?;
             Restored { history, end, torn_segment: None }
         }
-        Some(SurvivingLog { history, end, source: Source::Archive { number, wal } }) => {
+        Some(SurvivingLog {
+            log: Log { history, end },
+            source: Source::Archive { number, wal },
+        }) => {
             let (end, torn_segment) = unused.restore_last_segment(number, &wal, end)?;
             Restored { history, end, torn_segment }
         }

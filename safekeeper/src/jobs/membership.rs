@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use consensus::{Configuration, Event, History};
+use consensus::{Configuration, Event, History, Log};
 use pgformat::segment;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, NodeId, Term, TimelineId};
@@ -143,7 +143,7 @@ pub async fn reconfigure(
     }
     timelines.refuse_old_quorum(id, &configuration)?;
 
-    let _copying = timelines.copying.lock().await;
+    let _copying = timelines.lock_for_copy(id).await;
     if let Some(applied) = new.applied
         && timelines
             .get(id)
@@ -171,13 +171,12 @@ pub async fn reconfigure(
 }
 
 /// After the loss of a quorum: whether a log from before `configuration` lacks WAL that the
-/// recovery has kept. The kept log may end in a term that has written nothing.
+/// recovery has kept.
 fn needs_new_copy(timeline: &Timeline, configuration: &Configuration, applied: Applied) -> bool {
     let published = timeline.published();
     let own = published.peer_state;
-    let has_all = (own.last_log_term, own.flush_lsn) == (applied.term, applied.lsn)
-        || published.history.contains_committed(own.flush_lsn, applied.into());
-    own.generation < configuration.generation && !has_all
+    let log = Log { history: published.history, end: own.flush_lsn };
+    own.generation < configuration.generation && !log.contains(applied.into())
 }
 
 /// Copies a timeline's committed WAL from `donor`, and takes the timeline into use.

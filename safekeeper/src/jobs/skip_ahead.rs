@@ -88,7 +88,7 @@ async fn skip(
     peers: &Peers,
     timeline: Arc<Timeline>,
 ) -> Result<(), ApiError> {
-    let _copying = timelines.copying.lock().await;
+    let _copying = timelines.lock_for_copy(timeline.id).await;
     let id = timeline.id;
     let own = timeline.published().peer_state;
 

@@ -25,14 +25,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use types::TimelineId;
 
-use crate::branch::{Branch, BranchId, Stage};
+use crate::branch::{Branch, BranchId, Recovery, Stage};
 use crate::branch_tree::BranchTree;
 use crate::catalog::Catalog;
-use crate::import::FORMAT_WITH_IMPORTS;
 use crate::project::{Project, Projects};
 
 /// The newest format that this program understands.
-pub const FORMAT: u64 = FORMAT_WITH_IMPORTS;
+pub const FORMAT: u64 = FORMAT_WITH_RECOVERIES;
+/// The format for as long as the recovery of some timeline is due. Earlier versions would give that
+/// timeline an empty log.
+const FORMAT_WITH_RECOVERIES: u64 = 8;
 /// It has no new fields, and keeps earlier versions of `varve up` away from a cluster whose
 /// endpoints the catalog places (hazard H-N16).
 pub const FORMAT_WITH_PLACEMENTS: u64 = 4;
@@ -289,11 +291,14 @@ impl CatalogFile {
     /// The object that makes `catalog` the version after `before`, and what reading it will give.
     pub fn write(before: Option<&CatalogFile>, mut catalog: Catalog) -> (CatalogFile, Bytes) {
         let unknown = before.map(|before| before.unknown.clone()).unwrap_or_default();
-        let format = if catalog.first.postgres_version.is_implied() {
-            FORMAT_FOR_17
-        } else {
-            FORMAT_WITH_MAJOR
-        };
+        let format =
+            if catalog.branches.watched().any(|branch| branch.recovery == Some(Recovery::Due)) {
+                FORMAT_WITH_RECOVERIES
+            } else if catalog.first.postgres_version.is_implied() {
+                FORMAT_FOR_17
+            } else {
+                FORMAT_WITH_MAJOR
+            };
         let format = format.max(catalog.format_min.unwrap_or_default());
         let mut content = Content {
             format,

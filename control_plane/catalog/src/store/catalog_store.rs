@@ -546,6 +546,18 @@ impl CatalogStore {
         self.bucket.delete_all(&keys).await.map_err(|error| not_written(&error))
     }
 
+    /// As [`CatalogStore::update`], but nothing is written if `change` returns `false`.
+    pub async fn update_if(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<bool, ApiError> + Sync,
+    ) -> Result<bool, ApiError> {
+        let unchanged = || ApiError::conflict(ErrorCode::BranchChanged, "");
+        match self.update(|catalog| change(catalog)?.then_some(true).ok_or_else(unchanged)).await {
+            Err(error) if error.code == ErrorCode::BranchChanged => Ok(false),
+            outcome => outcome,
+        }
+    }
+
     /// Changes the branch with this timeline, if it is still there.
     pub async fn update_branch(
         &self,

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use types::NodeId;
-use wire::http::{Admin, ErrorBody, Json, Path};
+use wire::http::{Admin, ErrorBody, Json, Path, Query};
 
 use super::{Answer, Shared, to_the_end};
 use crate::safekeepers::lost_quorum::{self, Recovered};
@@ -49,19 +49,37 @@ pub async fn remove_safekeeper(
     to_the_end(async move { membership::remove(&state, node_id).await }).await.map(Json)
 }
 
+/// Whether a recovery is waited for.
+#[derive(serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct Waiting {
+    /// Answer at once with an empty list. Each branch serves as soon as it is asked for.
+    #[serde(default)]
+    no_wait: bool,
+}
+
 /// Recovers from the loss of a majority of the safekeepers' disks, with what is left. Commits that
 /// only the lost disks had are gone.
 #[utoipa::path(
     post,
     path = "/v1/safekeepers/recover",
+    params(Waiting),
     responses(
         (status = 200, body = Vec<Recovered>),
         (status = 409, body = ErrorBody),
         (status = 503, body = ErrorBody)
     )
 )]
-pub async fn recover_safekeepers(_: Admin, State(state): Shared) -> Answer<Vec<Recovered>> {
-    to_the_end(async move { lost_quorum::recover(&state).await }).await.map(Json)
+pub async fn recover_safekeepers(
+    _: Admin,
+    State(state): Shared,
+    Query(query): Query<Waiting>,
+) -> Answer<Vec<Recovered>> {
+    let recover = async move {
+        let branches = lost_quorum::begin(&state).await?;
+        if query.no_wait { Ok(vec![]) } else { lost_quorum::await_all(&state, branches).await }
+    };
+    to_the_end(recover).await.map(Json)
 }
 
 /// Admits the disk that a safekeeper has now in place of the one that it lost.

@@ -23,7 +23,7 @@ use wire::http::ApiError;
 use wire::problems::ProblemCode;
 
 use crate::branches::{first_data, retention_reconciler};
-use crate::safekeepers::membership;
+use crate::safekeepers::{copies, recovery};
 use crate::{endpoints, usage};
 
 /// How long a request to delete a branch waits for the branch's data to be gone.
@@ -42,8 +42,8 @@ pub async fn attempt_in_background(
     let catalog = state.catalog.get().await?;
     let Some(branch) = catalog.branches.get(id) else { return Ok(()) };
     let (_quorum, _changing) = match step {
-        // These two may take long, and concern nothing that users can still change.
-        Step::Delete | Step::Reduce => (None, None),
+        // These may take long, and concern nothing that users can still change.
+        Step::Delete | Step::Reduce | Step::Recover => (None, None),
         // The next branch need not wait for the storage of this one.
         Step::Complete => {
             await_pause(state).await?;
@@ -75,12 +75,29 @@ async fn await_pause(state: &SharedState) -> Result<(), ApiError> {
 
 /// Creates what storage lacks of a branch. Needs the lock of its project.
 pub async fn complete(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
+    recover(state, id).await?;
     first_data::make(state, id).await?;
     attempt(state, id, Step::Complete).await
 }
 
+/// Recovers a timeline and its ancestors now, if that is due. Its branch gets another timeline if
+/// its branch point turns out to be lost.
+pub async fn recover(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let Some(branch) = catalog.branches.get(id) else { return Ok(()) };
+    let due = catalog.branches.lineage(branch).filter(|older| older.awaits_recovery());
+    for timeline in Vec::from_iter(due).into_iter().rev() {
+        attempt(state, timeline.timeline_id, Step::Recover).await.map_err(|error| {
+            let message = format!("'{}' is not recovered: {error}", timeline.name_for_users());
+            ApiError { message, ..error }
+        })?;
+    }
+    Ok(())
+}
+
 /// Returns once the branch `name` has its storage, for a request that needs that.
 pub async fn await_storage(state: &SharedState, name: &str) -> Result<(), ApiError> {
+    recover(state, state.catalog.get().await?.live_branch(name)?.timeline_id).await?;
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     if branch.stage == Stage::Complete {
         return Ok(());
@@ -95,7 +112,9 @@ pub async fn await_storage(state: &SharedState, name: &str) -> Result<(), ApiErr
 pub async fn pin_new_branches(state: &SharedState, project: &str) {
     let Ok(catalog) = state.catalog.get().await else { return };
     let is_own = |id| catalog.branches.get(id).is_some_and(|branch| branch.project() == project);
-    for (id, _) in due(&catalog).into_iter().filter(|(id, _)| is_own(*id)) {
+    for (id, _) in
+        due(&catalog).into_iter().filter(|(id, step)| *step == Step::Complete && is_own(*id))
+    {
         let _ = attempt(state, id, Step::Complete).await;
     }
 }
@@ -103,7 +122,7 @@ pub async fn pin_new_branches(state: &SharedState, project: &str) {
 /// As [`complete`], for all branches that need it, and gives all timelines their retention. What
 /// fails stays a problem of the cluster.
 pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
-    for (id, _) in due(catalog) {
+    for (id, _) in due(catalog).into_iter().filter(|(_, step)| *step == Step::Complete) {
         let _ = attempt(state, id, Step::Complete).await;
     }
     let _ = retention_reconciler::reconcile_and_report(state).await;
@@ -155,7 +174,7 @@ pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, Ap
 /// Runs a step if it is still the branch's next one. A failure is listed as a problem of the
 /// cluster until the step succeeds.
 async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), ApiError> {
-    let _turn = membership::lock_timeline(state, id).await;
+    let _turn = copies::lock_timeline(state, id).await;
     let catalog = state.catalog.get().await?;
     let Some(branch) =
         catalog.branches.get(id).filter(|branch| Step::of(&catalog, branch) == Some(step))
@@ -209,11 +228,12 @@ async fn perform(
             if !catalog.is_importing(branch) {
                 state.storage.pageserver_of(catalog, branch).create_timeline(branch).await?;
             }
-            membership::create_missing_timelines(state, catalog, branch).await?;
+            copies::create_missing_timelines(state, catalog, branch).await?;
             // Answers only if a majority has the timeline.
             state.storage.commit_lsn(id, &catalog.quorum).await?;
             advance(state, id, Stage::Incomplete, Stage::Complete).await
         }
+        Step::Recover => Box::pin(recovery::recover(state, catalog, branch)).await,
         Step::Reduce => {
             state.storage.hide(catalog, branch).await?;
             advance(state, id, Stage::Complete, Stage::Reduced).await
@@ -251,6 +271,7 @@ fn problem_of(step: Step, name: &str) -> (ProblemCode, String) {
             ProblemCode::BranchIncomplete,
             format!("the storage of '{name}' is not complete ('varve branch delete' abandons it)"),
         ),
+        Step::Recover => (ProblemCode::BranchIncomplete, format!("'{name}' is not recovered")),
         Step::GiveUp | Step::FreeName | Step::Delete | Step::Reduce | Step::MergeGone => (
             ProblemCode::Deletion,
             format!(

@@ -22,7 +22,7 @@ use wire::client::{Address, Client};
 use wire::http::{ApiError, ErrorCode};
 use wire::proposer::{FromSafekeeper, STANDING_PARAMETER, ToSafekeeper};
 
-use crate::safekeepers::membership;
+use crate::safekeepers::copies;
 
 /// Longest that a safekeeper may take to vote.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,7 +89,7 @@ async fn fence(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
     loop {
         // Safekeepers vote only in the quorum that they know, and only once in each term.
         if quorum.generation.0 > 1 {
-            membership::announce(state, &quorum, branch, None).await;
+            copies::announce(state, &quorum, branch, None).await;
         }
         term = Term(term.0 + 1);
         let Err(error) = collect_votes(state, branch, &quorum, term).await else { return Ok(()) };

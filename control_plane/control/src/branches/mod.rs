@@ -187,6 +187,9 @@ pub async fn create(
         }
         // Another control plane may have deleted or restored it.
         let present = catalog.same_branch(&parent)?.clone();
+        if present.recovery != parent.recovery {
+            return Err(catalog::CatalogError::Changed(from.clone()).into());
+        }
         let password = password.clone().or_else(|| parent.password.clone());
         let Extras { created_by, annotations, lacks_endpoint, .. } = new.extras.clone();
         let next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
@@ -240,6 +243,8 @@ fn can_follow(state: &SharedState, parent: &Branch) -> bool {
 
 /// The branch `name`, once it has its storage. Needs the lock of its project.
 async fn with_storage(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
+    branch_reconciler::recover(state, state.catalog.get().await?.live_branch(name)?.timeline_id)
+        .await?;
     let seen = state.catalog.get().await?.live_branch(name)?.clone();
     branch_reconciler::complete(state, seen.timeline_id).await?;
     Ok(state.catalog.get().await?.same_branch(&seen)?.clone())

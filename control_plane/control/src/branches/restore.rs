@@ -183,6 +183,7 @@ async fn replace_timeline(
     let keep_as = keep_as.map(|name| branch_name::full(branch.project(), name));
     let keep_as = keep_as.as_deref();
 
+    branch_reconciler::recover(state, branch.timeline_id).await?;
     let (source, staleness) = &followed::catch_up(state, source, at).await?;
     let at = followed::within_log(state, source, at).await;
     let changing = state.locks.project(branch.project()).await;

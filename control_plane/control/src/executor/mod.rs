@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use node::shared::state::SharedState;
-use planner::actions::{Action, CatalogChange, Planned, StorageWork};
+use planner::actions::{Action, CatalogChange, Planned, Step, StorageWork};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use wire::http::ApiError;
@@ -29,8 +29,24 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// An action that is still planned after it has succeeded is repeated after this time.
 const REPEAT_DELAY: Duration = Duration::from_millis(200);
-/// How many steps of branches run at the same time.
-const BRANCH_STEPS_MAX: usize = 16;
+
+/// Kinds of actions of which only so many run at the same time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Limit {
+    /// A recovery that a client waits for must find the processors free.
+    Recoveries = 3,
+    BranchSteps = 16,
+}
+
+fn limit_of(action: &Action) -> Option<Limit> {
+    match action {
+        Action::Storage(StorageWork::Branch(_, Step::Recover)) => Some(Limit::Recoveries),
+        Action::Storage(StorageWork::Branch(..) | StorageWork::ElectLeader(_)) => {
+            Some(Limit::BranchSteps)
+        }
+        _ => None,
+    }
+}
 
 /// An action that has been started, and is either still under way or still planned.
 struct Attempt {
@@ -136,22 +152,25 @@ impl Executor {
 
     /// Starts those of `actions` that are due. All changes of the catalog share one put (hazard
     /// H-V8), and wait for the one before it.
-    fn start(&mut self, actions: Vec<Planned>) {
+    fn start(&mut self, mut actions: Vec<Planned>) {
+        // Actions that keep failing must not take the turns of all others.
+        actions.sort_by_cached_key(|planned| {
+            self.attempts.iter().find(|attempt| attempt.planned.action == planned.action)?.due_at
+        });
         let is_putting = self.count_running(|action| matches!(action, Action::Catalog(_))) > 0;
-        let is_step = |action: &Action| matches!(action, Action::Storage(StorageWork::Branch(..)));
-        let mut steps = self.count_running(is_step);
 
         let mut batch: Vec<(Planned, CatalogChange)> = Vec::new();
         for planned in actions {
             let has_room = match &planned.action {
                 Action::Catalog(_) => !is_putting,
-                action => !is_step(action) || steps < BRANCH_STEPS_MAX,
+                action => limit_of(action).is_none_or(|limit| {
+                    self.count_running(|other| limit_of(other) == Some(limit)) < limit as usize
+                }),
             };
             if !has_room || !self.begin(&planned) {
                 continue;
             }
 
-            steps += usize::from(is_step(&planned.action));
             let state = self.state.clone();
             match planned.action.clone() {
                 Action::Catalog(change) => batch.push((planned, change)),

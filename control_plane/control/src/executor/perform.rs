@@ -4,12 +4,12 @@ use catalog::Catalog;
 use node::shared::blocking::internal;
 use node::shared::state::SharedState;
 use planner::actions::{Action, CatalogChange, RosterChange, Step, StorageWork};
-use wire::http::{ApiError, ErrorCode};
+use wire::http::ApiError;
 use wire::problems::ProblemCode;
 
 use crate::branches::{branch_reconciler, expiry, fence, garbage, retention_reconciler};
 use crate::endpoints;
-use crate::safekeepers::membership;
+use crate::safekeepers::{copies, handover, membership};
 use crate::startup::{bootstrap, up};
 
 /// Makes those of `changes` that still fit the newest catalog, in one put.
@@ -22,14 +22,10 @@ pub async fn change_catalog(
         for change in changes {
             has_changed |= change.apply(catalog)?;
         }
-        if has_changed { Ok(()) } else { Err(ApiError::conflict(ErrorCode::BranchChanged, "")) }
+        Ok(has_changed)
     };
-
-    match state.catalog.update(apply).await {
-        // Somebody else was faster, and the next plan goes by what they did.
-        Err(error) if error.code == ErrorCode::BranchChanged => Ok(()),
-        outcome => outcome,
-    }
+    // If somebody else was faster, the next plan goes by what they did.
+    state.catalog.update_if(apply).await.map(drop)
 }
 
 /// Makes a change of the roster, if it still fits the newest one.
@@ -55,6 +51,7 @@ pub async fn work(state: &SharedState, work: StorageWork) -> Result<(), ApiError
             state.catalog.refresh().await?;
             membership::complete_change(state).await
         }
+        StorageWork::ElectLeader(id) => handover::elect_leader(state, id).await,
         StorageWork::Repair => {
             let _changing = state.locks.quorum().await;
             if !state.node.storage.lock().needs_repair {
@@ -67,7 +64,7 @@ pub async fn work(state: &SharedState, work: StorageWork) -> Result<(), ApiError
         StorageWork::FillGaps => {
             // If it fails, the next check of the safekeepers asks for it again.
             state.node.storage.lock().has_gaps = false;
-            membership::fill_gaps(state).await
+            copies::fill_gaps(state).await
         }
         StorageWork::Fence(seen) => {
             let branch = state.catalog.get().await?.same_endpoint(&seen)?.clone();
@@ -102,12 +99,18 @@ pub fn problem_code(action: &Action) -> ProblemCode {
         Action::Catalog(BeginQuorumChange(..) | AbortQuorumChange(_))
         | Action::Roster(RosterChange::Forget(_))
         | Action::Storage(
-            Work::Bootstrap(_) | Work::FinishQuorumChange | Work::Repair | Work::FillGaps,
+            Work::Bootstrap(_)
+            | Work::FinishQuorumChange
+            | Work::ElectLeader(_)
+            | Work::Repair
+            | Work::FillGaps,
         ) => ProblemCode::QuorumUnfinished,
         Action::Catalog(_)
         | Action::Roster(_)
         | Action::Storage(Work::Fence(_) | Work::WriteCheckpoint(_)) => ProblemCode::MoveFailed,
-        Action::Storage(Work::Branch(_, Step::Complete)) => ProblemCode::BranchIncomplete,
+        Action::Storage(Work::Branch(_, Step::Complete | Step::Recover)) => {
+            ProblemCode::BranchIncomplete
+        }
         Action::Storage(Work::Branch(..)) => ProblemCode::Deletion,
         Action::Storage(Work::Expire(_)) => ProblemCode::BranchExpired,
         Action::Storage(Work::SetRetention) => ProblemCode::HistoryPending,

@@ -18,7 +18,7 @@ use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
 use crate::branches::{branch_reconciler, retention_settings};
-use crate::safekeepers::{lost_quorum, membership};
+use crate::safekeepers::{copies, lost_quorum, membership};
 use crate::startup::bootstrap;
 
 /// Longest that an ephemeral branch may wait for the first start of its endpoint.
@@ -130,7 +130,6 @@ pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     }
 
     lost_quorum::check(state, &catalog.quorum).await?;
-    lost_quorum::end_needless_recovery(state, &catalog).await?;
     // A safekeeper that comes back from now on asks for the next repair.
     state.node.storage.lock().needs_repair = false;
     branch_reconciler::complete_all(state, &catalog).await;
@@ -148,15 +147,17 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let safekeepers = state.storage.safekeeper_reports().await;
     let stored = state.catalog.stored_timelines().await?;
-    let complete: Vec<&Branch> =
-        catalog.live_branches().filter(|branch| branch.stage == Stage::Complete).collect();
+    let complete: Vec<&Branch> = catalog
+        .live_branches()
+        .filter(|branch| branch.stage == Stage::Complete && !branch.awaits_recovery())
+        .collect();
 
     let mut main = Ok(());
     for branch in complete {
         let name = &branch.name;
-        let is_known = membership::is_known(&safekeepers, &catalog.quorum, branch);
+        let is_known = copies::is_known(&safekeepers, &catalog.quorum, branch);
         let has_pages = branch.ancestor.is_none() || stored.contains(&branch.timeline_id);
-        let _turn = membership::lock_timeline(state, branch.timeline_id).await;
+        let _turn = copies::lock_timeline(state, branch.timeline_id).await;
         if state.catalog.get().await?.same_branch(branch).is_err() {
             continue;
         }
@@ -164,7 +165,7 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
         let created = if is_known {
             Ok(())
         } else {
-            membership::create_missing_timelines(state, &catalog, branch).await
+            copies::create_missing_timelines(state, &catalog, branch).await
         };
 
         let pageserver = state.storage.pageserver_of(&catalog, branch);

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use std::time::Instant;
 
-use catalog::branch::{Branch, Stage};
+use catalog::branch::{Branch, Recovery, Stage};
 use catalog::import::LOST_BY_FAILOVER;
 use catalog::roles::{CONTROL_PLANE, EndpointKind, pageserver_id, safekeeper_id};
 use catalog::{Catalog, MAIN, branch_name};
@@ -37,7 +37,6 @@ use wire::{pageserver, safekeeper};
 
 use crate::endpoints::sleep::{self, SleepStatus};
 use crate::imports::{ImportInfo, progress};
-use crate::safekeepers::damage::Damage;
 use crate::safekeepers::lost_quorum::describe_loss;
 use crate::status::plan::PlanStatus;
 use crate::status::proxy::ProxyStatus;
@@ -210,7 +209,9 @@ fn covered<'a>(
             ids.into_iter().filter_map(|id| catalog.branches.get(id)).collect()
         }
     };
-    branches.retain(|branch| !branch.deleting && branch.stage != Stage::Empty);
+    branches.retain(|branch| {
+        !branch.deleting && branch.stage != Stage::Empty && branch.recovery != Some(Recovery::Due)
+    });
     branches.sort_by_key(|branch| &branch.name);
     branches
 }
@@ -408,6 +409,11 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
              varve_endpoints_asleep gauge\n";
     let _ = writeln!(text, "varve_endpoints_asleep {asleep}");
 
+    let waiting = state.catalog.get().await.map_or(0, |catalog| catalog.unrecovered().count());
+    text += "# HELP varve_timelines_unrecovered Timelines that wait for a recovery\n# TYPE \
+             varve_timelines_unrecovered gauge\n";
+    let _ = writeln!(text, "varve_timelines_unrecovered {waiting}");
+
     Ok(text + &usage::metrics(state))
 }
 
@@ -523,20 +529,22 @@ fn check_damage(
     reports: &[SafekeeperReport],
     findings: &mut Findings,
 ) {
-    for branch in catalog.branches_left_behind() {
+    for branch in
+        catalog.unrecovered().filter(|branch| branch.recovery == Some(Recovery::LeftBehind))
+    {
         let message = format!(
-            "'{}' does not start: when the safekeepers changed, too few had intact files of it to \
+            "'{}' does not start: when the safekeepers changed, too few had its newest WAL to \
              tell what was committed. 'varve safekeeper recover' continues it without the commits \
-             that only the damaged and lost files had, and interrupts all endpoints",
+             that only damaged or lost files had",
             branch.name_for_users()
         );
         findings.add(CONTROL_PLANE, ProblemCode::QuorumLost, &branch.name, message);
     }
 
-    let damage = Damage::of(reports);
+    let damage = node::shared::storage::damage_in(reports);
     // This disk may have the newest log of a branch that waits for a recovery.
     let is_needed = |disk: Member| {
-        catalog.branches_left_behind().any(|branch| damage.is_intact(disk, branch.timeline_id))
+        catalog.unrecovered().any(|branch| damage.is_intact(disk, branch.timeline_id))
     };
     // Only one disk at a time, since each may rely on the other.
     let spared =
@@ -577,7 +585,9 @@ fn check_missing_wal(
         return;
     }
 
-    for branch in before.iter().filter(|branch| branch.stage == Stage::Complete) {
+    for branch in
+        before.iter().filter(|branch| branch.stage == Stage::Complete && !branch.awaits_recovery())
+    {
         let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
         if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
             let name = &branch.name;

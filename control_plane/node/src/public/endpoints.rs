@@ -84,6 +84,8 @@ pub async fn locate(state: &SharedState, id: &str) -> Result<Location, Refusal> 
         }
         Some(node_id) if node_id == state.node.id() => Home::Here,
         Some(node_id) => Home::Node(node_id),
+        // The request for a start has it recovered ahead of the others.
+        None if placement.should_run && branch.awaits_recovery() => Home::None,
         None if placement.should_run => Home::Moving,
         None if branch.is_startable_by_clients(kind) => Home::None,
         None if kind == EndpointKind::Replica => {

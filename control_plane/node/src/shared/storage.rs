@@ -11,6 +11,8 @@ use catalog::{Catalog, addresses};
 use consensus::{Configuration, Member, PeerState, commit_lsn_without_leader};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
+use planner::observed::damage::Damage;
+use planner::timeline::recovery::Attempt;
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
 use types::{Generation, PageserverId};
@@ -73,6 +75,15 @@ impl SafekeeperReport {
     pub fn member(&self) -> Option<Member> {
         Some(Member { node_id: self.node_id, incarnation: self.status.as_ref().ok()?.incarnation })
     }
+}
+
+/// The damaged copies that the safekeepers have reported.
+pub fn damage_in(reports: &[SafekeeperReport]) -> Damage {
+    let of_disk = |report: &SafekeeperReport| {
+        let damaged = &report.status.as_ref().ok()?.quarantined;
+        Some((report.member()?, damaged.iter().map(|copy| copy.timeline_id).collect()))
+    };
+    Damage(reports.iter().filter_map(of_disk).collect())
 }
 
 /// What a safekeeper needs to know to make a branch's timeline.
@@ -462,15 +473,14 @@ impl Storage {
     /// to `applied` at least.
     pub async fn recover_timeline(
         &self,
-        node_id: NodeId,
+        Attempt { member, replaces_lagging_copy }: Attempt,
         catalog: &Catalog,
         branch: &Branch,
         applied: Applied,
-        replaces_lagging_copy: bool,
     ) -> Result<TimelineState, ApiError> {
         let (id, timeline) = (branch.timeline_id, new_timeline(catalog, branch));
         let body = LostTimeline { timeline, applied, replaces_lagging_copy };
-        self.safekeeper(node_id)?
+        self.safekeeper(member.node_id)?
             .api
             .put(&format!("/v1/timelines/{id}/recovery"), &body)
             .await

@@ -108,6 +108,7 @@ fn describe(step: Step, name: &str) -> (String, &'static str) {
         Step::Complete => {
             (format!("make the storage of '{name}'"), "its creation has not finished")
         }
+        Step::Recover => (format!("recover '{name}'"), "its quorum was lost"),
         Step::GiveUp => (format!("drop a draft for '{name}'"), "its restore has failed"),
         Step::FreeName => (format!("remove the endpoints of '{name}'"), "the branch is deleted"),
         Step::Delete => (format!("delete former data of '{name}'"), "no branch needs it"),

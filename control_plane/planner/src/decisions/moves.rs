@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::Catalog;
-use catalog::branch::Branch;
+use catalog::branch::{Branch, Recovery};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, pageserver_id};
 use catalog::roster::SAFEKEEPERS_MIN;
@@ -82,6 +82,8 @@ pub fn plan_endpoint(
     let Some(node_id) = branch.placement(kind).node_id else {
         if view.is_in_operation(branch.timeline_id) {
             // A restore or a restart has stopped it, and starts it again.
+        } else if branch.recovery == Some(Recovery::Due) {
+            // The plan has that recovery.
         } else if let Some(Err(error)) =
             view.catalog.as_ref().map(|catalog| catalog.check_no_recovery_due(branch))
         {
@@ -382,12 +384,16 @@ fn endpoint_to_spread<'a>(placer: &Placer<'a>) -> Option<(Subject<'a>, NodeId)> 
     let view = placer.view;
     // A script would begin again on the next node.
     let movable = view.wanted_endpoints().filter(|(branch, _)| view.script_state(branch).is_none());
+    // A host on which nothing starts stays empty, and would interrupt one endpoint after the other.
+    let mut broken = placer.history.avoided_nodes(placer.now);
+    broken.retain(|id| !view.reports.get(id).is_some_and(|report| report.has_working_endpoint()));
     let gains = movable.filter_map(|(branch, kind)| {
         let origin = branch.placement(kind).node_id.filter(|id| view.is_able(*id))?;
         let (target, objection) = placer.choose(Subject::Endpoint(branch, kind))?;
         let gain = placer.load(origin).saturating_sub(placer.load(target));
         let is_to_standby = branch.has_standby && branch.replica_placement.node_id == Some(target);
-        (objection.is_none() && gain > 1 && !is_to_standby).then_some((gain, branch, kind, origin))
+        (objection.is_none() && gain > 1 && !is_to_standby && !broken.contains(&target))
+            .then_some((gain, branch, kind, origin))
     });
     let (_, branch, kind, origin) =
         gains.max_by_key(|(gain, branch, ..)| (*gain, branch.branch_id))?;

@@ -509,10 +509,7 @@ impl<'a> Placer<'a> {
         let suits_all = |node: &&NodeEntry| {
             let report = &view.reports[&node.node_id];
             // Where another endpoint serves, a failure is the fault of its branch, not of the host.
-            let works = report.omissions.count > 0
-                || report.endpoints.values().any(|endpoint| {
-                    endpoint.boot_id.is_some() && !endpoint.is_failing && !endpoint.is_asleep
-                });
+            let works = report.has_working_endpoint();
             self.readers(pageserver).all(|(branch, kind)| {
                 let work = Subject::Endpoint(branch, kind).work();
                 !self.lacks_extension(work, report)

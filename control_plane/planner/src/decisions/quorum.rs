@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::roster::{NodeEntry, NodeState, Roster, SAFEKEEPERS_MIN};
-use consensus::Member;
+use consensus::{Member, NotYet};
 use types::{NodeId, PageserverId};
 
 use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
 use crate::observed::deadlines::Now;
 use crate::observed::history::{Condition, History};
-use crate::observed::storage::StorageReport;
+use crate::observed::storage::{Handovers, StorageReport};
 use crate::observed::view::View;
+use crate::timeline::handover::{LEADER_DELAY, has_compute};
 
 /// Longest that commits wait for the successors of a joint quorum.
 const JOINT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,12 +49,21 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
         );
     }
 
-    let wanted = match quorum.successors.as_slice() {
+    let mut wanted = match quorum.successors.as_slice() {
         [] => wanted_members(&view.roster, &quorum.members, disks),
         successors => successors.to_vec(),
     };
     if quorum.successors.is_empty() && wanted == quorum.members {
         return plan_leavers(view, catalog, plan);
+    }
+
+    // Members that are gone are replaced before any other leaves. That one may have the last intact
+    // copy of a timeline, whose recovery in turn needs all members to answer.
+    let (working, gone): (Vec<&Member>, Vec<&Member>) =
+        quorum.members.iter().filter(|member| !wanted.contains(member)).partition(works);
+    if quorum.successors.is_empty() && !gone.is_empty() {
+        wanted.extend(working);
+        wanted.sort();
     }
 
     let what = format!("change the quorum to {}", names(&view.roster, &wanted));
@@ -66,7 +76,7 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
         quorum.members.iter().any(|member| works(&member) && !wanted.contains(member));
     // A member that leaves may have the best copy of a branch that waits for a recovery.
     let unrecovered = || {
-        catalog.branches_left_behind().find_map(|branch| {
+        catalog.unrecovered().find_map(|branch| {
             catalog.check_no_recovery_due(branch).err().map(|error| error.to_string())
         })
     };
@@ -92,6 +102,7 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
             what,
             "that change has begun",
         );
+        plan_handovers(view, catalog, &storage.handovers, now, plan);
     } else if is_stuck {
         let action = Action::Catalog(CatalogChange::AbortQuorumChange(quorum.clone()));
         let why = format!("commits wait for {silent}");
@@ -102,6 +113,37 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
              what is down; 'varve node resume' takes back a removal"
         );
         plan.wait(ObstacleKind::Quorum, "", what, why_not);
+    }
+}
+
+/// Names the timelines that a joint quorum waits for, and gives them leaders where that helps.
+fn plan_handovers(
+    view: &View,
+    catalog: &Catalog,
+    handovers: &Handovers,
+    now: Now,
+    plan: &mut Plan,
+) {
+    if handovers.generation != Some(catalog.quorum.generation) {
+        return;
+    }
+    for (id, missing, _) in
+        handovers.waiting().filter(|(.., since)| now.uptime > *since + LEADER_DELAY)
+    {
+        let Some(branch) = catalog.branches.get(id) else { continue };
+        let name = branch.name_for_users();
+        if missing == NotYet::OldMajority || branch.deleting || has_compute(view, branch) {
+            let what = format!("hand '{name}' over to the new safekeepers");
+            plan.wait(ObstacleKind::Delay, name, what, missing.to_string());
+        } else {
+            let what = format!("run the primary of '{name}' for a moment");
+            plan.act(
+                Action::Storage(StorageWork::ElectLeader(id)),
+                name,
+                what,
+                missing.to_string(),
+            );
+        }
     }
 }
 

@@ -1,7 +1,8 @@
-//! Decides what is to be done next about each branch that is being created or deleted.
+//! Decides what is to be done next about each branch that is being created, recovered or deleted.
 
 use catalog::Catalog;
 use catalog::branch::{Branch, Stage};
+use catalog::roles::EndpointKind;
 use types::TimelineId;
 
 use crate::actions::Step;
@@ -18,6 +19,7 @@ impl Step {
             _ if branch.deleting && children().next().is_none() => Some(Step::Delete),
             // Its descendants are about to go too.
             _ if catalog.is_purged(branch.project()) => None,
+            _ if branch.awaits_recovery() => catalog.can_recover(branch).then_some(Step::Recover),
             Stage::Incomplete => Some(Step::Complete),
             Stage::Complete if branch.deleting && !children().any(may_lack_storage) => {
                 Some(Step::Reduce)
@@ -37,7 +39,15 @@ pub fn due(catalog: &Catalog) -> Vec<(TimelineId, Step)> {
         .watched()
         .filter_map(|branch| Some((branch, Step::of(catalog, branch)?)))
         .collect();
-    due.sort_by_key(|(branch, _)| branch.pg_timeline_id);
+    // A client has the others recovered when it comes.
+    let runs_always = |branch: &Branch| {
+        branch.placement.should_run
+            && (branch.has_ports() || catalog.sleep_period(branch, EndpointKind::Primary).is_none())
+    };
+    due.sort_by_cached_key(|(branch, step)| {
+        let can_wait = *step == Step::Recover && !branch.deleting && !runs_always(branch);
+        (can_wait, branch.pg_timeline_id)
+    });
     due.into_iter().map(|(branch, step)| (branch.timeline_id, step)).collect()
 }
 

@@ -48,6 +48,7 @@ pub fn must_kill(view: &View, endpoint: &SeenEndpoint) -> bool {
     node_id.is_some_and(|id| id != view.own_id)
         || view.has_successor(endpoint)
         || !view.has_majority()
+        || branch.is_some_and(Branch::awaits_recovery)
         || view.catalog.as_ref().is_some_and(|catalog| catalog.is_recovering)
 }
 

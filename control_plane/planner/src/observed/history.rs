@@ -236,6 +236,13 @@ impl History {
         (now.uptime < failure.last_seen_at + failure.avoided_for).then_some(failure.last_seen_at)
     }
 
+    /// The nodes that some work [avoids](History::failed_at).
+    pub fn avoided_nodes(&self, now: Now) -> BTreeSet<NodeId> {
+        let failures = self.work.values().flat_map(|past| &past.failures);
+        let recent = failures.filter(|(_, last)| now.uptime < last.last_seen_at + last.avoided_for);
+        recent.map(|(id, _)| *id).collect()
+    }
+
     /// Whether an endpoint sleeps, or slept until its node was lost. In doubt it counts as awake,
     /// unless a recovery has taken it from its node.
     pub fn is_asleep(&self, branch: &Branch, kind: EndpointKind) -> bool {

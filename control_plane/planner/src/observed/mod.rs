@@ -1,5 +1,6 @@
 //! What a node knows of the cluster: what each node reports, and how long things have been so.
 
+pub mod damage;
 pub mod deadlines;
 pub mod heartbeat;
 pub mod history;

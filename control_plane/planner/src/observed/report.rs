@@ -130,6 +130,13 @@ pub struct PageserverReport {
 }
 
 impl Report {
+    /// Whether some compute shows that computes can run on this host.
+    pub fn has_working_endpoint(&self) -> bool {
+        let works =
+            |own: &EndpointReport| own.boot_id.is_some() && !own.is_failing && !own.is_asleep;
+        self.omissions.count > 0 || self.endpoints.values().any(works)
+    }
+
     /// The time to allow this node for work that needs the object store, and that takes at most
     /// `timeout` while the store is fast.
     pub fn allowing_for_store(&self, timeout: Duration) -> Duration {

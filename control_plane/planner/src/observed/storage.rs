@@ -1,7 +1,12 @@
 //! What the node in control has found by asking the safekeepers and the pageserver.
 
-use consensus::Member;
-use types::TimelineId;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensus::{Member, NotYet};
+use types::{Generation, Term, TimelineId};
+
+use crate::observed::damage::Damage;
 
 /// The state of the storage roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,8 +21,40 @@ pub struct StorageReport {
     pub needs_repair: bool,
     /// A safekeeper was seen to lack a branch that the others have.
     pub has_gaps: bool,
+    /// How far the change of the quorum has come.
+    pub handovers: Handovers,
     /// Deleted parents whose pages the pageserver has handed down to their children.
     pub dropped_parents: Vec<TimelineId>,
     /// Whether a safekeeper has tombstones that it should forget.
     pub has_old_tombstones: bool,
+}
+
+/// How one timeline stands in a change of the quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Handover {
+    /// It has waited for the same thing since this uptime.
+    Waiting(NotYet, Duration),
+    /// It can do without the old members. The settled quorum must come with this term.
+    Done(Term),
+    /// It will wait for a recovery.
+    LeftBehind,
+}
+
+/// The timelines that have been examined for one joint quorum.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Handovers {
+    pub(crate) generation: Option<Generation>,
+    pub(crate) timelines: BTreeMap<TimelineId, Handover>,
+    /// Needs to be up to date only while some timeline waits for its old members.
+    pub damage: Damage,
+}
+
+impl Handovers {
+    /// The timelines that [wait](Handover::Waiting).
+    pub fn waiting(&self) -> impl Iterator<Item = (TimelineId, NotYet, Duration)> {
+        self.timelines.iter().filter_map(|(id, handover)| match *handover {
+            Handover::Waiting(missing, since) => Some((*id, missing, since)),
+            _ => None,
+        })
+    }
 }

@@ -6,23 +6,13 @@
 use std::collections::BTreeSet;
 
 use consensus::{Configuration, Member};
-use node::shared::storage::SafekeeperReport;
 use types::TimelineId;
 
 /// The disks that answer, each with the timelines whose copies on it are damaged.
-#[derive(Debug)]
-pub struct Damage(Vec<(Member, BTreeSet<TimelineId>)>);
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Damage(pub Vec<(Member, BTreeSet<TimelineId>)>);
 
 impl Damage {
-    /// What the safekeepers have reported.
-    pub fn of(reports: &[SafekeeperReport]) -> Damage {
-        let of_disk = |report: &SafekeeperReport| {
-            let damaged = &report.status.as_ref().ok()?.quarantined;
-            Some((report.member()?, damaged.iter().map(|copy| copy.timeline_id).collect()))
-        };
-        Damage(reports.iter().filter_map(of_disk).collect())
-    }
-
     /// The disks that have a damaged copy.
     pub fn disks(&self) -> impl Iterator<Item = Member> {
         self.0.iter().filter(|(_, damaged)| !damaged.is_empty()).map(|(disk, _)| *disk)
