@@ -69,9 +69,12 @@ enum Command {
     /// End following, so that the 'main' of an imported project can be written.
     Promote(cli::import::Promote),
     /// Write a branch out as a data directory for stock Postgres.
-    Export(cli::export::Export),
+    Export(cli::operations::export::Export),
     /// Make a new project from a branch, on a later major of Postgres.
-    Upgrade(cli::upgrade::Upgrade),
+    Upgrade(cli::operations::upgrade::Upgrade),
+    /// List, wait for and cancel upgrades, exports, and imports of files and dumps.
+    #[command(subcommand)]
+    Operation(cli::operations::Operation),
     /// Make, list, restore and delete branches.
     #[command(subcommand)]
     Branch(cli::branch::Branch),
@@ -260,6 +263,7 @@ fn main() -> ExitCode {
         Command::Promote(promote) => promote.run(&options),
         Command::Export(export) => export.run(&options),
         Command::Upgrade(upgrade) => upgrade.run(&options),
+        Command::Operation(operation) => operation.run(&options),
         Command::Branch(branch) => branch.run(&options),
         Command::Endpoint(endpoint) => endpoint.run(&options),
         Command::ConnectionString(connection_string) => connection_string.run(&options),

@@ -105,6 +105,11 @@ impl Hosts {
         hosts.install(count)
     }
 
+    /// The store of hosts that were started with one that is far.
+    pub fn far_store(&self) -> &FarStore {
+        self.far_store.as_ref().expect("a far store")
+    }
+
     fn far_from_store() -> Hosts {
         let mut hosts = Hosts::with_bridge();
         hosts.far_store = Some(FarStore::start(OUTSIDE, Distance::S3));

@@ -14,6 +14,7 @@ use crate::branch_tree::BranchTree;
 use crate::clients::{Service, is_default};
 use crate::error::CatalogError;
 use crate::import::TIMELINE_GAP;
+use crate::operation::Operation;
 use crate::project::{DatabaseSystem, Projects};
 use crate::roles::EndpointKind;
 
@@ -64,6 +65,9 @@ pub struct Catalog {
     /// How clients reach the cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub service: Service,
+    /// Those that are running, and the last ones that have ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub operations: Vec<Operation>,
     /// The further projects. `catalog_file` stores those that changed.
     #[serde(skip)]
     pub projects: Projects,
@@ -95,6 +99,7 @@ impl Catalog {
             pg_timeline_id_last: main.pg_timeline_id,
             port_last: Some(FIRST_BRANCH_PORT - 1),
             service: Service::default(),
+            operations: Vec::new(),
             projects: Projects::default(),
             branches: BranchTree::default(),
         };

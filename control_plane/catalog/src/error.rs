@@ -51,6 +51,9 @@ pub enum CatalogError {
          'varve safekeeper recover' continues it"
     )]
     LeftBehind(String),
+    /// No operation has this id.
+    #[error("there is no operation '{0}': 'varve operation list' shows all")]
+    NoOperation(String),
     /// Every port belongs to an endpoint.
     #[error("all ports for endpoints belong to branches: delete some")]
     NoPort,
@@ -180,6 +183,7 @@ impl CatalogError {
             Error::RecoveryInterrupted | Error::Recovering(_) | Error::LeftBehind(_) => {
                 conflict(Code::QuorumLost)
             }
+            Error::NoOperation(_) => (StatusCode::NOT_FOUND, Code::OperationNotFound),
             Error::NoPort => conflict(Code::NoPort),
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
             Error::Protected(_) | Error::ProtectedInProject(_) => conflict(Code::BranchProtected),

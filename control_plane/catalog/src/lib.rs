@@ -6,6 +6,7 @@
 pub mod branch_name;
 pub mod feature_level;
 pub mod import;
+pub mod operation;
 
 pub mod clients;
 mod error;
@@ -19,6 +20,7 @@ pub mod branch_tree;
 mod catalog;
 pub mod endpoint_id;
 mod import_changes;
+mod operation_changes;
 pub mod placement;
 mod project_changes;
 pub mod recovery;

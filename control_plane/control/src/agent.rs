@@ -29,7 +29,7 @@ use node::shared::blocking;
 use node::shared::node::Node;
 use node::shared::state::SharedState;
 use node::supervisor::{
-    caches, computes, hosting, pages, probes, storage_roles, supervision, tokens,
+    caches, computes, hosting, pages, probes, storage_roles, supervision, tokens, workers,
 };
 use planner::observed::view::View;
 use safekeeper::{Registration, Verdict};
@@ -176,6 +176,7 @@ async fn start_tasks(
     tasks.spawn(supervision::supervise(state.clone()).boxed());
     tasks.spawn(pages::run(state.clone()).boxed());
     tasks.spawn(hosting::run(state.clone()).boxed());
+    tasks.spawn(workers::run(state.clone()).boxed());
     tasks.spawn(caches::run(state.clone()).boxed());
     tasks.spawn(hosting::keep_sweeping(state.clone()).boxed());
     tasks.spawn(public::run(state.clone()).boxed());

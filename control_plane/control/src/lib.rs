@@ -25,6 +25,7 @@ pub mod safekeepers;
 pub mod branches;
 
 pub mod imports;
+pub mod operations;
 pub mod postgres;
 pub mod projects;
 pub mod startup;

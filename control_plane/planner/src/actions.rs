@@ -2,10 +2,12 @@
 //! functions here, so that production and simulation make the same ones.
 
 use catalog::branch::BranchId;
+use catalog::operation::Event;
 use catalog::placement::SeenEndpoint;
 use catalog::roster::{NodeState, Roster};
 use catalog::{Catalog, CatalogError};
 use consensus::{Configuration, Member};
+use jiff::Timestamp;
 use types::{Generation, Lsn, NodeId, PageserverId, TimelineId};
 
 /// What is to be done now, and what has to wait.
@@ -84,6 +86,8 @@ pub enum CatalogChange {
     BeginQuorumChange(Configuration, Vec<Member>),
     /// Goes from this joint quorum back to its old members.
     AbortQuorumChange(Configuration),
+    /// See [`Catalog::step_operation`].
+    Operation(String, Event, Timestamp),
 }
 
 /// When the compute of a new placement starts.
@@ -199,6 +203,9 @@ impl CatalogChange {
             CatalogChange::Stop(seen) => catalog.stop_on_purpose(seen),
             CatalogChange::LetRest(seen) => catalog.release(seen, false).map(drop),
             CatalogChange::ConfirmFirstStart(seen, lsn) => catalog.confirm_first_start(seen, *lsn),
+            CatalogChange::Operation(id, event, now) => {
+                return Ok(catalog.step_operation(id, event.clone(), *now));
+            }
             CatalogChange::BeginQuorumChange(seen, successors) => {
                 let is_same = catalog.quorum == *seen;
                 return Ok(is_same && catalog.begin_quorum_change(successors.clone()).is_ok());

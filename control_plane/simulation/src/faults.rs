@@ -173,6 +173,7 @@ impl World {
         let is_spared =
             self.random.random_ratio(3, 4) && self.roster.node(survivor)?.safekeepers.is_none();
         for (id, host) in &mut self.hosts {
+            host.troubled_at = Some(self.now);
             host.disks_lost += u8::from(*id != survivor || !is_spared);
         }
         if self.random.random() {

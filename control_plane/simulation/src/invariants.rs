@@ -435,6 +435,7 @@ impl World {
         // Rebalancing takes one endpoint after the other away for a moment, and a branch may expire
         // at any time.
         let is_searching = self.ledger.broken_at.is_some_and(|at| self.now - at < SEARCH_TIME)
+            || (!self.cuts.is_empty() && self.hosts.values().any(|host| host.has_retired_key))
             || self.roster.is_rebalancing;
         let is_down = |(branch, kind): &(&Branch, EndpointKind)| {
             !self.is_serving(branch, *kind)

@@ -63,9 +63,8 @@ fn simulated_clusters_keep_all_invariants() {
 /// simulation draws the same numbers.
 fn known_seed(flaw: Flaw) -> Option<u64> {
     match flaw {
-        Flaw::GenerationIsNotLearned => Some(1398),
-        Flaw::LoadsAreStale => Some(289),
-        Flaw::QuorumChangesBlindly => Some(393),
+        Flaw::GenerationIsNotLearned => Some(849),
+        Flaw::LostBranchPointsStay => Some(418),
         _ => None,
     }
 }

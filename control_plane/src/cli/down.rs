@@ -12,6 +12,7 @@ use node::directory::cluster::{Cluster, OBJECTS_DIR};
 use node::directory::{local_dirs, mistakes};
 use node::peers::joining::PLACE_FILE;
 use node::processes::{CLUSTER, Process, Processes};
+use node::supervisor::workers::WorkerDir;
 use node::supervisor::{cluster_deletion, computes, process_start};
 use serde_json::json;
 
@@ -63,7 +64,7 @@ impl Down {
             stopped.iter().for_each(|process| computes::clean_up_after(&cluster, process));
             return Ok(());
         }
-        stop_all(&processes)?;
+        stop_all(&cluster.dir)?;
         computes::clean_up_after_all(&cluster);
         if let Err(error) = local_dirs::delete_outside(&cluster) {
             warn(format_args!("{error:#}"));
@@ -96,7 +97,7 @@ impl Down {
         if !self.processes.is_empty() {
             return stop_some(&processes, &self.processes, options.json);
         }
-        stop_all(&processes)?;
+        stop_all(&dir)?;
         print_stopped(&dir, options)
     }
 }
@@ -202,10 +203,16 @@ fn drop_slots(cluster: &Cluster, processes: &Processes) -> anyhow::Result<()> {
 /// After the first step no process is restarted, by the control plane or by the storage roles that
 /// watch it. A crash in the middle leaves some processes running, and repeating the command stops
 /// them.
-pub fn stop_all(processes: &Processes) -> anyhow::Result<()> {
+pub fn stop_all(dir: &Path) -> anyhow::Result<()> {
+    let processes = &Processes::new(dir);
     processes.keep_stopped(CLUSTER)?;
     processes.await_deleted_records();
     processes.resume_all();
+    // Workers end by themselves now, and need the cluster to clean up after their present step.
+    let began = Instant::now();
+    while WorkerDir::all(dir).any(|one| one.has_worker()) && began.elapsed() < TIMEOUT {
+        std::thread::sleep(Duration::from_millis(20));
+    }
     processes.stop(CONTROL_PLANE, TIMEOUT)?;
     for role in [Role::Compute, Role::Proxy, Role::Pageserver, Role::Safekeeper] {
         let running = processes

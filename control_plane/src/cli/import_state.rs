@@ -4,8 +4,8 @@ use control::imports::{ImportInfo, ImportState};
 use indicatif::BinaryBytes;
 use wire::import::Progress;
 
-/// What a command does that imports files or a dump.
-pub fn work_in_words(&Progress { copied_bytes, total_bytes, .. }: &Progress) -> String {
+/// What an operation does that imports files or a dump.
+fn work_in_words(&Progress { copied_bytes, total_bytes, .. }: &Progress) -> String {
     match total_bytes {
         0 => "restores a dump".into(),
         _ if copied_bytes < total_bytes => {
@@ -15,7 +15,7 @@ pub fn work_in_words(&Progress { copied_bytes, total_bytes, .. }: &Progress) -> 
     }
 }
 
-/// Whether a command has to do the work, and none reports.
+/// Whether an operation has to do the work, and none reports.
 pub fn is_stopped(info: &ImportInfo) -> bool {
     info.source.is_none() && info.progress.as_ref().is_some_and(|own| own.trouble.is_some())
 }
@@ -35,12 +35,12 @@ pub fn in_words(info: &ImportInfo) -> String {
             format!("Project '{project}' is not complete{trouble}.")
         }
         ImportState::Copying if is_by_command && info.progress.is_none() => format!(
-            "Project '{project}' is not complete. If the command that fills it has ended, \
-             repeat it."
+            "Project '{project}' is not complete. 'varve operation list' shows whether it is \
+             being filled."
         ),
         ImportState::Copying if is_by_command => {
             let work = work_in_words(&progress);
-            format!("Project '{project}' is being filled by a running command, which {work}.")
+            format!("Project '{project}' is being filled by an operation, which {work}.")
         }
         ImportState::Copying if progress.total_bytes == 0 => {
             format!("Project '{project}' waits for the base backup of {source}{trouble}.")

@@ -57,6 +57,16 @@ pub fn signal() -> Option<c_int> {
     Some(SIGNAL.load(Ordering::Relaxed)).filter(|signal| *signal != 0)
 }
 
+/// Has the same effect as a signal.
+pub fn raise() {
+    SIGNAL.store(SIGTERM, Ordering::Relaxed);
+}
+
+/// Lets waits succeed again, until the next signal.
+pub fn forget() {
+    SIGNAL.store(0, Ordering::Relaxed);
+}
+
 async fn signalled() {
     while signal().is_none() {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -84,8 +94,8 @@ pub async fn wait_for_cleanup<T>(work: impl Future<Output = T>) -> anyhow::Resul
 /// Runs a program. A signal is passed on to it and its children, and is an error once they have
 /// ended.
 pub fn output(command: &mut Command) -> anyhow::Result<Output> {
-    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0).spawn();
-    let child = child.with_context(|| format!("cannot run {}", command.get_program().display()))?;
+    let child =
+        spawn_dependent(command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0))?;
     let group = i32::try_from(child.id())?;
     let waiting = std::thread::spawn(|| child.wait_with_output());
     while !waiting.is_finished() {

@@ -14,11 +14,8 @@ pub mod database_role;
 mod diff;
 pub mod doctor;
 pub mod down;
-mod dump;
-mod dump_target;
 mod duration;
 pub mod endpoint;
-pub mod export;
 pub mod history;
 pub mod import;
 mod import_progress;
@@ -31,8 +28,9 @@ pub mod logs;
 pub mod man;
 mod moment;
 pub mod node;
-mod own_import;
+pub mod operations;
 mod password_key;
+mod progress;
 pub mod project;
 pub mod psql;
 pub mod reference;
@@ -45,12 +43,10 @@ mod size;
 mod space;
 pub mod spelling;
 pub mod status;
-mod storage;
 pub mod store;
 mod temporary;
 mod timestamp;
 pub mod up;
-pub mod upgrade;
 mod waiting;
 mod warm;
 
@@ -376,12 +372,21 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
         warn(format_args!("the cluster's logs may have more under the request id {}", id.as_str()));
     }
 
-    match call {
-        Some(error) if error.is_not_found() => ExitCode::from(3),
-        Some(CallError::Refused { status, .. }) if status.as_u16() == 503 => ExitCode::from(4),
-        Some(CallError::Unreachable { .. }) => ExitCode::from(4),
-        _ if error.is::<NotRunning>() => ExitCode::from(4),
-        _ => ExitCode::FAILURE,
+    ExitCode::from(exit_code(error))
+}
+
+/// The message of an error that another process has had, and its [`exit_code`].
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct WithExitCode(String, u8);
+
+fn exit_code(error: &anyhow::Error) -> u8 {
+    match error.downcast_ref::<CallError>() {
+        Some(error) if error.is_not_found() => 3,
+        Some(CallError::Refused { status, .. }) if status.as_u16() == 503 => 4,
+        Some(CallError::Unreachable { .. }) => 4,
+        _ if error.is::<NotRunning>() => 4,
+        _ => error.downcast_ref().map_or(1, |WithExitCode(_, code)| *code),
     }
 }
 

@@ -97,7 +97,8 @@ impl Psql {
             return Err(command.exec()).context("cannot run psql");
         };
 
-        temporary::with_branch(&session, options, &branch, Some(&at), |name, created| {
+        let at = crate::cli::moment::At::read_and_tell(Some(&at))?.for_api();
+        temporary::with_branch(&session, &branch, at, |name, created| {
             let _route = prepare(&session, options, (name, EndpointKind::Primary), &mut command)?;
             // A key for its own branches gets a new password with each of them.
             run_beside(command.envs(created.new_password.map(|new| ("PGPASSWORD", new))))

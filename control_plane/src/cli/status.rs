@@ -94,6 +94,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         print(format_args!("\n{}", import_state::in_words(import)))?;
     }
 
+    if !status.operations.is_empty() {
+        print("")?;
+        super::operations::print_all(&status.operations)?;
+    }
+
     for (heading, entries) in
         [("Doing", &status.plan.actions), ("Waiting to", &status.plan.waiting)]
     {

@@ -74,7 +74,7 @@ impl Store {
             write_private(&marker, "")?;
         }
         let was_running = marker.exists();
-        down::stop_all(&processes)?;
+        down::stop_all(&cluster.dir)?;
 
         let switched = block_on(copy(&cluster, &new, true)).and_then(|more| {
             bytes += more;

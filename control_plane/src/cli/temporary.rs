@@ -10,8 +10,7 @@ use control::branches::{Created, NewBranch};
 use node::processes::api_client::ApiClient;
 
 use crate::cli::branch::path_of;
-use crate::cli::moment::At;
-use crate::cli::{Options, Session, path_in, warn};
+use crate::cli::{Session, path_in, warn};
 
 /// The branch is deleted this long after its last renewal (hazard H-S21).
 const LEASE: Period = Period { seconds: 60 };
@@ -22,9 +21,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// now. If this process does not live to delete the branch, the branch expires.
 pub fn with_branch<T>(
     session: &Session,
-    options: &Options,
     parent: &str,
-    at: Option<&str>,
+    at: Option<String>,
     work: impl FnOnce(&str, Created) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let project = branch_name::project(parent);
@@ -33,7 +31,7 @@ pub fn with_branch<T>(
     let new = NewBranch {
         name: name.clone(),
         from: Some(parent.into()),
-        at: At::read_and_tell(at)?.for_api(),
+        at,
         ephemeral: true,
         ..NewBranch::default()
     };
@@ -49,10 +47,8 @@ pub fn with_branch<T>(
         error.context(format!("'{parent}' is read through a temporary branch, which has failed"))
     });
     drop(renewing);
-    // The first token may have run out by now.
-    let deleted = Session::connect(options).and_then(|session| {
-        session.wait_despite_signal(session.api.delete(&format!("{path}?keep_children=true")))
-    });
+    let deleted =
+        session.wait_despite_signal(session.api.delete(&format!("{path}?keep_children=true")));
     outcome.and_then(|result| deleted.map(|()| result))
 }
 

@@ -37,6 +37,10 @@ error_codes! {
     BranchFollowed = "branch_followed",
     /// The source cannot be imported, or the project was not imported.
     ImportRefused = "import_refused",
+    /// No operation has this id, or it has ended long ago.
+    OperationNotFound = "operation_not_found",
+    /// Another operation is in the way.
+    OperationUnderWay = "operation_under_way",
     /// The import has not ended yet.
     ImportUnfinished = "import_unfinished",
     /// The source may have commits that Varve lacks.

@@ -235,8 +235,6 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     end_by(SIGTERM, &export, &|| exists(&format!("{unfinished}/base")));
     assert!(!exists(&data) && !exists(&unfinished));
     assert!(!cluster.varve(&["branch", "list"]).contains("past-"));
-    end_by(libc::SIGKILL, &export, &|| exists(&format!("{unfinished}/base")));
-    assert!(!exists(&data));
     std::fs::create_dir(&data).unwrap();
     end_by(SIGTERM, &export, &|| exists(&format!("{data}/base")));
     assert_eq!(std::fs::read_dir(&data).unwrap().count(), 0);
@@ -244,12 +242,11 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
     let (scratch, mut server) = (cluster.dir.join("upgrade-next"), String::new());
     let has_project = || cluster.varve(&["project", "list"]).contains("next");
-    std::os::unix::fs::symlink(&unfinished, &scratch).unwrap();
+    std::os::unix::fs::symlink(&data, &scratch).unwrap();
     assert!(cluster.refused(&upgrade).1.contains("is a link"));
-    assert!(exists(&format!("{unfinished}/base")));
     std::fs::remove_file(&scratch).unwrap();
 
-    end_by(SIGTERM, &upgrade, &|| scratch.join("old.unfinished/base").exists());
+    end_by(SIGTERM, &upgrade, &|| scratch.join("old/base").exists());
     assert!(!scratch.exists());
     end_by(SIGTERM, &upgrade, &|| scratch.join("new.log").exists() && has_project());
     assert!(!scratch.exists() && !has_project());
@@ -259,7 +256,8 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
         server = std::fs::read_to_string(scratch.join("old/postmaster.pid")).unwrap_or_default();
         server.contains("ready")
     });
-    assert!(cluster.refused(&upgrade).1.contains("another command is writing"));
+    let other = ["upgrade", "main", "--to", "19", "--name", "next"];
+    assert!(cluster.refused(&other).1.contains("another operation"));
     send_signal(&upgrading.id().to_string(), SIGTERM);
     assert!(!upgrading.wait().unwrap().success() && !scratch.exists());
     let program = format!("/proc/{}/exe", server.lines().next().unwrap());
@@ -270,7 +268,7 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     assert!(lines.any(|line| line.unwrap().contains("analyzing")));
     std::thread::sleep(Duration::from_millis(500));
     upgrading.kill().and_then(|()| upgrading.wait()).unwrap();
-    assert!(!has_project());
+    cluster.signal_all("control-plane/operations", libc::SIGKILL);
 
     cluster.varve(&upgrade);
     assert_eq!(["main", "next:main"].map(|branch| cluster.sql(branch, ROWS)), ["1"; 2]);

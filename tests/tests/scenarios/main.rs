@@ -28,6 +28,7 @@ mod monitoring;
 mod neon_api;
 mod object_store;
 mod old_disks;
+mod operations;
 mod outages;
 mod owners;
 mod pages;

@@ -245,3 +245,47 @@ fn a_branch_whose_branch_point_is_lost_does_not_read_its_parents_future() {
     }
     eventually("the lost timelines are deleted", || cluster.problems() == "[]");
 }
+
+#[test]
+fn a_damaged_project_holds_up_no_other_after_a_restore() {
+    let lost = Cluster::start(&[]);
+    for project in ["damaged", "sound"] {
+        lost.varve(&["project", "create", project]);
+        lost.sql(&format!("{project}:main"), "CREATE TABLE t AS SELECT 7");
+    }
+    let id = lost.json(&["branch", "list", "--project", "damaged"])[0]["timeline_id"].clone();
+    lost.varve(&["down"]);
+    let scratch = tempfile::tempdir().unwrap();
+    let store = scratch.path().join("store");
+    copy(&lost.dir.join("objects"), &store);
+    drop(lost);
+    let tenant =
+        std::fs::read_dir(&store).unwrap().flatten().find(|one| one.path().join("wal").exists());
+    let timeline = tenant.unwrap().path().join("timelines").join(id.as_str().unwrap());
+    let manifest = std::fs::read_dir(timeline.join("manifests"))
+        .unwrap()
+        .flatten()
+        .map(|one| one.path())
+        .min()
+        .unwrap();
+    let intact = std::fs::read(&manifest).unwrap();
+    std::fs::write(&manifest, "damaged").unwrap();
+
+    let cluster = Cluster::start(&[
+        "--object-store",
+        store.to_str().unwrap(),
+        "--restore",
+        "--force",
+        "--no-wait",
+    ]);
+    cluster.expect_errors(&["damaged"]);
+    assert_eq!(cluster.sql("sound:main", "TABLE t"), "7");
+    assert!(
+        cluster.refused(&["safekeeper", "recover"]).1.contains("'damaged:main' is not recovered")
+    );
+    assert!(cluster.problems().contains("'damaged:main' is not recovered"));
+
+    std::fs::write(&manifest, intact).unwrap();
+    eventually("it is recovered by itself", || cluster.problems() == "[]");
+    assert_eq!(cluster.sql("damaged:main", "TABLE t"), "7");
+}

@@ -237,6 +237,7 @@ fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry 
     let is_kept = target.rule.audit == Audit::Body && body != b"null";
     let project = match target.route.as_str() {
         "/v1/projects" | "/v1/imports" => field("name"),
+        "/v1/operations" => field("subject").filter(|subject| !subject.starts_with('/')),
         "/v1/api-keys" => field("project"),
         "/v1/api-keys/{key}" => {
             parts.uri.query().and_then(|query| query.strip_prefix("project=")).map(String::from)

@@ -6,6 +6,7 @@ mod cluster;
 mod endpoints;
 mod history;
 mod imports;
+mod operations;
 mod permissions;
 mod postgres;
 mod projects;
@@ -79,6 +80,11 @@ type Answer<T> = Result<Json<T>, ApiError>;
         imports::get_branch_script,
         imports::set_branch_script,
         imports::remove_branch_script,
+        operations::list_operations,
+        operations::begin_operation,
+        operations::get_operation,
+        operations::cancel_operation,
+        operations::operation_output,
         branches::list_branches,
         branches::create_branch,
         branches::delete_branch,

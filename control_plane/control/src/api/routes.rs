@@ -8,8 +8,8 @@ use super::access::{Audit, Rule, Rules};
 use super::permissions::Need;
 use super::scope::PROJECT_PREFIX;
 use super::{
-    AppState, branches, cluster, endpoints, history, imports, postgres, projects, safekeepers,
-    service, v2,
+    AppState, branches, cluster, endpoints, history, imports, operations, postgres, projects,
+    safekeepers, service, v2,
 };
 
 struct Route {
@@ -65,6 +65,14 @@ fn of_cluster() -> Vec<Route> {
         post   "/v1/projects"                       Cluster Body    projects::create_project;
         post   "/v1/imports"                        Cluster Request imports::begin_import;
         post   "/v1/imports/leave"                  Cluster Body    imports::leave_sources;
+        get    "/v1/operations"                     Cluster Nothing operations::list_operations;
+        post   "/v1/operations"                     Cluster Request operations::begin_operation;
+        get    "/v1/operations/{id}"                Cluster Nothing operations::get_operation;
+        post   "/v1/operations/{id}/cancel"         Cluster Body    operations::cancel_operation;
+        get    "/v1/operations/{id}/output"         Cluster Nothing operations::operation_output;
+        get    "/v1/operations/{id}/worker"         Token   Nothing operations::get_assignment;
+        post   "/v1/operations/{id}/worker"         Token   Nothing operations::record_event;
+        get    "/v1/machine/operations/{id}/output" Token   Nothing operations::output_here;
         post   "/v1/timelines/{id}/findings"        Cluster Nothing imports::record_finding;
         put    "/v1/timelines/{id}/follower"        Cluster Nothing imports::note_progress;
         get    "/metrics/node"                      Cluster Nothing cluster::node_metrics;

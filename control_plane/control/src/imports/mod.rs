@@ -318,7 +318,8 @@ fn upgraded_branch(new: &NewImport) -> Result<Option<String>, ApiError> {
     }
 }
 
-fn address_of(server: &Server) -> Result<Address, ApiError> {
+/// How to log in to `server`.
+pub fn address_of(server: &Server) -> Result<Address, ApiError> {
     let mut address: Address = server.url.parse().map_err(refused)?;
     address.password = address.password.or_else(|| server.password.clone());
     address.authorities.clone_from(&server.authorities);

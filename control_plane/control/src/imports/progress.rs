@@ -1,4 +1,4 @@
-//! Where an import is, from the catalog and the last report of its follower or its command.
+//! Where an import is, from the catalog and the last report of its follower or its worker.
 //!
 //! Reports are kept in memory only, by the node that takes commands. They come twice a second.
 
@@ -16,9 +16,6 @@ use super::{ImportInfo, ImportState, find};
 
 /// An older report means that its sender has ended, or hangs.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
-/// A command has stopped if it stays silent for this long after that was noticed. Until then, this
-/// node may be the one that has just started, taken over or hung.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Where the import of `project` is.
 pub fn describe(
@@ -26,36 +23,23 @@ pub fn describe(
     catalog: &Catalog,
     project: &str,
 ) -> Result<ImportInfo, ApiError> {
-    let (import, main) = find(catalog, project)?;
+    let (_, main) = find(catalog, project)?;
     let report = state.followers.lock().get(&main.timeline_id).cloned();
     let report = report.map(|(progress, heard_at)| (progress, heard_at.elapsed()));
-
-    let is_silent = import.source.is_none()
-        && import.consistent.is_none()
-        && report.as_ref().is_none_or(|(_, age)| *age >= REPORT_AGE_MAX)
-        && state.node.decide(|view, _, _| view.node_for_commands() == view.own_id);
-    let mut silent = state.silent_imports.lock();
-    let silence = if is_silent {
-        silent.entry(main.timeline_id).or_insert_with(Instant::now).elapsed()
-    } else {
-        silent.remove(&main.timeline_id);
-        Duration::ZERO
-    };
-    summarize(catalog, project, report, silence)
+    summarize(catalog, project, report)
 }
 
-/// The same, from the last `report` with its age, and the `silence` that this node has noticed.
+/// The same, from the last `report` with its age.
 fn summarize(
     catalog: &Catalog,
     project: &str,
     report: Option<(Progress, Duration)>,
-    silence: Duration,
 ) -> Result<ImportInfo, ApiError> {
     let (import, main) = find(catalog, project)?;
     let source = import.source.as_ref();
     let progress = match source {
         Some(_) => of_follower(import, main, report),
-        None if import.consistent.is_none() => of_command(project, report, silence),
+        None if import.consistent.is_none() => of_worker(catalog, project, report),
         None => None,
     };
     Ok(ImportInfo {
@@ -105,18 +89,18 @@ fn of_follower(
     }
 }
 
-/// `None` while it is not known whether the command runs.
-fn of_command(
+/// `None` while an operation is running, and has not reported.
+fn of_worker(
+    catalog: &Catalog,
     project: &str,
     report: Option<(Progress, Duration)>,
-    silence: Duration,
 ) -> Option<Progress> {
-    if silence < SILENCE_MAX {
-        return report.filter(|(_, age)| *age < REPORT_AGE_MAX).map(|(progress, _)| progress);
+    let is_fresh = report.as_ref().is_some_and(|(_, age)| *age < REPORT_AGE_MAX);
+    if is_fresh || catalog.active_operations().any(|operation| operation.subject == project) {
+        return report.map(|(progress, _)| progress);
     }
     let trouble = format!(
-        "the command that fills it no longer reports. If that has ended, repeat it, or run 'varve \
-         project delete {project} --now'"
+        "no operation fills it. Repeat its command, or run 'varve project delete {project} --now'"
     );
     Some(Progress { trouble: Some(trouble), ..report.unwrap_or_default().0 })
 }
@@ -156,7 +140,6 @@ pub async fn note_progress(
     if followers.insert(id, (progress, Instant::now())).is_none() {
         followers.retain(|id, _| is_wanted(id));
     }
-    state.silent_imports.lock().retain(|other, _| *other != id && is_wanted(other));
     Ok(())
 }
 
@@ -178,25 +161,12 @@ mod tests {
                 main.generation = Generation(generation);
             });
             let failure = Progress { generation: 4, has_failed: true, ..Progress::default() };
-            summarize(&catalog, "prod", Some((failure, Duration::ZERO)), Duration::ZERO)
-                .unwrap()
-                .state
+            summarize(&catalog, "prod", Some((failure, Duration::ZERO))).unwrap().state
         };
 
         assert_eq!(shown(Some(NodeId(1)), 4), ImportState::Failed);
         assert_eq!(shown(None, 4), ImportState::Copying);
         assert_eq!(shown(Some(NodeId(1)), 5), ImportState::Copying);
-    }
-
-    #[test]
-    fn a_command_has_stopped_only_if_this_node_has_listened_for_it() {
-        let has_stopped = |age: Option<u64>, silence| {
-            let report = age.map(|age| (Progress::default(), Duration::from_secs(age)));
-            Some(of_command("prod", report, Duration::from_secs(silence))?.trouble.is_some())
-        };
-        assert_eq!(has_stopped(Some(1), 0), Some(false));
-        assert_eq!([None, Some(60)].map(|age| has_stopped(age, 1)), [None; 2]);
-        assert_eq!([None, Some(60)].map(|age| has_stopped(age, 5)), [Some(true); 2]);
     }
 
     #[test]
@@ -211,13 +181,6 @@ mod tests {
         let report = r#"{"copied_bytes": 1, "total_bytes": 2, "lag_bytes": 3, "lag_millis": 4,
             "has_seen_end": false, "trouble": null, "has_failed": false}"#;
         let report = Some((serde_json::from_str(report).unwrap(), Duration::ZERO));
-        assert_eq!(
-            summarize(&catalog, "prod", report, Duration::ZERO)
-                .unwrap()
-                .progress
-                .unwrap()
-                .lag_bytes,
-            3
-        );
+        assert_eq!(summarize(&catalog, "prod", report).unwrap().progress.unwrap().lag_bytes, 3);
     }
 }

@@ -219,7 +219,15 @@ async fn shutdown_at_end(
 /// Keeps a restored cluster from its sources, since the original may still follow them. Returns
 /// what people may do about each.
 pub async fn leave_sources(state: &SharedState) -> Result<Vec<String>, ApiError> {
-    let left = state.catalog.update(|catalog| Ok(catalog.leave_sources(rand::random())?)).await?;
+    let leave = |catalog: &mut Catalog| {
+        // The original cluster may still be working on the same files and sources.
+        for operation in &mut catalog.operations {
+            let reason = "the cluster was restored on another machine".into();
+            operation.step(catalog::operation::Event::Abandoned(reason), Timestamp::now());
+        }
+        Ok(catalog.leave_sources(rand::random())?)
+    };
+    let left = state.catalog.update(leave).await?;
     let advice = |(project, source): &(String, Source)| {
         let start = format!(
             "'{project}' does not follow {} before 'varve endpoint start --project {project}'",

@@ -37,6 +37,7 @@ use wire::{pageserver, safekeeper};
 
 use crate::endpoints::sleep::{self, SleepStatus};
 use crate::imports::{ImportInfo, progress};
+use crate::operations::{self, OperationInfo};
 use crate::safekeepers::lost_quorum::describe_loss;
 use crate::status::plan::PlanStatus;
 use crate::status::proxy::ProxyStatus;
@@ -70,6 +71,9 @@ pub struct ClusterStatus {
     /// The projects that are being imported, or follow a source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<ImportInfo>,
+    /// The operations that have not ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub operations: Vec<OperationInfo>,
     /// The history of each branch of the project, if it has storage.
     #[serde(deserialize_with = "read_timelines")]
     pub timelines: Vec<BranchStatus>,
@@ -298,6 +302,7 @@ async fn collect_with(
         _ => None,
     };
     let imports = catalog.iter().flat_map(|own| progress::under_way(state, own, project)).collect();
+    let active = catalog.iter().flat_map(|own| own.active_operations());
     let (shown, outage_details) = store_outage::merge(findings.0);
     let findings = Findings(shown);
     let branches = timelines
@@ -319,6 +324,7 @@ async fn collect_with(
         proxies,
         sleep,
         imports,
+        operations: active.map(|one| operations::describe(state, one)).collect(),
         timelines,
     })
 }

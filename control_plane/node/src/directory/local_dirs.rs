@@ -22,6 +22,8 @@ pub const LOCAL: &str = "local";
 /// Beside the directories of processes: has one for each timeline whose primary has left a seal.
 /// They are not kept under the names of branches, which can change while a node is away.
 pub const SEALS: &str = "seals";
+/// What the name of each directory [of an upgrade](of_upgrade) begins with.
+pub const UPGRADE: &str = "upgrade-";
 /// The folder in a node's directory with copies of what `initdb` has made, for new projects.
 pub const TEMPLATES: &str = "initdb-copies";
 
@@ -34,6 +36,11 @@ pub fn of_endpoints(cluster: &Cluster) -> anyhow::Result<PathBuf> {
 /// A directory for the files of the process `id` that Postgres can reach.
 pub fn reachable_by_postgres(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
     Ok(of_endpoints(cluster)?.join(id))
+}
+
+/// The directory in which an upgrade prepares the project `name`.
+pub fn of_upgrade(cluster: &Cluster, name: &str) -> anyhow::Result<PathBuf> {
+    reachable_by_postgres(cluster, &format!("{UPGRADE}{name}"))
 }
 
 /// The directory for all local files of the compute `id`.
@@ -104,15 +111,20 @@ pub fn delete_outside_logs(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// `dir` has a directory for each process, and stays only if one of them has collected logs, or if
-/// there are seals.
+/// there are seals or files of an upgrade.
 fn delete_working_files(dir: &Path) -> std::io::Result<()> {
     let mut is_needed = false;
     for process in std::fs::read_dir(dir)? {
         let process = process?.path();
         let local = process.join(LOCAL);
-        let is_seals = process.ends_with(SEALS);
-        let kept =
-            if is_seals { process.clone() } else { process.join(compute_ctl::LOG_DIRECTORY) };
+        let is_upgrade = process
+            .file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(UPGRADE.as_bytes()));
+        let kept = if is_upgrade || process.ends_with(SEALS) {
+            process.clone()
+        } else {
+            process.join(compute_ctl::LOG_DIRECTORY)
+        };
         if std::fs::read_dir(kept).is_ok_and(|mut files| files.next().is_some()) {
             is_needed = true;
             if local.exists() {

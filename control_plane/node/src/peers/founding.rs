@@ -278,6 +278,16 @@ pub async fn replace_nodes(cluster: &Cluster, bucket: Arc<dyn Bucket>) -> anyhow
     Ok(())
 }
 
+/// The name of the node that has this directory.
+pub fn node_name(cluster: &Cluster) -> anyhow::Result<String> {
+    if let Some(name) = &cluster.settings.node {
+        return Ok(name.clone());
+    }
+    Ok(roster_store::read_copy(&cluster.dir)?
+        .unwrap_or_else(|| first_roster(cluster))
+        .name_of(FOUNDER))
+}
+
 /// Stores the first superuser's password in the roster.
 pub async fn store_password(state: &SharedState, password: &str) -> anyhow::Result<()> {
     let key = PasswordKey::read_or_make(&state.cluster.dir)?;

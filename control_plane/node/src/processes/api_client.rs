@@ -49,6 +49,11 @@ impl CallError {
         matches!(self, CallError::Refused { body, .. } if body.code == code.as_str())
     }
 
+    /// Whether the same call would be refused again.
+    pub fn is_final(&self) -> bool {
+        matches!(self, CallError::Refused { status, .. } if status.is_client_error())
+    }
+
     /// Whether the server answered 404.
     pub fn is_not_found(&self) -> bool {
         matches!(self, CallError::Refused { status: StatusCode::NOT_FOUND, .. })

@@ -18,26 +18,16 @@ const TAIL_LINES: usize = 8;
 /// The variable that asks a role to [`leave_session`].
 const LEAVES_SESSION: &str = "VARVE_LEAVES_SESSION";
 
-/// `varve role ROLE ARGUMENTS...` in the background: with its own session, without a terminal, its
+/// `varve ARGUMENTS...` in the background: with its own session, without a terminal, its
 /// output appended to `log`. It goes on when this process ends.
-pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Result<Command> {
+pub fn command(arguments: &[&str], log: &Path) -> anyhow::Result<Command> {
     // Not by its path: the file there may have been replaced since, and a cluster's roles should be
     // of one version.
     let mut command = Command::new("/proc/self/exe");
     let log_file = open_log(log)?;
     let _ = std::fs::remove_file(error_file(log));
-    command.arg0("varve").args(["role", role.name()]).args(arguments).current_dir("/");
+    command.arg0("varve").args(arguments).current_dir("/");
     command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file);
-
-    if matches!(role, Role::Compute | Role::Proxy) {
-        // Neither needs the object store's keys. SQL can start programs that could read them from
-        // the environment, and a proxy reads what strangers send.
-        for (name, _) in
-            std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_"))
-        {
-            command.env_remove(name);
-        }
-    }
 
     // The role does that itself. To do it here, this process would have to fork, which takes time
     // in proportion to its memory.
@@ -45,7 +35,26 @@ pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Resul
     Ok(command)
 }
 
-/// Gives this process a session of its own, if [`role_command`] has started it.
+/// The [`command`] that runs a role.
+pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Result<Command> {
+    let mut command = command(&[&["role", role.name()], arguments].concat(), log)?;
+    if matches!(role, Role::Compute | Role::Proxy) {
+        hide_store_keys(&mut command);
+    }
+    Ok(command)
+}
+
+/// For a process that needs no object store. SQL can start programs that could read the keys from
+/// the environment, and a proxy reads what strangers send.
+pub fn hide_store_keys(command: &mut Command) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_"))
+    {
+        command.env_remove(name);
+    }
+}
+
+/// Gives this process a session of its own, if [`command`] has started it.
 pub fn leave_session() {
     if std::env::var_os(LEAVES_SESSION).is_some() {
         // This fails only for the leader of a process group, which was started by other means.

@@ -142,8 +142,13 @@ impl Node {
 
     /// How to log in to a source, if this node can decrypt that.
     pub fn address_of(&self, source: &Source) -> anyhow::Result<Address> {
+        self.decrypt_address(&source.encrypted_address)
+    }
+
+    /// Undoes [`Node::encrypt_address`].
+    pub fn decrypt_address(&self, encrypted: &str) -> anyhow::Result<Address> {
         let (key, tenant_id) = (*self.password_key.lock(), self.roster.get().tenant_id);
-        let json = key.and_then(|key| key.reveal(&source.encrypted_address, tenant_id));
+        let json = key.and_then(|key| key.reveal(encrypted, tenant_id));
         let json = json.context(
             "this node lacks the key to the source's password: put the saved password.key into a \
              node's folder. If it is lost, run 'varve key new-password-key', and then repeat \

@@ -61,8 +61,6 @@ pub struct SharedState {
     pub followers: Mutex<BTreeMap<TimelineId, (Progress, Instant)>>,
     /// Asks the source of each project where its WAL ends. The error is a reason for people.
     pub source_positions: SharedQuestions<Result<Identity, String>>,
-    /// When this node has noticed that an importing command does not report.
-    pub silent_imports: Mutex<BTreeMap<TimelineId, Instant>>,
     /// This node's own certificate for clients.
     pub made_certificate: Mutex<MadeCertificate>,
 
@@ -94,7 +92,6 @@ impl SharedState {
             caches: Mutex::default(),
             followers: Mutex::default(),
             source_positions: SharedQuestions::default(),
-            silent_imports: Mutex::default(),
             made_certificate: Mutex::default(),
             process_locks: NamedLocks::default(),
         }

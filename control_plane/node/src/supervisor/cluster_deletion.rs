@@ -91,6 +91,10 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
             .any(|part| path.join(part).exists());
     }
 
+    if name.starts_with(local_dirs::UPGRADE) {
+        return path.join("old/base").exists();
+    }
+
     if name == local_dirs::SEALS {
         let is_seal = |entry: std::fs::DirEntry| {
             entry.file_name().to_string_lossy().parse::<types::TimelineId>().is_ok()

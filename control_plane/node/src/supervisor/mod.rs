@@ -17,3 +17,4 @@ pub mod successor;
 pub mod supervision;
 pub mod tokens;
 pub mod watchdog;
+pub mod workers;

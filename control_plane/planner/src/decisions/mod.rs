@@ -2,6 +2,7 @@
 
 pub mod branches;
 pub mod moves;
+pub mod operations;
 pub mod placement;
 pub mod quorum;
 pub mod retention;
@@ -21,5 +22,6 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now) -
     moves::plan(view, history, now, &mut plan);
     quorum::plan(view, history, storage, now, &mut plan);
     branches::plan(view, history, storage, &mut plan);
+    operations::plan(view, history, now, &mut plan);
     plan
 }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use catalog::Catalog;
 use catalog::roster::{NodeEntry, NodeState, Roster, SAFEKEEPERS_MIN};
 use consensus::{Member, NotYet};
-use types::{NodeId, PageserverId};
+use types::{NodeId, PageserverId, TimelineId};
 
 use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
 use crate::observed::deadlines::Now;
 use crate::observed::history::{Condition, History};
-use crate::observed::storage::{Handovers, StorageReport};
+use crate::observed::storage::StorageReport;
 use crate::observed::view::View;
 use crate::timeline::handover::{LEADER_DELAY, has_compute};
 
@@ -36,34 +36,13 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     let has_majority =
         |members: &[Member]| 2 * members.iter().filter(works).count() > members.len();
 
-    if storage.needs_repair && quorum.successors.is_empty() && has_majority(&quorum.members) {
-        let what = "give the safekeepers what they have missed".to_owned();
-        plan.act(Action::Storage(StorageWork::Repair), "", what, "one may have been away");
-    } else if storage.has_gaps {
-        let what = "copy branches to safekeepers that lack them".to_owned();
-        plan.act(
-            Action::Storage(StorageWork::FillGaps),
-            "",
-            what,
-            "they did not answer when those were made",
-        );
-    }
+    plan_repair(storage, quorum.successors.is_empty() && has_majority(&quorum.members), plan);
 
-    let mut wanted = match quorum.successors.as_slice() {
-        [] => wanted_members(&view.roster, &quorum.members, disks),
-        successors => successors.to_vec(),
-    };
+    let next = next_members(&view.roster, &quorum.members, disks, works);
+    let wanted =
+        if quorum.successors.is_empty() { next.clone() } else { quorum.successors.clone() };
     if quorum.successors.is_empty() && wanted == quorum.members {
         return plan_leavers(view, catalog, plan);
-    }
-
-    // Members that are gone are replaced before any other leaves. That one may have the last intact
-    // copy of a timeline, whose recovery in turn needs all members to answer.
-    let (working, gone): (Vec<&Member>, Vec<&Member>) =
-        quorum.members.iter().filter(|member| !wanted.contains(member)).partition(works);
-    if quorum.successors.is_empty() && !gone.is_empty() {
-        wanted.extend(working);
-        wanted.sort();
     }
 
     let what = format!("change the quorum to {}", names(&view.roster, &wanted));
@@ -83,6 +62,15 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     let obstacle =
         unknown_member(view, &wanted).or_else(unrecovered).filter(|_| drops_working_member);
 
+    let is_outdated = next != wanted
+        && !view.roster.is_standalone()
+        && waiting(catalog, storage, now, 2 * JOINT_TIMEOUT)
+            .any(|(_, missing)| missing == NotYet::OldMajority);
+    let take_back = |why: String, plan: &mut Plan| {
+        let action = Action::Catalog(CatalogChange::AbortQuorumChange(quorum.clone()));
+        plan.act(action, "", "take back the change of the quorum".into(), why);
+    };
+
     if !has_majority(&quorum.members) {
         let why_not =
             "most of its present members do not answer, or have lost their disks".to_owned();
@@ -95,6 +83,8 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     } else if has_majority(&wanted) && quorum.successors.is_empty() {
         let action = Action::Catalog(CatalogChange::BeginQuorumChange(quorum.clone(), wanted));
         plan.act(action, "", what, "nodes or their disks have changed");
+    } else if is_outdated {
+        take_back("a branch waits for a member that is to be replaced first".into(), plan);
     } else if has_majority(&wanted) {
         plan.act(
             Action::Storage(StorageWork::FinishQuorumChange),
@@ -102,11 +92,9 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
             what,
             "that change has begun",
         );
-        plan_handovers(view, catalog, &storage.handovers, now, plan);
+        plan_handovers(view, catalog, storage, now, plan);
     } else if is_stuck {
-        let action = Action::Catalog(CatalogChange::AbortQuorumChange(quorum.clone()));
-        let why = format!("commits wait for {silent}");
-        plan.act(action, "", "take back the change of the quorum".into(), why);
+        take_back(format!("commits wait for {silent}"), plan);
     } else {
         let why_not = format!(
             "without {silent} it would have no majority, and commits would stop. Start or remove \
@@ -116,20 +104,49 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     }
 }
 
+fn plan_repair(storage: &StorageReport, quorum_works: bool, plan: &mut Plan) {
+    if storage.needs_repair && quorum_works {
+        let what = "give the safekeepers what they have missed".to_owned();
+        plan.act(Action::Storage(StorageWork::Repair), "", what, "one may have been away");
+    } else if storage.has_gaps {
+        let what = "copy branches to safekeepers that lack them".to_owned();
+        plan.act(
+            Action::Storage(StorageWork::FillGaps),
+            "",
+            what,
+            "they did not answer when those were made",
+        );
+    }
+}
+
+/// The next step towards the [`wanted_members`]. Members that are gone are replaced before any other
+/// leaves. That one may have the last intact copy of a timeline, whose recovery in turn needs all
+/// members to answer.
+fn next_members(
+    roster: &Roster,
+    members: &[Member],
+    disks: &[Member],
+    works: impl Fn(&&Member) -> bool,
+) -> Vec<Member> {
+    let mut next = wanted_members(roster, members, disks);
+    let leaving = members.iter().filter(|member| !next.contains(member));
+    let (working, gone): (Vec<&Member>, Vec<&Member>) = leaving.partition(works);
+    if !gone.is_empty() {
+        next.extend(working);
+        next.sort();
+    }
+    next
+}
+
 /// Names the timelines that a joint quorum waits for, and gives them leaders where that helps.
 fn plan_handovers(
     view: &View,
     catalog: &Catalog,
-    handovers: &Handovers,
+    storage: &StorageReport,
     now: Now,
     plan: &mut Plan,
 ) {
-    if handovers.generation != Some(catalog.quorum.generation) {
-        return;
-    }
-    for (id, missing, _) in
-        handovers.waiting().filter(|(.., since)| now.uptime > *since + LEADER_DELAY)
-    {
+    for (id, missing) in waiting(catalog, storage, now, LEADER_DELAY) {
         let Some(branch) = catalog.branches.get(id) else { continue };
         let name = branch.name_for_users();
         if missing == NotYet::OldMajority || branch.deleting || has_compute(view, branch) {
@@ -145,6 +162,20 @@ fn plan_handovers(
             );
         }
     }
+}
+
+/// The timelines for which the present quorum has waited for longer than `time`.
+fn waiting(
+    catalog: &Catalog,
+    storage: &StorageReport,
+    now: Now,
+    time: Duration,
+) -> impl Iterator<Item = (TimelineId, NotYet)> {
+    let is_present = storage.handovers.generation == Some(catalog.quorum.generation);
+    let all = storage.handovers.waiting();
+    all.filter_map(move |(id, missing, since)| {
+        (is_present && now.uptime > since + time).then_some((id, missing))
+    })
 }
 
 /// Names two of `members` that cannot talk, because one has not read of the other. A quorum with

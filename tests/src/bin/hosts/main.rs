@@ -5,6 +5,7 @@ mod projects;
 
 mod chaos;
 mod clients;
+mod growth;
 mod upgrade;
 
 use std::path::PathBuf;
@@ -55,6 +56,11 @@ enum Run {
     /// Connect with common drivers and tools through each node's proxy, also after a sleep and a
     /// failover. They are installed first.
     Clients,
+    /// Measure what depends on the number of projects. Compare a run with 10 to one with 1000.
+    Growth {
+        /// How many projects are made and used.
+        projects: std::num::NonZeroUsize,
+    },
     /// Upgrade a cluster under load.
     Upgrade {
         /// The `varve` program of the earlier version.
@@ -73,6 +79,7 @@ fn main() {
             in_own_network(histories::run((0..events).map(choose)))
         }
         Run::Clients => in_own_network(clients::run(clients::install())),
+        Run::Growth { projects } => in_own_network(growth::run(projects.get())),
         Run::Upgrade { earlier } => in_own_network(upgrade::run(earlier)),
     }
 }

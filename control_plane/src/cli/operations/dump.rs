@@ -2,27 +2,36 @@
 //! base backup. It only reads there (hazard H-I19).
 //!
 //! # Crash story
-//! The import counts as unfinished until all is restored. The same command drops the database, and
+//! The import counts as unfinished until all is restored. A repeated step drops the database, and
 //! restores it again.
 
 use std::fs::File;
 use std::io::{self, PipeReader, Read, Seek as _, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
-use anyhow::{Context as _, bail, ensure};
-use control::imports::{ImportInfo, NewImport};
-use control::projects::{ProjectInfo, ProjectState};
+use anyhow::{Context as _, ensure};
+use catalog::roles::CONTROL_PLANE;
+use control::imports::{NewImport, Server, address_of};
+use control::projects::ProjectState;
 use import::address::Address;
 use import::survey;
+use node::directory::private_files::write_private;
 use node::directory::settings::postgres_for;
+use node::processes::api_client::CallError;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use types::Major;
+use wire::http::ErrorCode;
+use wire::import::Progress;
 
-use crate::cli::dump_target::{Target, is_taken_over};
-use crate::cli::own_import::OwnImport;
-use crate::cli::{Session, interrupt, project_path, warn};
+use super::dump_target::Target;
+use super::own_import::{OwnImport, find_project};
+use super::watch::Until;
+use super::worker::{Kind, Step, Worker};
+use crate::cli::{Session, interrupt, warn};
 
 /// Subscriptions would come with the names of production's slots (hazard H-I1).
 const DATA: &[&str] =
@@ -34,46 +43,142 @@ const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
 const AHEAD_BYTES: usize = 64 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Makes the project, and returns once it has the roles and the database of `address`.
-pub fn import(session: &Session, project: &str, address: &Address) -> anyhow::Result<()> {
-    ensure!(
-        address.database != "template1",
-        "a dump cannot replace template1: name the database with your data in the URL"
-    );
-    // The name comes first, so that nobody grants rights on the source in vain.
-    let path = project_path(project)?;
-    if let Ok(ProjectInfo { state, .. }) = session.block_on(session.api.get(&path, &[])) {
-        ensure!(
-            state == ProjectState::Importing,
-            "the project '{project}' exists: choose another name, or delete it with --now"
-        );
+/// The operation. Its subject is the new project.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImportDump {
+    /// A private file that says how to log in to the source, if the catalog cannot keep that.
+    source_file: Option<PathBuf>,
+}
+
+/// Begins the operation, and waits for it. If no node has a key to encrypt the source's password,
+/// that stays on this host.
+pub fn import(
+    session: &Session,
+    project: &str,
+    source: &Server,
+    until: Until,
+) -> anyhow::Result<()> {
+    let run = |source_file, source| {
+        super::watch::run(session, project, &ImportDump { source_file }, source, until)
+    };
+    let lacks_key = |error: &CallError| error.has_code(ErrorCode::PasswordUnknown);
+    let cluster = match (run(None, Some(source.clone())), session.cluster()) {
+        (Err(error), Ok(cluster)) if error.downcast_ref().is_some_and(lacks_key) => cluster,
+        (outcome, _) => return outcome.map(drop),
+    };
+
+    let file =
+        cluster.process_dir(CONTROL_PLANE).join(format!("source-{:08x}", rand::random::<u32>()));
+    std::fs::create_dir_all(cluster.process_dir(CONTROL_PLANE))?;
+    write_private(&file, &serde_json::to_string(&address_of(source)?)?)?;
+    run(Some(file.clone()), None).map(drop).inspect_err(|error| {
+        if error.downcast_ref().is_some_and(CallError::is_final) {
+            let _ = std::fs::remove_file(&file);
+        }
+    })
+}
+
+/// The project for the dump, and the database that it gets.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Begun {
+    #[serde(flatten)]
+    import: OwnImport,
+    database: String,
+}
+
+impl Kind for ImportDump {
+    const NAME: &str = "import-dump";
+    const STEPS: &[Step<Self>] =
+        &[("checking the source", Self::make_project), ("restoring the dump", Self::restore)];
+    type Made = Begun;
+
+    fn has_local_files(&self) -> bool {
+        self.source_file.is_some()
     }
 
-    let (number, database) = session.block_on(survey::check_for_dump(address))?;
-    let major = oldest_major_for(session, number)?;
-    let bin = postgres_for(&session.cluster()?.settings, major)?.join("bin");
-    check_connection(&bin, address)?;
+    fn clean_up(&self, worker: &Worker, begun: &Begun) -> anyhow::Result<()> {
+        self.forget_source(worker);
+        begun.import.tell_if_unfinished(worker, "begins the import again")
+    }
+}
 
-    let new = NewImport { name: project.into(), dump: Some(major), ..NewImport::default() };
-    session.wait(session.api.post::<ImportInfo>("/v1/imports", &new))?;
-    let own = OwnImport::start(session, project, 0)?;
-    let target = Target::lock(session, project, own.previous_restorer)?;
-    let _signals = interrupt::defer();
-    let copy = || {
-        warn("copying the roles, without their passwords");
-        target.run(dump_roles(session, dumper(&bin.join("pg_dumpall"), address), address)?, "")?;
-        warn(format_args!("copying the database '{database}'"));
-        copy_database(session, &target, dumper(&bin.join("pg_dump"), address))?;
-        target.end(&database)
-    };
-    copy().or_else(|error| {
-        own.check_unfinished()?;
-        ensure!(!is_taken_over(&error), error);
-        bail!(
-            "{error:#}. Unless it was repeated meanwhile, the same command begins the import \
-             again, and 'varve project delete {project} --now' gives it up"
-        )
-    })
+impl ImportDump {
+    fn make_project(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
+        let address = &self.source(worker)?;
+        let project = &worker.operation.subject;
+        ensure!(
+            address.database != "template1",
+            "a dump cannot replace template1: name the database with your data in the URL"
+        );
+        // The name comes first, so that nobody grants rights on the source in vain.
+        ensure!(
+            find_project(worker)?.is_none_or(|found| found.state == ProjectState::Importing),
+            "the project '{project}' exists: choose another name, or delete it with --now"
+        );
+
+        let number;
+        (number, begun.database) =
+            worker.session.block_on(interrupt::wait(survey::check_for_dump(address)))??;
+        let major = oldest_major_for(&worker.session, number)?;
+        check_connection(&programs(worker, major)?, address)?;
+        let new = NewImport { name: project.clone(), dump: Some(major), ..NewImport::default() };
+        begun.import.begin(worker, &new)
+    }
+
+    fn restore(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
+        let session = &worker.session;
+        begun.import.fill(worker, |progress, storage| {
+            let address = &self.source(worker)?;
+            let bin = programs(worker, storage.postgres_version)?;
+            let target = Target::lock(session, &worker.operation.subject, storage.restorer)?;
+            warn("copying the roles, without their passwords");
+            target
+                .run(dump_roles(session, dumper(&bin.join("pg_dumpall"), address), address)?, "")?;
+            warn(format_args!("copying the database '{}'", begun.database));
+            copy_database(
+                session,
+                &target,
+                dumper(&bin.join("pg_dump"), address),
+                progress.clone(),
+            )?;
+            target.end(&begun.database)
+        })?;
+        self.forget_source(worker);
+        Ok(())
+    }
+
+    fn source(&self, worker: &Worker) -> anyhow::Result<Address> {
+        let Some(file) = &self.source_file else {
+            return worker.source.clone().context("it has no source, or no node can decrypt that");
+        };
+        worker.check_local_user()?;
+        // The error would quote the password.
+        serde_json::from_slice(&std::fs::read(file)?)
+            .ok()
+            .context("the source's address is damaged")
+    }
+
+    fn forget_source(&self, worker: &Worker) {
+        if let (Some(file), Ok(_)) = (&self.source_file, self.source(worker)) {
+            let _ = std::fs::remove_file(file);
+        }
+    }
+}
+
+/// The directory with the programs of `major`. With an old `pg_dump`, a source can have psql run
+/// commands on this host.
+fn programs(worker: &Worker, major: Major) -> anyhow::Result<PathBuf> {
+    let bin = postgres_for(&worker.session.cluster()?.settings, major)?.join("bin");
+    if worker.operation.is_remote {
+        let help = interrupt::output(Command::new(bin.join("pg_dump")).arg("--help"))?;
+        ensure!(
+            String::from_utf8_lossy(&help.stdout).contains("--restrict-key"),
+            "with an API key, a dump needs a release of PostgreSQL {major} from August 2025 or \
+             later: update it on the hosts, or run this command there"
+        );
+    }
+    Ok(bin)
 }
 
 /// The oldest major on this host that can take a dump of the major `number`.
@@ -158,10 +263,11 @@ fn copy_database(
     session: &Session,
     target: &Target<'_>,
     mut dumper: Command,
+    progress: watch::Sender<Progress>,
 ) -> anyhow::Result<()> {
     let mut child = interrupt::spawn_dependent(dumper.args(DATA))?;
     let output = child.stdout.take().context("pg_dump has no output")?;
-    let (script, reading) = read_ahead(output)?;
+    let (script, reading) = read_ahead(output, progress)?;
     let restored = target.run(script, compute_ctl::ANALYZE_ALL);
     let dumped = session.block_on(interrupt::wait_for_child(&mut child))?;
     // If psql gives up first, pg_dump ends by a signal.
@@ -176,6 +282,7 @@ fn copy_database(
 /// after an error, so only the thread's result tells whether it has had all bytes.
 fn read_ahead(
     mut input: impl Read + Send + 'static,
+    progress: watch::Sender<Progress>,
 ) -> io::Result<(PipeReader, JoinHandle<io::Result<()>>)> {
     let (pipe, mut output) = io::pipe()?;
     let (sender, chunks) = mpsc::sync_channel::<Vec<u8>>(AHEAD_BYTES / CHUNK_BYTES);
@@ -184,6 +291,7 @@ fn read_ahead(
         loop {
             let mut chunk = Vec::with_capacity(CHUNK_BYTES);
             input.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+            progress.send_modify(|progress| progress.copied_bytes += chunk.len() as u64);
             if chunk.is_empty() || sender.send(chunk).is_err() {
                 break;
             }

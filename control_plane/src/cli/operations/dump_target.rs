@@ -1,13 +1,13 @@
-//! Lets only one command at a time restore a dump into a project (hazard H-I19).
+//! Lets only one worker at a time restore a dump into a project (hazard H-I19).
 //!
-//! A dump begins by dropping its database. A command that was suspended must not do that after
+//! A dump begins by dropping its database. A worker that was suspended must not do that after
 //! another has completed the import. So it holds an advisory lock in the project's Postgres, which
 //! all hosts see, until the import's end is recorded.
 //!
 //! # Crash story
-//! If the command dies, its sessions end and the lock is free. If Postgres restarts, the lock is
+//! If the worker dies, its sessions end and the lock is free. If Postgres restarts, the lock is
 //! lost together with all sessions, and each further psql first checks that it is still held.
-//! Another command may then take it, and drop what the first has restored. So each holder enters
+//! Another worker may then take it, and drop what the first has restored. So each holder enters
 //! itself in the catalog, which takes the import's end only from the last.
 
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -17,9 +17,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use catalog::{MAIN, branch_name};
 use control::imports::{Restored, Restoring};
-use node::processes::api_client::CallError;
-use wire::http::ErrorCode;
 
+use super::worker::Temporary;
 use crate::cli::psql::{self, Route};
 use crate::cli::{Session, interrupt, project_path, waiting, warn};
 
@@ -30,12 +29,7 @@ const LOCK_KEY: i64 = i64::from_be_bytes(*b"varvedmp");
 const STATEMENT_FAILED: i32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Whether the catalog has refused this command in favour of another.
-pub fn is_taken_over(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<CallError>().is_some_and(|own| own.has_code(ErrorCode::ImportRefused))
-}
-
-/// The `main` of a project, into which only this command restores.
+/// The `main` of a project, into which only this worker restores.
 pub struct Target<'a> {
     session: &'a Session,
     branch: String,
@@ -69,9 +63,11 @@ impl<'a> Target<'a> {
         writeln!(input, "SET idle_session_timeout = 0; SELECT pg_try_advisory_lock({LOCK_KEY});")?;
         let answer = BufReader::new(output).lines().next();
         ensure!(
-            answer.context("psql has failed: repeat this command")?? == "t",
-            "another command is restoring a dump into '{project}', and may be suspended. Wait for \
-             it or end it. If its host is lost, run 'varve endpoint restart --project {project}'"
+            answer.ok_or_else(broken_off)?? == "t",
+            Temporary(format!(
+                "another process is restoring a dump into '{project}'. If its host is lost, run \
+                 'varve endpoint restart --project {project}'"
+            ))
         );
         let restoring = Restoring { restorer, previous };
         session.wait(session.api.post::<()>(&format!("{path}/begin"), &restoring))?;
@@ -83,14 +79,10 @@ impl<'a> Target<'a> {
     pub fn end(&self, database: &str) -> anyhow::Result<()> {
         let restored = Restored { database: database.into(), restorer: Some(self.restorer) };
         let (path, mut has_warned) = (format!("{}/end", self.path), false);
-        let is_final = |error: &CallError| match error {
-            CallError::Refused { status, .. } => status.is_client_error(),
-            CallError::Unreachable { .. } => false,
-        };
         self.session.wait(async {
             loop {
                 let error = match self.session.api.post(&path, &restored).await {
-                    Err(error) if !is_final(&error) => error,
+                    Err(error) if !error.is_final() => error,
                     outcome => return outcome,
                 };
                 if !std::mem::replace(&mut has_warned, true) {
@@ -103,11 +95,11 @@ impl<'a> Target<'a> {
 
     /// Runs the SQL in `input`, and then the statement `last`. psql prints errors itself.
     pub fn run(&self, input: impl Into<Stdio>, last: &str) -> anyhow::Result<()> {
-        // The session of a killed command lasts until its statement ends.
+        // The session of a killed worker lasts until its statement ends.
         let check = format!(
             "DO $$ BEGIN
                  IF NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = '{}') THEN
-                     RAISE 'this command has lost its lock on the import';
+                     RAISE 'this worker has lost its lock on the import';
                  END IF;
                  PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
                  WHERE application_name = '{APPLICATION}' AND pid <> pg_backend_pid();
@@ -124,7 +116,11 @@ impl<'a> Target<'a> {
         match self.session.block_on(ending)?.code() {
             Some(0) => Ok(()),
             Some(STATEMENT_FAILED) => bail!("Postgres has refused a part of the dump"),
-            _ => bail!("the session in the project's Postgres has broken off"),
+            _ => bail!(broken_off()),
         }
     }
+}
+
+fn broken_off() -> Temporary {
+    Temporary("the session in the project's Postgres has broken off".into())
 }

@@ -1,8 +1,4 @@
-//! `varve upgrade`: exports a branch, runs stock `pg_upgrade` on it, and imports the result as a
-//! new project. The branch itself is only read (hazard H-I20).
-//!
-//! # Crash story
-//! All work before the import lies in one directory, which the next upgrade to that name clears.
+//! Runs stock `pg_upgrade` on a data directory.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -13,26 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
-use catalog::branch::Branch;
-use catalog::project::{NAME_RULE, is_valid_name};
-use clap::Args;
-use control::api::BranchLsn;
-use control::branches::Protection;
-use control::branches::space::BranchSpace;
-use control::endpoints::Login;
-use control::imports::checks;
-use control::projects::{ProjectInfo, ProjectState};
 use import::folder::Folder;
-use indicatif::BinaryBytes;
-use node::directory::private_files::make_private_dir;
-use node::directory::settings::postgres_for;
-use node::directory::{local_dirs, postgres};
+use node::directory::postgres;
 use pgformat::control::ControlFile;
-use types::{Lsn, Major};
+use types::Major;
 
-use crate::cli::branch::path_of;
-use crate::cli::import::{Upgraded, import_files, tell_subscriptions};
-use crate::cli::{Options, Session, export, interrupt, print, print_json, project_path, warn};
+use crate::cli::{interrupt, warn};
 
 /// Only the user of the two servers can reach their sockets.
 const HBA: &str = "local all all trust\n";
@@ -54,149 +36,21 @@ const OWNERSHIPS: &str = "SELECT format($$\
 /// How many of a program's last lines an error shows.
 const LINES_MAX: usize = 25;
 
-/// Options of `varve upgrade`.
-#[derive(Args)]
-pub struct Upgrade {
-    /// The branch. It stays as it is.
-    #[arg(value_name = "BRANCH")]
-    branch: String,
-    /// The new major of Postgres.
-    #[arg(long, value_name = "MAJOR")]
-    to: u32,
-    /// The installation whose pg_upgrade is run [default: the one that endpoints of that major get]
-    #[arg(long, value_name = "DIR")]
-    postgres_dir: Option<PathBuf>,
-    /// The name of the new project.
-    #[arg(long, value_name = "PROJECT")]
-    name: String,
-}
-
-/// The directory with both clusters. It is deleted when this is dropped.
-struct Scratch {
-    dir: PathBuf,
-    _lock: fs::File,
-    old_postgres: PathBuf,
-    new_postgres: PathBuf,
+/// The directory with the data directories `old` and `new`.
+pub struct Scratch {
+    /// Its path.
+    pub dir: PathBuf,
+    /// The installation for `old`.
+    pub old_postgres: PathBuf,
+    /// The installation for `new`.
+    pub new_postgres: PathBuf,
     /// The user and group that run Postgres's programs, if they are not this process's.
-    ids: Option<(u32, u32)>,
-}
-
-impl Upgrade {
-    /// Returns once the new project can be written.
-    pub fn run(self, options: &Options) -> anyhow::Result<()> {
-        let (session, branch, name) =
-            (Session::open(options)?, options.branch(&self.branch), &self.name);
-        // The servers that `pg_ctl` starts get no Ctrl-C, so this process must live to stop them.
-        let signals = interrupt::defer();
-        let scratch = self.prepare(&session, &branch)?;
-
-        warn(format_args!("exporting '{}'", self.branch));
-        let (lsn, settings) = export::export(options, &branch, None, &scratch.dir.join("old"))?;
-        scratch.upgrade()?;
-        warn(format_args!("importing it as '{name}'"));
-        let login: Login =
-            session.wait(session.api.get(&format!("{}/login", path_of(&branch)?), &[]))?;
-        let old = Upgraded { branch: &branch, database: &login.database, settings: &settings };
-        import_files(&session, name, &scratch.dir.join("new"), true, Some(&old))?;
-        drop((scratch, signals));
-        copy_protection(&session, &branch, name).with_context(|| {
-            format!(
-                "'{name}' is complete, but not protected. If it should be, run 'varve branch set \
-                 {name}:main --protected'"
-            )
-        })?;
-
-        // Of the present time, this is the position of the last commit.
-        let (path, now) = (format!("{}/lsn", path_of(&branch)?), jiff::Timestamp::now());
-        let last =
-            session.block_on(session.api.get::<BranchLsn>(&path, &[("at", now.to_string())]));
-        self.report(&session, options, lsn, !last.is_ok_and(|last| last.lsn <= lsn))
-    }
-
-    /// Refuses what can be told before the export.
-    fn prepare(&self, session: &Session, branch: &str) -> anyhow::Result<Scratch> {
-        let (cluster, name) = (session.cluster()?, &self.name);
-        let major = Major::try_from(self.to).ok().context("--to is a major from 16 to 19")?;
-        ensure!(is_valid_name(name), "'{name}' cannot be a project's name: {NAME_RULE}");
-        let ask = |project| {
-            let path = project_path(project)?;
-            session.block_on(interrupt::wait(session.api.get::<ProjectInfo>(&path, &[])))
-        };
-        match ask(name)?.map(|project| project.state) {
-            Ok(ProjectState::Importing) => bail!(
-                "an import into '{name}' has not ended. If an upgrade has left it, run 'varve \
-                 project delete {name} --now' and repeat this command"
-            ),
-            Ok(_) => bail!("there is a project '{name}' already: choose another name"),
-            Err(_) => {}
-        }
-        let from = ask(catalog::branch_name::project(branch))??.postgres_version;
-        ensure!(from < major, "'{branch}' has PostgreSQL {from}: --to must be a later major");
-
-        let new_postgres = match &self.postgres_dir {
-            Some(dir) => {
-                let found = postgres::check(dir, None)?;
-                let (dir, has) = (dir.display(), found.version.major);
-                ensure!(has == major, "{dir} has PostgreSQL {has}, and --to asks for {major}");
-                found.dir
-            }
-            None => postgres_for(&cluster.settings, major)?,
-        };
-        // The new project's endpoints need that major too.
-        if postgres_for(&cluster.settings, major).is_err() {
-            cluster.set_further_postgres(&new_postgres)?;
-        }
-
-        let dir = local_dirs::reachable_by_postgres(cluster, &format!("upgrade-{name}"))?;
-        let (old_postgres, ids) = (postgres_for(&cluster.settings, from)?, cluster.postgres_ids()?);
-        ensure!(
-            !dir.is_symlink(),
-            "{} is a link, whose target would be emptied: delete the link",
-            dir.display()
-        );
-        make_private_dir(&dir, ids)?;
-        let scratch =
-            Scratch { _lock: export::lock_dir(&dir)?, dir, old_postgres, new_postgres, ids };
-        scratch.clear();
-        check_room(session, branch, &scratch.dir).map(|()| scratch)
-    }
-
-    fn report(
-        &self,
-        session: &Session,
-        options: &Options,
-        lsn: Lsn,
-        has_later_commits: bool,
-    ) -> anyhow::Result<()> {
-        let Upgrade { branch, to, name, .. } = self;
-        if options.json {
-            return print_json(&serde_json::json!({
-                "project": name,
-                "postgres_version": to,
-                "lsn": lsn,
-                "has_later_commits": has_later_commits,
-                // Its name in version 0.1.0.
-                "has_later_wal": has_later_commits,
-            }));
-        }
-        if has_later_commits {
-            warn(format_args!("'{name}' lacks whatever was committed on '{branch}' after {lsn}"));
-        }
-        if let Err(error) = tell_subscriptions(session, name) {
-            warn(format_args!(
-                "subscriptions, if there are any, are disabled. They cannot be listed: {error:#}"
-            ));
-        }
-        print(format_args!(
-            "Project '{name}' has '{branch}' as of {lsn}, on PostgreSQL {to}.\nIt cannot connect \
-             to other servers before 'varve promote --project {name}'."
-        ))
-    }
+    pub ids: Option<(u32, u32)>,
 }
 
 impl Scratch {
     /// Makes `new` from `old`.
-    fn upgrade(&self) -> anyhow::Result<()> {
+    pub fn upgrade(&self) -> anyhow::Result<()> {
         let old = self.dir.join("old");
         ensure!(
             fs::read_dir(old.join("pg_twophase"))?.next().is_none(),
@@ -211,7 +65,6 @@ impl Scratch {
         let mut command = self.command(&self.new_postgres, "pg_upgrade");
         command.args(["--link", "--no-sync", "-d", "old", "-D", "new", "-U", &superuser]);
         command.arg("-b").arg(self.old_postgres.join("bin")).arg("--socketdir").arg(&self.dir);
-        warn("running pg_upgrade");
         // It checks all first.
         run(command).map_err(|error| {
             anyhow::anyhow!("nothing was upgraded, because {error:#}{}", self.findings())
@@ -229,7 +82,11 @@ impl Scratch {
                 "not all tables are analyzed: run ANALYZE in the new project. {error:#}"
             ));
         }
-        run(self.stop_command("new", "fast")).map(drop)
+        run(self.stop_command("new", "fast"))?;
+        // Nothing above has synced.
+        let mut sync = self.command(&self.new_postgres, "initdb");
+        sync.args(["--sync-only", "-D", "new"]);
+        run(sync).map(drop)
     }
 
     fn start(&self, postgres_dir: &Path, data: &str) -> anyhow::Result<()> {
@@ -349,53 +206,20 @@ impl Scratch {
         }
     }
 
-    fn clear(&self) {
+    /// Stops the servers that run in it, and deletes it.
+    pub fn remove(&self) -> anyhow::Result<()> {
         for data in ["old", "new"] {
             if self.dir.join(data).join("postmaster.pid").exists() {
-                // It may have ended long ago. A second Ctrl-C must not end pg_ctl.
-                let _ = self.stop_command(data, "immediate").process_group(0).output();
+                // It may have ended long ago.
+                let _ = self.stop_command(data, "immediate").output();
             }
         }
-        export::empty_dir(&self.dir);
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        self.clear();
-        if let Err(error) = fs::remove_dir_all(&self.dir) {
-            warn(format_args!("{} cannot be deleted: {error}", self.dir.display()));
+        if self.dir.exists() {
+            fs::remove_dir_all(&self.dir)
+                .with_context(|| format!("cannot delete {}", self.dir.display()))?;
         }
+        Ok(())
     }
-}
-
-/// Protects the `main` of `project` if `old` is protected. This comes last, since a protected
-/// branch would keep a failed upgrade from deleting its project.
-fn copy_protection(session: &Session, old: &str, project: &str) -> anyhow::Result<()> {
-    let Branch { protected, .. } = session.wait(session.api.get(&path_of(old)?, &[]))?;
-    if protected {
-        let main = catalog::branch_name::full(project, catalog::MAIN);
-        let path = format!("{}/protection", path_of(&main)?);
-        session.wait(session.api.put::<Branch>(&path, &Protection { protected }))?;
-    }
-    Ok(())
-}
-
-/// With `--link`, both clusters share the files of their tables.
-fn check_room(session: &Session, branch: &str, dir: &Path) -> anyhow::Result<()> {
-    let path = format!("{}/space", path_of(branch)?);
-    let space: Vec<BranchSpace> = session.wait(session.api.get(&path, &[]))?;
-    let needed =
-        space.first().and_then(|own| own.space.as_ref()).map_or(0, |own| own.logical_bytes);
-    let free = checks::free_bytes(dir).unwrap_or(u64::MAX);
-    ensure!(
-        needed < free,
-        "the upgrade needs {} in {}, which has {} free",
-        BinaryBytes(needed),
-        dir.display(),
-        BinaryBytes(free)
-    );
-    Ok(())
 }
 
 fn last_lines(text: &str) -> String {

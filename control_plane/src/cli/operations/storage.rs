@@ -1,4 +1,4 @@
-//! Lets a command read or write a branch's storage as a compute would. It needs one of the hosts.
+//! Lets a worker read or write a branch's storage as a compute would.
 
 use catalog::branch_name;
 use compute_ctl::{Config, Hydrate, Pageserver};

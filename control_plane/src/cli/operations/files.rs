@@ -1,0 +1,166 @@
+//! The import of a data directory or of a base backup.
+//!
+//! # Crash story
+//! The pageserver keeps what it has received, and a repeated copy sends only the rest.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use catalog::{MAIN, branch_name};
+use control::imports::{Files, NewImport, checks};
+use import::folder::Folder;
+use import::settings::Settings;
+use node::directory::settings::postgres_for;
+use serde::{Deserialize, Serialize};
+use wire::auth::Scope;
+
+use super::own_import::OwnImport;
+use super::storage;
+use super::worker::{Kind, Step, Worker};
+use crate::cli::{Session, interrupt, psql, waiting, warn};
+
+/// The operation. Its subject is the new project.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImportFiles {
+    /// The directory, or `base.tar`.
+    pub path: PathBuf,
+    /// Import it even if this host sorts text in another way.
+    #[serde(default)]
+    pub accept_collations: bool,
+}
+
+/// The project for the files, and their size.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Begun {
+    /// The project.
+    #[serde(flatten)]
+    pub import: OwnImport,
+    bytes: u64,
+}
+
+/// The branch from which an upgrade has made a data directory.
+pub struct Upgraded<'a> {
+    /// Its full name.
+    pub branch: &'a str,
+    /// The database that its clients use.
+    pub database: &'a str,
+    /// All settings that users have made for it.
+    pub settings: &'a Settings,
+}
+
+impl Kind for ImportFiles {
+    const NAME: &str = "import-files";
+    const STEPS: &[Step<Self>] =
+        &[("checking the files", Self::check), ("copying the files", Self::copy)];
+    type Made = Begun;
+
+    fn clean_up(&self, worker: &Worker, begun: &Begun) -> anyhow::Result<()> {
+        begun.import.tell_if_unfinished(worker, "resumes it if the files are sound and unchanged")
+    }
+}
+
+impl ImportFiles {
+    fn check(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
+        worker.check_local_user()?;
+        self.make_project(worker, begun, None)
+    }
+
+    /// Checks that this host can run the files, and makes an empty project for them.
+    pub(super) fn make_project(
+        &self,
+        worker: &Worker,
+        begun: &mut Begun,
+        upgraded: Option<&Upgraded<'_>>,
+    ) -> anyhow::Result<()> {
+        let folder = Folder::open(&self.path)?;
+        folder.warnings.iter().for_each(warn);
+        if !folder.has_configuration() {
+            warn(format_args!(
+                "{} has no postgresql.conf, so its time zone, its libraries and other settings do \
+             not come along. 'varve config set' sets them",
+                self.path.display()
+            ));
+        }
+        let control = &folder.control;
+        let host = worker.session.cluster()?.current_settings()?;
+        let postgres_dir = postgres_for(&host, control.major)?;
+        let mut settings = import::settings::kept_by(&postgres_dir, folder.settings()?)?;
+        settings.extend(upgraded.into_iter().flat_map(|old| old.settings.clone()));
+        let needs = compute_ctl::needs_of(&folder, &settings)?;
+        let checked =
+            checks::check_needs(&needs, &host, Some(&postgres_dir), self.accept_collations);
+        checked.map_err(anyhow::Error::msg)?.iter().for_each(warn);
+
+        let database = upgraded.map_or("postgres", |old| old.database);
+        let files = Files {
+            system_id: control.system_id,
+            postgres_version: control.major,
+            wal_segment_size: control.segment_size(),
+            data_checksums: control.data_checksums(),
+            pg_timeline_id: folder.timeline,
+            history: folder.history()?,
+            settings,
+            database: needs
+                .databases
+                .iter()
+                .min_by_key(|name| (*name != database, name.starts_with("template")))
+                .cloned(),
+        };
+        let new = NewImport {
+            name: worker.operation.subject.clone(),
+            files: Some(files),
+            upgrades: upgraded.map(|old| branch_name::project(old.branch).into()),
+            upgrades_branch: upgraded.map(|old| branch_name::short(old.branch).into()),
+            ..NewImport::default()
+        };
+        begun.bytes = needs.bytes;
+        begun.import.begin(worker, &new)
+    }
+
+    /// Fills that project.
+    pub(super) fn copy(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
+        let session = &worker.session;
+        begun.import.fill(worker, |progress, _| {
+            progress.send_modify(|progress| progress.total_bytes = begun.bytes);
+            let folder = Arc::new(Folder::open(&self.path)?);
+            let main = branch_name::full(&worker.operation.subject, MAIN);
+            let (config, _token) = storage::open(session, &main, Scope::Compute)?;
+            let mut seen = progress.subscribe();
+            let telling = async move {
+                if seen.wait_for(|progress| progress.is_resumed).await.is_ok() {
+                    warn("resuming: what an earlier run has stored is not sent again");
+                }
+                std::future::pending().await
+            };
+            let importing = compute_ctl::import_folder(
+                &config,
+                &session.cluster()?.settings.api,
+                folder,
+                progress.clone(),
+            );
+            let importing = waiting::with_reports(&session.api, |line| warn(line), importing);
+            session.block_on(interrupt::wait(async {
+                tokio::select! { biased; never = telling => never, outcome = importing => outcome }
+            }))?
+        })
+    }
+}
+
+/// Prints a statement for each subscription that Varve has disabled on the `main` of `project`.
+pub fn tell_subscriptions(session: &Session, project: &str) {
+    // Their slots are production's, and only people know whether it has stopped using them.
+    let sql = "SELECT format('In %I: ALTER SUBSCRIPTION %2$I SET (slot_name = ...); \
+               ALTER SUBSCRIPTION %2$I ENABLE;', datname, subname) \
+               FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE NOT subenabled";
+    match psql::run_sql(session, &branch_name::full(project, MAIN), sql) {
+        Ok(statements) if statements.is_empty() => {}
+        Ok(statements) => warn(format_args!(
+            "subscriptions are disabled. Once nothing else uses their slots, which mostly have \
+             their names:\n{statements}"
+        )),
+        Err(error) => warn(format_args!(
+            "subscriptions, if there are any, are disabled. They cannot be listed: {error:#}"
+        )),
+    }
+}
