@@ -16,10 +16,12 @@ use crate::configuration::parameters;
 /// every project but the cluster's first, and exists there only if it was needed.
 pub const OWN_ROLE: &str = "varve_compute";
 
-/// Makes that role, in single-user mode: one statement a line. The first fails if the role exists.
-/// In that case the second restores any attributes that were taken from it.
+/// Makes that role, in single-user mode: one statement a line. `CREATE` fails if the role exists.
+/// In that case `ALTER` restores any attributes that were taken from it.
 pub const MAKE_OWN_ROLE: &str = "\
+SET exit_on_error = off;
 CREATE ROLE varve_compute;
+SET exit_on_error = on;
 ALTER ROLE varve_compute SUPERUSER LOGIN REPLICATION CONNECTION LIMIT -1;
 ";
 

@@ -15,14 +15,15 @@
 //! Jobs and home change in one transaction, before Postgres starts. If that is lost, the next start
 //! finds the same work.
 //!
-//! Pure: it makes SQL for single-user mode, and reads what Postgres printed.
+//! Pure: it makes SQL for single-user mode, and reads its rows.
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use types::TimelineId;
 
 use crate::configuration::parameters::Settings;
+use crate::postgres::single_user::{Rows, TOLERATE_ERRORS, select, texts};
 
 /// With this setting `pg_cron` starts no job: its launcher finds no database, and logs that every
 /// second (hazard H-P86).
@@ -31,17 +32,24 @@ pub const HOLD: &str = "cron.database_name=varve_holds_all_jobs";
 /// Lists the home and the jobs. The last line fails where the extension has not been created yet.
 /// Until then any user may have made a `cron.job`, with code that a superuser must not run: the
 /// division by zero ends the line before that is read (hazard H-P85).
-pub const READ: &str = "\
-SELECT setting AS varve FROM pg_db_role_setting, pg_database, unnest(setconfig) AS setting WHERE \
-     setrole = 0 AND setdatabase = pg_database.oid AND datname = current_database() AND setting \
-     LIKE 'varve.cron_home=%';
-SELECT 'tables=' || count(*) AS varve FROM pg_tables WHERE schemaname = 'cron' AND tablename = \
-     'job';
-SELECT 1 / count(*) FROM pg_tables JOIN pg_roles ON rolname = tableowner WHERE schemaname = 'cron' \
-     AND tablename = 'job' AND (rolsuper OR EXISTS (SELECT FROM pg_extension WHERE extname = \
-     'pg_cron')); SELECT 'jobs=' || coalesce(string_agg(concat_ws(' ', jobid, nodeport, nodename \
-     ~* '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$', active), ','), '') AS varve FROM cron.job;
-";
+pub fn read() -> String {
+    const TABLE: &str = "FROM pg_tables JOIN pg_roles ON rolname = tableowner \
+        WHERE schemaname = 'cron' AND tablename = 'job'";
+    let home = select(
+        "SELECT setting FROM pg_db_role_setting, pg_database, unnest(setconfig) AS setting \
+         WHERE setrole = 0 AND setdatabase = pg_database.oid AND datname = current_database() \
+         AND setting LIKE 'varve.cron_home=%'",
+    );
+    let tables = select(&format!("SELECT 'tables=' || count(*) {TABLE}"));
+    let jobs = select(
+        "SELECT 'jobs=' || coalesce(string_agg(concat_ws(' ', jobid, nodeport, \
+         nodename ~* '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$', active), ','), '') FROM cron.job",
+    );
+    format!(
+        "{home}{tables}{TOLERATE_ERRORS}SELECT 1 / count(*) {TABLE} AND (rolsuper OR \
+         EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron')); {jobs}"
+    )
+}
 
 /// The database with the jobs, if these settings load `pg_cron`.
 pub fn database(settings: &Settings) -> Option<&str> {
@@ -123,11 +131,11 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Decides from what Postgres printed for [`READ`].
-    pub fn new(output: &str, start: Start) -> anyhow::Result<Plan> {
-        let value = |name: &str| {
-            Some(output.split_once(&format!("varve = \"{name}="))?.1.split_once('"')?.0)
-        };
+    /// Decides from the rows of [`read`].
+    pub fn new(rows: &Rows, start: Start) -> anyhow::Result<Plan> {
+        let rows = texts(rows);
+        let value =
+            |name: &str| rows.iter().find_map(|row| row.strip_prefix(name)?.strip_prefix('='));
         let home = value("varve.cron_home").and_then(Home::parse);
         if value("tables") == Some("0") {
             return Ok(Plan { has_table: false, ..Plan::decide(home, &[], start) });
@@ -220,14 +228,8 @@ impl Plan {
             "ALTER DATABASE U&\"{name}\" SET varve.cron_home = '{}'",
             home.trim_end()
         ));
-        Some(format!("{}; SELECT 'done' AS varve;\n", statements.join("; ")))
+        Some(statements.join("; ") + ";\n")
     }
-}
-
-/// Checks what Postgres printed for [`Plan::sql`].
-pub fn check_done(output: &str) -> anyhow::Result<()> {
-    ensure!(output.contains("varve = \"done\""), "the table cron.job cannot be changed");
-    Ok(())
 }
 
 #[cfg(test)]
@@ -285,15 +287,12 @@ mod tests {
 
     #[test]
     fn jobs_that_cannot_be_read_are_not_taken_for_none() {
-        let read = |output: &str| {
-            Plan::new(output, Start { timeline: CHILD, port: 1, has_ancestors: true }).is_ok()
+        let read = |rows: &str| {
+            let rows = rows.lines().map(Vec::from).collect();
+            Plan::new(&rows, Start { timeline: CHILD, port: 1, has_ancestors: true }).is_ok()
         };
-        assert!(read("varve = \"tables=0\"") && read("varve = \"tables=1\" varve = \"jobs=\""));
-        assert!(
-            !read("")
-                && !read("varve = \"tables=1\"")
-                && !read("varve = \"tables=1\" varve = \"jobs=1 t\"")
-        );
+        assert!(read("tables=0") && read("tables=1\njobs="));
+        assert!(!read("") && !read("tables=1") && !read("tables=1\njobs=1 t"));
     }
 
     #[test]

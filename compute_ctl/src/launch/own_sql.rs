@@ -13,7 +13,7 @@ use crate::configuration::parameters;
 use crate::configuration::settings::{AUTO_CONF, SHARED_LIBRARIES, UserSetting};
 use crate::launch::repair::{self, Repairs};
 use crate::postgres::program;
-use crate::postgres::single_user::{self, Locked};
+use crate::postgres::single_user::{self, Locked, Rows, StatementFailed};
 
 /// The cumulative statistics, as of the last clean stop.
 const STATISTICS: &str = "pg_stat/pgstat.stat";
@@ -26,9 +26,9 @@ impl Launch<'_> {
     /// unusable.
     pub async fn repair(&mut self, repairs: &Repairs) -> anyhow::Result<Vec<String>> {
         let mut unusable =
-            repair::unusable_indexes(&self.single_user(&repairs.names, &repairs.sql()).await?);
+            single_user::texts(&self.single_user(&repairs.names, &repairs.sql()).await?);
         if !unusable.is_empty() {
-            unusable = repair::unusable_indexes(
+            unusable = single_user::texts(
                 &self.single_user(&repairs.names, &repair::reindex(&unusable)).await?,
             );
         }
@@ -36,10 +36,10 @@ impl Launch<'_> {
         Ok(unusable)
     }
 
-    /// Runs `sql` in single-user mode, and returns what Postgres printed. The WAL that it writes is
+    /// Runs `sql` in single-user mode, up to its first error. The WAL that it writes is
     /// streamed with the rest when Postgres runs. A setting that prevents the run is left out, also
     /// for the start that follows.
-    pub async fn single_user(&mut self, databases: &[String], sql: &str) -> anyhow::Result<String> {
+    pub async fn single_user(&mut self, databases: &[String], sql: &str) -> anyhow::Result<Rows> {
         let databases: Vec<OsString> = databases.iter().map(OsString::from).collect();
         self.single_user_in(&databases, sql).await
     }
@@ -49,9 +49,9 @@ impl Launch<'_> {
         &mut self,
         databases: &[OsString],
         sql: &str,
-    ) -> anyhow::Result<String> {
+    ) -> anyhow::Result<Rows> {
         let error = match self.run_single_user(databases, sql).await {
-            Err(error) if !error.is::<Locked>() => error,
+            Err(error) if !has_started(&error) => error,
             outcome => return outcome,
         };
 
@@ -69,7 +69,7 @@ impl Launch<'_> {
         match self.run_single_user(databases, sql).await {
             // The left-out settings were not the cause. The trial may have failed only because it
             // had none of the user's other settings.
-            Err(error) if !error.is::<Locked>() => {
+            Err(error) if !has_started(&error) => {
                 (self.settings, self.left_out) = before;
                 self.restore_settings().await?;
                 Err(error)
@@ -84,7 +84,7 @@ impl Launch<'_> {
         self.write_file(AUTO_CONF, self.auto_conf.clone()).await
     }
 
-    async fn run_single_user(&self, databases: &[OsString], sql: &str) -> anyhow::Result<String> {
+    async fn run_single_user(&self, databases: &[OsString], sql: &str) -> anyhow::Result<Rows> {
         let needed = self
             .settings
             .iter()
@@ -96,6 +96,8 @@ impl Launch<'_> {
         line.extend(
             ["synchronous_standby_names=", KEEP_ALL_WAL, "lock_timeout=5s"].map(str::to_owned),
         );
+
+        line.extend(single_user::SETTINGS.map(str::to_owned));
 
         // A library may have statistics of its own kind. A Postgres without that library discards
         // the whole file, so it is put back.
@@ -129,4 +131,9 @@ impl Launch<'_> {
         self.restore_settings().await?;
         outcome
     }
+}
+
+/// Whether Postgres has got as far as to a statement, so that no setting is to blame.
+fn has_started(error: &anyhow::Error) -> bool {
+    error.is::<Locked>() || error.is::<StatementFailed>()
 }

@@ -10,23 +10,18 @@ use serde_json::json;
 use super::Launch;
 use crate::config::NewPassword;
 use crate::configuration::access::{MAKE_OWN_ROLE, exceeds_owner, in_hex};
-use crate::postgres::single_user::Locked;
-
-/// What Postgres prints if every role has the password that it should have.
-const DONE: &str = "wrong passwords: 0.";
+use crate::postgres::single_user::{Locked, TOLERATE_ERRORS};
 
 impl Launch<'_> {
     /// Gives the roles of `password` their verifiers, and removes the password of every other role.
     pub async fn replace_passwords(&mut self, password: &NewPassword) -> anyhow::Result<()> {
-        let output = match self.single_user(&[], &sql(password)?).await {
+        match self.single_user(&[], &sql(password)?).await {
             Err(error) if error.is::<Locked>() => bail!(
                 "a prepared transaction has changed a role, and could bring a password back: end \
                  that transaction on the parent, and create the branch again"
             ),
-            output => output?,
-        };
-        ensure!(output.contains(DONE), "Postgres has not changed the passwords");
-        Ok(())
+            outcome => outcome.map(drop),
+        }
     }
 
     /// Makes the roles that imported data lacks: Varve's own, and the project's owner.
@@ -38,15 +33,11 @@ impl Launch<'_> {
         ensure!(!role.contains(['"', '\'', '\n']), "new_owner.role needs quotes");
         // The owner may exist, if the data was Varve's before.
         let sql = format!(
-            "SET log_min_error_statement = panic;\n{MAKE_OWN_ROLE}CREATE ROLE \"{role}\";\n\
-             ALTER ROLE \"{role}\" SUPERUSER LOGIN PASSWORD '{verifier}' VALID UNTIL 'infinity';\n\
-             SELECT 'owners: ' || count(*) FROM pg_authid WHERE rolpassword = '{verifier}';\n"
+            "SET log_min_error_statement = panic;\n{MAKE_OWN_ROLE}{TOLERATE_ERRORS}\
+             CREATE ROLE \"{role}\";\nSET exit_on_error = on;\n\
+             ALTER ROLE \"{role}\" SUPERUSER LOGIN PASSWORD '{verifier}' VALID UNTIL 'infinity';\n"
         );
-        ensure!(
-            self.single_user(&[], &sql).await?.contains("owners: 1"),
-            "Postgres has not made it"
-        );
-        Ok(())
+        self.single_user(&[], &sql).await.map(drop)
     }
 }
 
@@ -89,8 +80,7 @@ fn sql(NewPassword { role, verifier, others }: &NewPassword) -> anyhow::Result<S
     Ok(format!(
         "SET log_min_error_statement = panic;\n\
          LOCK pg_authid IN SHARE MODE; \
-         UPDATE pg_authid r SET rolpassword = {password}, rolvaliduntil = {expiry} {wrong};\n\
-         SELECT 'wrong passwords: ' || count(*) || '.' FROM pg_authid r {wrong};\n"
+         UPDATE pg_authid r SET rolpassword = {password}, rolvaliduntil = {expiry} {wrong};\n"
     ))
 }
 
@@ -123,14 +113,14 @@ mod tests {
         let roles = "CREATE ROLE U&\"a'\\000a\"\"\" PASSWORD 'x'\nCREATE ROLE bob PASSWORD 'y'\n";
         launch.single_user(&[], roles).await.unwrap();
         let list = "SELECT '<' || coalesce(string_agg(rolname || rolpassword, ''), '') || '>' \
-                    FROM pg_authid\n";
+                    FROM pg_authid";
 
         launch.replace_passwords(&password("a'\n\"", VERIFIER)).await.unwrap();
-        let output = launch.single_user(&[], list).await.unwrap();
+        let output = launch.text_of("postgres", list).await;
         assert!(output.contains(&format!("<a'\n\"{VERIFIER}>")), "{output}");
 
         launch.replace_passwords(&password("dropped", VERIFIER)).await.unwrap();
-        assert!(launch.single_user(&[], list).await.unwrap().contains("<>"));
+        assert!(launch.text_of("postgres", list).await.contains("<>"));
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -141,7 +131,7 @@ mod tests {
                      CREATE ROLE dba SUPERUSER\nCREATE ROLE root SUPERUSER\n";
         launch.single_user(&[], roles).await.unwrap();
         let list = "SELECT '<' || string_agg(concat(rolname, rolvaliduntil < now()), ' ' \
-                    ORDER BY rolname) || '>' FROM pg_authid WHERE rolpassword = 'md5abc'\n";
+                    ORDER BY rolname) || '>' FROM pg_authid WHERE rolpassword = 'md5abc'";
 
         for (valid_until, expected) in [(None, "<root web>"), (Some(86400), "<roott webt>")] {
             let kept = |name: &str| {
@@ -151,7 +141,7 @@ mod tests {
             let others = ["web", "audit", "dba", "root"].map(kept).into();
             let all = NewPassword { others, ..password("ann", VERIFIER) };
             launch.replace_passwords(&all).await.unwrap();
-            let output = launch.single_user(&[], list).await.unwrap();
+            let output = launch.text_of("postgres", list).await;
             assert!(output.contains(expected), "{output}");
         }
     }

@@ -24,17 +24,16 @@ use wire::pages::{BLOCKS_PER_REQUEST_MAX, Snapshot};
 
 use crate::page_client::{PageClientError, PageSource};
 use crate::postgres::pg_catalog::{self, Database, PG_CLASS, PG_DATABASE};
-use crate::postgres::single_user;
+use crate::postgres::single_user::{TOLERATE_ERRORS, select};
 
 /// The pageserver's list of sequences that may have given out numbers without logging them
 /// (`keyspace::SEQUENCES_PATH`): lines `TABLESPACE DATABASE RELATION NUMBERS`.
 const SEQUENCES_PATH: &str = "varve/sequences";
-/// Lists the indexes whose init fork is empty. Names are as SQL wants them, in hexadecimal digits,
-/// since they may contain anything.
+/// Lists the indexes whose init fork is empty. Names are as SQL wants them.
 const UNUSABLE_INDEXES: &str = "\
-    SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable \
+    SELECT format('%I.%I', nspname, relname) \
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace \
-    WHERE relkind = 'i' AND relpersistence = 'u' AND pg_relation_size(pg_class.oid, 'init') = 0;\n";
+    WHERE relkind = 'i' AND relpersistence = 'u' AND pg_relation_size(pg_class.oid, 'init') = 0";
 
 /// What is to be done in one database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,7 +47,7 @@ pub struct Repairs {
 }
 
 impl Repairs {
-    /// The first statements, one per line.
+    /// The first statements, one per line. Their rows are the unusable indexes.
     pub fn sql(&self) -> String {
         // A sequence that is at its end answers with an error. Then it has given out all its
         // numbers, and none can come twice.
@@ -60,16 +59,10 @@ impl Repairs {
             )
         };
 
-        let list_indexes = if self.has_indexes { UNUSABLE_INDEXES } else { "" };
-        self.sequences.iter().map(skip).chain([list_indexes.to_owned()]).collect()
+        let list_indexes = self.has_indexes.then(|| select(UNUSABLE_INDEXES));
+        TOLERATE_ERRORS.to_owned()
+            + &String::from_iter(self.sequences.iter().map(skip).chain(list_indexes))
     }
-}
-
-/// Names of the indexes that the statements of [`Repairs::sql`] or [`reindex`] found unusable.
-/// `output` is what Postgres printed.
-pub fn unusable_indexes(output: &str) -> Vec<String> {
-    let names = single_user::hex_values(output, "unusable");
-    names.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect()
 }
 
 /// Statements that rebuild these indexes, and then list those that are still unusable.
@@ -77,10 +70,9 @@ pub fn reindex(indexes: &[String]) -> String {
     // In a name, a line break would end the statement.
     let names = indexes.iter().filter(|name| !name.contains('\n'));
     // An index's functions may need the usual search path. They run as the table's owner.
-    names
-        .map(|name| format!("SET LOCAL search_path TO DEFAULT; REINDEX INDEX {name};\n"))
-        .chain([UNUSABLE_INDEXES.to_owned()])
-        .collect()
+    let rebuilds =
+        names.map(|name| format!("SET LOCAL search_path TO DEFAULT; REINDEX INDEX {name};\n"));
+    format!("{TOLERATE_ERRORS}{}{}", String::from_iter(rebuilds), select(UNUSABLE_INDEXES))
 }
 
 /// Whether an error of [`plan`] means that nothing else of a start can work either: the pageserver
@@ -320,21 +312,6 @@ mod tests {
             last_error: "refused".into(),
         };
         assert!(prevents_start(&anyhow::Error::from(unreachable).context("looking")));
-    }
-
-    #[test]
-    fn names_come_out_as_they_are() {
-        let output = "backend> \t 1: unusable\t(typeid = 25, len = -1, typmod = -1, byval = \
-                      f)\n\t----\n\t 1: unusable = \
-                      \"7075626c69632e22c3a420626c6f6f6d22\"\t(typeid = 25, len = -1, typmod = \
-                      -1, byval = f)\n\t----\nbackend> ";
-
-        assert_eq!(unusable_indexes(output), ["public.\"ä bloom\""]);
-        assert!(
-            reindex(&unusable_indexes(output))
-                .contains("; REINDEX INDEX public.\"ä bloom\";\nSELECT")
-        );
-        assert!(unusable_indexes("unusable = \"abc").is_empty());
     }
 
     #[test]

@@ -11,14 +11,11 @@ use std::os::unix::ffi::OsStringExt as _;
 use anyhow::Context as _;
 
 use super::Launch;
-use crate::postgres::single_user;
+use crate::postgres::single_user::select;
 
-/// Prints the marks, and all databases but `template0` and those whose drop was interrupted.
-const LOOK: &str = "\
-SELECT description FROM pg_shdescription WHERE classoid = 0;
-SELECT encode(namesend(datname), 'hex') AS database FROM pg_database \
-    WHERE oid <> 4 AND datconnlimit <> -2;
-";
+const MARKS: &str = "SELECT description FROM pg_shdescription WHERE classoid = 0";
+/// All but `template0` and those whose drop was interrupted.
+const DATABASES: &str = "SELECT datname FROM pg_database WHERE oid <> 4 AND datconnlimit <> -2";
 
 /// One statement a line, for each database.
 ///
@@ -27,7 +24,7 @@ SELECT encode(namesend(datname), 'hex') AS database FROM pg_database \
 /// Each table has a transaction of its own, since one could not hold all locks. Tables of
 /// extensions keep their rows. Statistics have samples of the rows.
 const EMPTY: &str = "\
-SET exit_on_error = on; SET allow_system_table_mods = on; SET client_min_messages = error;
+SET allow_system_table_mods = on; SET client_min_messages = error;
 UPDATE pg_trigger SET tgtype = tgtype - 32 + 1024 WHERE tgtype & 32 <> 0;
 DO $$DECLARE one record; BEGIN \
     FOR one IN SELECT oid, relkind FROM pg_class c \
@@ -53,20 +50,18 @@ impl Launch<'_> {
     /// Empties all tables, unless that was done for the branch with this `number`.
     pub async fn empty_tables(&mut self, number: u32) -> anyhow::Result<()> {
         let mark = format!("Varve has emptied all tables for branch {number}.");
-        let output = self.single_user(&[], LOOK).await?;
-        if output.contains(&mark) {
-            return Ok(());
-        }
-
-        let databases = single_user::hex_values(&output, "database");
-        anyhow::ensure!(!databases.is_empty(), "Postgres has not listed its databases");
+        let look = select(&format!("SELECT '{mark}' IN ({MARKS})")) + &select(DATABASES);
+        let databases = match self.single_user(&[], &look).await?.split_first() {
+            Some((is_done, _)) if is_done == b"true" => return Ok(()),
+            Some((_, databases @ [_, ..])) => databases.to_vec(),
+            _ => anyhow::bail!("Postgres has not listed its databases"),
+        };
         for database in databases.into_iter().map(OsString::from_vec) {
             let emptying = self.single_user_in(std::slice::from_ref(&database), EMPTY).await;
             emptying.with_context(|| format!("in database '{}'", database.display()))?;
         }
         // A comment on nothing, so that no statement replaces it.
-        let row = format!("INSERT INTO pg_shdescription VALUES ({number}, 0, '{mark}')");
-        let sql = format!("SET exit_on_error = on;\n{row};\n");
+        let sql = format!("INSERT INTO pg_shdescription VALUES ({number}, 0, '{mark}');\n");
         self.single_user(&[], &sql).await.map(drop)
     }
 }

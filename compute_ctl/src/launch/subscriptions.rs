@@ -17,7 +17,7 @@ use std::fs;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use pgformat::{Cursor, Short};
 use types::Xid;
 use wire::task::spawn_blocking;
@@ -29,12 +29,9 @@ use crate::postgres::single_user::{self, Locked};
 
 const SYNCHRONOUS: &str =
     "UPDATE pg_subscription SET subsynccommit = 'on' WHERE subsynccommit <> 'on';\n";
-const COUNT_UNSAFE: &str =
-    "SELECT 'unsafe: ' || count(*) || '.' FROM pg_subscription WHERE subsynccommit <> 'on'";
-
 const DISABLE: &str = "UPDATE pg_subscription SET subenabled = false, subslotname = NULL;\n";
-const LIST_DATABASES: &str = "SELECT encode(namesend(datname), 'hex') AS database FROM \
-                              pg_database WHERE oid IN (SELECT subdbid FROM pg_subscription);\n";
+const DATABASES: &str =
+    "SELECT datname FROM pg_database WHERE oid IN (SELECT subdbid FROM pg_subscription)";
 
 /// Takes the tables whose first copy is not finished out of one database's subscriptions, with the
 /// origins of these copies.
@@ -47,7 +44,6 @@ WITH forgotten AS (DELETE FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd'
                              srsubid, srrelid) SELECT pg_replication_origin_drop(roname) FROM \
                              forgotten JOIN pg_replication_origin ON roname = format('pg_%s_%s', \
                              srsubid, srrelid);
-SELECT 'unsafe: ' || count(*) || '.' FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd', 'f');
 ";
 
 impl Launch<'_> {
@@ -58,24 +54,14 @@ impl Launch<'_> {
         subscriptions: Subscriptions,
     ) -> anyhow::Result<()> {
         if subscriptions != Subscriptions::Inherited {
-            return check_safe(
-                &self.single_user(&[], &format!("{SYNCHRONOUS}{COUNT_UNSAFE};\n")).await?,
-            );
+            return self.single_user(&[], SYNCHRONOUS).await.map(drop);
         }
 
-        let sql = format!(
-            "{SYNCHRONOUS}{DISABLE}{COUNT_UNSAFE} OR subenabled OR subslotname IS NOT \
-             NULL;\n{LIST_DATABASES}"
-        );
-        let output = self.single_user(&[], &sql).await?;
-        check_safe(&output)?;
-
-        for database in single_user::hex_values(&output, "database") {
+        let sql = format!("{SYNCHRONOUS}{DISABLE}{}", single_user::select(DATABASES));
+        for database in self.single_user(&[], &sql).await? {
             let database = OsString::from_vec(database);
             let output = self.single_user_in(std::slice::from_ref(&database), FORGET_COPIES).await;
-            output
-                .and_then(|output| check_safe(&output))
-                .with_context(|| format!("in database '{}'", database.display()))?;
+            output.with_context(|| format!("in database '{}'", database.display()))?;
         }
 
         let owner = self.local.owner();
@@ -85,14 +71,6 @@ impl Launch<'_> {
         }
         Ok(())
     }
-}
-
-fn check_safe(output: &str) -> anyhow::Result<()> {
-    ensure!(
-        output.contains("unsafe: 0."),
-        "the cluster's subscriptions cannot be made safe: {output}"
-    );
-    Ok(())
 }
 
 /// Whether a prepared transaction has created a subscription. SQL cannot tell: the row is

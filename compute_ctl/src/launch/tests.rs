@@ -8,7 +8,7 @@ use wire::pages::Snapshot;
 use super::*;
 use crate::files::boot::{self, Subscriptions};
 use crate::launch::repair::Repairs;
-use crate::postgres::single_user::Locked;
+use crate::postgres::single_user::{Locked, NoDatabase, StatementFailed, select, texts};
 use crate::testing::{Stock, major};
 
 async fn value(client: &mut Client, sql: &str) -> String {
@@ -171,13 +171,11 @@ async fn single_user_mode_runs_no_code_of_a_databases_owner() {
 
     let mut launch = relaunch(&stock, "");
     let names = ["postgres".to_owned()];
-    let output = launch.single_user(&names, cron::READ).await.unwrap();
-    assert!(output.contains("tables=0"), "{output}");
+    let output = launch.single_user(&names, &cron::read()).await.unwrap();
+    assert_eq!(output, [b"tables=0"]);
 
-    let output = launch
-        .single_user(&names, "SELECT 'calls: ' || count(*) || '.' FROM public.calls\n")
-        .await
-        .unwrap();
+    let output =
+        launch.text_of("postgres", "SELECT 'calls: ' || count(*) || '.' FROM public.calls").await;
     assert!(output.contains("calls: 0."), "{output}");
 }
 
@@ -323,12 +321,11 @@ async fn a_subscription_that_a_prepared_transaction_created_does_not_count_as_de
     launch.single_user(&["postgres".to_owned()], "COMMIT PREPARED 'creates'\n").await.unwrap();
     launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap();
     let output = launch
-        .single_user(
-            &[],
-            "SELECT count(*) || ' with slots: ' || count(subslotname) FROM pg_subscription\n",
+        .text_of(
+            "postgres",
+            "SELECT count(*) || ' with slots: ' || count(subslotname) FROM pg_subscription",
         )
-        .await
-        .unwrap();
+        .await;
     assert!(output.contains("1 with slots: 0"), "{output}");
 }
 
@@ -383,11 +380,8 @@ async fn subscriptions_are_detached_in_a_database_whose_name_is_not_utf8() {
     let stock = stock_after("", &[create]).await;
     let mut launch = relaunch(&stock, "");
     let sql = "CREATE SUBSCRIPTION s CONNECTION '' PUBLICATION p WITH (connect = false)\n\
-               UPDATE pg_database SET datname = E'b\\374cher' WHERE datname = 'latin'\n\
-               SELECT 'subscriptions: ' || count(*) FROM pg_subscription, pg_database d \
-               WHERE subdbid = d.oid AND datname <> 'latin'\n";
-    let output = launch.single_user(&["latin".into()], sql).await.unwrap();
-    assert!(output.contains("subscriptions: 1"), "{output}");
+               UPDATE pg_database SET datname = E'b\\374cher' WHERE datname = 'latin'\n";
+    launch.single_user(&["latin".into()], sql).await.unwrap();
 
     launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap();
 }
@@ -408,7 +402,7 @@ async fn a_job_that_a_prepared_transaction_scheduled_does_not_count_as_moved() {
     let names = ["postgres".to_owned()];
     let start = cron::Start { timeline: stock.config.timeline_id, port: 5001, has_ancestors: true };
     let plan =
-        cron::Plan::new(&launch.single_user(&names, cron::READ).await.unwrap(), start).unwrap();
+        cron::Plan::new(&launch.single_user(&names, &cron::read()).await.unwrap(), start).unwrap();
     assert!(
         launch
             .single_user(&names, &plan.sql("postgres").unwrap())
@@ -567,9 +561,8 @@ async fn a_start_depends_on_nothing_that_an_owner_may_change() {
     stop(&mut postmaster).await;
 
     let output = launch
-        .single_user(&[], "SELECT 'slots: ' || count(subslotname) || '.' FROM pg_subscription\n")
-        .await
-        .unwrap();
+        .text_of("postgres", "SELECT 'slots: ' || count(subslotname) || '.' FROM pg_subscription")
+        .await;
     assert!(output.contains("slots: 0."), "{output}");
 }
 
@@ -598,4 +591,20 @@ async fn postgres_logs_on_after_its_log_directory_was_deleted() {
         ) => panic!("{error}"),
         found = timeout(Duration::from_secs(60), has_file()) => found.unwrap(),
     }
+}
+
+impl Launch<'_> {
+    pub(super) async fn text_of(&mut self, database: &str, query: &str) -> String {
+        texts(&self.single_user(&[database.into()], &select(query)).await.unwrap()).concat()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_user_mode_stops_at_the_first_error_and_names_its_kind() {
+    let stock = Stock::prepare(PgTimelineId(1)).await;
+    let mut launch = stock.launch("");
+    let error = launch.single_user(&[], "SELECT 1 / 0\nCREATE ROLE late\n").await.unwrap_err();
+    assert!(error.is::<StatementFailed>() && error.to_string().contains("22012"), "{error}");
+    assert_eq!(launch.text_of("postgres", "SELECT to_regrole('late') IS NULL").await, "true");
+    assert!(launch.single_user(&["missing".into()], "").await.unwrap_err().is::<NoDatabase>());
 }

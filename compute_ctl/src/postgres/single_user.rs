@@ -12,14 +12,33 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use pgformat::{Page, relmap};
 use types::Oid;
 
 use crate::postgres::pg_catalog::{self, PG_DATABASE};
 
-/// What Postgres says of a statement that `lock_timeout` ended.
-const LOCKED: &str = "due to lock timeout";
+/// Settings that each run needs: Postgres stops at the first error, and names its SQLSTATE.
+pub const SETTINGS: [&str; 2] = ["exit_on_error=on", "log_line_prefix=%e "];
+/// After this line, a statement that fails does not end the run.
+pub const TOLERATE_ERRORS: &str = "SET exit_on_error = off;\n";
+/// Postgres prints this before it reads a statement.
+const PROMPT: &str = "backend> ";
+const LOCK_NOT_AVAILABLE: &str = "55P03";
+const INVALID_CATALOG_NAME: &str = "3D000";
+
+/// The rows of all statements that [`select`] has made, each with one value.
+pub type Rows = Vec<Vec<u8>>;
+
+/// None of the named databases exists.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NoDatabase(String);
+
+/// A statement has failed. This is what Postgres has logged, with the SQLSTATE.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct StatementFailed(String);
 
 /// A prepared transaction is in the way. Either it holds a lock (nothing else can in single-user
 /// mode), or it has written what is to be changed.
@@ -28,15 +47,16 @@ const LOCKED: &str = "due to lock timeout";
 pub struct Locked;
 
 /// Runs `sql`, one statement per line, in the first of `databases` that exists, or in any if none
-/// is given, and returns what Postgres printed.
+/// is given, and returns its rows.
 ///
-/// `command` makes a `postgres --single` to which only the name of a database is to be added.
+/// `command` makes a `postgres --single` with [`SETTINGS`], to which only the name of a database is
+/// to be added.
 pub fn run(
     command: impl Fn() -> std::io::Result<Command>,
     data_dir: &Path,
     databases: &[OsString],
     sql: &str,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<Rows> {
     let is_any = databases.is_empty();
     let mut names = if is_any {
         vec![OsString::from("template1")]
@@ -48,17 +68,20 @@ pub fn run(
     let mut errors = String::new();
     loop {
         let Some(name) = names.pop() else {
+            ensure!(!has_error(&errors, INVALID_CATALOG_NAME), NoDatabase(errors));
             bail!("postgres does not run in single-user mode: {errors}")
         };
 
         let output = run_in(command()?, &name, sql)?;
         errors = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        if output.status.success() {
-            if errors.contains(LOCKED) {
-                tracing::warn!("single-user mode met a lock: {errors}");
-                return Err(Locked.into());
-            }
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        let printed = String::from_utf8_lossy(&output.stdout);
+        if has_error(&errors, LOCK_NOT_AVAILABLE) {
+            tracing::warn!("single-user mode met a lock: {errors}");
+            bail!(Locked);
+        }
+        if printed.contains(PROMPT) {
+            ensure!(output.status.success(), StatementFailed(errors));
+            return rows_in(&printed).context("postgres has printed a malformed row");
         }
 
         // `template1` may have been dropped. There is always some database: dropping one requires a
@@ -92,11 +115,23 @@ fn run_in(mut command: Command, database: &OsStr, sql: &str) -> anyhow::Result<O
     Ok(output?)
 }
 
-/// The bytes that Postgres printed for the column `name`. The query must give them in hexadecimal
-/// digits, since they may contain anything.
-pub fn hex_values(output: &str, name: &str) -> Vec<Vec<u8>> {
-    let label = format!("{name} = \"");
-    output.split(&label).skip(1).filter_map(|rest| parse_hex(rest.split('"').next()?)).collect()
+fn has_error(log: &str, sqlstate: &str) -> bool {
+    log.lines().any(|line| line.starts_with(sqlstate))
+}
+
+/// A line that adds the values in the first column of `query` to the [`Rows`] of a run, except for
+/// nulls. They are printed in hexadecimal digits, since they may contain anything.
+pub fn select(query: &str) -> String {
+    format!("SELECT encode(textsend(value::text), 'hex') AS varve_row FROM ({query}) q (value);\n")
+}
+
+fn rows_in(output: &str) -> Option<Rows> {
+    output.split("varve_row = \"").skip(1).map(|rest| parse_hex(rest.split_once('"')?.0)).collect()
+}
+
+/// Rows as text.
+pub fn texts(rows: &Rows) -> Vec<String> {
+    rows.iter().map(|row| String::from_utf8_lossy(row).into_owned()).collect()
 }
 
 fn parse_hex(text: &str) -> Option<Vec<u8>> {
@@ -152,17 +187,8 @@ mod tests {
 
     #[test]
     fn many_statements_may_have_many_answers() {
-        let sql = "SELECT 1;\n".repeat(100_000);
-        assert!(
-            run(|| Ok(shell("exec cat")), Path::new("/"), &["any".into()], &sql).unwrap() == sql
-        );
-    }
-
-    #[test]
-    fn a_statement_that_met_a_lock_has_failed() {
-        let script = "echo 'ERROR:  canceling statement due to lock timeout' >&2";
-        let error =
-            run(|| Ok(shell(script)), Path::new("/"), &["any".into()], "SELECT 1;\n").unwrap_err();
-        assert!(error.is::<Locked>(), "{error}");
+        let rows = "backend> varve_row = \"0a22\"\n".repeat(100_000);
+        let echoed = run(|| Ok(shell("exec cat")), Path::new("/"), &["any".into()], &rows);
+        assert!(echoed.unwrap() == vec![b"\n\""; 100_000]);
     }
 }

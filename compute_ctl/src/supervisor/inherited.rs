@@ -13,57 +13,39 @@ use crate::Config;
 use crate::endpoint::status::Board;
 use crate::launch::{Launch, cron, repair};
 use crate::page_client::PageSource;
+use crate::postgres::single_user::{NoDatabase, select, texts};
 
 /// Oid of `pg_foreign_server` (catalog/pg_foreign_server.h).
 const PG_FOREIGN_SERVER: Oid = 1417;
 
-/// Makes the owner of imported data if the configuration asks for that, and returns where the WAL
-/// of that work ends.
-pub async fn make_owner(
+/// Does the steps of a branch's preparation that the configuration asks for, and returns where
+/// their WAL ends. After a failure the branch must not start: its parent's passwords would open it,
+/// or its clients would see its parent's rows.
+pub async fn prepare(
     config: &Config,
     board: &Board,
     launch: &mut Launch<'_>,
 ) -> anyhow::Result<Option<Lsn>> {
-    let Some(owner) = &config.new_owner else { return Ok(None) };
-    let made = launch.make_owner(owner).await;
-    made.with_context(|| {
-        format!("the branch does not start, because it lacks the role '{}'", owner.role)
-    })?;
-
-    board.step("owner");
-    Ok(Some(launch.last_checkpoint_lsn().await?))
-}
-
-/// Replaces all passwords, if the configuration has a new one, and returns where the WAL of that
-/// work ends. After a failure the branch must not start: its parent's passwords would open it.
-pub async fn replace_passwords(
-    config: &Config,
-    board: &Board,
-    launch: &mut Launch<'_>,
-) -> anyhow::Result<Option<Lsn>> {
-    let Some(password) = &config.new_password else { return Ok(None) };
-    launch
-        .replace_passwords(password)
-        .await
-        .context("the branch does not start, because it cannot get a password of its own")?;
-
-    board.step("passwords");
-    Ok(Some(launch.last_checkpoint_lsn().await?))
-}
-
-/// Empties all tables if the configuration asks for that, and returns where the WAL of that work
-/// ends. After a failure the branch must not start: its clients would see its parent's rows.
-pub async fn empty_tables(
-    config: &Config,
-    board: &Board,
-    launch: &mut Launch<'_>,
-) -> anyhow::Result<Option<Lsn>> {
-    let Some(number) = config.schema_only else { return Ok(None) };
-    let emptied = launch.empty_tables(number).await;
-    emptied.context("the branch does not start, because its tables cannot be emptied")?;
-
-    board.step("tables");
-    Ok(Some(launch.last_checkpoint_lsn().await?))
+    let mut has_worked = false;
+    let mut note = |name, failure: &str, outcome: anyhow::Result<()>| {
+        has_worked = true;
+        board.step(name);
+        outcome.with_context(|| format!("the branch does not start, because {failure}"))
+    };
+    if let Some(owner) = &config.new_owner {
+        note("owner", "its owner's role cannot be made", launch.make_owner(owner).await)?;
+    }
+    if let Some(new) = &config.new_password {
+        note(
+            "passwords",
+            "it cannot get a password of its own",
+            launch.replace_passwords(new).await,
+        )?;
+    }
+    if let Some(number) = config.schema_only {
+        note("tables", "its tables cannot be emptied", launch.empty_tables(number).await)?;
+    }
+    if has_worked { launch.last_checkpoint_lsn().await.map(Some) } else { Ok(None) }
 }
 
 /// Keeps the jobs of `pg_cron` on this branch. If that fails, none of them runs.
@@ -85,9 +67,7 @@ pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>
             }
         }
         // Without their database there are no jobs.
-        Err(error)
-            if format!("{error:#}")
-                .contains(&format!("database \"{database}\" does not exist")) => {}
+        Err(error) if error.is::<NoDatabase>() => {}
         Err(error) => {
             launch.hold_jobs = true;
             let message = format!(
@@ -115,9 +95,9 @@ async fn point_jobs_here(
         has_ancestors: !config.ancestors.is_empty(),
     };
 
-    let plan = cron::Plan::new(&launch.single_user(&names, cron::READ).await?, start)?;
+    let plan = cron::Plan::new(&launch.single_user(&names, &cron::read()).await?, start)?;
     if let Some(sql) = plan.sql(database) {
-        cron::check_done(&launch.single_user(&names, &sql).await?)?;
+        launch.single_user(&names, &sql).await?;
     }
     Ok(plan.switched_off().iter().copied().collect())
 }
@@ -138,25 +118,21 @@ pub async fn report_foreign_servers(
         });
 
     // Only a server with a user mapping can be used. Without a host, libpq takes this machine.
-    let sql = format!(
-        "SELECT string_agg(translate(srvname, '\"', ''), ', ' ORDER BY srvname) AS servers FROM \
+    let sql = select(&format!(
+        "SELECT string_agg(srvname, ', ' ORDER BY srvname) FROM \
          pg_foreign_server WHERE oid IN (SELECT umserver FROM pg_user_mapping) AND NOT 'port={}' \
          = ANY (coalesce(srvoptions, '{{}}')) AND NOT EXISTS (SELECT FROM unnest(srvoptions) AS o \
          WHERE o ~ '^host(addr)?=' AND o !~* '=(localhost|127[.][0-9.]*|::1|/.*)$') AND EXISTS \
-         (SELECT FROM unnest(srvoptions) AS o WHERE o ~ '^(host|hostaddr|port|dbname)=');\n",
+         (SELECT FROM unnest(srvoptions) AS o WHERE o ~ '^(host|hostaddr|port|dbname)=')",
         launch.port()
-    );
+    ));
     for names in databases {
         let database = &names[0];
         let output = launch.single_user(&names, &sql).await.unwrap_or_else(|error| {
             tracing::warn!("cannot look for foreign servers in database '{database}': {error:#}");
-            String::new()
+            Vec::new()
         });
-        let Some((servers, _)) =
-            output.split_once("servers = \"").and_then(|(_, rest)| rest.split_once('"'))
-        else {
-            continue;
-        };
+        let Some(servers) = texts(&output).pop() else { continue };
 
         let message = format!(
             "in database '{database}', foreign servers that came with the branch lead to another \

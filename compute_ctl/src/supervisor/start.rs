@@ -163,9 +163,7 @@ pub async fn start(
         repair(board, &mut launch, &all_repairs).await;
         board.step("mending");
     }
-    let owner_made_at = inherited::make_owner(config, board, &mut launch).await?;
-    let passwords_replaced_at = inherited::replace_passwords(config, board, &mut launch).await?;
-    let emptied_at = inherited::empty_tables(config, board, &mut launch).await?;
+    let cleared_at = inherited::prepare(config, board, &mut launch).await?;
     inherited::secure_jobs(config, board, &mut launch).await;
     if boot.is_first && !config.is_cut_off {
         inherited::report_foreign_servers(board, &mut launch, &snapshot, &pages).await;
@@ -194,7 +192,7 @@ pub async fn start(
         since,
         has_kept_slots: !snapshot.slots.is_empty(),
         detached_at,
-        cleared_at: owner_made_at.max(passwords_replaced_at).max(emptied_at),
+        cleared_at,
         segment_size: boot.segment_size(),
     })
 }
