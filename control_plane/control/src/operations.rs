@@ -41,6 +41,10 @@ pub struct NewOperation {
     /// The node that runs it; any that has the role compute if absent.
     #[serde(default)]
     pub node: Option<String>,
+    /// See [`Operation::user`].
+    #[serde(default)]
+    #[schema(ignore)]
+    pub user: Option<u32>,
 }
 
 /// One operation.
@@ -56,6 +60,9 @@ pub struct OperationInfo {
     pub state: OperationState,
     /// The node that runs it, if the cluster has several hosts.
     pub node: Option<String>,
+    /// The id of the user on that node as whom it reads or writes files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<u32>,
     /// When it began.
     #[schema(value_type = String)]
     pub created_at: Timestamp,
@@ -92,6 +99,7 @@ pub fn describe(state: &SharedState, operation: &Operation) -> OperationInfo {
         subject,
         state: operation.state,
         node: node_id.map(|id| state.node.roster.get().name_of(id)),
+        user: operation.user,
         created_at: operation.created_at,
         ended_at: operation.ended_at,
         steps,
@@ -134,6 +142,7 @@ pub async fn begin(
         is_remote,
         created_at: Timestamp::now(),
         node_id,
+        user: new.user,
         // Only its first worker can tell that the caller has named no files there.
         has_local_files: node_id.is_some(),
         ..Operation::default()

@@ -275,10 +275,6 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
     {
         delete(state, name, true).await?;
         let message = format!("the project was not made: {error}");
-        let is_refused = error.message.contains("initdb failed");
-        if is_refused {
-            return Err(invalid(format!("{message}\nInstall the locale: 'locale -a' shows all")));
-        }
         return Err(ApiError { message, ..error });
     }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use node::shared::state::SharedState;
 use tokio_util::sync::CancellationToken;
 use wire::listener::Listener;
-use wire::sockets::Sockets;
 
 use crate::api;
 
@@ -26,21 +25,19 @@ pub async fn serve(state: Arc<SharedState>, shutdown: CancellationToken) -> anyh
     let _ = tokio::time::timeout(FIRST_READ_TIMEOUT, shutdown.run_until_cancelled(has_read)).await;
 
     let (sockets, address) = (state.cluster.sockets(), state.own_api());
-    let router = api::router(state)?;
+    let router = api::router(state.clone())?;
     // Bind last, so that a client that can connect can count on an answer.
     let listener = Listener::bind(&address, &sockets).await?;
 
     tokio::select! {
         () = wire::http_server::serve(listener, router, shutdown) => Ok(()),
-        () = keep_deleting_stale(&sockets) => unreachable!("deleting sockets never ends"),
+        () = keep_deleting_stale(&state) => unreachable!("deleting sockets never ends"),
     }
 }
 
-async fn keep_deleting_stale(sockets: &Sockets) {
+async fn keep_deleting_stale(state: &SharedState) {
+    let mut job = state.jobs.add("delete the sockets of ended processes", STALE_SOCKETS_INTERVAL);
     loop {
-        if let Err(error) = sockets.delete_stale() {
-            tracing::warn!("sockets of processes that have ended are not deleted: {error}");
-        }
-        tokio::time::sleep(STALE_SOCKETS_INTERVAL).await;
+        job.round(async { state.cluster.sockets().delete_stale() }).await;
     }
 }

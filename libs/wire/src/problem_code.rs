@@ -45,7 +45,7 @@ problem_codes! {
             "the source's WAL does not continue what was imported. Existing branches stay",
             "name a server that continues that WAL, or import it as a new project";
         ImportStopped = "import-stopped":
-            "an import of files or of a dump is not complete, and its command no longer reports",
+            "an import of files or of a dump is not complete, and no operation works on it",
             "repeat that command, or delete the project";
         LostByFailover = "lost-by-failover":
             "the source has failed over to a standby that lacked some WAL, which a branch keeps. \
@@ -114,6 +114,9 @@ problem_codes! {
         NoAnswer = "no-answer":
             "a process is running but does not answer",
             "see its log. If it hangs, end it with `kill -9`, and it is started again";
+        JobFailing = "job-failing":
+            "some background work of a node has failed for a minute, or hangs",
+            "remove the cause that the message names; the node keeps trying";
         TokensNotRenewed = "tokens-not-renewed":
             "the processes' tokens expire within days",
             "check `auth.key`, and the free space in the cluster's directory";

@@ -169,6 +169,14 @@ fn an_imported_project_keeps_its_source_its_script_and_its_beginning() {
     assert_eq!(main[0]["may_connect_out"], true);
 }
 
+/// `tests/released/make-recoveries` has stopped this cluster at the beginning of a recovery.
+#[test]
+fn stored_recoveries_go_on_and_operations_keep_their_results() {
+    let (cluster, facts) = open_with_facts("recoveries-1");
+    assert_eq!(["dev", "main"].map(|branch| cluster.sql(branch, "TABLE t")), ["2", "1"]);
+    assert_eq!(cluster.json(&["operation", "list"])[0]["result"]["lsn"], facts["exported"]);
+}
+
 /// `tests/released/make-pageservers` has made these projects on three hosts.
 #[test]
 fn projects_on_several_pageservers_are_restored_on_one_machine() {

@@ -49,6 +49,9 @@ pub async fn make(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
     let api = ApiClient::new(&address.ok_or(missing)?, &state.cluster, TIMEOUT);
     let path = format!("/v1/projects/{}/storage", main.project());
     api.post::<IgnoredAny>(&path, &()).await.map_err(|error| match error {
+        refusal if refusal.has_code(ErrorCode::ProjectInvalid) => {
+            ApiError::bad_request(ErrorCode::ProjectInvalid, refusal.to_string())
+        }
         CallError::Refused { status, body } => {
             ApiError::new(status, ErrorCode::Storage, body.message)
         }
@@ -118,9 +121,16 @@ async fn data_directory(
     let password = main.password.clone();
     let password = password.ok_or_else(|| ApiError::internal("the project has no password"))?;
     let (cluster, turn) = (state.cluster.clone(), state.process_lock("initdb").lock_owned().await);
-    blocking::run(move || {
+    let has_locale = project.origin.locale.is_some();
+    let making = blocking::run(move || {
         let _turn = turn;
-        initdb::for_project(&cluster, &postgres_dir, &project, &password.verifier)
+        Ok(initdb::for_project(&cluster, &postgres_dir, &project, &password.verifier))
+    });
+    making.await?.map_err(|error| {
+        if !has_locale || !error.is::<initdb::Refused>() {
+            return blocking::internal(error);
+        }
+        let message = format!("{error:#}\nInstall the locale: 'locale -a' shows all");
+        ApiError::bad_request(ErrorCode::ProjectInvalid, message)
     })
-    .await
 }

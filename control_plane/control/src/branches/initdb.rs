@@ -45,6 +45,11 @@ struct Scratch<'a> {
     ids: Option<(u32, u32)>,
 }
 
+/// `initdb` itself has failed, for example because a locale is missing.
+#[derive(Debug, thiserror::Error)]
+#[error("initdb failed")]
+pub struct Refused;
+
 /// The data directory of a new cluster's first project.
 pub fn for_cluster(cluster: &Cluster, roster: &Roster) -> anyhow::Result<Vec<u8>> {
     let (postgres_dir, major) = (&cluster.settings.postgres_dir, cluster.settings.postgres_version);
@@ -327,7 +332,7 @@ impl<'a> Scratch<'a> {
         command.args(options).arg("--pgdata").arg(self.data());
         command.args(["--auth-local=trust", "--auth-host=scram-sha-256"]);
         command.args(["--no-sync", "--no-instructions"]);
-        self.run(command, "").context("initdb failed")
+        self.run(command, "").context(Refused)
     }
 
     fn run_sql(&self, sql: &str) -> anyhow::Result<()> {

@@ -2,14 +2,15 @@
 //! costs no request to the object store.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::time::Duration;
 
 use catalog::branch::Stage;
 use catalog::roles::Role;
 use node::shared::state::SharedState;
 use planner::observed::storage::StorageReport;
-use tokio::time::sleep;
-use types::TimelineId;
+use types::{Generation, TimelineId};
+use wire::http::ApiError;
 
 use crate::branches::garbage;
 use crate::status::{self, ClusterStatus, Scope};
@@ -45,70 +46,73 @@ pub fn forget(state: &SharedState) {
 }
 
 async fn watch_disks(state: &SharedState) {
-    let mut last_generation = None;
+    let mut job = state.jobs.add("ask the safekeepers for their disks", FIRST_DISKS_INTERVAL);
+    let mut generation = None;
     loop {
-        let disks = state.storage.answering_members().await;
-        let generation = state.catalog.get().await.ok().map(|catalog| catalog.quorum.generation);
-        {
-            // A safekeeper that comes back may have missed branches, and any may have missed a new
-            // quorum.
-            let mut storage = state.node.storage.lock();
-            let has_returned = storage
-                .disks
-                .as_ref()
-                .is_none_or(|last| disks.iter().any(|disk| !last.contains(disk)));
-            storage.needs_repair |= has_returned || generation != last_generation;
-            (storage.disks, last_generation) = (Some(disks), generation);
-        }
-
-        sleep(if generation.is_some() { DISKS_INTERVAL } else { FIRST_DISKS_INTERVAL }).await;
+        job.round(note_disks(state, &mut generation)).await;
+        job.period = if generation.is_some() { DISKS_INTERVAL } else { FIRST_DISKS_INTERVAL };
     }
 }
 
-async fn watch_garbage(state: &SharedState) {
-    loop {
-        // A catalog that cannot be read, or a role that does not answer, is a problem of the
-        // cluster already.
-        if let Ok(catalog) = state.catalog.get().await {
-            let reduced =
-                catalog.branches.watched().filter(|branch| branch.stage == Stage::Reduced);
-            let mut parents: BTreeMap<_, Vec<TimelineId>> = BTreeMap::new();
-            for parent in reduced {
-                parents.entry(catalog.pageserver_of(parent)).or_default().push(parent.timeline_id);
-            }
-            let mut dropped = Vec::new();
-            for (id, parents) in parents {
-                dropped.extend(
-                    state.storage.pageserver(id).deleted(&parents).await.unwrap_or_default(),
-                );
-            }
-            let has_old_tombstones = garbage::has_old_tombstones(state).await;
+async fn note_disks(state: &SharedState, last: &mut Option<Generation>) -> Result<(), Infallible> {
+    let disks = state.storage.answering_members().await;
+    let generation = state.catalog.get().await.ok().map(|catalog| catalog.quorum.generation);
+    // A safekeeper that comes back may have missed branches, and any may have missed a new quorum.
+    let mut storage = state.node.storage.lock();
+    let has_returned =
+        storage.disks.as_ref().is_none_or(|known| disks.iter().any(|disk| !known.contains(disk)));
+    storage.needs_repair |= has_returned || generation != *last;
+    storage.disks = Some(disks);
+    *last = generation;
+    Ok(())
+}
 
-            let mut storage = state.node.storage.lock();
-            (storage.dropped_parents, storage.has_old_tombstones) = (dropped, has_old_tombstones);
-        }
-        sleep(GARBAGE_INTERVAL).await;
+async fn watch_garbage(state: &SharedState) {
+    let mut job = state.jobs.add("look for what deleted branches have left", GARBAGE_INTERVAL);
+    loop {
+        job.round(note_garbage(state)).await;
+    }
+}
+
+/// A catalog that cannot be read, or a role that does not answer, is a problem of the cluster
+/// already.
+async fn note_garbage(state: &SharedState) -> Result<(), Infallible> {
+    let Ok(catalog) = state.catalog.get().await else { return Ok(()) };
+    let mut parents: BTreeMap<_, Vec<TimelineId>> = BTreeMap::new();
+    for parent in catalog.branches.watched().filter(|branch| branch.stage == Stage::Reduced) {
+        parents.entry(catalog.pageserver_of(parent)).or_default().push(parent.timeline_id);
+    }
+    let mut dropped = Vec::new();
+    for (id, parents) in parents {
+        dropped.extend(state.storage.pageserver(id).deleted(&parents).await.unwrap_or_default());
+    }
+    let has_old_tombstones = garbage::has_old_tombstones(state).await;
+
+    let mut storage = state.node.storage.lock();
+    storage.dropped_parents = dropped;
+    storage.has_old_tombstones = has_old_tombstones;
+    Ok(())
+}
+
+async fn watch_timelines(state: &SharedState) {
+    let mut job = state.jobs.add("check all timelines", TIMELINES_INTERVAL);
+    loop {
+        let branches = state.catalog.get().await.map_or(0, |catalog| catalog.branches.len());
+        job.period = TIMELINES_INTERVAL + INTERVAL_PER_BRANCH * branches as u32;
+        job.round(note_timelines(state)).await;
     }
 }
 
 /// Collects the cluster's status, which also notes each position in WAL: it takes two observations
 /// to see that one makes no progress.
-async fn watch_timelines(state: &SharedState) {
-    loop {
-        let status = status::collect(state, Scope::All).await;
-        *state.troubled_timelines.lock() = status.as_ref().map(troubled).unwrap_or_default();
-        let (processes, timelines) =
-            status.map(|status| (status.processes, status.timelines)).unwrap_or_default();
-
-        let running = processes
-            .iter()
-            .filter(|process| process.running && process.record.role == Role::Safekeeper);
-        let running = running.count();
-        state.node.storage.lock().has_gaps =
-            timelines.iter().any(|timeline| timeline.safekeepers.len() < running);
-
-        sleep(TIMELINES_INTERVAL + INTERVAL_PER_BRANCH * timelines.len() as u32).await;
-    }
+async fn note_timelines(state: &SharedState) -> Result<(), ApiError> {
+    let status = status::collect(state, Scope::All).await?;
+    *state.troubled_timelines.lock() = troubled(&status);
+    let running = status.processes.iter().filter(|process| process.running);
+    let count = running.filter(|process| process.record.role == Role::Safekeeper).count();
+    state.node.storage.lock().has_gaps =
+        status.timelines.iter().any(|timeline| timeline.safekeepers.len() < count);
+    Ok(())
 }
 
 /// The timelines that some problem is about.

@@ -8,7 +8,9 @@ use consensus::{Configuration, Member, Report};
 use futures::future::join_all;
 use node::shared::state::SharedState;
 use node::shared::storage::{SafekeeperReport, damage_in};
+use planner::observed::view::View;
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep};
 use types::{NodeId, TimelineId};
 use wire::answers::until_enough;
 use wire::http::{ApiError, ErrorCode};
@@ -225,16 +227,17 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
 /// does not get to the safekeeper at the other, and the node in control may be that end. Several
 /// nodes may do this at once.
 pub async fn keep_filling_gaps_across_cuts(state: std::sync::Arc<SharedState>) {
+    let mut job = state.jobs.add("copy branches to a safekeeper behind a cut link", Duration::MAX);
+    let is_bridge = |view: &View| view.is_able(view.own_id) && view.bridges_cut();
     loop {
-        state
-            .node
-            .until(|view| (view.is_able(view.own_id) && view.bridges_cut()).then_some(()))
-            .await;
-        let began = tokio::time::Instant::now();
-        if let Err(error) = fill_gaps(&state).await {
-            tracing::warn!("a safekeeper behind a cut link lacks a branch: {error}");
-        }
-        // The safekeepers' answers grow with the number of branches.
-        tokio::time::sleep(Duration::from_secs(1).max(4 * began.elapsed())).await;
+        let began = Instant::now();
+        let filling =
+            async { if is_bridge(&state.node.view()) { fill_gaps(&state).await } else { Ok(()) } };
+        let next_turn = async {
+            // The safekeepers' answers grow with the number of branches.
+            sleep(Duration::from_secs(1).max(4 * began.elapsed())).await;
+            state.node.until(|view| is_bridge(view).then_some(())).await
+        };
+        job.round_until(filling, next_turn).await;
     }
 }

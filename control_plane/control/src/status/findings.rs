@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use catalog::Catalog;
 use catalog::roles::EndpointKind;
-use node::processes::api_client::CallError;
+use node::processes::api_client::{CallError, root_cause};
 use serde::{Deserialize, Serialize};
 use wire::compute::WAITING_FOR_QUORUM;
 use wire::problems::{Problem, ProblemCode};
@@ -81,9 +81,7 @@ impl Findings {
     pub fn add_no_answer(&mut self, process: &str, error: &CallError) {
         // Among nodes the address is a relay's, which means nothing to users.
         let reason = match error {
-            CallError::Unreachable { address, .. } => {
-                error.to_string().replacen(&format!("{address} does not answer: "), "", 1)
-            }
+            CallError::Unreachable { cause, .. } => root_cause(&**cause),
             CallError::Refused { .. } => error.to_string(),
         };
         let message = format!(

@@ -11,6 +11,7 @@ use node::directory::mistakes;
 use node::processes::Process;
 use node::processes::api_client::{ApiClient, CallError};
 use node::shared::gate::Gate;
+use node::shared::jobs::JobStatus;
 use node::shared::state::SharedState;
 use node::supervisor::computes;
 use planner::host::{duties, restarts};
@@ -42,6 +43,9 @@ pub struct MachineStatus {
     /// Its endpoints that may sleep.
     #[serde(default)]
     pub sleep: Vec<SleepStatus>,
+    /// Its background work.
+    #[serde(default)]
+    pub jobs: Vec<JobStatus>,
     /// What is wrong there.
     pub problems: Vec<ClusterProblem>,
     /// What the starts and stops of its computes have to tell. It needs no attention afterwards.
@@ -84,6 +88,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
         findings.add(CONTROL_PLANE, ProblemCode::ChangePending, "", message);
     }
     findings.add_all(CONTROL_PLANE, state.problems.list());
+    findings.add_all(CONTROL_PLANE, state.jobs.problems());
 
     if let Some(catalog) =
         state.catalog.get().await.ok().filter(|_| state.profile().listens_directly)
@@ -113,7 +118,15 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     }
     findings.add_all(name, state.node.problems.list());
     let sleep = sleep::of_machine(state);
-    MachineStatus { processes, caches, proxies, sleep, problems: findings.0, notices: notices.0 }
+    MachineStatus {
+        processes,
+        caches,
+        proxies,
+        sleep,
+        jobs: state.jobs.list(name),
+        problems: findings.0,
+        notices: notices.0,
+    }
 }
 
 /// The status of the machine of the node `id`, which is this one or one that it can call.
@@ -159,6 +172,7 @@ pub async fn collect_all(state: &SharedState) -> MachineStatus {
         all.caches.extend(machine.caches);
         all.proxies.extend(machine.proxies);
         all.sleep.extend(machine.sleep);
+        all.jobs.extend(machine.jobs);
         all.notices.extend(machine.notices);
         all.problems.extend(machine.problems);
     }

@@ -22,10 +22,11 @@ use consensus::Member;
 use futures::future::join_all;
 use node::directory::advice::Deployment;
 use node::processes::Process;
+use node::shared::jobs::JobStatus;
 use node::shared::lag::Follower;
 use node::shared::pageserver_client::PageserverStatus;
 use node::shared::state::SharedState;
-use node::shared::storage::SafekeeperReport;
+use node::shared::storage::{SafekeeperReport, damage_in};
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -71,6 +72,9 @@ pub struct ClusterStatus {
     /// The projects that are being imported, or follow a source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<ImportInfo>,
+    /// The background work of all nodes.
+    #[serde(default)]
+    pub jobs: Vec<JobStatus>,
     /// The operations that have not ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub operations: Vec<OperationInfo>,
@@ -256,7 +260,7 @@ async fn collect_with(
         let safekeepers = state.storage.safekeeper_reports_on(selection.as_deref());
         Some(tokio::join!(safekeepers, join_all(asked)))
     };
-    let (MachineStatus { processes, caches, proxies, sleep, problems, notices }, storage) =
+    let (MachineStatus { processes, caches, proxies, sleep, jobs, problems, notices }, storage) =
         tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
     let mut notices = Findings(notices);
@@ -323,6 +327,7 @@ async fn collect_with(
         caches,
         proxies,
         sleep,
+        jobs,
         imports,
         operations: active.map(|one| operations::describe(state, one)).collect(),
         timelines,
@@ -547,7 +552,7 @@ fn check_damage(
         findings.add(CONTROL_PLANE, ProblemCode::QuorumLost, &branch.name, message);
     }
 
-    let damage = node::shared::storage::damage_in(reports);
+    let damage = damage_in(reports);
     // This disk may have the newest log of a branch that waits for a recovery.
     let is_needed = |disk: Member| {
         catalog.unrecovered().any(|branch| damage.is_intact(disk, branch.timeline_id))

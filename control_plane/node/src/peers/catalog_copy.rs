@@ -27,7 +27,7 @@ use crate::shared::state::SharedState;
 
 /// After each write comes a pause that is this many times as long, since a catalog may be large.
 const PAUSE_FACTOR: u32 = 10;
-const ERROR_DELAY: Duration = Duration::from_secs(10);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Uses the copy if the node starts without the store, and then copies each new catalog.
 pub async fn run(state: Arc<SharedState>) {
@@ -36,10 +36,9 @@ pub async fn run(state: Arc<SharedState>) {
         () = fall_back(&state) => {}
     }
 
-    let mut copied = None;
+    let mut job = state.jobs.add("copy the catalog to this disk", Duration::MAX);
     loop {
-        let is_new = |view: &View| view.catalog.clone().filter(|new| Some(new.nonce) != copied);
-        let catalog = state.node.until(is_new).await;
+        let catalog = state.node.until(|view| view.catalog.clone()).await;
         let nonce = catalog.nonce;
         let file = state.cluster.dir.join(CATALOG_COPY_FILE);
         let began = Instant::now();
@@ -47,14 +46,14 @@ pub async fn run(state: Arc<SharedState>) {
             let (_, bytes) = CatalogFile::write(None, Catalog::clone(&catalog));
             Ok(wire::durable_file::write(&file, &bytes)?)
         });
-
-        if let Err(error) = writing.await {
-            tracing::warn!("the catalog is not copied to this disk: {error}");
-            sleep(ERROR_DELAY).await;
-        } else {
-            copied = Some(nonce);
-            sleep((began.elapsed() * PAUSE_FACTOR).min(ERROR_DELAY)).await;
-        }
+        let next_version = async {
+            sleep((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+            state
+                .node
+                .until(|view: &View| view.catalog.clone().filter(|new| new.nonce != nonce))
+                .await
+        };
+        job.round_until(writing, next_version).await;
     }
 }
 

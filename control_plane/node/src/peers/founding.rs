@@ -278,14 +278,14 @@ pub async fn replace_nodes(cluster: &Cluster, bucket: Arc<dyn Bucket>) -> anyhow
     Ok(())
 }
 
-/// The name of the node that has this directory.
-pub fn node_name(cluster: &Cluster) -> anyhow::Result<String> {
-    if let Some(name) = &cluster.settings.node {
-        return Ok(name.clone());
-    }
-    Ok(roster_store::read_copy(&cluster.dir)?
-        .unwrap_or_else(|| first_roster(cluster))
-        .name_of(FOUNDER))
+/// The number and the name of the node that has this directory.
+pub fn own_node(cluster: &Cluster) -> anyhow::Result<(NodeId, String)> {
+    let roster = roster_store::read_copy(&cluster.dir)?.unwrap_or_else(|| first_roster(cluster));
+    let id = match &cluster.settings.node {
+        Some(name) => roster.named(name)?.node_id,
+        None => FOUNDER,
+    };
+    Ok((id, roster.name_of(id)))
 }
 
 /// Stores the first superuser's password in the roster.

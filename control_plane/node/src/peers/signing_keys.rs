@@ -33,26 +33,17 @@ const NEXT_KEY_FILE: &str = "auth.next";
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the file with the key of generated passwords is compared with the key in memory.
 pub const PASSWORD_KEY_INTERVAL: Duration = Duration::from_secs(2);
-const ERROR_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs [`exchange`] after each change of the roster, and retries after errors.
 pub async fn run(state: Arc<SharedState>) {
-    let node = &state.node;
-    let mut rosters = node.roster.subscribe();
+    let mut job = state
+        .jobs
+        .add("rotate this node's signing key", Duration::MAX)
+        .failing_as(ProblemCode::KeyNotExchanged);
+    let mut rosters = state.node.roster.subscribe();
     loop {
         rosters.mark_unchanged();
-        if let Err(error) = exchange(&state.cluster, node).await {
-            node.problems.set(
-                ProblemCode::KeyNotExchanged,
-                "",
-                format!("its signing key cannot be rotated, and Varve keeps retrying: {error:#}"),
-            );
-            tokio::time::sleep(ERROR_DELAY).await;
-            continue;
-        }
-        node.problems.clear(ProblemCode::KeyNotExchanged, "");
-        // The sender lives as long as the node.
-        let _ = rosters.changed().await;
+        job.round_until(exchange(&state.cluster, &state.node), rosters.changed()).await;
     }
 }
 
@@ -112,22 +103,28 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
 /// Keeps the key of generated passwords both in memory and on disk. Another node passes it into
 /// memory, and a user or `varve key new-password-key` puts it on the disk.
 pub async fn keep_password_key(state: Arc<SharedState>) {
-    let (node, dir) = (&state.node, &state.cluster.dir);
-    let mut rosters = node.roster.subscribe();
+    let mut job = state.jobs.add("store the key of generated passwords", PASSWORD_KEY_INTERVAL);
+    let mut rosters = state.node.roster.subscribe();
     loop {
-        let roster = rosters.borrow_and_update().clone();
-        let (held, stored) = (*node.password_key.lock(), PasswordKey::read(dir));
-        if let Some(key) = held.into_iter().chain(stored).find(|key| key.fits(&roster)) {
-            *node.password_key.lock() = Some(key);
-            // A user's copy may be readable by others.
-            let file = std::fs::metadata(dir.join(password::KEY_FILE));
-            let is_private = file.is_ok_and(|file| file.mode() & 0o077 == 0);
-            if (stored != Some(key) || !is_private)
-                && let Err(error) = key.write(dir)
-            {
-                tracing::warn!("{error:#}");
-            }
-        }
-        let _ = timeout(PASSWORD_KEY_INTERVAL, rosters.changed()).await;
+        rosters.mark_unchanged();
+        job.round_until(
+            async { store_password_key(&state.node, &state.cluster.dir) },
+            rosters.changed(),
+        )
+        .await;
     }
+}
+
+fn store_password_key(node: &Node, dir: &std::path::Path) -> anyhow::Result<()> {
+    let held = *node.password_key.lock();
+    let stored = PasswordKey::read(dir);
+    let roster = node.roster.get();
+    let Some(key) = held.into_iter().chain(stored).find(|key| key.fits(&roster)) else {
+        return Ok(());
+    };
+    *node.password_key.lock() = Some(key);
+    // A user's copy may be readable by others.
+    let file = std::fs::metadata(dir.join(password::KEY_FILE));
+    let is_private = file.is_ok_and(|file| file.mode() & 0o077 == 0);
+    if stored == Some(key) && is_private { Ok(()) } else { key.write(dir) }
 }

@@ -61,7 +61,7 @@ impl CallError {
 }
 
 /// The innermost error: those around it only say that something failed.
-fn root_cause(mut cause: &(dyn std::error::Error + 'static)) -> String {
+pub fn root_cause(mut cause: &(dyn std::error::Error + 'static)) -> String {
     while let Some(source) = cause.source() {
         cause = source;
     }

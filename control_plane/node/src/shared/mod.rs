@@ -3,6 +3,7 @@
 pub mod blocking;
 pub mod clock;
 pub mod gate;
+pub mod jobs;
 pub mod lag;
 pub mod locks;
 pub mod node;

@@ -20,6 +20,7 @@ use wire::problems::Problems;
 use crate::directory::cluster::{Cluster, history_in};
 use crate::directory::settings::{self, Profile};
 use crate::processes::Processes;
+use crate::shared::jobs::Jobs;
 use crate::shared::lag::Lags;
 use crate::shared::locks::{ChangeLocks, NamedLocks, SharedQuestions};
 use crate::shared::node::Node;
@@ -49,6 +50,8 @@ pub struct SharedState {
 
     /// What is wrong in the control plane's own work.
     pub problems: Problems,
+    /// Its background work.
+    pub jobs: Jobs,
     /// Positions in WAL that should move, as the last polls found them.
     pub lags: Mutex<Lags>,
     /// The timelines that had problems at the last check of all.
@@ -86,6 +89,7 @@ impl SharedState {
             node,
             locks: ChangeLocks::default(),
             problems: Problems::default(),
+            jobs: Jobs::default(),
             lags: Mutex::default(),
             troubled_timelines: Mutex::default(),
             meter: Mutex::default(),

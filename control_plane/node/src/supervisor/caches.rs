@@ -17,7 +17,6 @@ use futures::future::join_all;
 use planner::host::budget::{self, Usage};
 use planner::host::duties;
 use planner::observed::view::View;
-use tokio::time::sleep;
 use wire::cache::{AgedBytes, CacheShare, CacheStatus, ProcessCache, disk_space};
 
 use crate::directory::local_dirs;
@@ -57,14 +56,15 @@ pub async fn run(state: Arc<SharedState>) {
 }
 
 async fn keep_sharing(state: &Arc<SharedState>, copies: &Arc<AllCopies>) {
+    let mut job = state.jobs.add("share the disk among the caches", INTERVAL);
     let mut caches = Caches::default();
     loop {
-        match round(state, caches.clone(), copies.clone()).await {
-            Ok(now) => caches = now,
-            Err(error) => tracing::debug!("the caches keep their shares: {error:#}"),
-        }
-        *state.caches.lock() = describe(&caches);
-        sleep(INTERVAL).await;
+        let sharing = async {
+            caches = round(state, caches.clone(), copies.clone()).await?;
+            *state.caches.lock() = describe(&caches);
+            anyhow::Ok(())
+        };
+        job.round(sharing).await;
     }
 }
 

@@ -99,21 +99,21 @@ fn running_endpoints(state: &SharedState) -> Vec<(String, SeenEndpoint)> {
 /// Deletes the pages of endpoints that are not here any more, and their logs once their branches
 /// are gone. A standalone node leaves that to the commands that delete and rename branches.
 pub async fn keep_sweeping(state: Arc<SharedState>) {
+    let mut job = state.jobs.add("delete the files of endpoints that have left", SWEEP_INTERVAL);
+    sleep(SWEEP_INTERVAL).await;
     loop {
-        sleep(SWEEP_INTERVAL).await;
-        if state.node.is_standalone() {
-            continue;
-        }
+        job.round(sweep_all(&state)).await;
+    }
+}
 
-        let entries = std::fs::read_dir(&state.cluster.dir).into_iter().flatten().flatten();
-        let ids: Vec<String> =
-            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-        for id in ids {
-            if let Err(error) = sweep(&state, &id).await {
-                tracing::warn!("files of an endpoint that has left stay for now: {error:#}");
-            }
+async fn sweep_all(state: &Arc<SharedState>) -> anyhow::Result<()> {
+    let mut outcome = Ok(());
+    if !state.node.is_standalone() {
+        for entry in Vec::from_iter(std::fs::read_dir(&state.cluster.dir)?.flatten()) {
+            outcome = outcome.and(sweep(state, &entry.file_name().to_string_lossy()).await);
         }
     }
+    outcome
 }
 
 async fn sweep(state: &SharedState, id: &str) -> anyhow::Result<()> {

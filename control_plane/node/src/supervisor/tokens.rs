@@ -14,7 +14,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use wire::auth::read_token;
 use wire::problems::ProblemCode;
 
@@ -85,31 +85,22 @@ fn restore_node_keys(state: &SharedState) -> anyhow::Result<()> {
 
 /// Renews tokens until the control plane ends.
 pub async fn keep_renewing(state: Arc<SharedState>) {
-    loop {
-        let due = Instant::now() + POLL_INTERVAL;
-        loop {
+    let mut job = state
+        .jobs
+        .add("renew the tokens, which expire within days", POLL_INTERVAL)
+        .failing_as(ProblemCode::TokensNotRenewed);
+    let loss_of_keys = || async {
+        sleep(KEYS_INTERVAL).await;
+        while tokio::fs::try_exists(state.cluster.public_keys_file()).await.unwrap_or(true) {
             sleep(KEYS_INTERVAL).await;
-            let has_keys =
-                tokio::fs::try_exists(state.cluster.public_keys_file()).await.unwrap_or(true);
-            if !has_keys || Instant::now() >= due {
-                break;
-            }
         }
-
+    };
+    // The node's start has just renewed them.
+    let _ = tokio::time::timeout(POLL_INTERVAL, loss_of_keys()).await;
+    loop {
         let shared = state.clone();
-        match blocking::run(move || {
-            restore_node_keys(&shared).and_then(|()| renew(&shared.cluster))
-        })
-        .await
-        {
-            Ok(()) => state.problems.clear(ProblemCode::TokensNotRenewed, ""),
-            Err(error) => {
-                _ = state.problems.set(
-                    ProblemCode::TokensNotRenewed,
-                    "",
-                    format!("tokens are not renewed, and expire within days: {error}"),
-                )
-            }
-        }
+        let renewing =
+            blocking::run(move || restore_node_keys(&shared).and_then(|()| renew(&shared.cluster)));
+        job.round_until(renewing, loss_of_keys()).await;
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use catalog::roles::CONTROL_PLANE;
 use planner::observed::view::View;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use types::NodeId;
 use wire::problems::ProblemCode;
 
 use crate::directory::private_files::make_private_dir;
@@ -52,6 +52,10 @@ impl WorkerDir {
         entries.map(|entry| WorkerDir(entry.path()))
     }
 
+    fn log(&self) -> PathBuf {
+        self.0.join("log")
+    }
+
     /// Takes its lock, unless a worker has that.
     pub fn lock(&self) -> io::Result<Option<File>> {
         let file = File::open(&self.0)?;
@@ -77,7 +81,7 @@ impl WorkerDir {
     pub fn read(&self, from: u64) -> Output {
         let mut bytes = Vec::new();
         // There is no log before the first worker.
-        let _ = File::open(self.0.join("log")).and_then(|mut log| {
+        let _ = File::open(self.log()).and_then(|mut log| {
             log.seek(SeekFrom::Start(from))?;
             log.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)
         });
@@ -97,46 +101,75 @@ pub async fn run(state: Arc<SharedState>) {
     let own = |view: &View| {
         let active = view.catalog.iter().flat_map(|catalog| catalog.active_operations());
         let own = active.filter(|one| one.node_id == Some(view.own_id) && !view.own().is_stopping);
-        Vec::from_iter(own.map(|operation| operation.id.clone()))
+        Vec::from_iter(own.map(|operation| (operation.id.clone(), operation.user)))
     };
+    let mut job = state
+        .jobs
+        .add("start the workers of operations", POLL_INTERVAL)
+        .failing_as(ProblemCode::JobFailing);
     loop {
         let ids = own(&state.node.view());
-        let failures =
-            Vec::from_iter(ids.iter().filter_map(|id| start_if_needed(&state, id).err()));
-        match failures.first() {
-            Some(error) => {
-                let message = format!("it cannot start the worker of an operation: {error:#}");
-                state.problems.set(ProblemCode::Waiting, "operations", message);
-            }
-            None => state.problems.clear(ProblemCode::Waiting, "operations"),
-        }
-        let _ =
-            timeout(POLL_INTERVAL, state.node.until(|view| (own(view) != ids).then_some(()))).await;
+        let starting = async { start_all(&state, &ids) };
+        job.round_until(starting, state.node.until(|view| (own(view) != ids).then_some(()))).await;
     }
 }
 
-fn start_if_needed(state: &SharedState, id: &str) -> anyhow::Result<()> {
-    let dir = WorkerDir::of(&state.cluster.dir, id);
-    if dir.has_worker() || state.processes.is_stopped(CONTROL_PLANE) {
-        return Ok(());
-    }
-    if let Some(catalog) = state.node.view().catalog {
-        let is_listed =
-            |old: &WorkerDir| catalog.operations.iter().any(|one| old.0.ends_with(&one.id));
-        for old in WorkerDir::all(&state.cluster.dir).filter(|old| !is_listed(old)) {
-            fs::remove_dir_all(old.0)?;
+fn start_all(state: &SharedState, operations: &[(String, Option<u32>)]) -> anyhow::Result<()> {
+    let node_dir = &state.cluster.dir;
+    let mut waiting = None;
+    for (id, user) in operations {
+        let dir = WorkerDir::of(node_dir, id);
+        if dir.has_worker() || state.processes.is_stopped(CONTROL_PLANE) {
+            continue;
+        }
+        if !dir.log().exists() {
+            delete_forgotten(state)?;
+            fs::create_dir_all(&dir.0)?;
+            make_private_dir(&dir.0, None)?;
+            File::create(dir.log())?;
+        }
+        match user.filter(|user| *user != own_user()) {
+            Some(user) => {
+                waiting = Some(format!(
+                    "run 'varve operation wait {id}' on this host as the user with the id {user}"
+                ))
+            }
+            None => start(node_dir, id, state.node.id())?,
         }
     }
 
-    fs::create_dir_all(&dir.0)?;
-    make_private_dir(&dir.0, None)?;
-    let mut command = background::command(&["operation", "work", id], &dir.0.join("log"))?;
-    command
-        .arg(state.node.id().to_string())
-        .arg("--dir")
-        .arg(&state.cluster.dir)
-        .env("VARVE_REQUEST_ID", id);
-    background::hide_store_keys(&mut command);
-    tokio::process::Command::from(command).spawn()?;
+    match waiting {
+        Some(advice) => {
+            let message = format!("an operation needs another user's rights: {advice}");
+            state.problems.set(ProblemCode::Waiting, "operations", message);
+        }
+        None => state.problems.clear(ProblemCode::Waiting, "operations"),
+    }
+    Ok(())
+}
+
+fn delete_forgotten(state: &SharedState) -> io::Result<()> {
+    let Some(catalog) = state.node.view().catalog else { return Ok(()) };
+    let is_listed = |dir: &WorkerDir| catalog.operations.iter().any(|one| dir.0.ends_with(&one.id));
+    WorkerDir::all(&state.cluster.dir)
+        .filter(|dir| !is_listed(dir))
+        .try_for_each(|dir| fs::remove_dir_all(dir.0))
+}
+
+/// The id of this process's user.
+pub fn own_user() -> u32 {
+    rustix::process::geteuid().as_raw()
+}
+
+/// Starts a worker for the operation `id`, if the node has prepared for one and none runs.
+pub fn start(node_dir: &Path, id: &str, node_id: NodeId) -> anyhow::Result<()> {
+    let dir = WorkerDir::of(node_dir, id);
+    if dir.log().exists() && !dir.has_worker() {
+        let mut command =
+            background::command(&["operation", "work", id, &node_id.to_string()], &dir.log())?;
+        command.arg("--dir").arg(node_dir).env("VARVE_REQUEST_ID", id);
+        background::hide_store_keys(&mut command);
+        tokio::process::Command::from(command).spawn()?;
+    }
     Ok(())
 }

@@ -103,6 +103,7 @@ impl Kind for ExportBranch {
         ("writing the files", Self::write),
         ("completing the directory", Self::complete),
     ];
+    const RUNS_AS_CALLER: bool = true;
     type Made = Exported;
 
     fn clean_up(&self, worker: &Worker, made: &Exported) -> anyhow::Result<()> {

@@ -53,6 +53,7 @@ impl Kind for ImportFiles {
     const NAME: &str = "import-files";
     const STEPS: &[Step<Self>] =
         &[("checking the files", Self::check), ("copying the files", Self::copy)];
+    const RUNS_AS_CALLER: bool = true;
     type Made = Begun;
 
     fn clean_up(&self, worker: &Worker, begun: &Begun) -> anyhow::Result<()> {

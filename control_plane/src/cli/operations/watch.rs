@@ -1,5 +1,6 @@
 //! Begins an operation for a command, and shows what it does.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -9,7 +10,8 @@ use control::imports::Server;
 use control::operations::{NewOperation, OperationInfo};
 use indicatif::BinaryBytes;
 use node::peers::founding;
-use node::supervisor::workers::Output;
+use node::processes::{CLUSTER, Processes};
+use node::supervisor::workers::{self, Output};
 use tokio::time::{sleep, timeout};
 
 use super::worker::Kind;
@@ -57,7 +59,8 @@ pub fn run<K: Kind>(
         subject: subject.into(),
         parameters: serde_json::from_value(serde_json::to_value(kind)?)?,
         source,
-        node: session.cluster().ok().map(founding::node_name).transpose()?,
+        node: session.cluster().ok().map(founding::own_node).transpose()?.map(|(_, name)| name),
+        user: (K::RUNS_AS_CALLER && session.cluster().is_ok()).then(workers::own_user),
     };
     let _signals = interrupt::defer();
     let first = session.wait_despite_signal(session.api.post("/v1/operations", &new))?;
@@ -139,6 +142,7 @@ impl Watcher<'_> {
                 return Ok(());
             }
 
+            self.start_own_worker()?;
             sleep(POLL_INTERVAL).await;
             match self.session.api.get::<OperationInfo>(&path_of(&self.info.id), &[]).await {
                 Ok(info) => {
@@ -154,6 +158,19 @@ impl Watcher<'_> {
                 Err(_) => {}
             }
         }
+    }
+
+    /// A node cannot start a worker that needs this user's rights, unless it is this user's.
+    fn start_own_worker(&self) -> anyhow::Result<()> {
+        let user = workers::own_user();
+        if let Ok(cluster) = self.session.cluster()
+            && self.info.user == Some(user)
+            && cluster.public_keys_file().metadata().is_ok_and(|file| file.uid() != user)
+            && !Processes::new(&cluster.dir).is_stopped(CLUSTER)
+        {
+            workers::start(&cluster.dir, &self.info.id, founding::own_node(cluster)?.0)?;
+        }
+        Ok(())
     }
 
     async fn show_output(&mut self) {

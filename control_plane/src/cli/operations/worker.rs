@@ -40,6 +40,8 @@ pub trait Kind: Serialize + DeserializeOwned + 'static {
     /// The first makes the checks that a command waits for even with `--no-wait`. A later version
     /// must keep their order, since it may find an operation unfinished.
     const STEPS: &[Step<Self>];
+    /// Whether the steps need the rights of the user who has begun them.
+    const RUNS_AS_CALLER: bool = false;
     /// What the steps pass on to each other, and in the end to the user.
     type Made: Default + Serialize + DeserializeOwned;
 

@@ -4,8 +4,7 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use harness::far_store::Distance;
-use harness::{Hosts, eventually};
+use harness::{Distance, Hosts, eventually};
 use serde_json::Value;
 
 /// Projects that are made at the same time.

@@ -1,0 +1,175 @@
+//! The rounds of a node's background work: their period, their wake-ups, the backoff after a
+//! failure, and their last results for `varve status`.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+use types::Backoff;
+use wire::problems::{Problem, ProblemCode};
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
+/// A job without a problem code of its own is a problem once it has failed for this long.
+const FAILURES_MAX: Duration = Duration::from_secs(60);
+/// So is any job whose round takes this long.
+const ROUND_MAX: Duration = Duration::from_secs(600);
+
+/// One job of one node.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct JobStatus {
+    /// Its node.
+    pub node: String,
+    /// What it does.
+    pub name: String,
+    /// Whether it is in the middle of a round.
+    pub is_running: bool,
+    /// The time since its last round began.
+    pub age_seconds: u64,
+    /// Why the last round that has ended has failed.
+    pub error: Option<String>,
+}
+
+struct Record {
+    code: Option<ProblemCode>,
+    began_at: Instant,
+    is_running: bool,
+    /// The last error, and since when all rounds have failed.
+    failure: Option<(String, Instant)>,
+}
+
+/// The jobs that a node has now.
+#[derive(Default)]
+pub struct Jobs(Mutex<BTreeMap<&'static str, Record>>);
+
+/// Runs the rounds of one job. The job is listed until this is dropped.
+pub struct Job<'a> {
+    jobs: &'a Jobs,
+    name: &'static str,
+    /// The pause after a round that has succeeded.
+    pub period: Duration,
+    backoff: Backoff,
+}
+
+impl Jobs {
+    /// Adds a job. Its `name` completes the sentence "Varve cannot …".
+    pub fn add(&self, name: &'static str, period: Duration) -> Job<'_> {
+        let record =
+            Record { code: None, began_at: Instant::now(), is_running: false, failure: None };
+        self.0.lock().insert(name, record);
+        Job { jobs: self, name, period, backoff: BACKOFF }
+    }
+
+    /// All jobs, for the status of the node with this name.
+    pub fn list(&self, node: &str) -> Vec<JobStatus> {
+        let describe = |(name, record): (&&str, &Record)| JobStatus {
+            node: node.into(),
+            name: (*name).into(),
+            is_running: record.is_running,
+            age_seconds: record.began_at.elapsed().as_secs(),
+            error: record.failure.as_ref().map(|(error, _)| error.clone()),
+        };
+        self.0.lock().iter().map(describe).collect()
+    }
+
+    /// The jobs that fail or hang.
+    pub fn problems(&self) -> Vec<Problem> {
+        let check = |(name, record): (&&str, &Record)| {
+            let message = match &record.failure {
+                _ if record.is_running && record.began_at.elapsed() > ROUND_MAX => {
+                    format!(
+                        "an attempt to {name} has taken {} s so far",
+                        record.began_at.elapsed().as_secs()
+                    )
+                }
+                Some((error, since)) if record.code.is_some() || since.elapsed() > FAILURES_MAX => {
+                    format!("Varve cannot {name}, and keeps retrying: {error}")
+                }
+                _ => return None,
+            };
+            let (code, subject) =
+                record.code.map_or((ProblemCode::JobFailing, *name), |code| (code, ""));
+            Some(Problem { code: code.into(), subject: subject.into(), message })
+        };
+        self.0.lock().iter().filter_map(check).collect()
+    }
+}
+
+impl Job<'_> {
+    /// Makes each failure a problem with this code, at once.
+    #[must_use]
+    pub fn failing_as(self, code: ProblemCode) -> Self {
+        self.change(|record| record.code = Some(code));
+        self
+    }
+
+    /// Does one round of `work`, and waits until the next is due.
+    pub async fn round<E: Display>(&mut self, work: impl Future<Output = Result<(), E>>) {
+        self.round_until(work, std::future::pending::<()>()).await;
+    }
+
+    /// The same. After a success, the next round is also due when `wake_up` completes.
+    pub async fn round_until<E: Display>(
+        &mut self,
+        work: impl Future<Output = Result<(), E>>,
+        wake_up: impl Future,
+    ) {
+        self.change(|record| {
+            record.began_at = Instant::now();
+            record.is_running = true;
+        });
+        let error = work.await.err().map(|error| format!("{error:#}"));
+        self.change(|record| {
+            let since = record.failure.take().map(|(_, since)| since);
+            if let (Some(error), None) = (&error, since) {
+                tracing::warn!("cannot {}: {error}", self.name);
+            }
+            record.failure = error.clone().map(|error| (error, since.unwrap_or_else(Instant::now)));
+            record.is_running = false;
+        });
+
+        if error.is_some() {
+            return sleep(self.backoff.next_delay()).await;
+        }
+        self.backoff = BACKOFF;
+        let _ = timeout(self.period, wake_up).await;
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Record)) {
+        self.jobs.0.lock().get_mut(self.name).map(change);
+    }
+}
+
+impl Drop for Job<'_> {
+    fn drop(&mut self) {
+        self.jobs.0.lock().remove(self.name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_that_keeps_failing_or_hangs_is_a_problem_until_it_succeeds() {
+        let jobs = Jobs::default();
+        let mut job = jobs.add("sweep", Duration::from_secs(5));
+        let mut rounds = 0;
+        while jobs.problems().is_empty() {
+            job.round(async { Err("no room") }).await;
+            rounds += 1;
+        }
+        assert!((8..30).contains(&rounds), "{rounds}");
+        assert_eq!(jobs.problems()[0].message, "Varve cannot sweep, and keeps retrying: no room");
+
+        job.round(async { anyhow::Ok(()) }).await;
+        assert_eq!(jobs.problems(), []);
+        let _ =
+            timeout(2 * ROUND_MAX, job.round(std::future::pending::<anyhow::Result<()>>())).await;
+        assert_eq!(jobs.problems().len(), 1);
+        drop(job);
+        assert!(jobs.list("").is_empty());
+    }
+}
