@@ -1,8 +1,8 @@
 //! Long work that consists of steps, such as an upgrade. No IO.
 //!
-//! A *worker* on one node does the steps, and each is recorded after it has been done. After a crash
-//! the next worker repeats the first step that is not recorded, so every step can be repeated, also
-//! from its middle. Only the worker knows what the steps of a kind are.
+//! A *worker* on one node does the steps, and each is recorded after it has been done. After a
+//! crash the next worker repeats the first step that is not recorded, so every step can be
+//! repeated, also from its middle. Only the worker knows what the steps of a kind are.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};

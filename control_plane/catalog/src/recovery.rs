@@ -1,8 +1,8 @@
 //! The changes of the catalog that take timelines out of the quorum, and back into it. No IO.
 //!
 //! One put decides that the cluster goes on without what is lost. After that each timeline is
-//! recovered by itself, after its ancestors, and has a put of its own. Until then it has no endpoint,
-//! and only its recovery tells safekeepers its quorum.
+//! recovered by itself, after its ancestors, and has a put of its own. Until then it has no
+//! endpoint, and only its recovery tells safekeepers its quorum.
 
 use consensus::{Configuration, ConfigurationError, Member};
 use jiff::Timestamp;

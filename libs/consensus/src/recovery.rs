@@ -1,7 +1,7 @@
 //! Which log a timeline continues from after the loss of its quorum.
 //!
-//! There is one rule, that of elections: the log whose last term is highest is the newest, and among
-//! those the longest. It holds for members' disks, old copies of them and the archive alike.
+//! There is one rule, that of elections: the log whose last term is highest is the newest, and
+//! among those the longest. It holds for members' disks, old copies of them and the archive alike.
 
 use types::{Lsn, Term};
 

@@ -4,6 +4,7 @@ use std::fs;
 
 use harness::source::{ROWS, Source};
 use harness::{Cluster, Hosts, eventually, postgres_dir};
+use serde_json::json;
 
 const BLOCKED: &str = "SELECT count(*) FROM pg_locks WHERE NOT granted";
 
@@ -50,17 +51,16 @@ fn a_key_begins_a_dump_that_outlasts_a_stop_of_the_cluster_and_it_names_no_files
 
     let dir = source.path("other");
     for (kind, subject, parameters) in [
-        ("export", &*dir, serde_json::json!({ "branch": "main" })),
-        ("import-files", "new", serde_json::json!({ "path": dir })),
-        ("upgrade", "new", serde_json::json!({ "branch": "main", "to": 19, "postgres_dir": dir })),
+        ("export", &*dir, json!({ "branch": "main" })),
+        ("import-files", "new", json!({ "path": dir })),
+        ("upgrade", "new", json!({ "branch": "main", "to": 19, "postgres_dir": dir })),
     ] {
-        let id = begin(
-            serde_json::json!({ "kind": kind, "subject": subject, "parameters": parameters }),
-        );
+        let id = begin(json!({ "kind": kind, "subject": subject, "parameters": parameters }));
         assert!(cluster.refused(&["operation", "wait", &id]).1.contains("cannot name files"));
     }
 
-    let new = serde_json::json!({ "kind": "import-dump", "subject": "prod", "source": { "url": source.admin() } });
+    let new =
+        json!({ "kind": "import-dump", "subject": "prod", "source": { "url": source.admin() } });
     let id = begin(new.clone());
     source.await_answer(BLOCKED, "1");
     assert_eq!(begin(new), id);

@@ -5,6 +5,7 @@ use types::NodeId;
 use wire::http::{Admin, ErrorBody, Json, Path, Query};
 
 use super::{Answer, Shared, to_the_end};
+use crate::branches::branch_reconciler::await_recoveries;
 use crate::safekeepers::lost_quorum::{self, Recovered};
 use crate::safekeepers::membership::{self, Safekeeper};
 
@@ -77,7 +78,7 @@ pub async fn recover_safekeepers(
 ) -> Answer<Vec<Recovered>> {
     let recover = async move {
         let branches = lost_quorum::begin(&state).await?;
-        if query.no_wait { Ok(vec![]) } else { lost_quorum::await_all(&state, branches).await }
+        if query.no_wait { Ok(vec![]) } else { await_recoveries(&state, branches).await }
     };
     to_the_end(recover).await.map(Json)
 }

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use catalog::Catalog;
-use catalog::branch::{Branch, Stage};
+use catalog::branch::{Branch, BranchId, Recovery, Stage};
 
 use node::shared::state::SharedState;
 use planner::actions::Step;
@@ -23,6 +23,7 @@ use wire::http::ApiError;
 use wire::problems::ProblemCode;
 
 use crate::branches::{first_data, retention_reconciler};
+use crate::safekeepers::lost_quorum::Recovered;
 use crate::safekeepers::{copies, recovery};
 use crate::{endpoints, usage};
 
@@ -93,6 +94,44 @@ pub async fn recover(state: &SharedState, id: TimelineId) -> Result<(), ApiError
         })?;
     }
     Ok(())
+}
+
+/// Waits until these branches are recovered. One that fails holds up no other, and is named at the
+/// end.
+pub async fn await_recoveries(
+    state: &SharedState,
+    ids: Vec<BranchId>,
+) -> Result<Vec<Recovered>, ApiError> {
+    let mut recovered = Vec::new();
+    let mut failures = Vec::new();
+    for id in ids {
+        let Some(seen) = state.catalog.get().await?.branches.live(id).cloned() else { continue };
+        let outcome = recover(state, seen.timeline_id).await;
+        let catalog = state.catalog.get().await?;
+        let Some(now) = catalog.branches.live(id) else { continue };
+        let branch = now.name.clone();
+        match now.recovery {
+            Some(Recovery::Resumed { lsn }) => {
+                recovered.push(Recovered { branch, lsn, begins_again: false })
+            }
+            Some(Recovery::BeganAgain) => {
+                recovered.push(Recovered { branch, lsn: now.start_lsn, begins_again: true })
+            }
+            // Nobody waits for a deleted project.
+            _ if catalog.check_project(now.project()).is_err() => {}
+            _ => failures.extend(outcome.err()),
+        }
+    }
+
+    recovered.sort_by(|one, other| one.branch.cmp(&other.branch));
+    let Some(first) = failures.first() else { return Ok(recovered) };
+    let message = format!(
+        "{} of {} branches are recovered. Varve keeps trying the others, which 'varve status' \
+         names. {first}",
+        recovered.len(),
+        recovered.len() + failures.len()
+    );
+    Err(ApiError { message, ..first.clone() })
 }
 
 /// Returns once the branch `name` has its storage, for a request that needs that.

@@ -10,7 +10,7 @@
 //! one, also after a crash.
 
 use catalog::Catalog;
-use catalog::branch::{BranchId, Recovery};
+use catalog::branch::BranchId;
 use catalog::feature_level::FeatureLevel;
 use catalog::roles::safekeeper_id;
 use consensus::{Configuration, Member};
@@ -18,8 +18,6 @@ use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
 use types::Lsn;
 use wire::http::{ApiError, ErrorCode};
-
-use crate::branches::branch_reconciler;
 
 /// A branch that goes on after its quorum was lost.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -115,44 +113,6 @@ pub async fn begin(state: &SharedState) -> Result<Vec<BranchId>, ApiError> {
     let waiting = state.catalog.update(begin).await?;
     state.update_view().await;
     Ok(waiting)
-}
-
-/// Waits until these branches are recovered. One that fails holds up no other, and is named at the
-/// end.
-pub async fn await_all(
-    state: &SharedState,
-    ids: Vec<BranchId>,
-) -> Result<Vec<Recovered>, ApiError> {
-    let mut recovered = Vec::new();
-    let mut failures = Vec::new();
-    for id in ids {
-        let Some(seen) = state.catalog.get().await?.branches.live(id).cloned() else { continue };
-        let outcome = branch_reconciler::recover(state, seen.timeline_id).await;
-        let catalog = state.catalog.get().await?;
-        let Some(now) = catalog.branches.live(id) else { continue };
-        let branch = now.name.clone();
-        match now.recovery {
-            Some(Recovery::Resumed { lsn }) => {
-                recovered.push(Recovered { branch, lsn, begins_again: false })
-            }
-            Some(Recovery::BeganAgain) => {
-                recovered.push(Recovered { branch, lsn: now.start_lsn, begins_again: true })
-            }
-            // Nobody waits for a deleted project.
-            _ if catalog.check_project(now.project()).is_err() => {}
-            _ => failures.extend(outcome.err()),
-        }
-    }
-
-    recovered.sort_by(|one, other| one.branch.cmp(&other.branch));
-    let Some(first) = failures.first() else { return Ok(recovered) };
-    let message = format!(
-        "{} of {} branches are recovered. Varve keeps trying the others, which 'varve status' \
-         names. {first}",
-        recovered.len(),
-        recovered.len() + failures.len()
-    );
-    Err(ApiError { message, ..first.clone() })
 }
 
 #[cfg(test)]

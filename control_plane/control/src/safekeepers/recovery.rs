@@ -141,7 +141,8 @@ async fn make_log(
             }
             RecoveryState::Done(log) => return Ok(log),
             RecoveryState::Failed => {
-                let message = "some safekeepers do not answer, or have damaged files of it. 'varve status' names them";
+                let message = "some safekeepers do not answer, or have damaged files of it. \
+                               'varve status' names them";
                 return Err(
                     first_refusal.unwrap_or(ApiError::unavailable(ErrorCode::NoQuorum, message))
                 );

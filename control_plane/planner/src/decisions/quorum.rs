@@ -119,9 +119,9 @@ fn plan_repair(storage: &StorageReport, quorum_works: bool, plan: &mut Plan) {
     }
 }
 
-/// The next step towards the [`wanted_members`]. Members that are gone are replaced before any other
-/// leaves. That one may have the last intact copy of a timeline, whose recovery in turn needs all
-/// members to answer.
+/// The next step towards the [`wanted_members`]. Members that are gone are replaced before any
+/// other leaves. That one may have the last intact copy of a timeline, whose recovery in turn needs
+/// all members to answer.
 fn next_members(
     roster: &Roster,
     members: &[Member],

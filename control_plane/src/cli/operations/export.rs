@@ -181,8 +181,8 @@ impl ExportBranch {
         Ok(durable_file::sync_dir(place)?)
     }
 
-    /// Fills the directory `target`, which will have the absolute path `place`. Returns the position
-    /// that it has, and all settings that users have made for the branch.
+    /// Fills the directory `target`, which will have the absolute path `place`. Returns the
+    /// position that it has, and all settings that users have made for the branch.
     pub(super) fn write_into(
         &self,
         worker: &Worker,
@@ -200,8 +200,9 @@ impl ExportBranch {
             let (config, _token) = storage::open(session, name, Scope::Replica)?;
             // This has a runtime of its own, whose end waits for the threads that write.
             let written = block_on(async {
+                let writing = compute_ctl::export(&config, end.lsn, target, place);
                 tokio::select! {
-                    outcome = interrupt::wait(compute_ctl::export(&config, end.lsn, target, place)) => outcome?,
+                    outcome = interrupt::wait(writing) => outcome?,
                     never = keep_reporting(worker, target) => match never {},
                 }
             });
@@ -211,7 +212,8 @@ impl ExportBranch {
                 .any(|file| file.file_name().as_encoded_bytes().ends_with(b"_init"))
             {
                 warn(
-                    "unlogged tables come along empty. To keep the rows of one: ALTER TABLE … SET LOGGED",
+                    "unlogged tables come along empty. To keep the rows of one: \
+                     ALTER TABLE … SET LOGGED",
                 );
             }
             Ok((created.branch.start_lsn, settings))

@@ -45,8 +45,8 @@ pub fn path_of(id: &str) -> String {
     format!("/v1/operations/{}", branch_name::encode(id))
 }
 
-/// Begins an operation, on this host if that is one of the cluster's, and shows what it does. Ctrl-C
-/// and `kill` cancel it. The loss of the terminal does not.
+/// Begins an operation, on this host if that is one of the cluster's, and shows what it does.
+/// Ctrl-C and `kill` cancel it. The loss of the terminal does not.
 pub fn run<K: Kind>(
     session: &Session,
     subject: &str,
