@@ -35,8 +35,8 @@ pub struct Operation {
     pub node_id: Option<NodeId>,
     /// No other node has the files that it works on.
     pub has_local_files: bool,
-    /// The id of the user whose rights its workers need. If that is not the node's user, a command
-    /// has to start them.
+    /// Present if its workers need rights or mounts that the node lacks. Commands of the user with
+    /// this id start them.
     pub user: Option<u32>,
     /// The number of the only worker whose reports count.
     pub worker: u32,

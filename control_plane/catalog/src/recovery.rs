@@ -10,7 +10,7 @@ use types::{Generation, Lsn, Term, TimelineId};
 use wire::safekeeper::Boundary;
 
 use crate::branch::preparation::{Descent, Point, Preparation, Purpose};
-use crate::branch::{Branch, Placement, Recovery, Stage};
+use crate::branch::{Branch, BranchId, Placement, Recovery, Stage};
 use crate::roles::EndpointKind;
 use crate::{Catalog, CatalogError};
 
@@ -83,6 +83,18 @@ impl Catalog {
         for id in Vec::from_iter(self.unrecovered().map(|branch| branch.timeline_id)) {
             self.take_out_of_quorum(id, Recovery::Due);
         }
+    }
+
+    /// The branches that the next recoveries may change. Forgets what earlier ones did to them.
+    pub fn expect_recoveries(&mut self) -> Vec<BranchId> {
+        let waits = |branch: &&Branch| self.branches.lineage(branch).any(Branch::awaits_recovery);
+        let mut waiting = Vec::from_iter(self.live_branches().filter(waits).cloned());
+        // The planner has about the same order, and works ahead.
+        waiting.sort_by_key(|branch| branch.pg_timeline_id);
+        for descendant in waiting.iter().filter(|branch| !branch.awaits_recovery()) {
+            self.branches.change(descendant.timeline_id, |branch| branch.recovery = None);
+        }
+        waiting.iter().map(|branch| branch.branch_id).collect()
     }
 
     /// Also takes the timeline's endpoints from their nodes: they may have WAL that is lost now.

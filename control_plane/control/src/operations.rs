@@ -60,7 +60,7 @@ pub struct OperationInfo {
     pub state: OperationState,
     /// The node that runs it, if the cluster has several hosts.
     pub node: Option<String>,
-    /// The id of the user on that node as whom it reads or writes files.
+    /// If the node cannot resume it: the id of the user there whose command has to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<u32>,
     /// When it began.

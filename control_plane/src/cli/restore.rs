@@ -28,6 +28,7 @@ use node::directory::password::{self, PasswordKey};
 use node::directory::private_files::{sync_dir, write_private};
 use node::peers::founding;
 use node::peers::polling::WATCH_TIME;
+use node::processes::api_client::CallError;
 use node::processes::control_plane_process;
 use serde::Serialize;
 use types::{Lsn, TenantId};
@@ -271,11 +272,11 @@ impl Restored {
     }
 
     fn await_project(&mut self, session: &Session, project: &str) -> anyhow::Result<()> {
+        let is_importing = |error: &CallError| error.has_code(ErrorCode::ImportUnfinished);
         for branch in branches(session, project)? {
             match await_branch(session, branch.name) {
                 Ok(found) => self.branches.push(found),
-                // Its import has not ended.
-                Err(_) if branch.is_followed => {}
+                Err(error) if error.downcast_ref().is_some_and(is_importing) => {}
                 Err(error) => {
                     warn(format_args!("{error:#}"));
                     self.failures += 1;
@@ -340,7 +341,13 @@ fn set_new_password(
     // A branch with passwords of its own must not get that of `main`.
     let sharing =
         branches(session, DEFAULT_PROJECT)?.into_iter().filter(|branch| !branch.has_own_passwords);
+    let mut has_main = false;
     for branch in sharing {
+        if branch.awaits_recovery() {
+            warn(format_args!("'{}' keeps the old password, since it is not recovered", branch.name));
+            continue;
+        }
+        has_main |= branch.name == MAIN;
         let (awaits_masking, name) = (branch.awaits_masking(), branch.name);
         if awaits_masking {
             warn(format_args!(
@@ -372,7 +379,7 @@ fn set_new_password(
     let deadline = Instant::now() + PASSWORD_TIMEOUT;
     let is_known =
         |endpoint: Endpoint| endpoint.connection_string.is_some_and(|url| url.contains(&password));
-    while !is_known(session.wait(session.api.post("/v1/endpoints/main/start", &()))?)
+    while has_main && !is_known(session.wait(session.api.post("/v1/endpoints/main/start", &()))?)
         && Instant::now() < deadline
     {
         std::thread::sleep(Duration::from_millis(100));

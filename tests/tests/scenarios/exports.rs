@@ -27,9 +27,7 @@ fn stock_postgres_starts_an_export_which_leaves_the_source_alone() {
     cluster.sql("prod:main", "INSERT INTO t VALUES (3)");
     let copy = Source::without_data();
     let data = copy.path("data");
-    fs::create_dir(format!("{data}.unfinished")).unwrap();
-    assert!(cluster.refused(&["export", "prod:main", &data]).1.contains("an earlier export"));
-    fs::remove_dir(format!("{data}.unfinished")).unwrap();
+    fs::create_dir(&data).unwrap();
     cluster.varve(&["export", "prod:main", &data, "--at", then.lines().last().unwrap()]);
     assert!(cluster.refused(&["export", "prod:main", &data]).1.contains("is not empty"));
     assert!(cluster.varve(&["scrub"]).contains("0 damaged"));

@@ -128,6 +128,9 @@ fn a_server_as_debian_lays_it_out_is_followed_over_tls() {
     assert_eq!(cluster.rows_of_new("prod:test"), "1,2");
     let settings = cluster.sql("prod:test", "SHOW timezone; SHOW search_path");
     assert_eq!(settings, "Asia/Tokyo\n\"$user\", public");
+
+    source.sql("GRANT pg_read_all_data TO mover");
+    cluster.varve(&["import", &url(&certificate), "--project", "dumped", "--dump"]);
 }
 
 /// Spoils the directory `backup` of tar files in several ways, each of which must be named.

@@ -221,7 +221,10 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
     cluster.sql("main", "CREATE TABLE big AS SELECT generate_series(1, 3000000)");
 
-    let (data, unfinished) = (copy.path("data"), copy.path("data.unfinished"));
+    let data = copy.path("data");
+    let has_files_below = |dir: &str| {
+        std::fs::read_dir(dir).unwrap().any(|entry| entry.unwrap().path().join("base").exists())
+    };
     let end_by = |signal, arguments: &[&str], is_time: &dyn Fn() -> bool| {
         let mut child = cluster.command(arguments).spawn().unwrap();
         while !is_time() {
@@ -231,13 +234,14 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
         send_signal(&child.id().to_string(), signal);
         assert_eq!(child.wait().unwrap().signal(), Some(signal));
     };
-    let (export, exists) = (["export", "main", &data], |path: &str| Path::new(path).exists());
-    end_by(SIGTERM, &export, &|| exists(&format!("{unfinished}/base")));
-    assert!(!exists(&data) && !exists(&unfinished));
+    let export = ["export", "main", &data];
+    end_by(SIGTERM, &export, &|| has_files_below(&copy.path("")));
+    assert!(!Path::new(&data).exists() && !has_files_below(&copy.path("")));
     assert!(!cluster.varve(&["branch", "list"]).contains("past-"));
     std::fs::create_dir(&data).unwrap();
-    end_by(SIGTERM, &export, &|| exists(&format!("{data}/base")));
-    assert_eq!(std::fs::read_dir(&data).unwrap().count(), 0);
+    let notes = format!("{data}/notes");
+    end_by(SIGTERM, &export, &|| has_files_below(&data) && std::fs::write(&notes, "").is_ok());
+    assert!(std::fs::read_dir(&data).unwrap().count() == 1 && Path::new(&notes).exists());
 
     let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
     let (scratch, mut server) = (cluster.dir.join("upgrade-next"), String::new());

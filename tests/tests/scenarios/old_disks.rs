@@ -121,6 +121,8 @@ fn a_branch_with_damaged_files_does_not_hold_up_the_replacement_of_a_disk() {
     for command in [
         &["endpoint", "start", "idle"][..],
         &["branch", "reset", "idle"],
+        &["branch", "create", "child", "--from", "idle"],
+        &["lsn", "idle"],
         &["safekeeper", "remove", "1"],
     ] {
         let (_, refusal) = cluster.refused(command);

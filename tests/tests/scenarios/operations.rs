@@ -1,6 +1,7 @@
 //! Operations go on without their command, their worker and their node.
 
 use std::fs;
+use std::process::Command;
 
 use harness::source::{ROWS, Source};
 use harness::{Cluster, Hosts, eventually, postgres_dir};
@@ -37,8 +38,22 @@ fn each_kind_of_operation_goes_on_after_a_crash_behind_any_step() {
     }
 
     assert_eq!(cluster.varve(&["psql", "next:main", "--", "-d", "app", "-XAtc", ROWS]), "1");
-    assert!(!fs::exists(format!("{data}/varve_unfinished_export")).unwrap());
     assert!(!cluster.dir.join("upgrade-next").exists());
+}
+
+#[test]
+fn an_export_writes_where_its_command_sees_the_directory() {
+    let cluster = Cluster::start(&[]);
+    let mount = tempfile::tempdir().unwrap();
+    let export = cluster.command(&["export", "main", mount.path().to_str().unwrap()]);
+
+    let mut apart = Command::new("unshare");
+    let script = r#"mount -t tmpfs none "$0" && "$@" && test -f "$0/global/pg_control""#;
+    apart.args(["--mount", "sh", "-c", script]).arg(mount.path());
+    apart.arg(export.get_program()).args(export.get_args());
+    apart.envs(export.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    assert!(apart.status().unwrap().success());
+    assert_eq!(fs::read_dir(&mount).unwrap().count(), 0);
 }
 
 #[test]

@@ -25,14 +25,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use types::TimelineId;
 
-use crate::branch::{Branch, BranchId, Recovery, Stage};
+use crate::branch::{Branch, BranchId, Stage};
 use crate::branch_tree::BranchTree;
 use crate::catalog::Catalog;
 use crate::project::{Project, Projects};
 
 /// The newest format that this program understands.
 pub const FORMAT: u64 = FORMAT_WITH_RECOVERIES;
-/// The format for as long as the recovery of some timeline is due. Earlier versions would give that
+/// The format for as long as some timeline waits for its recovery. Earlier versions would give that
 /// timeline an empty log.
 const FORMAT_WITH_RECOVERIES: u64 = 8;
 /// It has no new fields, and keeps earlier versions of `varve up` away from a cluster whose
@@ -292,7 +292,7 @@ impl CatalogFile {
     pub fn write(before: Option<&CatalogFile>, mut catalog: Catalog) -> (CatalogFile, Bytes) {
         let unknown = before.map(|before| before.unknown.clone()).unwrap_or_default();
         let format =
-            if catalog.branches.watched().any(|branch| branch.recovery == Some(Recovery::Due)) {
+            if catalog.branches.watched().any(Branch::awaits_recovery) {
                 FORMAT_WITH_RECOVERIES
             } else if catalog.first.postgres_version.is_implied() {
                 FORMAT_FOR_17

@@ -43,7 +43,11 @@ pub async fn delete_dropped_parent(state: &SharedState, id: TimelineId) -> anyho
     // archive ends here.
     let archive = archive::Archive::new(state.bucket.clone(), catalog.tenant_id);
     archive.trim(id, Lsn::MAX, catalog.system_of(parent).wal_segment_size).await?;
-    Ok(state.catalog.update_branch(id, |parent| parent.stage = Stage::Gone).await?)
+    let gone = state.catalog.update_branch(id, |parent| {
+        parent.stage = Stage::Gone;
+        parent.recovery = None;
+    });
+    Ok(gone.await?)
 }
 
 /// The tombstones of a safekeeper that the catalog does not name.

@@ -61,6 +61,7 @@ pub async fn position_at(
 ) -> Result<Position, ApiError> {
     let catalog = state.catalog.get().await?;
     catalog.check_imported(branch)?;
+    check_end_is_known(&catalog, branch)?;
     state.renew(branch);
     let end =
         state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
@@ -135,6 +136,7 @@ pub async fn branch_point(
 ) -> Result<(TimelineId, Boundary), ApiError> {
     if at.is_none() {
         let (catalog, id) = (state.catalog.get().await?, source.timeline_id);
+        check_end_is_known(&catalog, source)?;
         state.renew(source);
         let end =
             match state.storage.committed_boundary(id, source.start_lsn, &catalog.quorum).await {
@@ -154,6 +156,11 @@ pub async fn branch_point(
 
     let Position { timeline_id, lsn } = position_at(state, source, at).await?;
     Ok((timeline_id, state.storage.boundary(timeline_id, lsn).await?))
+}
+
+/// Before its recovery, the safekeepers may have only a part of a timeline's commits.
+fn check_end_is_known(catalog: &Catalog, seen: &Branch) -> Result<(), ApiError> {
+    Ok(catalog.check_no_recovery_due(catalog.branches.get(seen.timeline_id).unwrap_or(seen))?)
 }
 
 /// `beginning` is when the cluster was made. If the time is too early, the pageserver's answer

@@ -103,12 +103,7 @@ pub async fn begin(state: &SharedState) -> Result<Vec<BranchId>, ApiError> {
         } else {
             catalog.allow_recovery();
         }
-        let mut waiting = Vec::from_iter(catalog.live_branches());
-        waiting
-            .retain(|branch| catalog.branches.lineage(branch).any(|older| older.awaits_recovery()));
-        // The planner has about the same order, and works ahead.
-        waiting.sort_by_key(|branch| branch.pg_timeline_id);
-        Ok(waiting.iter().map(|branch| branch.branch_id).collect())
+        Ok(catalog.expect_recoveries())
     };
     let waiting = state.catalog.update(begin).await?;
     state.update_view().await;

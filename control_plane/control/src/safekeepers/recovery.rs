@@ -51,6 +51,13 @@ pub async fn recover(
         outcome => outcome?,
     };
 
+    if let Some(Applied { lsn, .. }) = applied.filter(|applied| applied.lsn > log.end) {
+        return Err(ApiError::internal(format!(
+            "its recovered log ends at {}, and the pageserver has applied WAL up to {lsn}",
+            log.end
+        )));
+    }
+
     let new_branch_point = match applied {
         _ if catalog.branches_beyond(id, log.end).is_empty() => None,
         // The pageserver lets go of a deleted parent only when it has the pages at all branch

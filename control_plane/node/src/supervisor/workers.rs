@@ -37,7 +37,7 @@ pub struct Output {
     pub total_bytes: u64,
 }
 
-/// The directory in which the workers of one operation tell what they do. It is disposable.
+/// The directory in which the workers of one operation tell what they do.
 pub struct WorkerDir(PathBuf);
 
 impl WorkerDir {
@@ -50,6 +50,11 @@ impl WorkerDir {
     pub fn all(node_dir: &Path) -> impl Iterator<Item = WorkerDir> {
         let entries = fs::read_dir(WorkerDir::of(node_dir, "").0).into_iter().flatten().flatten();
         entries.map(|entry| WorkerDir(entry.path()))
+    }
+
+    /// A place for what the workers need, and what must not be in the catalog.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.0.join(name)
     }
 
     fn log(&self) -> PathBuf {
@@ -103,6 +108,8 @@ pub async fn run(state: Arc<SharedState>) {
         let own = active.filter(|one| one.node_id == Some(view.own_id) && !view.own().is_stopping);
         Vec::from_iter(own.map(|operation| (operation.id.clone(), operation.user)))
     };
+    // Without this file, commands start their workers themselves.
+    let _ = fs::write(access_file(&state.cluster.dir), own_access());
     let mut job = state
         .jobs
         .add("start the workers of operations", POLL_INTERVAL)
@@ -128,7 +135,7 @@ fn start_all(state: &SharedState, operations: &[(String, Option<u32>)]) -> anyho
             make_private_dir(&dir.0, None)?;
             File::create(dir.log())?;
         }
-        match user.filter(|user| *user != own_user()) {
+        match user {
             Some(user) => {
                 waiting = Some(format!(
                     "run 'varve operation wait {id}' on this host as the user with the id {user}"
@@ -140,7 +147,7 @@ fn start_all(state: &SharedState, operations: &[(String, Option<u32>)]) -> anyho
 
     match waiting {
         Some(advice) => {
-            let message = format!("an operation needs another user's rights: {advice}");
+            let message = format!("an operation needs its command's rights or mounts: {advice}");
             state.problems.set(ProblemCode::Waiting, "operations", message);
         }
         None => state.problems.clear(ProblemCode::Waiting, "operations"),
@@ -159,6 +166,20 @@ fn delete_forgotten(state: &SharedState) -> io::Result<()> {
 /// The id of this process's user.
 pub fn own_user() -> u32 {
     rustix::process::geteuid().as_raw()
+}
+
+fn access_file(node_dir: &Path) -> PathBuf {
+    node_dir.join(CONTROL_PLANE).join("file-access")
+}
+
+fn own_access() -> String {
+    format!("{} {}", own_user(), fs::read_link("/proc/self/ns/mnt").unwrap_or_default().display())
+}
+
+/// Whether this process has the user and the mounts of the node, so that a path means the same to
+/// both.
+pub fn shares_files_with(node_dir: &Path) -> bool {
+    fs::read_to_string(access_file(node_dir)).is_ok_and(|access| access == own_access())
 }
 
 /// Starts a worker for the operation `id`, if the node has prepared for one and none runs.

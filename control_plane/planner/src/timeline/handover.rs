@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::branch::{Branch, Recovery, Stage};
+use catalog::feature_level::FeatureLevel;
 use catalog::roles::EndpointKind;
 use consensus::{NotYet, Report, check_handover};
 use types::Term;
@@ -34,10 +35,13 @@ impl Handovers {
         self.timelines.retain(|id, _| {
             catalog.branches.get(*id).is_some_and(|branch| catalog.is_in_quorum(branch))
         });
-        catalog.branches.all().filter(|branch| self.is_pending(catalog, branch)).collect()
+        // One that is about to be left behind may still get a leader.
+        let is_done = |id| matches!(self.timelines.get(&id), Some(Handover::Done(_)));
+        let all = catalog.branches.all();
+        all.filter(|branch| catalog.is_in_quorum(branch) && !is_done(branch.timeline_id)).collect()
     }
 
-    fn is_pending(&self, catalog: &Catalog, branch: &Branch) -> bool {
+    fn is_undecided(&self, catalog: &Catalog, branch: &Branch) -> bool {
         catalog.is_in_quorum(branch)
             && matches!(self.timelines.get(&branch.timeline_id), None | Some(Handover::Waiting(..)))
     }
@@ -72,6 +76,7 @@ impl Handovers {
         };
         let since = match self.timelines.get(&branch.timeline_id) {
             Some(Handover::Waiting(before, since)) if *before == missing => *since,
+            Some(Handover::LeftBehind) => Duration::ZERO,
             _ => now,
         };
         let waited = now.saturating_sub(since);
@@ -104,14 +109,15 @@ impl Handovers {
                     && joint.settled().has_majority(|member| answered.contains(&member))
             }
         };
-        if is_hopeless { Handover::LeftBehind } else { Handover::Waiting(missing, since) }
+        let is_outdated = view.roster.nodes.iter().any(|node| node.is_below(FeatureLevel::OPERATIONS));
+        if is_hopeless && !is_outdated { Handover::LeftBehind } else { Handover::Waiting(missing, since) }
     }
 
-    /// Lets the successors go on alone, and returns `true`, unless some timeline is pending. That
+    /// Lets the successors go on alone, and returns `true`, unless some timeline is undecided. That
     /// may be one which was made in this moment (hazard H-V8).
     pub fn settle(&self, catalog: &mut Catalog) -> bool {
         if self.generation != Some(catalog.quorum.generation)
-            || catalog.branches.all().any(|branch| self.is_pending(catalog, branch))
+            || catalog.branches.all().any(|branch| self.is_undecided(catalog, branch))
         {
             return false;
         }

@@ -105,7 +105,7 @@ impl Kind for ImportDump {
 
 impl ImportDump {
     fn make_project(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
-        let address = &self.source(worker)?;
+        let address = &self.source_for_libpq(worker)?;
         let project = &worker.operation.subject;
         ensure!(
             address.database != "template1",
@@ -129,7 +129,7 @@ impl ImportDump {
     fn restore(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
         let session = &worker.session;
         begun.import.fill(worker, |progress, storage| {
-            let address = &self.source(worker)?;
+            let address = &self.source_for_libpq(worker)?;
             let bin = programs(worker, storage.postgres_version)?;
             let target = Target::lock(session, &worker.operation.subject, storage.restorer)?;
             warn("copying the roles, without their passwords");
@@ -146,6 +146,17 @@ impl ImportDump {
         })?;
         self.forget_source(worker);
         Ok(())
+    }
+
+    /// The source, with its certificate authorities in a file that libpq can read.
+    fn source_for_libpq(&self, worker: &Worker) -> anyhow::Result<Address> {
+        let mut address = self.source(worker)?;
+        if let Some(authorities) = &address.authorities {
+            let file = worker.dir.file("authorities.pem");
+            write_private(&file, authorities)?;
+            address.authorities_file = Some(file.display().to_string());
+        }
+        Ok(address)
     }
 
     fn source(&self, worker: &Worker) -> anyhow::Result<Address> {

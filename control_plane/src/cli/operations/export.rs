@@ -1,12 +1,13 @@
 //! `varve export`: a branch as a plain data directory.
 //!
 //! # Crash story
-//! A directory that does not exist yet gets its name last. Until then a mark in it says that its
-//! content is the operation's, and may be deleted. The branch that is made for the export expires
-//! unless the worker renews it.
+//! The files are written into a directory whose name has the operation's id, and nothing else is
+//! ever deleted. In the end that directory is renamed. If the user's directory exists, it may be a
+//! mount point, so the files are written below it and then moved up. The branch that is made for
+//! the export expires unless the worker renews it.
 
-use std::fs;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::{fs, io};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use clap::Args;
 use control::api::BranchLsn;
 use control::endpoints::Endpoint;
 use import::settings::Settings;
+use node::directory::private_files::make_private_dir;
 use serde::{Deserialize, Serialize};
 use types::Lsn;
 use wire::auth::Scope;
@@ -29,9 +31,6 @@ use crate::cli::moment::At;
 use crate::cli::{
     Options, Session, block_on, endpoint, interrupt, path_among, print, print_json, temporary, warn,
 };
-
-/// The file that has the id of the operation which is writing a directory.
-const MARK: &str = "varve_unfinished_export";
 
 /// Options of `varve export`.
 #[derive(Args)]
@@ -63,7 +62,7 @@ impl Export {
             return watch::print_detached(&info, options);
         }
 
-        let Exported { lsn, .. } = serde_json::from_value(info.result)?;
+        let Exported { lsn } = serde_json::from_value(info.result)?;
         if options.json {
             return print_json(
                 &serde_json::json!({ "branch": self.branch, "lsn": lsn, "directory": place }),
@@ -91,8 +90,6 @@ pub struct ExportBranch {
 /// What an export has written.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Exported {
-    /// The directory, under the name that it has until it is whole.
-    written_as: PathBuf,
     lsn: Lsn,
 }
 
@@ -106,71 +103,55 @@ impl Kind for ExportBranch {
     const RUNS_AS_CALLER: bool = true;
     type Made = Exported;
 
-    fn clean_up(&self, worker: &Worker, made: &Exported) -> anyhow::Result<()> {
-        let place = Path::new(&worker.operation.subject);
-        for dir in [&made.written_as, place].into_iter().filter(|dir| is_marked(worker, dir)) {
-            empty_dir(dir);
-            fs::remove_file(dir.join(MARK))?;
-            if made.written_as != place {
-                fs::remove_dir(dir)?;
-            }
-        }
-        Ok(())
+    fn clean_up(&self, worker: &Worker, _: &Exported) -> anyhow::Result<()> {
+        let Some(unfinished) = find_unfinished(worker) else { return Ok(()) };
+        empty_dir(&unfinished);
+        Ok(fs::remove_dir(unfinished)?)
     }
 }
 
 impl ExportBranch {
-    fn check(&self, worker: &Worker, made: &mut Exported) -> anyhow::Result<()> {
+    fn check(&self, worker: &Worker, _: &mut Exported) -> anyhow::Result<()> {
         worker.check_local_user()?;
         worker
             .session
             .wait(worker.session.api.get::<serde::de::IgnoredAny>(&path_of(&self.branch)?, &[]))?;
         let place = Path::new(&worker.operation.subject);
         ensure!(place.is_absolute(), "{} is not an absolute path", place.display());
-        if place.exists() {
-            made.written_as = place.into();
-            return check_empty(place);
+        if find_unfinished(worker).is_some() {
+            return Ok(());
         }
-        made.written_as = place.with_added_extension("unfinished");
-        ensure!(
-            !made.written_as.exists(),
-            "{} belongs to an earlier export: delete it",
-            made.written_as.display()
-        );
-        Ok(())
+
+        let cannot = || format!("cannot export into {}", place.display());
+        let [beside, below] = unfinished_paths(worker);
+        let unfinished = if place.exists() {
+            check_empty(place)?;
+            make_private_dir(place, None).with_context(cannot)?;
+            below
+        } else {
+            beside
+        };
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&unfinished).with_context(cannot)?;
+        Ok(durable_file::sync_dir(&unfinished.join(".."))?)
     }
 
     fn write(&self, worker: &Worker, made: &mut Exported) -> anyhow::Result<()> {
-        let target = &made.written_as;
-        let place = Path::new(&worker.operation.subject);
-        if !is_marked(worker, target) {
-            let cannot = || format!("cannot export into {}", place.display());
-            fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(target)
-                .with_context(cannot)?;
-            check_empty(target)?;
-            // Of two operations that know the directory by different paths, only one gets it.
-            let mut mark = fs::File::create_new(target.join(MARK)).with_context(cannot)?;
-            std::io::Write::write_all(&mut mark, worker.operation.id.as_bytes())?;
-            mark.sync_all()?;
-        }
-        empty_dir(target);
-        (made.lsn, _) = self.write_into(worker, target, place)?;
+        let unfinished = find_unfinished(worker)
+            .context("the directory that this export has begun is gone, or is not mounted")?;
+        empty_dir(&unfinished);
+        (made.lsn, _) = self.write_into(worker, &unfinished, worker.operation.subject.as_ref())?;
         Ok(())
     }
 
-    fn complete(&self, worker: &Worker, made: &mut Exported) -> anyhow::Result<()> {
+    fn complete(&self, worker: &Worker, _: &mut Exported) -> anyhow::Result<()> {
         let place = Path::new(&worker.operation.subject);
-        if is_marked(worker, &made.written_as) && made.written_as != place {
-            fs::rename(&made.written_as, place)
-                .with_context(|| format!("cannot make {}", place.display()))?;
-        }
+        let moved = match find_unfinished(worker) {
+            Some(below) if below.starts_with(place) => move_up(&below, place),
+            Some(beside) => fs::rename(beside, place),
+            None => Ok(()),
+        };
+        moved.with_context(|| format!("cannot move the files to {}", place.display()))?;
         place.parent().map(durable_file::sync_dir).transpose()?;
-        if is_marked(worker, place) {
-            fs::remove_file(place.join(MARK))?;
-        }
         // Relative links would break pg_upgrade and pg_dumpall there.
         if fs::read_dir(place.join("pg_tblspc")).context("the export is gone")?.next().is_some() {
             warn(
@@ -230,8 +211,34 @@ async fn keep_reporting(worker: &Worker, dir: &Path) -> std::convert::Infallible
     }
 }
 
-fn is_marked(worker: &Worker, dir: &Path) -> bool {
-    fs::read_to_string(dir.join(MARK)).is_ok_and(|id| id == worker.operation.id)
+/// Where the files may be written: beside the user's directory, or below it.
+fn unfinished_paths(worker: &Worker) -> [PathBuf; 2] {
+    let place = Path::new(&worker.operation.subject);
+    let name = format!("unfinished-{}", worker.operation.id);
+    [place.with_added_extension(&name), place.join(name)]
+}
+
+fn find_unfinished(worker: &Worker) -> Option<PathBuf> {
+    unfinished_paths(worker).into_iter().find(|path| path.is_dir() && !path.is_symlink())
+}
+
+/// Gives `place` the content and the owner of the directory `below`, unless it has one of these
+/// names already. Postgres does not start before the last of them has moved.
+fn move_up(below: &Path, place: &Path) -> io::Result<()> {
+    let names = fs::read_dir(below)?.map(|entry| Ok(entry?.file_name()));
+    let mut names = names.collect::<io::Result<Vec<_>>>()?;
+    if let Some(taken) = names.iter().find(|name| place.join(name).exists()) {
+        return Err(io::Error::other(format!("it has got another {taken:?} meanwhile")));
+    }
+
+    // Of two exports that know the directory by different paths, one fails at `base`.
+    names.sort_by_key(|name| (name != "base", name == "global"));
+    names.iter().try_for_each(|name| fs::rename(below.join(name), place.join(name)))?;
+    let owner = below.metadata()?;
+    if owner.uid() != place.metadata()?.uid() {
+        chown(place, Some(owner.uid()), Some(owner.gid()))?;
+    }
+    fs::remove_dir(below)
 }
 
 fn check_empty(dir: &Path) -> anyhow::Result<()> {
@@ -245,12 +252,11 @@ fn check_empty(dir: &Path) -> anyhow::Result<()> {
     )
 }
 
-/// Deletes what is in `dir`, except for its mark.
 fn empty_dir(dir: &Path) {
     let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     // Without this file Postgres does not start on the rest.
     let _ = fs::remove_file(dir.join("global/pg_control"));
-    for path in paths.filter(|path| !path.ends_with(MARK)) {
+    for path in paths {
         let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
     }
 }

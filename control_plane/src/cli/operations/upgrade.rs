@@ -21,7 +21,7 @@ use control::imports::checks;
 use control::projects::{ProjectInfo, ProjectState};
 use import::settings::Settings;
 use indicatif::BinaryBytes;
-use node::directory::private_files::make_private_dir;
+use node::directory::private_files::{make_private_dir, write_private};
 use node::directory::settings::postgres_for;
 use node::directory::{local_dirs, postgres};
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,9 @@ use super::watch::{self, Until};
 use super::worker::{Kind, Step, Worker};
 use crate::cli::branch::path_of;
 use crate::cli::{Options, Session, print, print_json, project_path, warn};
+
+/// Has the settings of the old branch, which may hold secrets.
+const SETTINGS_FILE: &str = "settings.json";
 
 /// Options of `varve upgrade`.
 #[derive(Args)]
@@ -100,7 +103,6 @@ pub struct Made {
     /// Of the old major and of the new one, once the checks have passed.
     installations: Option<(PathBuf, PathBuf)>,
     lsn: Lsn,
-    settings: Settings,
     #[serde(flatten)]
     begun: Begun,
     has_later_commits: bool,
@@ -190,7 +192,9 @@ impl UpgradeBranch {
         let old = scratch.dir.join("old");
         fs::create_dir(&old)?;
         let export = ExportBranch { branch: self.branch.clone(), at: None };
-        (made.lsn, made.settings) = export.write_into(worker, &old, &old)?;
+        let settings;
+        (made.lsn, settings) = export.write_into(worker, &old, &old)?;
+        write_private(&worker.dir.file(SETTINGS_FILE), &serde_json::to_string(&settings)?)?;
         worker.dir.note_progress(0, 0);
         warn("running pg_upgrade");
         // No server may outlive this worker.
@@ -200,10 +204,9 @@ impl UpgradeBranch {
     fn make_project(&self, worker: &Worker, made: &mut Made) -> anyhow::Result<()> {
         let path = format!("{}/login", path_of(&self.branch)?);
         let Login { database, .. } = worker.session.wait(worker.session.api.get(&path, &[]))?;
-        let old = Upgraded { branch: &self.branch, database: &database, settings: &made.settings };
-        files_of(worker, made)?.make_project(worker, &mut made.begun, Some(&old))?;
-        made.settings.clear();
-        Ok(())
+        let settings: Settings = serde_json::from_slice(&fs::read(worker.dir.file(SETTINGS_FILE))?)?;
+        let old = Upgraded { branch: &self.branch, database: &database, settings: &settings };
+        files_of(worker, made)?.make_project(worker, &mut made.begun, Some(&old))
     }
 
     fn import(&self, worker: &Worker, made: &mut Made) -> anyhow::Result<()> {

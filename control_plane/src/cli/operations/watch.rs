@@ -1,6 +1,5 @@
 //! Begins an operation for a command, and shows what it does.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -54,13 +53,14 @@ pub fn run<K: Kind>(
     source: Option<Server>,
     until: Until,
 ) -> anyhow::Result<OperationInfo> {
+    let is_apart = session.cluster().is_ok_and(|own| !workers::shares_files_with(&own.dir));
     let new = NewOperation {
         kind: K::NAME.into(),
         subject: subject.into(),
         parameters: serde_json::from_value(serde_json::to_value(kind)?)?,
         source,
         node: session.cluster().ok().map(founding::own_node).transpose()?.map(|(_, name)| name),
-        user: (K::RUNS_AS_CALLER && session.cluster().is_ok()).then(workers::own_user),
+        user: (K::RUNS_AS_CALLER && is_apart).then(workers::own_user),
     };
     let _signals = interrupt::defer();
     let first = session.wait_despite_signal(session.api.post("/v1/operations", &new))?;
@@ -160,12 +160,11 @@ impl Watcher<'_> {
         }
     }
 
-    /// A node cannot start a worker that needs this user's rights, unless it is this user's.
+    /// A node cannot start a worker that needs this user's rights or mounts.
     fn start_own_worker(&self) -> anyhow::Result<()> {
         let user = workers::own_user();
         if let Ok(cluster) = self.session.cluster()
             && self.info.user == Some(user)
-            && cluster.public_keys_file().metadata().is_ok_and(|file| file.uid() != user)
             && !Processes::new(&cluster.dir).is_stopped(CLUSTER)
         {
             workers::start(&cluster.dir, &self.info.id, founding::own_node(cluster)?.0)?;
