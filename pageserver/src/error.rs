@@ -5,6 +5,7 @@ use archive::ArchiveError;
 use axum::http::StatusCode;
 use bucket::BucketError;
 use layers::StorageError;
+use types::{Cause, HasCause, Message};
 use wire::http::{ApiError, ErrorCode};
 use wire::pages::Reason;
 
@@ -16,31 +17,51 @@ pub struct ReadError {
     pub reason: Reason,
     /// What happened, for people.
     pub message: String,
+    /// See [`Message::cause`].
+    pub cause: Option<Box<Cause>>,
+}
+
+impl HasCause for ReadError {
+    fn known_cause(&self) -> Option<Box<Cause>> {
+        self.cause.clone()
+    }
+}
+
+/// The message of a job's error.
+pub fn message_of(error: &anyhow::Error) -> Message {
+    let kinds = [
+        ReadError::cause_in,
+        StorageError::cause_in,
+        ArchiveError::cause_in,
+        BucketError::cause_in,
+    ];
+    Message { text: format!("{error:#}"), cause: kinds.iter().find_map(|find| find(&**error)) }
 }
 
 impl ReadError {
     /// An error with any reason. The functions below are for the frequent ones.
-    pub fn new(reason: Reason, message: impl Into<String>) -> ReadError {
-        ReadError { reason, message: message.into() }
+    pub fn new(reason: Reason, message: impl Into<Message>) -> ReadError {
+        let Message { text, cause } = message.into();
+        ReadError { reason, message: text, cause }
     }
 
     /// The trouble passes by itself: the sender should try again.
-    pub fn busy(message: impl Into<String>) -> ReadError {
+    pub fn busy(message: impl Into<Message>) -> ReadError {
         ReadError::new(Reason::Busy, message)
     }
 
     /// There is no such timeline, file or block at that LSN.
-    pub fn not_found(message: impl Into<String>) -> ReadError {
+    pub fn not_found(message: impl Into<Message>) -> ReadError {
         ReadError::new(Reason::NotFound, message)
     }
 
     /// The request itself is wrong, and trying again does not help.
-    pub fn invalid(message: impl Into<String>) -> ReadError {
+    pub fn invalid(message: impl Into<Message>) -> ReadError {
         ReadError::new(Reason::Invalid, message)
     }
 
     /// The data exists, but is damaged or cannot be rebuilt with certainty.
-    pub fn unreadable(message: impl Into<String>) -> ReadError {
+    pub fn unreadable(message: impl Into<Message>) -> ReadError {
         ReadError::new(Reason::Unreadable, message)
     }
 }
@@ -54,12 +75,14 @@ impl From<StorageError> for ReadError {
             | StorageError::Fenced { .. }
             | StorageError::Unavailable(_) => Reason::Busy,
             StorageError::Corrupt(_) => {
-                return ReadError::unreadable(format!("{error}; 'varve scrub' may repair it"));
+                return ReadError::unreadable(
+                    error.explain(format!("{error}; 'varve scrub' may repair it")),
+                );
             }
             StorageError::Conflict(_) | StorageError::Invalid(_) => Reason::Invalid,
             StorageError::Foreign { .. } => Reason::Invalid,
         };
-        ReadError::new(reason, error.to_string())
+        ReadError::new(reason, error.to_message())
     }
 }
 
@@ -96,6 +119,6 @@ impl From<ReadError> for ApiError {
             Reason::Busy => (StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Busy),
             Reason::Invalid => (StatusCode::BAD_REQUEST, ErrorCode::Invalid),
         };
-        ApiError::new(status, code, error.message)
+        ApiError::new(status, code, error.to_message())
     }
 }

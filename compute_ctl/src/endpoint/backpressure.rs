@@ -134,6 +134,7 @@ impl Backpressure {
         (waited >= WAIT_MAX && state.lag() >= FLOW_BYTES).then(|| Problem {
             code: ProblemCode::QuorumBehind.as_str().into(),
             subject: String::new(),
+            cause: None,
             message: format!(
                 "commits wait {} seconds: Postgres writes WAL faster than the safekeepers take it, \
                  and is {} MiB ahead. Check their disks and the network, or slow down bulk writes",

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
 use tokio::sync::watch;
 use types::{Lsn, Term};
-use wire::compute::{State, Status, Step, WAITING_FOR_QUORUM};
+use wire::compute::{State, Status, Step};
 use wire::import::Progress;
 use wire::problems::{self, Problems};
 
@@ -108,7 +108,7 @@ impl Board {
             (status.term, status.commit_lsn) = (*term.borrow(), *commit_lsn.borrow());
         }
         if let (None, Some(waiting)) = (&status.reason, &*self.waiting.borrow()) {
-            status.reason = Some(format!("{WAITING_FOR_QUORUM}: {waiting}"));
+            status.reason = Some(format!("waiting for a quorum of safekeepers: {waiting}"));
         }
         status.needs_all_votes = *self.waiting.borrow() == Some(NoQuorum::Undecided);
         status.is_shut_out = matches!(*self.waiting.borrow(), Some(NoQuorum::Unreachable(_)));

@@ -71,7 +71,7 @@ impl<'a> Destination<'a> {
         let body = response.json().await.ok();
         let (code, message) = body.map_or_else(
             || (String::new(), status.to_string()),
-            |ErrorBody { code, message }| (code, message),
+            |ErrorBody { code, message, .. }| (code, message),
         );
         Err(match status {
             StatusCode::BAD_REQUEST => Fatal(message).into(),

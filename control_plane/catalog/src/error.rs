@@ -1,6 +1,7 @@
 //! Why the catalog refuses a change, in the words that users get.
 
 use axum::http::StatusCode;
+use types::{HasCause as _, Message};
 use wire::http::{ApiError, ErrorCode};
 
 use crate::{branch_name, project};
@@ -210,4 +211,10 @@ impl From<CatalogError> for ApiError {
         let (status, code) = error.kind();
         ApiError::new(status, code, error.to_string())
     }
+}
+
+/// The message of any error of the control plane, with the cause that some part of it knows.
+pub fn message_of(error: &anyhow::Error) -> Message {
+    let kinds = [ApiError::cause_in, bucket::BucketError::cause_in];
+    Message { text: format!("{error:#}"), cause: kinds.iter().find_map(|find| find(&**error)) }
 }

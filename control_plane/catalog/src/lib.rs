@@ -35,4 +35,4 @@ pub mod testing;
 
 pub use branch_name::{DEFAULT_PROJECT, MAIN};
 pub use catalog::{Catalog, FORMAT_WITH_PROJECTS};
-pub use error::CatalogError;
+pub use error::{CatalogError, message_of};

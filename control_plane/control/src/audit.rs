@@ -133,7 +133,9 @@ pub async fn run(state: Arc<SharedState>) {
         match save(&state).await {
             Ok(()) => saved_at = Instant::now(),
             Err(error) if saved_at.elapsed() > WAIT_MAX => {
-                let message = format!("the log of changes is only on this node's disk: {error:#}");
+                let message = catalog::message_of(
+                    &error.context("the log of changes is only on this node's disk"),
+                );
                 state.problems.set(ProblemCode::AuditLogWaits, "", message);
             }
             Err(_) => {}

@@ -344,7 +344,10 @@ fn set_new_password(
     let mut has_main = false;
     for branch in sharing {
         if branch.awaits_recovery() {
-            warn(format_args!("'{}' keeps the old password, since it is not recovered", branch.name));
+            warn(format_args!(
+                "'{}' keeps the old password, since it is not recovered",
+                branch.name
+            ));
             continue;
         }
         has_main |= branch.name == MAIN;
@@ -379,7 +382,8 @@ fn set_new_password(
     let deadline = Instant::now() + PASSWORD_TIMEOUT;
     let is_known =
         |endpoint: Endpoint| endpoint.connection_string.is_some_and(|url| url.contains(&password));
-    while has_main && !is_known(session.wait(session.api.post("/v1/endpoints/main/start", &()))?)
+    while has_main
+        && !is_known(session.wait(session.api.post("/v1/endpoints/main/start", &()))?)
         && Instant::now() < deadline
     {
         std::thread::sleep(Duration::from_millis(100));

@@ -1,7 +1,7 @@
 //! What can go wrong with the archive.
 
 use bucket::BucketError;
-use types::Lsn;
+use types::{Cause, HasCause, Lsn};
 
 /// Why the archive did not take or give WAL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,6 +35,12 @@ pub enum ArchiveError {
         /// Start of the oldest segment that is kept.
         begin_lsn: Lsn,
     },
+}
+
+impl HasCause for ArchiveError {
+    fn known_cause(&self) -> Option<Box<Cause>> {
+        if let ArchiveError::Bucket(error) = self { error.known_cause() } else { None }
+    }
 }
 
 impl ArchiveError {

@@ -105,9 +105,9 @@ impl Object {
             compressor.include_checksum(true)?;
             compressor.compress(&wal)
         });
-        let compressed = compressed
-            .await?
-            .map_err(|error| BucketError::Unavailable(format!("cannot compress WAL: {error}")))?;
+        let compressed = compressed.await?.map_err(|error| {
+            BucketError::Unavailable(format!("cannot compress WAL: {error}").into())
+        })?;
 
         let key = format!(
             "{stem}.{checksum:08x}.{}.{:016x}.zst",
@@ -156,5 +156,5 @@ async fn in_thread(
 ) -> Result<io::Result<Vec<u8>>, BucketError> {
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| BucketError::Unavailable(error.to_string()))
+        .map_err(|error| BucketError::Unavailable(error.to_string().into()))
 }

@@ -66,7 +66,7 @@ fn check_key(key: &str) -> Result<(), BucketError> {
     if key.len() <= 1000 && key.split('/').all(plain) {
         Ok(())
     } else {
-        Err(BucketError::Refused(format!("'{key}' is not a valid key")))
+        Err(BucketError::Refused(format!("'{key}' is not a valid key").into()))
     }
 }
 
@@ -103,7 +103,7 @@ impl Folder {
         let task = tokio::task::spawn_blocking(move || {
             work(&shared, &key).map_err(|error| shared.bucket_error(&key, &error).counted())
         });
-        task.await.map_err(|error| BucketError::Unavailable(error.to_string()))?
+        task.await.map_err(|error| BucketError::Unavailable(error.to_string().into()))?
     }
 
     async fn run_put<T: Send + 'static>(
@@ -143,7 +143,7 @@ impl Shared {
             }
             // These concern one object.
             ErrorKind::UnexpectedEof | ErrorKind::IsADirectory => BucketError::Unavailable(
-                format!("'{key}' cannot be read from the object store {address}: {error}"),
+                format!("'{key}' cannot be read from the object store {address}: {error}").into(),
             ),
             _ => BucketError::Unavailable(
                 Cause::FolderFailed.sentence(&address, format!("{error} {key}").trim_end()),

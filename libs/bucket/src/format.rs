@@ -52,7 +52,7 @@ fn refuse_newer(format: u64) -> Result<(), BucketError> {
     Err(BucketError::Refused(format!(
         "a newer Varve has written to the object store: its format is {format}, and this program \
          knows up to {FORMAT}. Use the newer one"
-    )))
+    ).into()))
 }
 
 #[cfg(test)]

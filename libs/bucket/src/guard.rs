@@ -19,6 +19,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use types::Message;
 
 use crate::outage::Cause;
 use crate::{Bucket, BucketError, Put};
@@ -57,7 +58,7 @@ impl Guard {
     }
 
     /// The sentence of an outage if `bucket` is older than this machine has seen. Writes nothing.
-    pub async fn find_older(&self, bucket: &dyn Bucket) -> Result<Option<String>, BucketError> {
+    pub async fn find_older(&self, bucket: &dyn Bucket) -> Result<Option<Message>, BucketError> {
         // The file is read first. It is written after the store, so it is never ahead of it.
         let seen = self.version_seen();
         let key = format!("{}{:016x}", self.catalog_folder, u64::MAX - seen);

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use types::{Cause, HasCause, Message};
 
 pub mod cached;
 pub mod checked;
@@ -45,10 +46,21 @@ pub enum BucketError {
     NotFound(String),
     /// A transient failure, or an unknown outcome: retry.
     #[error("{0}")]
-    Unavailable(String),
+    Unavailable(Message),
     /// Refused for a reason that asking again does not change: rights, settings, a bad key.
     #[error("{0}")]
-    Refused(String),
+    Refused(Message),
+}
+
+impl HasCause for BucketError {
+    fn known_cause(&self) -> Option<Box<Cause>> {
+        match self {
+            BucketError::NotFound(_) => None,
+            BucketError::Unavailable(message) | BucketError::Refused(message) => {
+                message.known_cause()
+            }
+        }
+    }
 }
 
 impl BucketError {
@@ -157,9 +169,9 @@ pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
 
     let path = url.strip_prefix("file://").unwrap_or(url);
     if path.is_empty() || path.contains("://") {
-        return Err(BucketError::Refused(format!(
-            "the object store '{url}' is neither a folder nor s3://BUCKET/PREFIX"
-        )));
+        return Err(BucketError::Refused(
+            format!("the object store '{url}' is neither a folder nor s3://BUCKET/PREFIX").into(),
+        ));
     }
     Ok(Arc::new(Folder::open(path.as_ref()).await?))
 }
@@ -205,9 +217,9 @@ pub async fn put_once(bucket: &dyn Bucket, key: &str, bytes: Bytes) -> Result<bo
         Put::Created => Ok(true),
         Put::Exists => match bucket.get(key).await {
             Ok(found) => Ok(found == bytes),
-            Err(BucketError::NotFound(key)) => Err(BucketError::Unavailable(format!(
-                "the object store says that '{key}' exists, and does not have it"
-            ))),
+            Err(BucketError::NotFound(key)) => Err(BucketError::Unavailable(
+                format!("the object store says that '{key}' exists, and does not have it").into(),
+            )),
             Err(error) => Err(error),
         },
     }

@@ -72,7 +72,7 @@ fn refused(what: &str) -> BucketError {
     BucketError::Refused(format!(
         "the object store does not honour 'If-None-Match: *': {what}. Use another object store, \
          or a newer version"
-    ))
+    ).into())
 }
 
 /// Lets all contenders put one object at once.

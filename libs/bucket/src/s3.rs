@@ -160,7 +160,7 @@ impl S3 {
         let names: Result<Vec<ObjectIdentifier>, _> = keys.iter().map(name).collect();
         let names =
             names.and_then(|names| Delete::builder().set_objects(Some(names)).quiet(true).build());
-        let names = names.map_err(|error| BucketError::Refused(error.to_string()))?;
+        let names = names.map_err(|error| BucketError::Refused(error.to_string().into()))?;
 
         let answer = outlast_throttling(|| {
             self.client.delete_objects().bucket(&self.bucket).delete(names.clone()).send()
@@ -301,12 +301,15 @@ impl Bucket for S3 {
             return Ok(bytes);
         }
 
-        Err(BucketError::Unavailable(format!(
-            "the object store gave {} bytes for {}..{} of '{key}'",
-            bytes.len(),
-            range.start,
-            range.end
-        )))
+        Err(BucketError::Unavailable(
+            format!(
+                "the object store gave {} bytes for {}..{} of '{key}'",
+                bytes.len(),
+                range.start,
+                range.end
+            )
+            .into(),
+        ))
     }
 
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {

@@ -11,13 +11,14 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use bucket::outage::{self, Cause};
+use bucket::outage::Cause;
 use bucket::testing::server_at;
 use bucket::{Bucket, BucketError, Put, open};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use types::HasCause as _;
 
 /// How a server takes the bodies of requests.
 #[derive(Clone, Copy)]
@@ -177,8 +178,8 @@ async fn an_upload_that_is_cut_off_is_repeated() {
 /// the `expected` cause.
 async fn assert_outage(url: String, expected: Cause) {
     let text =
-        server_at(&url, "p", Duration::from_secs(5)).list("", 1).await.unwrap_err().to_string();
-    assert_eq!(outage::find(&text), Some((expected, text.as_str())), "{text}");
+        server_at(&url, "p", Duration::from_secs(5)).list("", 1).await.unwrap_err().to_message();
+    assert_eq!(text.known_cause().unwrap().code, expected.code(), "{text}");
     assert!(
         text.contains(&format!("s3://varve/p at {url} "))
             && text.len() < 300

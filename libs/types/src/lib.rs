@@ -11,6 +11,7 @@ mod ids;
 mod key;
 mod lsn;
 mod major;
+mod message;
 mod priority;
 mod relation;
 mod value;
@@ -25,6 +26,7 @@ pub use ids::{
 pub use key::{Key, KeyKind};
 pub use lsn::{Lsn, LsnError};
 pub use major::{Major, UnknownMajor};
+pub use message::{Cause, HasCause, Message};
 pub use priority::Priority;
 pub use relation::{
     BLOCK_SIZE, BlockNumber, FileTag, FileTagError, Fork, Oid, SLRU_PAGES_PER_SEGMENT, SlruKind,

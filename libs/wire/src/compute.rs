@@ -140,9 +140,6 @@ pub struct HandedFile {
     pub remote: Vec<[u64; 2]>,
 }
 
-/// How a compute's [`Status::reason`] begins while it has no quorum.
-pub const WAITING_FOR_QUORUM: &str = "waiting for a quorum of safekeepers";
-
 /// Body of `POST /v1/login`: who wants to log in through a proxy. Names are the hexadecimal digits
 /// of their bytes, since Postgres knows no encoding for them.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]

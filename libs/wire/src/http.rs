@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use types::{Cause, HasCause, Message};
 use utoipa::PartialSchema as _;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn, PathItem};
 use utoipa::openapi::schema::{ObjectBuilder, Type};
@@ -31,6 +32,10 @@ pub struct ErrorBody {
     pub code: String,
     /// What went wrong and what to do next, for people.
     pub message: String,
+    /// What lies behind it, if that has a code: an object with `code`, `message` and `hint`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub cause: Option<Box<Cause>>,
 }
 
 /// An error on its way to a client.
@@ -43,36 +48,57 @@ pub struct ApiError {
     pub code: ErrorCode,
     /// See [`ErrorBody::message`].
     pub message: String,
+    /// See [`ErrorBody::cause`].
+    pub cause: Option<Box<Cause>>,
+}
+
+impl HasCause for ApiError {
+    fn known_cause(&self) -> Option<Box<Cause>> {
+        self.cause.clone()
+    }
+}
+
+impl From<ApiError> for ErrorBody {
+    fn from(ApiError { code, message, cause, .. }: ApiError) -> ErrorBody {
+        ErrorBody { code: code.as_str().into(), message, cause }
+    }
+}
+
+impl From<ErrorBody> for Message {
+    fn from(body: ErrorBody) -> Message {
+        Message { text: body.message, cause: body.cause }
+    }
 }
 
 impl ApiError {
     /// An error with any status.
-    pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> ApiError {
-        ApiError { status, code, message: message.into() }
+    pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<Message>) -> ApiError {
+        let Message { text, cause } = message.into();
+        ApiError { status, code, message: text, cause }
     }
 
     /// 400: the request itself is wrong.
-    pub fn bad_request(code: ErrorCode, message: impl Into<String>) -> ApiError {
+    pub fn bad_request(code: ErrorCode, message: impl Into<Message>) -> ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, code, message)
     }
 
     /// 404: there is no such thing.
-    pub fn not_found(code: ErrorCode, message: impl Into<String>) -> ApiError {
+    pub fn not_found(code: ErrorCode, message: impl Into<Message>) -> ApiError {
         ApiError::new(StatusCode::NOT_FOUND, code, message)
     }
 
     /// 409: the resource exists, but its state does not allow the request.
-    pub fn conflict(code: ErrorCode, message: impl Into<String>) -> ApiError {
+    pub fn conflict(code: ErrorCode, message: impl Into<Message>) -> ApiError {
         ApiError::new(StatusCode::CONFLICT, code, message)
     }
 
     /// 500: our fault.
-    pub fn internal(message: impl Into<String>) -> ApiError {
+    pub fn internal(message: impl Into<Message>) -> ApiError {
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, ErrorCode::Internal, message)
     }
 
     /// 503: try again later.
-    pub fn unavailable(code: ErrorCode, message: impl Into<String>) -> ApiError {
+    pub fn unavailable(code: ErrorCode, message: impl Into<Message>) -> ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
     }
 }
@@ -90,8 +116,7 @@ impl From<AuthError> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        (self.status, Json(ErrorBody { code: self.code.as_str().into(), message: self.message }))
-            .into_response()
+        (self.status, Json(ErrorBody::from(self))).into_response()
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use types::{Cause, Message};
 
 pub use crate::problem_code::ProblemCode;
 
@@ -27,14 +28,26 @@ pub struct Problem {
     pub subject: String,
     /// What is wrong and what to do about it, for people.
     pub message: String,
+    /// What lies behind it, if that has a code: an object with `code`, `message` and `hint`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub cause: Option<Box<Cause>>,
+}
+
+impl Problem {
+    /// A problem of this version.
+    pub fn new(code: ProblemCode, subject: &str, message: impl Into<Message>) -> Problem {
+        let Message { text, cause } = message.into();
+        Problem { code: code.into(), subject: subject.into(), message: text, cause }
+    }
 }
 
 /// The problems of one process. Clones share one list.
 #[derive(Clone, Debug, Default)]
-pub struct Problems(Arc<Mutex<BTreeMap<(&'static str, String), String>>>);
+pub struct Problems(Arc<Mutex<BTreeMap<(&'static str, String), Problem>>>);
 
 impl Problems {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), String>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), Problem>> {
         self.0.lock()
     }
 
@@ -44,14 +57,15 @@ impl Problems {
         &self,
         code: ProblemCode,
         subject: impl Into<String>,
-        message: impl Into<String>,
+        message: impl Into<Message>,
     ) -> bool {
         let key = (code.as_str(), subject.into());
         let mut all = self.all();
         let is_new = !all.contains_key(&key);
 
         if !is_new || all.len() < PROBLEMS_MAX {
-            all.insert(key, message.into());
+            let problem = Problem::new(code, &key.1, message);
+            all.insert(key, problem);
         }
         is_new
     }
@@ -73,12 +87,7 @@ impl Problems {
 
     /// What is wrong now, sorted by code and subject.
     pub fn list(&self) -> Vec<Problem> {
-        let problem = |((code, subject), message): (&(&str, String), &String)| Problem {
-            code: (*code).to_owned(),
-            subject: subject.clone(),
-            message: message.clone(),
-        };
-        self.all().iter().map(problem).collect()
+        self.all().values().cloned().collect()
     }
 
     /// The list as `varve_problem{code="…",subject="…"} 1` in Prometheus's text format, to be
@@ -118,14 +127,7 @@ mod tests {
         assert!(problems.set(ProblemCode::SlotLost, "a\"b", "gone"));
         assert!(!problems.clone().set(ProblemCode::SlotLost, "a\"b", "still gone"));
 
-        assert_eq!(
-            problems.list(),
-            [Problem {
-                code: "slot-lost".into(),
-                subject: "a\"b".into(),
-                message: "still gone".into()
-            }]
-        );
+        assert_eq!(problems.list(), [Problem::new(ProblemCode::SlotLost, "a\"b", "still gone")]);
         assert!(
             problems
                 .metrics()

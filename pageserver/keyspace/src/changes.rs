@@ -187,8 +187,9 @@ impl<'a> Changes<'a> {
 
         let mut files = Vec::new();
         for (key, value) in self.scan(from, to)? {
-            let size = FileSize::decode(&value)
-                .ok_or_else(|| ViewError(format!("the stored size of {key:?} is damaged")))?;
+            let size = FileSize::decode(&value).ok_or_else(|| {
+                ViewError(format!("the stored size of {key:?} is damaged").into())
+            })?;
             if let (Some(file), Some(blocks)) = (key.file(), size.blocks) {
                 files.push((file, blocks));
             }

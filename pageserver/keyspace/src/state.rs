@@ -97,7 +97,7 @@ impl ClusterState {
     /// Reads the state from the store's small values.
     pub fn read(entries: &[(Key, Bytes)]) -> Result<ClusterState, ViewError> {
         let error = |what: &str| {
-            ViewError(format!("the timeline has no valid {what}: was a cluster imported?"))
+            ViewError(format!("the timeline has no valid {what}: was a cluster imported?").into())
         };
         let find = |key: Key| {
             entries

@@ -1,7 +1,7 @@
 //! What ingest may read: the store as of the end of the record before.
 
 use bytes::Bytes;
-use types::{FileTag, Key};
+use types::{FileTag, Key, Message};
 
 use crate::FileSize;
 
@@ -16,4 +16,4 @@ pub trait View {
 /// Why the store could not answer.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct ViewError(pub String);
+pub struct ViewError(pub Message);

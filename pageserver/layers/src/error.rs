@@ -1,10 +1,10 @@
 //! What can go wrong, by what the caller must do about it.
 
 use bucket::BucketError;
-use types::{Lsn, PageserverId, TimelineId};
+use types::{Cause, HasCause, Lsn, Message, PageserverId, TimelineId};
 
-/// What every message about [`StorageError::Corrupt`] contains, also where it is only quoted.
-pub const DAMAGED: &str = "stored data is damaged";
+/// The code of the cause of [`StorageError::Corrupt`].
+const DAMAGED: &str = "data-damaged";
 
 /// Why storage did not do what it was asked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,11 +45,11 @@ pub enum StorageError {
         owner: PageserverId,
     },
     /// Stored bytes are not what was written. Only this read fails; nothing is guessed.
-    #[error("{DAMAGED}: {0}")]
+    #[error("stored data is damaged: {0}")]
     Corrupt(String),
     /// A transient failure: retry.
     #[error("storage is not available: {0}")]
-    Unavailable(String),
+    Unavailable(Message),
     /// The request contradicts what exists: another timeline has this id, or branches depend on
     /// what is to be deleted.
     #[error("{0}")]
@@ -59,6 +59,25 @@ pub enum StorageError {
     Invalid(String),
 }
 
+impl HasCause for StorageError {
+    fn known_cause(&self) -> Option<Box<Cause>> {
+        match self {
+            StorageError::Unavailable(message) => message.known_cause(),
+            StorageError::Corrupt(what) => Some(Box::new(Cause {
+                code: DAMAGED.into(),
+                message: what.clone(),
+                hint: "'varve scrub' may repair it".into(),
+            })),
+            _ => None,
+        }
+    }
+}
+
+/// Whether damage of stored data is the cause of `message`.
+pub fn is_damage(message: &Message) -> bool {
+    message.cause.as_ref().is_some_and(|cause| cause.code == DAMAGED)
+}
+
 impl From<BucketError> for StorageError {
     fn from(error: BucketError) -> StorageError {
         match error {
@@ -66,7 +85,7 @@ impl From<BucketError> for StorageError {
             BucketError::NotFound(key) => {
                 StorageError::Corrupt(format!("the object store has lost '{key}'"))
             }
-            error => StorageError::Unavailable(error.to_string()),
+            error => StorageError::Unavailable(error.to_message()),
         }
     }
 }

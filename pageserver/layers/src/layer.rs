@@ -207,7 +207,8 @@ impl Layer {
             fetcher.counters.hits.fetch_add(1, Relaxed);
             let path = local.path.display();
             let read = local.read(range.clone()).await;
-            let read = read.map_err(|error| StorageError::Unavailable(format!("{path}: {error}")));
+            let read =
+                read.map_err(|error| StorageError::Unavailable(format!("{path}: {error}").into()));
             let part = read.and_then(|bytes| {
                 decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{path}: {damage}")))
             });

@@ -54,7 +54,7 @@ mod storage;
 
 pub use compaction::replace::Loss;
 pub use config::StorageConfig;
-pub use error::{DAMAGED, StorageError};
+pub use error::{StorageError, is_damage};
 pub use manifest::Origin;
 pub use materialize::{Materialize, Meaning};
 pub use outage_copies::OutageCopies;

@@ -83,10 +83,9 @@ pub async fn update(
             let filled =
                 fetcher.fill(layer, piece.clone(), Priority::Background, Worth::Spare).await;
             if unless_damaged(filled)?.is_some() && cache.missing_bytes(layer, &piece) > 0 {
-                return Err(StorageError::Unavailable(format!(
-                    "{} takes no more copies",
-                    dir.display()
-                )));
+                return Err(StorageError::Unavailable(
+                    format!("{} takes no more copies", dir.display()).into(),
+                ));
             }
         }
     }

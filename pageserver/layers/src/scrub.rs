@@ -139,7 +139,7 @@ impl Scrubber {
             object.mask(0, &mut cached);
             format::mend(stored.into(), &cached, &meta).map(Bytes::from)
         });
-        mending.await.map_err(|error| StorageError::Unavailable(error.to_string()))
+        mending.await.map_err(|error| StorageError::Unavailable(error.to_string().into()))
     }
 
     async fn is_needed(&self, layer: &StoredLayer) -> Result<bool, StorageError> {
@@ -175,5 +175,5 @@ async fn verified(
     let Some(file) = file else { return Ok(Err("it is missing".into())) };
     let meta = layer.meta.clone();
     let checking = tokio::task::spawn_blocking(move || format::verify(&file, &meta).map(|()| file));
-    checking.await.map_err(|error| StorageError::Unavailable(error.to_string()))
+    checking.await.map_err(|error| StorageError::Unavailable(error.to_string().into()))
 }

@@ -71,7 +71,7 @@ impl Storage {
     ) -> Result<Arc<Storage>, StorageError> {
         let made = tokio::fs::create_dir_all(&config.dir).await;
         made.map_err(|error| {
-            StorageError::Unavailable(format!("{}: {error}", config.dir.display()))
+            StorageError::Unavailable(format!("{}: {error}", config.dir.display()).into())
         })?;
 
         let context = Arc::new(Context::new(config, bucket, materialize).await);
@@ -444,10 +444,9 @@ impl Storage {
     /// Stops a timeline for good and frees its slot, so that it can be opened again.
     async fn abandon(&self, timeline: &Arc<Timeline>) {
         timeline.change(|state| {
-            state.halted = Some(StorageError::Unavailable(format!(
-                "timeline {} is opened again",
-                timeline.id()
-            )))
+            state.halted = Some(StorageError::Unavailable(
+                format!("timeline {} is opened again", timeline.id()).into(),
+            ))
         });
         timeline.stop().await;
 

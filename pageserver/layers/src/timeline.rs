@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicI32, AtomicU64, Ordering::Relaxed};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use types::{Key, Lsn, TimelineId};
+use types::{HasCause, Key, Lsn, Message, TimelineId};
 
 use crate::StorageError;
 use crate::context::Context;
@@ -49,7 +49,7 @@ pub struct TimelineStats {
     /// Why ingest is slowed down or waits, if it does.
     pub slowed: Option<String>,
     /// Kinds of background work whose last attempt failed, and why.
-    pub trouble: Vec<(&'static str, String)>,
+    pub trouble: Vec<(&'static str, Message)>,
     /// The damaged layers that reads have found so far.
     pub damage: Vec<String>,
 }
@@ -297,14 +297,14 @@ impl Timeline {
     /// Remembers and logs what goes wrong with a kind of background work, once until it changes.
     /// Without `error` the work has succeeded.
     pub(crate) fn report(&self, work: &'static str, error: Option<&StorageError>) {
-        let message = error.map(ToString::to_string);
+        let message = error.map(HasCause::to_message);
         if self.state().trouble.get(work) == message.as_ref() {
             return;
         }
 
         match message {
             Some(message) => {
-                tracing::warn!(timeline = %self.id, work, error = message, "will be tried again");
+                tracing::warn!(timeline = %self.id, work, error = %message, "will be tried again");
                 self.change(|state| state.trouble.insert(work, message));
             }
             None => {

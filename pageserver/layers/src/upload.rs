@@ -100,7 +100,7 @@ impl Timeline {
         local: &LocalFile,
     ) -> Result<(), StorageError> {
         let bytes = local.read(0..layer.meta.size).await.map_err(|error| {
-            StorageError::Unavailable(format!("{}: {error}", local.path.display()))
+            StorageError::Unavailable(format!("{}: {error}", local.path.display()).into())
         })?;
         if !bucket::put_once(&*self.context.bucket, &layer.object.key, bytes).await? {
             return Err(StorageError::Corrupt(format!(

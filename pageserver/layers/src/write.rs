@@ -154,7 +154,9 @@ impl RunWriter {
 
         let outcome = task.await.map_err(io::Error::other).and_then(|outcome| outcome);
         outcome.map_err(|error| {
-            StorageError::Unavailable(format!("cannot write a layer to the local disk: {error}"))
+            StorageError::Unavailable(
+                format!("cannot write a layer to the local disk: {error}").into(),
+            )
         })
     }
 

@@ -21,7 +21,7 @@ use layers::{StorageError, Value};
 use pgformat::records::{CUSTOM_RMGR_MIN, rmgr, xlog};
 use pgformat::wal::{Record, StreamDecoder, WalError};
 use tokio::runtime::Handle;
-use types::{BlockNumber, FileTag, Key, KeyKind, Lsn, Major};
+use types::{BlockNumber, FileTag, HasCause, Key, KeyKind, Lsn, Major, Message};
 use wire::pages::Reason;
 
 use crate::error::ReadError;
@@ -44,13 +44,15 @@ pub enum Failure {
     /// Storage did not take what was to be stored.
     Storage(StorageError),
     /// The connection broke, or storage could not be read: another attempt may succeed.
-    Temporary(String),
+    Temporary(Message),
 }
 
 impl From<IngestError> for Failure {
     fn from(error: IngestError) -> Failure {
         match error {
-            IngestError::View { .. } => Failure::Temporary(error.to_string()),
+            IngestError::View { error: ViewError(ref why), .. } => {
+                Failure::Temporary(why.explain(error.to_string()))
+            }
             IngestError::Unsupported { .. } | IngestError::Malformed { .. } => {
                 Failure::Unsupported(error.to_string())
             }
@@ -88,10 +90,14 @@ impl Ingester {
         let loading = wire::task::spawn_blocking(move || {
             ClusterState::load(&buffer).map(|state| (state, buffer))
         });
-        let (state, buffer) =
-            loading.await.map_err(|error| ReadError::unreadable(error.to_string()))?.map_err(
-                |error| ReadError::unreadable(format!("the cluster's state at {from}: {error}")),
-            )?;
+        let (state, buffer) = loading
+            .await
+            .map_err(|error| ReadError::unreadable(error.to_string()))?
+            .map_err(|error| {
+                ReadError::unreadable(
+                    error.0.explain(format!("the cluster's state at {from}: {error}")),
+                )
+            })?;
 
         Ok(Ingester {
             major,
@@ -165,7 +171,7 @@ impl Ingester {
     fn decoder_failure(&self, error: &WalError) -> Failure {
         match error {
             WalError::Prev { .. } if !self.has_started => Failure::Diverged(error.to_string()),
-            _ => Failure::Temporary(error.to_string()),
+            _ => Failure::Temporary(error.to_string().into()),
         }
     }
 }
@@ -309,7 +315,7 @@ impl WriteBuffer {
         start: Lsn,
         end: Lsn,
     ) -> Result<Vec<(Key, Lsn, Value)>, Failure> {
-        let temporary = |error: ReadError| Failure::Temporary(error.to_string());
+        let temporary = |error: ReadError| Failure::Temporary(error.to_message());
         let wanted: Vec<(FileTag, BlockNumber)> =
             blocks.clone().map(|block| (copy.from, block)).collect();
         let reading = self.timeline.pages(&wanted, self.timeline.ingest_lsn(), None);
@@ -331,8 +337,8 @@ impl WriteBuffer {
     }
 }
 
-fn view_error(error: impl std::fmt::Display) -> ViewError {
-    ViewError(error.to_string())
+fn view_error(error: impl HasCause) -> ViewError {
+    ViewError(error.to_message())
 }
 
 impl View for WriteBuffer {

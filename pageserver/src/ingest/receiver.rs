@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use layers::StorageError;
 use tokio::time::{Instant, timeout};
-use types::{Backoff, Lsn, NodeId};
+use types::{Backoff, HasCause as _, Lsn, Message, NodeId};
 use wire::client::{CopyReader, CopyWriter};
 use wire::frame::WireError;
 use wire::nodes::Node;
@@ -55,13 +55,13 @@ const BATCH_BYTES_MAX: usize = 2 << 20;
 /// Why a stream has ended.
 enum StreamEnd {
     /// Try again. If a safekeeper is named, it is to blame: prefer another one.
-    Retry { safekeeper: Option<NodeId>, message: String },
+    Retry { safekeeper: Option<NodeId>, message: Message },
     /// Do not try again.
     Stop(StopReason),
 }
 
 impl StreamEnd {
-    fn retry(message: impl Into<String>) -> StreamEnd {
+    fn retry(message: impl Into<Message>) -> StreamEnd {
         StreamEnd::Retry { safekeeper: None, message: message.into() }
     }
 }
@@ -153,7 +153,8 @@ async fn receive(
     timeline: &Arc<Timeline>,
     failures: &Failures,
 ) -> Result<(), StreamEnd> {
-    let storage_failed = |error: ReadError| StreamEnd::retry(format!("storage: {error}"));
+    let storage_failed =
+        |error: ReadError| StreamEnd::retry(error.explain(format!("storage: {error}")));
     let from = timeline.ingest_lsn();
     let resume_point = ResumePoint::load(timeline, from).await.map_err(storage_failed)?;
 
@@ -438,7 +439,7 @@ impl WalStream<'_> {
             Err(Failure::Storage(error @ StorageError::Invalid(_))) => Err(StreamEnd::Stop(
                 StopReason::Stuck(format!("{error}. This is a defect: please report it")),
             )),
-            Err(Failure::Storage(error)) => Err(StreamEnd::retry(error.to_string())),
+            Err(Failure::Storage(error)) => Err(StreamEnd::retry(error.to_message())),
             Err(Failure::Temporary(message)) => Err(StreamEnd::retry(message)),
         }
     }

@@ -21,7 +21,7 @@ use keyspace::{ClusterState, FileCopy, FileSize, Ingest, View, ViewError};
 use layers::{Loss, StoredLayer, Value};
 use pgformat::wal::{Record, StreamDecoder};
 use tokio::runtime::Handle;
-use types::{FileTag, Key, KeyKind, Lsn};
+use types::{FileTag, HasCause as _, Key, KeyKind, Lsn};
 
 use crate::shared::context::Context;
 use crate::shared::safekeepers::term_before;
@@ -216,18 +216,18 @@ impl View for Replay {
         let key = Key::size(file);
         if !self.small_values.borrow().contains_key(&key) {
             let stored = self.runtime.block_on(self.timeline.newest_value(key, self.from));
-            let stored = stored.map_err(|error| ViewError(error.to_string()))?;
+            let stored = stored.map_err(|error| ViewError(error.to_message()))?;
             self.small_values.borrow_mut().extend(stored.map(|(_, value)| (key, value)));
         }
 
-        let damaged = || ViewError(format!("the stored size of {file} is damaged"));
+        let damaged = || ViewError(format!("the stored size of {file} is damaged").into());
         let values = self.small_values.borrow();
         values.get(&key).map(|value| FileSize::decode(value).ok_or_else(damaged)).transpose()
     }
 
     fn scan(&self, from: Key, to: Key) -> Result<Vec<(Key, Bytes)>, ViewError> {
         let stored = self.runtime.block_on(self.timeline.scan(from, to, self.from));
-        let mut all = BTreeMap::from_iter(stored.map_err(|error| ViewError(error.to_string()))?);
+        let mut all = BTreeMap::from_iter(stored.map_err(|error| ViewError(error.to_message()))?);
         let changed = self.small_values.borrow();
         all.extend(changed.range(from..to).map(|(key, value)| (*key, value.clone())));
         Ok(all.into_iter().collect())

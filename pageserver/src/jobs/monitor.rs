@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use types::{Lsn, TimelineId};
+use types::{HasCause as _, Lsn, Message, TimelineId};
 use wire::problems::{ProblemCode, Problems};
 
 use crate::timeline::entry::{Entry, EntryState};
@@ -30,11 +30,11 @@ const HOLD_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
     /// Why it cannot be opened. Then nothing else is known.
-    pub cannot_open: Option<String>,
+    pub cannot_open: Option<Message>,
     /// Why ingest has stopped for good.
     pub stop_reason: Option<StopReason>,
     /// Why no WAL comes.
-    pub receiver_trouble: Option<String>,
+    pub receiver_trouble: Option<Message>,
     /// Files that are being copied.
     pub copy_progress: Option<CopyProgress>,
     /// End of the WAL that is committed, as far as this process knows.
@@ -44,7 +44,7 @@ pub struct Observation {
     /// End of the WAL that is in the object store.
     pub remote_consistent_lsn: Lsn,
     /// Kinds of storage's background work that fail, and why.
-    pub failing_work: Vec<(&'static str, String)>,
+    pub failing_work: Vec<(&'static str, Message)>,
     /// Layers that are damaged.
     pub damaged_layers: Vec<String>,
     /// Pages that cannot be read because an extension writes its own kind of WAL.
@@ -54,7 +54,7 @@ pub struct Observation {
     /// Who keeps history from before the retention period, with what to do about it.
     pub held_by: Vec<String>,
     /// Why its upkeep fails.
-    pub upkeep_trouble: Option<String>,
+    pub upkeep_trouble: Option<Message>,
 }
 
 impl Observation {
@@ -94,7 +94,13 @@ struct Symptom {
     /// How long it may last before it is a problem.
     tolerance: Duration,
     /// What is wrong and what to do about it.
-    message: String,
+    message: Message,
+}
+
+impl Symptom {
+    fn new(code: ProblemCode, tolerance: Duration, message: impl Into<Message>) -> Symptom {
+        Symptom { code, tolerance, message: message.into() }
+    }
 }
 
 /// An LSN that a lagging position has to reach, and when that target was set.
@@ -155,7 +161,9 @@ impl Monitor {
             for Symptom { code, tolerance, message } in self.symptoms(now, *id, observation) {
                 let key = (code, id.to_string());
                 let since = self.since.get(&key).copied().unwrap_or(now);
-                if now.duration_since(since) >= tolerance && problems.set(code, &key.1, &message) {
+                if now.duration_since(since) >= tolerance
+                    && problems.set(code, &key.1, message.clone())
+                {
                     tracing::warn!(timeline = %id, code = code.as_str(), "{message}");
                 }
                 lasting.insert(key, since);
@@ -177,11 +185,11 @@ impl Monitor {
         if let Some(reason) = &observation.cannot_open {
             let message =
                 format!("the pageserver cannot open the timeline and keeps trying: {reason}");
-            return vec![Symptom {
-                code: ProblemCode::TimelineNotOpen,
-                tolerance: TIMEOUT,
-                message,
-            }];
+            return vec![Symptom::new(
+                ProblemCode::TimelineNotOpen,
+                TIMEOUT,
+                reason.explain(message),
+            )];
         }
 
         let mut found = match &observation.stop_reason {
@@ -190,43 +198,38 @@ impl Monitor {
         };
 
         // Work that fails on a damaged layer has the same cause, and other advice would mislead.
-        let is_other_cause = |error: &str| {
-            !observation.damaged_layers.iter().any(|damage| error.contains(damage.as_str()))
-        };
-        found.retain(|symptom| is_other_cause(&symptom.message));
+        found.retain(|symptom| {
+            observation.damaged_layers.is_empty() || !layers::is_damage(&symptom.message)
+        });
 
         for (work, error) in &observation.failing_work {
             let message = format!("{work} fails and is being retried: {error}");
-            found.push(Symptom {
-                code: ProblemCode::StorageWorkFailing,
-                tolerance: TIMEOUT,
-                message,
-            });
+            found.push(Symptom::new(
+                ProblemCode::StorageWorkFailing,
+                TIMEOUT,
+                error.explain(message),
+            ));
         }
         if let Some(why) = &observation.slowed {
             let message = format!(
                 "WAL is applied more slowly on purpose: {why}. Check the object store, or give \
                  the pageserver more CPU"
             );
-            found.push(Symptom {
-                code: ProblemCode::IngestSlowed,
-                tolerance: INGEST_LAG_MAX,
-                message,
-            });
+            found.push(Symptom::new(ProblemCode::IngestSlowed, INGEST_LAG_MAX, message));
         }
         if !observation.held_by.is_empty() {
             let message = format!(
                 "more history is kept than the retention period requires: {}",
                 observation.held_by.join("; ")
             );
-            found.push(Symptom { code: ProblemCode::HistoryHeld, tolerance: HOLD_MAX, message });
+            found.push(Symptom::new(ProblemCode::HistoryHeld, HOLD_MAX, message));
         }
         if let Some(error) = &observation.upkeep_trouble {
             let message = format!(
                 "garbage collection frees no space: {error}. Varve keeps retrying: check that the \
                  object store answers"
             );
-            found.push(Symptom { code: ProblemCode::HistoryStuck, tolerance: HOLD_MAX, message });
+            found.push(Symptom::new(ProblemCode::HistoryStuck, HOLD_MAX, error.explain(message)));
         }
         if let Some(damage) = observation.damaged_layers.first() {
             let count = observation.damaged_layers.len();
@@ -234,22 +237,14 @@ impl Monitor {
                 "{damage}. Reads that need these bytes fail: run 'varve scrub' to repair it, or \
                  put a copy of the object in its place ({count} damaged in all)"
             );
-            found.push(Symptom {
-                code: ProblemCode::LayerDamaged,
-                tolerance: Duration::ZERO,
-                message,
-            });
+            found.push(Symptom::new(ProblemCode::LayerDamaged, Duration::ZERO, message));
         }
         if let Some(unreadable) = &observation.unreadable_pages {
             let message = format!(
                 "{unreadable}: drop the objects that use the extension's own kind of WAL, or do \
                  without the extension"
             );
-            found.push(Symptom {
-                code: ProblemCode::PagesUnreadable,
-                tolerance: Duration::ZERO,
-                message,
-            });
+            found.push(Symptom::new(ProblemCode::PagesUnreadable, Duration::ZERO, message));
         }
         found
     }
@@ -273,7 +268,7 @@ impl Monitor {
                 "the pageserver applies no WAL after {ingest_lsn}: {reason}. Start safekeepers \
                  that are down, and check that the object store answers"
             );
-            found.push(Symptom { code: ProblemCode::IngestWaiting, tolerance: TIMEOUT, message });
+            found.push(Symptom::new(ProblemCode::IngestWaiting, TIMEOUT, reason.explain(message)));
         } else if ingest_lags {
             let why = observation.copy_progress.map_or_else(
                 || "It waits for the object store, or needs more CPU or fewer writes".to_owned(),
@@ -289,11 +284,7 @@ impl Monitor {
                 "the pageserver is {lag_mib} MiB of WAL behind, and computes start only once it \
                  has caught up. {why}"
             );
-            found.push(Symptom {
-                code: ProblemCode::IngestBehind,
-                tolerance: Duration::ZERO,
-                message,
-            });
+            found.push(Symptom::new(ProblemCode::IngestBehind, Duration::ZERO, message));
         }
 
         if upload_lags {
@@ -302,11 +293,7 @@ impl Monitor {
                  {ingest_lsn} was ingested: safekeepers must keep the WAL in between. Check that \
                  the object store answers"
             );
-            found.push(Symptom {
-                code: ProblemCode::UploadBehind,
-                tolerance: Duration::ZERO,
-                message,
-            });
+            found.push(Symptom::new(ProblemCode::UploadBehind, Duration::ZERO, message));
         }
         found
     }
@@ -314,30 +301,30 @@ impl Monitor {
 
 fn stopped(reason: &StopReason, ingest_lsn: Lsn) -> Symptom {
     match reason {
-        StopReason::Stuck(reason) => Symptom {
-            code: ProblemCode::IngestStuck,
-            tolerance: Duration::ZERO,
-            message: format!(
+        StopReason::Stuck(reason) => Symptom::new(
+            ProblemCode::IngestStuck,
+            Duration::ZERO,
+            format!(
                 "WAL after {ingest_lsn} cannot be applied: {reason}. What is before it can be \
                  read. Upgrade varve, then restart the pageserver"
             ),
-        },
-        StopReason::Quarantined(reason) => Symptom {
-            code: ProblemCode::TimelineQuarantined,
-            tolerance: Duration::ZERO,
-            message: format!(
+        ),
+        StopReason::Quarantined(reason) => Symptom::new(
+            ProblemCode::TimelineQuarantined,
+            Duration::ZERO,
+            format!(
                 "{reason}. Nothing is read from it until you have decided which history is right: \
                  check what the safekeepers' disks were restored from"
             ),
-        },
-        StopReason::Moved(reason) => Symptom {
-            code: ProblemCode::TimelineMoved,
-            tolerance: TIMEOUT,
-            message: format!(
+        ),
+        StopReason::Moved(reason) => Symptom::new(
+            ProblemCode::TimelineMoved,
+            TIMEOUT,
+            format!(
                 "{reason}. Two pageservers must not work for one cluster: stop one, then restart \
                  the other"
             ),
-        },
+        ),
     }
 }
 
@@ -388,7 +375,7 @@ mod tests {
             ..Observation::default()
         };
         assert_eq!(story.after(1, &stuck), ["ingest-stuck", "layer-damaged"]);
-        let receiver_trouble = Some("storage: object x".into());
+        let receiver_trouble = Some(layers::StorageError::Corrupt("object x".into()).to_message());
         let unreadable = Observation { stop_reason: None, receiver_trouble, ..stuck };
         story.after(1, &unreadable);
         assert_eq!(story.after(60, &unreadable), ["layer-damaged"], "one cause is one problem");

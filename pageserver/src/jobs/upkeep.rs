@@ -59,7 +59,7 @@ pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
 
         loop {
             let outcome = upkeep.step().await;
-            entry.state().trouble = outcome.err().map(|error| format!("{error:#}"));
+            entry.state().trouble = outcome.as_ref().err().map(crate::error::message_of);
             sleep(STEP_INTERVAL).await;
         }
     };

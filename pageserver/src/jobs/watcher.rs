@@ -67,9 +67,12 @@ fn start_tasks(timelines: &Arc<Timelines>, entry: &Arc<Entry>) {
         let entry = entry.clone();
         context.spawn(async move {
             if let Err(error) = task.await {
-                entry.state().trouble = Some(format!(
-                    "{error}. This is a defect: please report it, and restart the pageserver"
-                ));
+                entry.state().trouble = Some(
+                    format!(
+                        "{error}. This is a defect: please report it, and restart the pageserver"
+                    )
+                    .into(),
+                );
             }
         });
     }

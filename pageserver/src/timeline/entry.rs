@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use types::TimelineId;
+use types::{Message, TimelineId};
 
 use crate::timeline::Timeline;
 
@@ -32,7 +32,7 @@ pub struct Entry {
 #[derive(Clone, Debug, Default)]
 pub struct EntryState {
     /// Why the last attempt to open it failed, or its upkeep if it is open.
-    pub trouble: Option<String>,
+    pub trouble: Option<Message>,
     /// It cannot be opened, because another pageserver has taken it over while it slept.
     pub is_moved: bool,
     /// It belongs to a pageserver with another number.

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use types::{Lsn, Major, NodeId, PgTimelineId, Term, TimelineId};
+use types::{Lsn, Major, Message, NodeId, PgTimelineId, Term, TimelineId};
 use wire::pages::Reason;
 
 use crate::error::ReadError;
@@ -135,7 +135,7 @@ pub struct ReceiverStatus {
     /// The safekeeper that sends WAL now.
     pub safekeeper: Option<NodeId>,
     /// Why the last attempt to receive WAL failed; `None` while WAL can come.
-    pub trouble: Option<String>,
+    pub trouble: Option<Message>,
 }
 
 /// How far the pages of one record have been copied (`CREATE DATABASE .. STRATEGY file_copy`,
@@ -431,7 +431,7 @@ impl Timeline {
 
     /// Whether ingest has last failed at a damaged layer. Waiting rarely ends that.
     pub fn is_held_up_by_damage(&self) -> bool {
-        self.receiver_status().trouble.is_some_and(|trouble| trouble.contains(layers::DAMAGED))
+        self.receiver_status().trouble.is_some_and(|trouble| layers::is_damage(&trouble))
     }
 
     fn has_not_come(&self, lsn: Lsn) -> ReadError {
@@ -444,7 +444,7 @@ impl Timeline {
         let why = self
             .receiver_status()
             .trouble
-            .or(copying)
+            .or(copying.map(Message::from))
             .map_or(String::new(), |why| format!(" ({why})"));
 
         ReadError::busy(format!(

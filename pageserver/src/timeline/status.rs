@@ -40,7 +40,9 @@ pub fn status_of(timeline: &Timeline) -> TimelineStatus {
             remote_consistent_lsn: timeline.uploaded_lsn(),
         }),
         safekeeper: receiver.safekeeper,
-        trouble: stop_reason.map(|reason| reason.message().to_owned()).or(receiver.trouble),
+        trouble: stop_reason
+            .map(|reason| reason.message().to_owned())
+            .or(receiver.trouble.map(|why| why.text)),
         unreadable: timeline.unreadable_pages(),
     }
 }

@@ -19,7 +19,7 @@ use layers::{Origin, StorageError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
-use types::{Lsn, TimelineId};
+use types::{HasCause as _, Lsn, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::import::NewBackup;
 use wire::pages::Reason;
@@ -287,7 +287,7 @@ impl Timelines {
                     let EntryState { trouble, is_moved, .. } = entry.state().clone();
                     TimelineStatus {
                         state: if is_moved { State::Moved } else { State::Attaching },
-                        ..attaching_status(entry.id, trouble)
+                        ..attaching_status(entry.id, trouble.map(|why| why.text))
                     }
                 });
             timelines.insert(entry.id, status);
@@ -365,7 +365,7 @@ impl Timelines {
                 self.forget(entry);
             } else {
                 tracing::warn!(timeline = %entry.id, %error, "cannot open a timeline");
-                entry.state().trouble = Some(error.message.clone());
+                entry.state().trouble = Some(error.to_message());
             }
         })
     }

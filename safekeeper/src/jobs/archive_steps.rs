@@ -76,7 +76,7 @@ pub struct Due {
 /// again.
 pub fn local_error(error: io::Error) -> ArchiveError {
     error.downcast().unwrap_or_else(|error| {
-        ArchiveError::Bucket(bucket::BucketError::Unavailable(format!("local WAL: {error}")))
+        ArchiveError::Bucket(bucket::BucketError::Unavailable(format!("local WAL: {error}").into()))
     })
 }
 

@@ -22,7 +22,7 @@ use futures::FutureExt as _;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use types::{Lsn, TimelineId};
+use types::{HasCause as _, Lsn, Message, TimelineId};
 use wire::problems::ProblemCode;
 
 use crate::config::Config;
@@ -136,9 +136,9 @@ struct Watched {
     /// `None` while a task has it.
     progress: Option<Progress>,
     /// How the last task failed.
-    error: Option<String>,
+    error: Option<Message>,
     /// What was reported last, so that each change is reported once.
-    trouble: Option<String>,
+    trouble: Option<Message>,
 }
 
 /// What a task gives back.
@@ -176,7 +176,7 @@ pub async fn run(
                     .filter(|watched| Arc::ptr_eq(&watched.timeline, &timeline))
                 {
                     watched.progress = Some(progress);
-                    watched.error = outcome.err().map(|error| error.to_string());
+                    watched.error = outcome.err().map(|error| error.to_message());
                 }
             }
             _ = interval.tick() => {
@@ -275,7 +275,7 @@ impl Watched {
         let late = || {
             "WAL is written faster than the object store accepts it: WAL of five minutes ago is \
              not there yet"
-                .to_owned()
+                .into()
         };
         let trouble = self.error.clone().or_else(|| is_late.then(late));
         if trouble == self.trouble {
@@ -290,11 +290,11 @@ impl Watched {
                 problems.set(
                     ProblemCode::ArchiveBehind,
                     subject,
-                    format!(
+                    reason.explain(format!(
                         "{reason}. WAL stays on this disk until the object store has it: check \
                          that the bucket can be reached and that this node's credentials are \
                          valid, or make room on this disk"
-                    ),
+                    )),
                 );
             }
             None => {
@@ -303,7 +303,7 @@ impl Watched {
             }
         }
 
-        self.timeline.set_archive_trouble(trouble.clone());
+        self.timeline.set_archive_trouble(trouble.as_deref().map(String::from));
         self.trouble = trouble;
     }
 }

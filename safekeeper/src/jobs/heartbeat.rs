@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use consensus::{Event, Standing};
 use tokio_util::sync::CancellationToken;
-use types::{Generation, Lsn, Term, TimelineId};
+use types::{Generation, HasCause as _, Lsn, Term, TimelineId};
 use wire::problems::ProblemCode;
 
 use crate::context::Context;
@@ -76,7 +76,7 @@ impl Renewals {
                 self.registered = Some(disk);
                 verdict
             }
-            Err(error) => Verdict::Unknown(error.to_string()),
+            Err(error) => Verdict::Unknown(error.to_message()),
         }
     }
 }
@@ -160,7 +160,7 @@ fn report(context: &Context, verdict: &Verdict) {
          {consequence}{advice}"
     );
 
-    if context.problems.set(ProblemCode::NotRegistered, "", message.as_str()) {
+    if context.problems.set(ProblemCode::NotRegistered, "", reason.explain(message.clone())) {
         tracing::warn!("{message}");
     }
 }

@@ -11,7 +11,7 @@ use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use consensus::{Committed, PeerState};
 use serde::{Deserialize, Serialize};
-use types::{Lsn, Term, TimelineId};
+use types::{HasCause as _, Lsn, Term, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{
@@ -201,7 +201,7 @@ fn unreadable(lsn: Lsn, error: &std::io::Error) -> ApiError {
 }
 
 fn store_failed(error: ArchiveError) -> ApiError {
-    ApiError::unavailable(ErrorCode::ObjectStore, error.to_string())
+    ApiError::unavailable(ErrorCode::ObjectStore, error.to_message())
 }
 
 async fn open_archive(state: &AppState) -> Result<&Archive, ApiError> {

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use consensus::Standing;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
-use types::{NodeId, TenantId};
+use types::{HasCause as _, Message, NodeId, TenantId};
 use wire::durable_file;
 
 use crate::config::Config;
@@ -79,9 +79,9 @@ pub enum Verdict {
     /// The object store lacks numbers that this disk has taken: it was restored itself, or replaced
     /// by another one (hazard H-N4). It can say nothing about disks that were started before it has
     /// taken new numbers. The text says what is missing.
-    StoreOutdated(String),
+    StoreOutdated(Message),
     /// The object store gave no answer, for the reason in the text.
-    Unknown(String),
+    Unknown(Message),
 }
 
 impl Verdict {
@@ -182,10 +182,9 @@ impl Registration {
         let Some(number) = self.numbers().await?.pop() else { return Ok(None) };
         let content = self.bucket().await?.get(&self.key(number)).await?;
         let pair: Pair = serde_json::from_slice(&content).map_err(|error| {
-            BucketError::Refused(format!(
-                "{} is not a valid registration: {error}",
-                self.key(number)
-            ))
+            BucketError::Refused(
+                format!("{} is not a valid registration: {error}", self.key(number)).into(),
+            )
         })?;
         Ok(Some(pair))
     }
@@ -195,7 +194,7 @@ impl Registration {
     pub async fn check(&self) -> std::io::Result<Verdict> {
         let ticket = self.read_ticket()?;
         let verdict = self.within(START_TIMEOUT, self.compare(ticket)).await;
-        Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
+        Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_message())))
     }
 
     async fn within(
@@ -238,7 +237,7 @@ impl Registration {
                     "the object store is older than this disk: it knows of start {newest_number}, \
                      and start {} was registered there",
                     taken.number
-                )))
+                ).into()))
             }
             _ => Ok(Verdict::Superseded { newest: newest_number }),
         }
@@ -338,12 +337,12 @@ impl Registration {
         })?;
 
         let verdict = self.within(START_TIMEOUT, self.take(number)).await;
-        Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
+        Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_message())))
     }
 }
 
 fn ticket_error(error: std::io::Error) -> BucketError {
-    BucketError::Unavailable(format!("{FILE}: {error}"))
+    BucketError::Unavailable(format!("{FILE}: {error}").into())
 }
 
 /// A data directory that may be used, and what the object store says about it.

@@ -291,14 +291,13 @@ impl CatalogFile {
     /// The object that makes `catalog` the version after `before`, and what reading it will give.
     pub fn write(before: Option<&CatalogFile>, mut catalog: Catalog) -> (CatalogFile, Bytes) {
         let unknown = before.map(|before| before.unknown.clone()).unwrap_or_default();
-        let format =
-            if catalog.branches.watched().any(Branch::awaits_recovery) {
-                FORMAT_WITH_RECOVERIES
-            } else if catalog.first.postgres_version.is_implied() {
-                FORMAT_FOR_17
-            } else {
-                FORMAT_WITH_MAJOR
-            };
+        let format = if catalog.branches.watched().any(Branch::awaits_recovery) {
+            FORMAT_WITH_RECOVERIES
+        } else if catalog.first.postgres_version.is_implied() {
+            FORMAT_FOR_17
+        } else {
+            FORMAT_WITH_MAJOR
+        };
         let format = format.max(catalog.format_min.unwrap_or_default());
         let mut content = Content {
             format,

@@ -62,11 +62,12 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, RwLock, watch};
-use types::{TenantId, TimelineId};
+use types::{HasCause as _, Message, TenantId, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
+use crate::message_of;
 use crate::store::catalog_file::{CatalogFile, CatalogFileError, Object};
 
 /// How often a change is retried because other writers were faster, before its caller gets an
@@ -93,7 +94,7 @@ pub struct CatalogStore {
     version_file: Option<PathBuf>,
     /// The newest catalog that was read or written, `None` before the cluster has data, or why it
     /// cannot be read.
-    current: RwLock<Result<Option<Arc<CatalogFile>>, String>>,
+    current: RwLock<Result<Option<Arc<CatalogFile>>, Message>>,
     /// What readers get for as long as the catalog has never been read.
     fallback: parking_lot::Mutex<Option<Arc<Catalog>>>,
     /// Signals each change of `current`.
@@ -136,7 +137,7 @@ fn key(tenant_id: TenantId, version: u64) -> String {
 }
 
 fn not_written(error: &BucketError) -> ApiError {
-    ApiError::unavailable(ErrorCode::ObjectStore, error.to_string())
+    ApiError::unavailable(ErrorCode::ObjectStore, error.to_message())
 }
 
 impl CatalogStore {
@@ -233,7 +234,7 @@ impl CatalogStore {
     pub async fn stored_timelines(&self) -> Result<BTreeSet<TimelineId>, ApiError> {
         let folders = self.bucket.folders(&format!("{}/timelines/", self.tenant_id)).await;
         let folders = folders
-            .map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_string()))?;
+            .map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_message()))?;
         Ok(folders.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
@@ -313,7 +314,7 @@ impl CatalogStore {
         if let Err(error) = &outcome
             && let Err(trouble) = &mut *self.current.write().await
         {
-            trouble.clone_from(&error.message);
+            *trouble = error.to_message();
         }
         outcome
     }
@@ -323,7 +324,7 @@ impl CatalogStore {
         let newest = newest.map_err(|error| {
             ApiError::unavailable(
                 ErrorCode::ObjectStore,
-                format!("the catalog cannot be read: {error:#}"),
+                message_of(&error.context("the catalog cannot be read")),
             )
         })?;
 
@@ -387,7 +388,7 @@ impl CatalogStore {
     }
 
     /// Why there is no catalog, if it cannot be read.
-    pub async fn trouble(&self) -> Option<String> {
+    pub async fn trouble(&self) -> Option<Message> {
         self.current.read().await.as_ref().err().cloned()
     }
 

@@ -18,7 +18,7 @@ use node::shared::state::SharedState;
 use planner::actions::Step;
 use planner::decisions::steps::due;
 use tokio::time::{Instant, sleep};
-use types::TimelineId;
+use types::{HasCause as _, TimelineId};
 use wire::http::ApiError;
 use wire::problems::ProblemCode;
 
@@ -233,7 +233,11 @@ async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), 
         Ok(()) => state.problems.clear(code, name),
         Err(error) => {
             tracing::warn!("{meaning}: {error}");
-            state.problems.set(code, name, format!("{meaning}. Varve keeps retrying: {error}"));
+            state.problems.set(
+                code,
+                name,
+                error.explain(format!("{meaning}. Varve keeps retrying: {error}")),
+            );
         }
     }
 

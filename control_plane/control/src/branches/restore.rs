@@ -99,6 +99,7 @@ pub struct Switched {
 impl Switched {
     fn new(branch: Branch, start_errors: Vec<ApiError>, warning: Option<String>) -> Switched {
         let start_error = start_errors.first().map(|error| ErrorBody {
+            cause: error.cause.clone(),
             code: error.code.as_str().into(),
             message: error.message.clone(),
         });

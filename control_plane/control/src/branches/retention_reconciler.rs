@@ -22,7 +22,7 @@ use catalog::{Catalog, CatalogError};
 use node::shared::state::SharedState;
 use planner::decisions::branches::cluster_retention;
 use planner::decisions::retention::{self, Updates};
-use types::TimelineId;
+use types::{HasCause as _, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
@@ -60,7 +60,7 @@ impl Backend for SharedState {
 
     async fn refresh_catalog(&self) -> Result<(), ApiError> {
         let read = bucket::within(&*self.bucket, STORE_TIMEOUT, self.catalog.catch_up()).await;
-        read.map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_string()))?
+        read.map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_message()))?
     }
 
     async fn update_catalog<T: Send>(
@@ -241,7 +241,7 @@ pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
             "the new retention period of '{name}' is not in effect yet. Varve keeps retrying: \
              {error}"
         );
-        if state.problems.set(ProblemCode::HistoryPending, name, &message) {
+        if state.problems.set(ProblemCode::HistoryPending, name, error.explain(message.clone())) {
             tracing::warn!("{message}");
         }
         names.insert(name);

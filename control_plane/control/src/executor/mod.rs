@@ -15,6 +15,7 @@ use node::shared::state::SharedState;
 use planner::actions::{Action, CatalogChange, Planned, Step, StorageWork};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use types::HasCause as _;
 use wire::http::ApiError;
 use wire::problems::ProblemCode;
 use wire::request_id::RequestId;
@@ -245,7 +246,7 @@ impl Executor {
         attempt.retry_delay = (2 * attempt.retry_delay).min(RETRY_DELAY_MAX);
         if !perform::names_its_failures(&planned.action) {
             let message = format!("Varve cannot {} yet, and keeps retrying: {error}", planned.what);
-            if self.state.problems.set(code, &planned.subject, &message) {
+            if self.state.problems.set(code, &planned.subject, error.explain(message.clone())) {
                 tracing::warn!("{message}");
             }
         }

@@ -9,7 +9,7 @@ use catalog::Catalog;
 use catalog::roles::EndpointKind;
 use node::processes::api_client::{CallError, root_cause};
 use serde::{Deserialize, Serialize};
-use wire::compute::WAITING_FOR_QUORUM;
+use types::Message;
 use wire::problems::{Problem, ProblemCode};
 
 /// The problems whose subject is the name of a branch.
@@ -61,10 +61,9 @@ impl Findings {
         process: &str,
         code: ProblemCode,
         subject: &str,
-        message: impl Into<String>,
+        message: impl Into<Message>,
     ) {
-        let problem =
-            Problem { code: code.into(), subject: subject.into(), message: message.into() };
+        let problem = Problem::new(code, subject, message);
         self.0.push(ClusterProblem { process: process.into(), problem, project: None });
     }
 
@@ -143,7 +142,7 @@ impl Findings {
             other.process == found.process && other.problem.code == ProblemCode::NoQuorum
         };
         found.problem.code == ProblemCode::Waiting
-            && found.problem.message.starts_with(WAITING_FOR_QUORUM)
+            && found.problem.subject.is_empty()
             && self.0.iter().any(is_cause)
     }
 }
@@ -180,7 +179,7 @@ mod tests {
         findings.add("pageserver", ProblemCode::Waiting, "", "it lags");
         findings.add("safekeeper-1", ProblemCode::Waiting, "", "it lags");
         findings.add("pageserver", ProblemCode::Waiting, "abc", "'main' is stuck");
-        findings.add("endpoint-main", ProblemCode::Waiting, "", WAITING_FOR_QUORUM);
+        findings.add("endpoint-main", ProblemCode::Waiting, "", "waiting for a quorum");
         findings.add("endpoint-main", ProblemCode::NoQuorum, "", "commits wait");
         let words = findings.in_words(&[("abc".to_owned(), "main")].into());
         assert_eq!(

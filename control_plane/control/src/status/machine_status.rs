@@ -17,7 +17,7 @@ use node::supervisor::computes;
 use planner::host::{duties, restarts};
 use planner::observed::report::ScriptState;
 use serde::{Deserialize, Serialize};
-use types::{EXIT_FENCED, NodeId};
+use types::{EXIT_FENCED, HasCause as _, NodeId};
 use wire::cache::ProcessCache;
 use wire::compute;
 use wire::problems::ProblemCode;
@@ -78,7 +78,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
             Err(_) => "no endpoint starts",
         };
         let message = format!("{reason}. Until then {effect}, and no branch is made");
-        findings.add(CONTROL_PLANE, ProblemCode::CatalogUnreadable, "", message);
+        findings.add(CONTROL_PLANE, ProblemCode::CatalogUnreadable, "", reason.explain(message));
     }
     if let Some(change) = state.catalog.unsettled_change() {
         let message = format!(

@@ -31,7 +31,7 @@ use node::shared::storage::{SafekeeperReport, damage_in};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use types::{Lsn, Major, PageserverId, TimelineId};
+use types::{HasCause as _, Lsn, Major, PageserverId, TimelineId};
 use wire::http::ApiError;
 use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
@@ -241,7 +241,7 @@ pub async fn collect_with_store(
         && let Err(error) = state.check_store().await
     {
         let process = machine_status::own_name(state);
-        findings.add(process, ProblemCode::StoreAway, "", error.to_string());
+        findings.add(process, ProblemCode::StoreAway, "", error.to_message());
     }
 
     collect_with(state, scope, findings).await

@@ -61,7 +61,7 @@ fn problem(file: &Path, mistake: &anyhow::Error, effect: Option<&str>) -> Proble
     }
 
     let subject = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    Problem { code: ProblemCode::ConfigurationInvalid.into(), subject, message }
+    Problem { code: ProblemCode::ConfigurationInvalid.into(), subject, message, cause: None }
 }
 
 #[cfg(test)]

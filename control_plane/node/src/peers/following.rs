@@ -114,7 +114,7 @@ async fn read_and_report(state: &SharedState, view: &View, what: Read) -> bool {
     match &outcome {
         Ok(()) => node.problems.clear(ProblemCode::StoreAway, ""),
         Err(error) => {
-            if node.problems.set(ProblemCode::StoreAway, "", format!("{error:#}")) {
+            if node.problems.set(ProblemCode::StoreAway, "", catalog::message_of(error)) {
                 tracing::warn!("nothing can be started on this node or moved to it: {error:#}");
             }
         }
@@ -165,7 +165,8 @@ pub async fn read_now(state: &SharedState) -> Result<bool, ApiError> {
     let _reading = state.process_lock("reading").lock_owned().await;
     let has_stopped_pageserver = storage_roles::refresh_catalog(state).await?;
 
-    let unavailable = |error| ApiError::unavailable(ErrorCode::ObjectStore, format!("{error:#}"));
+    let unavailable =
+        |error| ApiError::unavailable(ErrorCode::ObjectStore, catalog::message_of(&error));
     if state.node.entry.safekeepers.is_some() {
         founding::register(&state.cluster, &state.node).await.map_err(unavailable)?;
         founding::take_over(state).await.map_err(unavailable)?;

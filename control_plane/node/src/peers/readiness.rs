@@ -91,7 +91,7 @@ async fn check_host<'a>(state: &SharedState, view: &'a View) -> Result<&'a Branc
             "the cluster is bootstrapped once {SAFEKEEPERS_MIN} nodes with a safekeeper are \
              running"
         );
-        return Err(state.catalog.trouble().await.unwrap_or(new));
+        return Err(state.catalog.trouble().await.map_or(new, |why| why.text));
     };
 
     let health = view.own().health;

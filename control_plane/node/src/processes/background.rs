@@ -26,6 +26,8 @@ pub fn command(arguments: &[&str], log: &Path) -> anyhow::Result<Command> {
     let mut command = Command::new("/proc/self/exe");
     let log_file = open_log(log)?;
     let _ = std::fs::remove_file(error_file(log));
+    // Without this, messages may also quote an earlier process.
+    let _ = std::fs::write(start_file(log), log_file.metadata()?.len().to_string());
     command.arg0("varve").args(arguments).current_dir("/");
     command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file);
 
@@ -93,15 +95,9 @@ fn open_log(log: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
-/// Why a role did not start: the last lines of its log, and what to do about the commonest reasons.
+/// Why a role did not start: its error or the end of its log, with advice if its port is taken.
 pub fn start_failure(log: &Path) -> String {
-    let tail = log_tail(log);
-
-    // A role that waits for the object store logs the same sentence repeatedly.
-    if let Some((_, sentence)) = tail.lines().next_back().and_then(bucket::outage::find) {
-        return sentence.to_owned();
-    }
-
+    let tail = std::fs::read_to_string(error_file(log)).unwrap_or_else(|_| log_tail(log));
     if tail.lines().next_back().is_some_and(|line| line.contains("Address already in use")) {
         return format!(
             "{tail}\nAnother program has that port: end it, or change the port in cluster.toml \
@@ -109,6 +105,11 @@ pub fn start_failure(log: &Path) -> String {
         );
     }
     tail
+}
+
+/// Has the position in `log` at which the last process began to write.
+fn start_file(log: &Path) -> PathBuf {
+    log.with_extension("start")
 }
 
 /// Has the error with which the last process that wrote `log` has ended.
@@ -143,7 +144,10 @@ pub fn log_tail(log: &Path) -> String {
     let mut end = Vec::new();
     if let Ok(mut file) = File::open(log) {
         let len = file.metadata().map_or(0, |metadata| metadata.len());
-        let start = SeekFrom::Start(len.saturating_sub(TAIL_BYTES));
+        let own = std::fs::read_to_string(start_file(log)).ok().and_then(|text| text.parse().ok());
+        // The log may have been rotated since.
+        let own = own.filter(|own| *own <= len).unwrap_or(0);
+        let start = SeekFrom::Start(len.saturating_sub(TAIL_BYTES).max(own));
         let _ = file.seek(start).and_then(|_| file.take(TAIL_BYTES).read_to_end(&mut end));
     }
 
@@ -161,15 +165,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_that_fails_for_the_object_store_is_told_in_one_sentence() {
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let sentence = bucket::outage::Cause::Denied.sentence("s3://b", "");
-        std::fs::write(&log, format!("WARN waiting error={sentence}\n").repeat(3)).unwrap();
-        assert_eq!(start_failure(log.path()), sentence);
+    fn a_failed_start_quotes_nothing_of_the_process_before() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
+        std::fs::write(&log, "old\n").unwrap();
+        record_error(&log, &anyhow::anyhow!("no"));
+        assert_eq!(start_failure(&log), "no");
 
-        std::fs::write(&log, format!("WARN waiting error={sentence}\nERROR another reason"))
-            .unwrap();
-        assert!(start_failure(log.path()).ends_with("another reason"));
+        command(&[], &log).unwrap();
+        std::fs::write(&log, "old\nnew\n").unwrap();
+        assert_eq!(start_failure(&log), "new");
     }
 
     #[test]

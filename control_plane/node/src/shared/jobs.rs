@@ -2,13 +2,12 @@
 //! failure, and their last results for `varve status`.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
-use types::Backoff;
+use types::{Backoff, HasCause as _, Message};
 use wire::problems::{Problem, ProblemCode};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
@@ -37,7 +36,7 @@ struct Record {
     began_at: Instant,
     is_running: bool,
     /// The last error, and since when all rounds have failed.
-    failure: Option<(String, Instant)>,
+    failure: Option<(Message, Instant)>,
 }
 
 /// The jobs that a node has now.
@@ -69,7 +68,7 @@ impl Jobs {
             name: (*name).into(),
             is_running: record.is_running,
             age_seconds: record.began_at.elapsed().as_secs(),
-            error: record.failure.as_ref().map(|(error, _)| error.clone()),
+            error: record.failure.as_ref().map(|(error, _)| error.to_string()),
         };
         self.0.lock().iter().map(describe).collect()
     }
@@ -78,20 +77,19 @@ impl Jobs {
     pub fn problems(&self) -> Vec<Problem> {
         let check = |(name, record): (&&str, &Record)| {
             let message = match &record.failure {
-                _ if record.is_running && record.began_at.elapsed() > ROUND_MAX => {
-                    format!(
-                        "an attempt to {name} has taken {} s so far",
-                        record.began_at.elapsed().as_secs()
-                    )
-                }
+                _ if record.is_running && record.began_at.elapsed() > ROUND_MAX => format!(
+                    "an attempt to {name} has taken {} s so far",
+                    record.began_at.elapsed().as_secs()
+                )
+                .into(),
                 Some((error, since)) if record.code.is_some() || since.elapsed() > FAILURES_MAX => {
-                    format!("Varve cannot {name}, and keeps retrying: {error}")
+                    error.explain(format!("Varve cannot {name}, and keeps retrying: {error}"))
                 }
                 _ => return None,
             };
             let (code, subject) =
                 record.code.map_or((ProblemCode::JobFailing, *name), |code| (code, ""));
-            Some(Problem { code: code.into(), subject: subject.into(), message })
+            Some(Problem::new(code, subject, message))
         };
         self.0.lock().iter().filter_map(check).collect()
     }
@@ -106,12 +104,15 @@ impl Job<'_> {
     }
 
     /// Does one round of `work`, and waits until the next is due.
-    pub async fn round<E: Display>(&mut self, work: impl Future<Output = Result<(), E>>) {
+    pub async fn round<E: Into<anyhow::Error>>(
+        &mut self,
+        work: impl Future<Output = Result<(), E>>,
+    ) {
         self.round_until(work, std::future::pending::<()>()).await;
     }
 
     /// The same. After a success, the next round is also due when `wake_up` completes.
-    pub async fn round_until<E: Display>(
+    pub async fn round_until<E: Into<anyhow::Error>>(
         &mut self,
         work: impl Future<Output = Result<(), E>>,
         wake_up: impl Future,
@@ -120,7 +121,7 @@ impl Job<'_> {
             record.began_at = Instant::now();
             record.is_running = true;
         });
-        let error = work.await.err().map(|error| format!("{error:#}"));
+        let error = work.await.err().map(|error| catalog::message_of(&error.into()));
         self.change(|record| {
             let since = record.failure.take().map(|(_, since)| since);
             if let (Some(error), None) = (&error, since) {
@@ -158,7 +159,7 @@ mod tests {
         let mut job = jobs.add("sweep", Duration::from_secs(5));
         let mut rounds = 0;
         while jobs.problems().is_empty() {
-            job.round(async { Err("no room") }).await;
+            job.round(async { Err(Message::from("no room")) }).await;
             rounds += 1;
         }
         assert!((8..30).contains(&rounds), "{rounds}");

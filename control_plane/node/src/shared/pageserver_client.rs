@@ -48,7 +48,7 @@ impl PageserverClient {
         let address = match &error {
             CallError::Unreachable { address, .. } => address,
             CallError::Refused { status, body } => {
-                return ApiError::new(*status, ErrorCode::Storage, &body.message);
+                return ApiError::new(*status, ErrorCode::Storage, body.clone());
             }
         };
 

@@ -172,7 +172,7 @@ impl SharedState {
                 "the object store {} has no catalog of this cluster. Check that it is mounted",
                 self.bucket.address()
             );
-            return Err(BucketError::Unavailable(reason));
+            return Err(BucketError::Unavailable(reason.into()));
         }
 
         Ok(())

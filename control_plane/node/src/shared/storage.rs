@@ -124,9 +124,7 @@ pub struct Storage {
 /// Turns a failed call to a storage role into the control plane's own answer.
 fn relay(error: CallError) -> ApiError {
     match error {
-        CallError::Refused { status, body } => {
-            ApiError::new(status, ErrorCode::Storage, body.message)
-        }
+        CallError::Refused { status, body } => ApiError::new(status, ErrorCode::Storage, body),
         unreachable => ApiError::unavailable(
             ErrorCode::StorageUnreachable,
             format!("{unreachable}. 'varve status' shows what is down or cut off, and what to do"),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use catalog::roles::{Role, pageserver_id, safekeeper_id};
 use catalog::store::catalog_store::UNREAD;
 use futures::future::join_all;
@@ -242,6 +242,10 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
             bail!("{id} runs and does not answer: end it with kill -9, and it is started again");
         }
         if Instant::now() > deadline || (!is_running && tried_again) {
+            // A role waits for the object store, and tells that only to its log.
+            if is_running && state.catalog.exists().await {
+                state.check_store().await.with_context(|| format!("{id} does not start"))?;
+            }
             bail!("{id} does not start:\n{}", start_failure(&state.cluster.process_log(&id)));
         }
         if !is_running {
@@ -261,7 +265,8 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
 /// and the pageservers found none of their timelines there. Then they are stopped, so that they
 /// start afresh, and the result is `true`.
 pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
-    let was_unreadable = state.catalog.trouble().await.is_some_and(|trouble| trouble != UNREAD);
+    let was_unreadable =
+        state.catalog.trouble().await.is_some_and(|trouble| trouble.text != UNREAD);
     state.catalog.refresh().await?;
 
     if was_unreadable {

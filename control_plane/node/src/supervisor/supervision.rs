@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use planner::host::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
 
+use types::HasCause as _;
 use wire::problems::ProblemCode;
 
 use crate::directory::local_dirs;
@@ -103,14 +104,17 @@ impl Supervisor {
         let id = role.id();
         tracing::info!("{id} does not run: starting it");
 
-        match storage_roles::start(&self.state, &role).await.map_err(|error| format!("{error:#}")) {
+        match storage_roles::start(&self.state, &role)
+            .await
+            .map_err(|error| catalog::message_of(&error))
+        {
             Ok(()) => self.state.problems.clear(ProblemCode::StartFailed, &id),
             Err(reason) => {
                 tracing::error!("{id} does not start: {reason}");
                 self.state.problems.set(
                     ProblemCode::StartFailed,
                     &id,
-                    format!("{id} does not start, and is being retried: {reason}"),
+                    reason.explain(format!("{id} does not start, and is being retried: {reason}")),
                 );
                 tokio::time::sleep(ERROR_DELAY).await;
             }

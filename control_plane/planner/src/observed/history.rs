@@ -366,11 +366,9 @@ fn conditions(view: &View) -> Vec<Condition> {
         }
     }
 
-    // Only the endpoints find out that a safekeeper refuses their tokens.
-    let mut endpoints = view.reports.values().flat_map(|report| report.endpoints.values());
     if let Some(catalog) = &view.catalog
         && !catalog.quorum.successors.is_empty()
-        && (!view.can_commit(view.own_id) || endpoints.any(|endpoint| endpoint.is_failing))
+        && !view.can_commit(view.own_id)
     {
         all.push(Condition::JointQuorumStuck(catalog.quorum.generation));
     }

@@ -109,8 +109,13 @@ impl Handovers {
                     && joint.settled().has_majority(|member| answered.contains(&member))
             }
         };
-        let is_outdated = view.roster.nodes.iter().any(|node| node.is_below(FeatureLevel::OPERATIONS));
-        if is_hopeless && !is_outdated { Handover::LeftBehind } else { Handover::Waiting(missing, since) }
+        let is_outdated =
+            view.roster.nodes.iter().any(|node| node.is_below(FeatureLevel::OPERATIONS));
+        if is_hopeless && !is_outdated {
+            Handover::LeftBehind
+        } else {
+            Handover::Waiting(missing, since)
+        }
     }
 
     /// Lets the successors go on alone, and returns `true`, unless some timeline is undecided. That

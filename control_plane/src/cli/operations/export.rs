@@ -6,10 +6,10 @@
 //! mount point, so the files are written below it and then moved up. The branch that is made for
 //! the export expires unless the worker renews it.
 
-use std::{fs, io};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use anyhow::{Context as _, bail, ensure};
 use catalog::roles::EndpointKind;
@@ -131,7 +131,11 @@ impl ExportBranch {
         } else {
             beside
         };
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&unfinished).with_context(cannot)?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&unfinished)
+            .with_context(cannot)?;
         Ok(durable_file::sync_dir(&unfinished.join(".."))?)
     }
 

@@ -204,7 +204,8 @@ impl UpgradeBranch {
     fn make_project(&self, worker: &Worker, made: &mut Made) -> anyhow::Result<()> {
         let path = format!("{}/login", path_of(&self.branch)?);
         let Login { database, .. } = worker.session.wait(worker.session.api.get(&path, &[]))?;
-        let settings: Settings = serde_json::from_slice(&fs::read(worker.dir.file(SETTINGS_FILE))?)?;
+        let settings: Settings =
+            serde_json::from_slice(&fs::read(worker.dir.file(SETTINGS_FILE))?)?;
         let old = Upgraded { branch: &self.branch, database: &database, settings: &settings };
         files_of(worker, made)?.make_project(worker, &mut made.begun, Some(&old))
     }

@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
+use types::HasCause as _;
 
 use crate::BucketError;
 use crate::outage::{Cause, quote};
@@ -57,7 +58,8 @@ pub fn of_answer(address: &str, key: &str, answer: &Answer<'_>) -> BucketError {
             "the object store {address} refuses a request for '{key}': {} ({})",
             quote(message),
             quote(&said)
-        ),
+        )
+        .into(),
     };
 
     // Conflict, too many requests, and everything that the server takes the blame for except "not
@@ -104,7 +106,7 @@ pub fn of_transport(address: &str, error: &(dyn Error + 'static)) -> BucketError
     if let Some(credentials) = chain(error).find_map(|link| link.downcast_ref::<CredentialsError>())
     {
         // The credentials were available at startup, and may come back.
-        return BucketError::Unavailable(of_credentials(address, credentials).to_string());
+        return BucketError::Unavailable(of_credentials(address, credentials).to_message());
     }
 
     let has_kind = |kind| {
@@ -167,7 +169,6 @@ mod tests {
     use aws_smithy_runtime_api::client::result::ConnectorError;
 
     use super::*;
-    use crate::outage::find;
 
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
@@ -198,8 +199,8 @@ mod tests {
         ];
 
         for (error, expected) in cases {
-            let text = of_transport("s3://b", &ConnectorError::io(error.into())).to_string();
-            assert_eq!(find(&text), Some((expected, text.as_str())));
+            let error = of_transport("s3://b", &ConnectorError::io(error.into()));
+            assert_eq!(error.known_cause().unwrap().code, expected.code());
         }
     }
 }

@@ -86,7 +86,7 @@ impl Versions {
         let first =
             versions.iter().rposition(|(_, value)| matches!(value, Value::Whole(_))).unwrap_or(0);
         keyspace::page(file, block, versions[first..].iter().cloned())
-            .map_err(|error| ViewError(error.to_string()))
+            .map_err(|error| ViewError(error.to_string().into()))
     }
 }
 

@@ -70,7 +70,7 @@ impl Timeline {
             let spans = format::salvage(&file, &meta).filter_map(Result::err).collect();
             Loss { file, meta, spans }
         });
-        reading.await.map_err(|error| StorageError::Unavailable(error.to_string()))
+        reading.await.map_err(|error| StorageError::Unavailable(error.to_string().into()))
     }
 
     /// Puts a new layer in the place of the one that has the `loss`. `versions` must be all that

@@ -17,7 +17,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
-use types::Priority;
+use types::{HasCause as _, Message, Priority};
 
 use super::disk::PartCache;
 use super::extents::{FileId, Worth};
@@ -115,7 +115,7 @@ pub struct Fetcher {
 struct Silence {
     since: Instant,
     /// The last failure meanwhile.
-    failure: Option<(Instant, String)>,
+    failure: Option<(Instant, Message)>,
 }
 
 type Gathering = BTreeMap<(FileId, Need), Vec<Arc<Wanted>>>;
@@ -217,7 +217,7 @@ impl Fetcher {
     }
 
     /// Why reads get nothing from the object store, if they are trying.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn trouble(&self) -> Option<Message> {
         let is_asking = !self.wanted.lock().is_empty();
         match self.silence.lock().as_ref()? {
             Silence { failure: Some((at, error)), .. } if at.elapsed() < STALE => {
@@ -235,7 +235,7 @@ impl Fetcher {
         match (error, &mut *silence) {
             (None | Some(BucketError::NotFound(_)), _) => *silence = None,
             (Some(error), Some(silence)) => {
-                silence.failure = Some((Instant::now(), error.to_string()))
+                silence.failure = Some((Instant::now(), error.to_message()))
             }
             (Some(_), None) => {}
         }

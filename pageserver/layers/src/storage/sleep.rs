@@ -116,10 +116,9 @@ impl Timeline {
             }
 
             state.is_idle().then(|| {
-                state.halted = Some(StorageError::Unavailable(format!(
-                    "timeline {} was idle and has been closed",
-                    self.id()
-                )));
+                state.halted = Some(StorageError::Unavailable(
+                    format!("timeline {} was idle and has been closed", self.id()).into(),
+                ));
                 manifests.newest().clone()
             })
         })

@@ -262,10 +262,13 @@ impl Timeline {
             None => (state.lsns.ingest_lsn >= lsn).then_some(Ok(())),
         });
         let too_late = |_| {
-            StorageError::Unavailable(format!(
-                "timeline {} has not read its WAL up to {lsn} yet, where a branch begins",
-                self.id
-            ))
+            StorageError::Unavailable(
+                format!(
+                    "timeline {} has not read its WAL up to {lsn} yet, where a branch begins",
+                    self.id
+                )
+                .into(),
+            )
         };
         tokio::time::timeout(ANCESTOR_TIMEOUT, reached).await.map_err(too_late)?
     }

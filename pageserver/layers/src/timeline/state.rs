@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use types::{Lsn, PageserverId, TimelineId};
+use types::{Lsn, Message, PageserverId, TimelineId};
 
 use super::Timeline;
 use crate::StorageError;
@@ -148,7 +148,7 @@ pub struct State {
     /// Why the timeline has stopped for good.
     pub halted: Option<StorageError>,
     /// Kinds of background work whose last attempt failed, and why.
-    pub trouble: BTreeMap<&'static str, String>,
+    pub trouble: BTreeMap<&'static str, Message>,
 }
 
 impl State {

@@ -405,7 +405,7 @@ async fn a_read_that_gets_no_answer_is_reported() {
         far.timeline.stats().trouble
     };
     let (_, trouble) = tokio::join!(far.select(1), trouble_after(5));
-    assert!(bucket::outage::find(&trouble[0].1).is_some(), "{trouble:?}");
+    assert!(trouble[0].1.cause.is_some(), "{trouble:?}");
     assert_eq!(trouble_after(1).await, []);
 }
 

@@ -1,24 +1,24 @@
 //! Merges all problems caused by an outage of the object store into one. No IO.
 //!
-//! Each job that needs the store reports its own failure, with the store's sentence
-//! (`bucket::outage`) in the message. That sentence, and not the code, tells which problems belong
-//! to the outage: the same codes also stand for damage, which must stay visible.
+//! Each job that needs the store reports its own failure. A problem's cause, and not its code,
+//! tells whether it belongs to the outage: the same codes also stand for damage, which must stay
+//! visible.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use bucket::outage::{self, Cause};
+use bucket::outage::Cause;
+use types::Message;
 use wire::problems::{Problem, ProblemCode};
 
 use crate::status::findings::ClusterProblem;
 
 /// Problems whose jobs try again all the time, so that their messages are about the present. Others
 /// may quote an outage that is over.
-const WITNESSES: [ProblemCode; 10] = [
+const WITNESSES: [ProblemCode; 9] = [
     ProblemCode::StoreAway,
     ProblemCode::NotRegistered,
     ProblemCode::ArchiveBehind,
-    ProblemCode::ArchiveTrouble,
     ProblemCode::CatalogUnreadable,
     ProblemCode::StorageWorkFailing,
     ProblemCode::HistoryStuck,
@@ -26,9 +26,18 @@ const WITNESSES: [ProblemCode; 10] = [
     ProblemCode::HistoryPending,
     ProblemCode::Deletion,
 ];
-/// Problems that follow from any outage, and do not name their cause.
-const CONSEQUENCES: [ProblemCode; 3] =
-    [ProblemCode::NoControl, ProblemCode::UploadBehind, ProblemCode::IngestSlowed];
+/// Problems that follow from any outage, and may not name their cause. The last two only repeat a
+/// problem that does.
+const CONSEQUENCES: [ProblemCode; 8] = [
+    ProblemCode::NoControl,
+    ProblemCode::UploadBehind,
+    ProblemCode::IngestSlowed,
+    ProblemCode::Deletion,
+    ProblemCode::GarbageCollection,
+    ProblemCode::ScrubWaiting,
+    ProblemCode::ArchiveTrouble,
+    ProblemCode::TimelineTrouble,
+];
 /// Problems that make commits wait. People must see them, whatever the cause.
 const NEVER_MERGED: [ProblemCode; 3] =
     [ProblemCode::NoQuorum, ProblemCode::Waiting, ProblemCode::RefusingWal];
@@ -46,67 +55,65 @@ pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<Cluster
     let (process, message) = match Vec::from_iter(nodes)[..] {
         [] => ("cluster".to_owned(), sentence),
         [node] => (node.to_owned(), sentence),
-        ref nodes => ("nodes".to_owned(), format!("on {}, {sentence}", nodes.join(", "))),
+        ref nodes => (
+            "nodes".to_owned(),
+            Message { text: format!("on {}, {sentence}", nodes.join(", ")), ..sentence },
+        ),
     };
 
     let outage = ClusterProblem {
         process,
         project: None,
-        problem: Problem { code: ProblemCode::StoreAway.into(), subject: String::new(), message },
+        problem: Problem::new(ProblemCode::StoreAway, "", message),
     };
     ([vec![outage], others].concat(), merged)
 }
 
 /// The cause that most witnesses name. A job that gave up early never learned the real cause, and
 /// an offline pageserver has not even asked, so those rank last.
-fn best_sentence(problems: &[ClusterProblem]) -> Option<String> {
+fn best_sentence(problems: &[ClusterProblem]) -> Option<Message> {
     let witnesses =
         problems.iter().filter(|found| WITNESSES.iter().any(|code| found.problem.code == *code));
-    let said: Vec<(Cause, &str)> =
-        witnesses.filter_map(|found| outage::find(&found.problem.message)).collect();
+    let causes = witnesses.filter_map(|found| found.problem.cause.as_deref());
+    let said = Vec::from_iter(causes.filter_map(|cause| Some((Cause::of(cause)?, cause))));
     let votes = |cause: Cause| said.iter().filter(|(other, _)| *other == cause).count();
     let best = Cause::ALL.iter().filter(|cause| votes(**cause) > 0).min_by_key(|cause| {
         (**cause == Cause::NotAsked, **cause == Cause::Timeout, Reverse(votes(**cause)))
     });
     if let Some((_, sentence)) = said.iter().find(|(cause, _)| Some(cause) == best) {
-        return Some((*sentence).to_owned());
+        return Some((*sentence).clone().into());
     }
 
     // The store went back in time, or the node is of an earlier version.
     problems
         .iter()
         .find(|found| found.problem.code == ProblemCode::StoreAway)
-        .map(|found| found.problem.message.clone())
+        .map(|found| found.problem.message.as_str().into())
 }
 
 fn belongs_to_outage(found: &ClusterProblem) -> bool {
-    let Problem { code, message, .. } = &found.problem;
+    let Problem { code, cause, .. } = &found.problem;
     match ProblemCode::parse(code) {
         Some(code) if NEVER_MERGED.contains(&code) => false,
         Some(code) if code == ProblemCode::StoreAway || CONSEQUENCES.contains(&code) => true,
         // The archive makes no progress, as seen from outside. A single safekeeper's problem says
         // why.
         Some(ProblemCode::ArchiveBehind) if found.process == "safekeepers" => true,
-        // An attempt is under way, and has not failed yet.
-        Some(ProblemCode::Deletion) if message.ends_with("is being deleted") => true,
-        // The last two are the words of earlier versions.
-        _ => {
-            outage::find(message).is_some()
-                || message.contains("object store does not answer")
-                || message.contains("store refuses:")
-        }
+        _ => cause.as_deref().and_then(Cause::of).is_some(),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use types::HasCause as _;
+
     use super::*;
     use crate::status::findings::Findings;
 
-    fn merged(problems: &[(&str, ProblemCode, &str)]) -> Vec<(String, String, String)> {
+    fn merged(problems: &[(&str, ProblemCode, &Message)]) -> Vec<(String, String, String)> {
         let mut findings = Findings::default();
         for (process, code, message) in problems {
-            findings.add(process, *code, "", *message);
+            findings.add(process, *code, "", (*message).clone());
         }
         let (shown, hidden) = merge(findings.0);
         assert_eq!(
@@ -124,34 +131,31 @@ mod tests {
     fn one_outage_is_one_problem() {
         let refused = Cause::ConnectionRefused.sentence("s3://b at http://s:1", "");
         let late = Cause::Timeout.sentence("s3://b at http://s:1", "");
-        let quoted = format!("uploading fails and is tried again: {refused}. Make room");
+        let quoted =
+            refused.explain(format!("uploading fails and is tried again: {refused}. Make room"));
+        let stuck = Message::from("it has not moved");
         let mut problems = vec![
-            ("safekeeper-1", ProblemCode::NotRegistered, late.as_str()),
+            ("safekeeper-1", ProblemCode::NotRegistered, &late),
             ("safekeeper-2", ProblemCode::NotRegistered, &late),
-            (
-                "safekeeper-3",
-                ProblemCode::ArchiveBehind,
-                "the object store does not answer: DispatchFailure { source: … }",
-            ),
             ("pageserver", ProblemCode::StorageWorkFailing, &quoted),
-            ("pageserver", ProblemCode::UploadBehind, "it has not moved"),
-            ("safekeepers", ProblemCode::ArchiveBehind, "it has not moved"),
+            ("pageserver", ProblemCode::UploadBehind, &stuck),
+            ("safekeepers", ProblemCode::ArchiveBehind, &stuck),
         ];
 
         assert_eq!(
             merged(&problems),
-            [("cluster".into(), ProblemCode::StoreAway.into(), refused.clone())]
+            [("cluster".into(), ProblemCode::StoreAway.into(), refused.to_string())]
         );
 
         problems.push(("n2", ProblemCode::StoreAway, &quoted));
         assert_eq!(
             merged(&problems),
-            [("n2".into(), ProblemCode::StoreAway.into(), refused.clone())]
+            [("n2".into(), ProblemCode::StoreAway.into(), refused.to_string())]
         );
 
         problems.extend([
-            ("n1", ProblemCode::StoreAway, late.as_str()),
-            ("nodes", ProblemCode::NoControl, "nothing is moved"),
+            ("n1", ProblemCode::StoreAway, &late),
+            ("nodes", ProblemCode::NoControl, &stuck),
         ]);
         assert_eq!(
             merged(&problems),
@@ -166,7 +170,7 @@ mod tests {
             ("pageserver", ProblemCode::StorageWorkFailing, &offline),
             ("n1", ProblemCode::StoreAway, &late),
         ]);
-        assert_eq!(shown[0].2, late);
+        assert_eq!(shown[0].2, late.text);
     }
 
     /// Hazard H-S71.
@@ -174,13 +178,13 @@ mod tests {
     fn an_outage_hides_neither_damage_nor_waiting_commits() {
         let full = Cause::Full.sentence("/objects", "");
         let shown = merged(&[
-            ("safekeeper-1", ProblemCode::ArchiveBehind, "a copy is damaged"),
+            ("safekeeper-1", ProblemCode::ArchiveBehind, &"a copy is damaged".into()),
             ("safekeeper-2", ProblemCode::ArchiveBehind, &full),
             ("safekeeper-2", ProblemCode::RefusingWal, &full),
             (
                 "control-plane",
                 ProblemCode::ChangePending,
-                "deleting the branch 'dev' may still happen",
+                &"deleting the branch 'dev' may still happen".into(),
             ),
         ]);
         let codes: Vec<String> = shown.into_iter().map(|(_, code, _)| code).collect();
@@ -197,10 +201,10 @@ mod tests {
 
     #[test]
     fn an_old_log_is_no_outage() {
-        let log = format!("it ended: {}", Cause::Denied.sentence("s3://b", ""));
+        let log = Cause::Denied.sentence("s3://b", "");
         let shown = merged(&[
             ("pageserver", ProblemCode::ProcessEnded, &log),
-            ("pageserver", ProblemCode::UploadBehind, "it has not moved"),
+            ("pageserver", ProblemCode::UploadBehind, &"it has not moved".into()),
         ]);
         assert!(
             shown.iter().all(|(_, code, _)| *code != ProblemCode::StoreAway) && shown.len() == 2,
