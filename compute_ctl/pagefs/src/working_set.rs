@@ -23,7 +23,7 @@ const MAGIC: &[u8; 4] = b"VWS1";
 /// Up to 1 TiB of pages. Each GiB of them takes 116 KiB.
 const CHUNKS_MAX: usize = 4 << 20;
 /// A new order is not worth a request to the object store if it moves fewer bytes than this.
-const REORDERED_BYTES_MIN: u64 = 16 << 20;
+const REORDERED_BYTES_MIN: u64 = 4 << 20;
 /// A file with no more chunks than this costs next to nothing.
 const SMALL_FILE_CHUNKS: usize = 4;
 /// A request is for blocks from one stretch of this many.
@@ -198,6 +198,9 @@ mod tests {
                 .replaces(&set_of(&[(1, 4000, 5), (2, busy, 1)]), order_counts)
         };
         assert!(replaces(100, true) && !replaces(10, true) && !replaces(100, false));
+
+        let small_cache = |used_at| set_of(&[(1, 224, 5), (2, 32, used_at)]);
+        assert!(small_cache(9).replaces(&small_cache(1), true));
     }
 
     #[test]

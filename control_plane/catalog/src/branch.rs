@@ -482,9 +482,15 @@ impl Branch {
         self.note_retention(known);
     }
 
-    /// A replica begins at a checkpoint of its own timeline, which a new or restored branch lacks
-    /// until its primary has run.
+    /// A replica begins at a checkpoint of its own timeline. A new or restored branch lacks one
+    /// until its primary has run, and a recovery may have lost the last one.
     pub fn lacks_checkpoint(&self) -> bool {
+        let next = Generation(self.generation.0.saturating_add(1));
+        let has_not_run_since = self.quorum_term >= Term::before(next) && !self.is_followed;
+        self.has_never_run() || (self.recovery.is_some() && has_not_run_since)
+    }
+
+    fn has_never_run(&self) -> bool {
         self.ancestor.is_some() && self.generation == Generation(0) && !self.is_followed
     }
 

@@ -44,7 +44,7 @@ pub enum CatalogError {
     #[error("a recovery of the safekeepers was interrupted: repeat 'varve safekeeper recover'")]
     RecoveryInterrupted,
     /// The recovery of the branch with this name is due.
-    #[error("'{0}' is not recovered yet: 'varve status' shows what that waits for")]
+    #[error("'{0}' is not recovered yet: 'varve status' shows what it or a parent waits for")]
     Recovering(String),
     /// The branch with this name [was left behind](crate::branch::Recovery::LeftBehind).
     #[error(

@@ -100,6 +100,12 @@ impl Catalog {
     /// Also takes the timeline's endpoints from their nodes: they may have WAL that is lost now.
     pub fn take_out_of_quorum(&mut self, id: TimelineId, recovery: Recovery) {
         let placed_at = self.version + 1;
+        // Its next client gets it a node. Until then it takes no room there.
+        let primary_rests = self.branches.get(id).is_some_and(|branch| {
+            self.sleep_period(branch, EndpointKind::Primary).is_some()
+                && !branch.has_ports()
+                && !branch.preparation.is_under_way()
+        });
         self.branches.change(id, |branch| {
             branch.recovery = Some(recovery);
             // Members get this term with the recovered log, and so refuse all earlier computes.
@@ -109,9 +115,10 @@ impl Catalog {
             }
             for kind in EndpointKind::ALL {
                 if let last_node_id @ Some(_) = branch.placement(kind).node_id {
+                    let rests = primary_rests && kind == EndpointKind::Primary;
                     let released = Placement {
-                        should_run: !branch.deleting,
-                        begins_asleep: true,
+                        should_run: !branch.deleting && !rests,
+                        begins_asleep: !rests,
                         last_node_id,
                         placed_at,
                         ..Placement::default()

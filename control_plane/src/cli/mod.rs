@@ -382,7 +382,7 @@ struct WithExitCode(String, u8);
 
 fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<CallError>() {
-        Some(error) if error.is_not_found() => 3,
+        Some(error) if error.is_not_found() && !error.has_code(ErrorCode::PathNotFound) => 3,
         Some(CallError::Refused { status, .. }) if status.as_u16() == 503 => 4,
         Some(CallError::Unreachable { .. }) => 4,
         _ if error.is::<NotRunning>() => 4,

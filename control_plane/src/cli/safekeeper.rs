@@ -101,6 +101,9 @@ fn recover(session: &Session, no_wait: bool, options: &Options) -> anyhow::Resul
         .filter(|one| one.begins_again)
         .for_each(|one| warn_of_new_beginning(&one.branch));
 
+    if branches.iter().all(|one| one.branch != catalog::MAIN) {
+        return print("What was committed later is lost.");
+    }
     let start = if session.is_made_by_up() { "'varve up'" } else { "'varve endpoint start'" };
     print(format_args!("What was committed later is lost. {start} starts the branch main."))
 }

@@ -1,6 +1,6 @@
 //! Tells people what is wrong in the cluster while their command waits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use crate::cli::status::as_typed;
 
 /// A healthy cluster does nearly everything faster than this.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// One cause may give each of a thousand branches the same problem.
+const REPORTS_PER_CODE_MAX: usize = 3;
 
 /// Waits for `work`. If that takes long, `report` gets each problem once, except those of
 /// projects that the work has nothing to do with.
@@ -31,7 +33,8 @@ pub async fn with_reports<T>(
 }
 
 async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
-    let (mut reported, mut awaited) = (BTreeSet::new(), None);
+    let mut reported = BTreeMap::new();
+    let mut awaited = None;
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
         let awaited = awaited.get_or_insert_with(|| api.last_path());
@@ -47,7 +50,9 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
             }
             // Messages count seconds and bytes, so they differ each time. All safekeepers tend to
             // say the same.
-            if reported.insert((problem.code, problem.subject, EndpointKind::of_process(&process)))
+            let alike: &mut BTreeSet<_> = reported.entry(problem.code).or_default();
+            if alike.len() < REPORTS_PER_CODE_MAX
+                && alike.insert((problem.subject, EndpointKind::of_process(&process)))
             {
                 report(&format!("still waiting. {}: {}", as_typed(&process), problem.message));
             }

@@ -281,6 +281,8 @@ fn a_damaged_project_holds_up_no_other_after_a_restore() {
         "--no-wait",
     ]);
     cluster.expect_errors(&["damaged"]);
+    // The replica comes first, so no primary has written a checkpoint since the recovery.
+    cluster.varve(&["endpoint", "start", "sound:main", "--replica"]);
     assert_eq!(cluster.sql("sound:main", "TABLE t"), "7");
     assert!(
         cluster.refused(&["safekeeper", "recover"]).1.contains("'damaged:main' is not recovered")

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::{Branch, BranchId, Recovery, Stage};
 
@@ -89,8 +90,16 @@ pub async fn recover(state: &SharedState, id: TimelineId) -> Result<(), ApiError
     let due = catalog.branches.lineage(branch).filter(|older| older.awaits_recovery());
     for timeline in Vec::from_iter(due).into_iter().rev() {
         attempt(state, timeline.timeline_id, Step::Recover).await.map_err(|error| {
-            let message = format!("'{}' is not recovered: {error}", timeline.name_for_users());
-            ApiError { message, ..error }
+            let [name, failed] = [branch, timeline].map(Branch::name_for_users);
+            let message = if name == failed {
+                format!("'{name}' is not recovered: {error}")
+            } else {
+                format!("'{name}' waits for its parent, and '{failed}' is not recovered: {error}")
+            };
+            // The branch exists, whatever storage lacks of it.
+            let is_missing = error.status == StatusCode::NOT_FOUND;
+            let status = if is_missing { StatusCode::INTERNAL_SERVER_ERROR } else { error.status };
+            ApiError { message, status, ..error }
         })?;
     }
     Ok(())

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use catalog::Catalog;
-use catalog::branch::{Branch, Stage};
+use catalog::branch::{Branch, Retention, Stage};
 use catalog::project::Project;
 use node::directory::postgres;
 use node::directory::settings::postgres_for;
@@ -52,9 +52,7 @@ pub async fn make(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
         refusal if refusal.has_code(ErrorCode::ProjectInvalid) => {
             ApiError::bad_request(ErrorCode::ProjectInvalid, refusal.to_string())
         }
-        CallError::Refused { status, body } => {
-            ApiError::new(status, ErrorCode::Storage, body.message)
-        }
+        CallError::Refused { status, body } => ApiError::new(status, ErrorCode::Storage, body),
         other => ApiError::unavailable(ErrorCode::StorageUnreachable, other.to_string()),
     })?;
     state.catalog.catch_up().await
@@ -97,8 +95,15 @@ async fn import(
         Err(error) => return Err(error),
     };
 
+    // The planner would do this too, but can record it only while the catalog stands still.
+    let seconds = main.period();
+    let has_retention = pageserver.set_history(id, seconds, Some(catalog.version)).await.is_ok();
     let note = |catalog: &mut Catalog| {
+        let is_unchanged = catalog.branches.get(id) == Some(main);
         catalog.note_first_data(id, start);
+        if has_retention && is_unchanged {
+            catalog.branches.change(id, |main| main.note_retention(Some(Retention { seconds })));
+        }
         Ok(())
     };
     state.catalog.update(note).await

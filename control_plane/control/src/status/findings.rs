@@ -90,6 +90,17 @@ impl Findings {
         self.add(process, ProblemCode::NoAnswer, "", message);
     }
 
+    /// Drops the pageserver's complaints that it gets no WAL of a timeline which awaits its
+    /// recovery. The plan or another problem names that.
+    pub fn excuse_recoveries(&mut self, catalog: &Catalog) {
+        self.0.retain(|ClusterProblem { problem, .. }| {
+            let branch = problem.subject.parse().ok().and_then(|id| catalog.branches.get(id));
+            let lacks_wal = problem.code == ProblemCode::IngestWaiting
+                || problem.code == ProblemCode::TimelineTrouble;
+            !(lacks_wal && branch.is_some_and(|branch| branch.awaits_recovery()))
+        });
+    }
+
     /// Fills in the project of each problem.
     pub fn name_projects(&mut self, catalog: &Catalog) {
         self.0.iter_mut().for_each(|found| found.project = found.find_project(catalog));

@@ -298,6 +298,7 @@ async fn collect_with(
         check_followers(catalog, &mut findings, &mut notices);
         check_lags(state, catalog, &timelines, &mut findings);
         check_import_commands(state, catalog, &mut findings);
+        findings.excuse_recoveries(catalog);
         findings.name_projects(catalog);
     }
 

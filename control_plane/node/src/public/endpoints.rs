@@ -84,6 +84,9 @@ pub async fn locate(state: &SharedState, id: &str) -> Result<Location, Refusal> 
         }
         Some(node_id) if node_id == state.node.id() => Home::Here,
         Some(node_id) => Home::Node(node_id),
+        None if branch.recovery == Some(catalog::branch::Recovery::LeftBehind) => {
+            closed("this branch waits for a recovery", "'varve safekeeper recover' continues it")
+        }
         // The request for a start has it recovered ahead of the others.
         None if placement.should_run && branch.awaits_recovery() => Home::None,
         None if placement.should_run => Home::Moving,

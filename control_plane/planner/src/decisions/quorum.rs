@@ -48,7 +48,8 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     let what = format!("change the quorum to {}", names(&view.roster, &wanted));
     // Only the endpoints find out that a safekeeper refuses their tokens.
     let is_stuck =
-        history.has_lasted(Condition::JointQuorumStuck(quorum.generation), JOINT_TIMEOUT, now) || !(quorum.successors.is_empty() || history.avoided_nodes(now).is_empty());
+        history.has_lasted(Condition::JointQuorumStuck(quorum.generation), JOINT_TIMEOUT, now)
+            || !(quorum.successors.is_empty() || history.avoided_nodes(now).is_empty());
     let silent: Vec<Member> = wanted.iter().filter(|member| !works(member)).copied().collect();
     let silent = names(&view.roster, &silent);
 

@@ -130,10 +130,12 @@ impl Kind for UpgradeBranch {
             Some(ProjectState::Importing) => {
                 session.wait(session.api.delete(&format!("{}?now=true", project_path(name)?)))?
             }
-            Some(ProjectState::Active) => warn(format_args!(
-                "'{name}' has all data, and stays. If it should be protected, run 'varve branch \
-                 set {name}:main --protected'"
-            )),
+            Some(ProjectState::Active) => {
+                warn(format_args!("'{name}' has all data, and stays"));
+                if let Err(error) = copy_protection(session, &self.branch, name) {
+                    warn(format_args!("its main is not protected: {error:#}"));
+                }
+            }
             _ => {}
         }
         Ok(())

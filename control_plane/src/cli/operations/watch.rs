@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::worker::Kind;
 use crate::cli::progress::Display;
-use crate::cli::{Options, Session, WithExitCode, interrupt, print, print_json, word};
+use crate::cli::{Options, Session, WithExitCode, interrupt, print, print_json, warn, word};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the control plane may be away. The operation goes on meanwhile.
@@ -95,6 +95,9 @@ pub fn state_in_words(info: &OperationInfo) -> String {
             format!("step {} of {}, {step}", info.steps_done + 1, info.steps.len())
         }
         (OperationState::Running, None) => "waiting for its node".into(),
+        (OperationState::Failed, _) if let Some(failure) = &info.failure => {
+            format!("failed: {:.80}", failure.message.lines().next().unwrap_or_default())
+        }
         (state, _) => word(state),
     }
 }
@@ -106,6 +109,11 @@ pub fn follow(
     until: Until,
 ) -> anyhow::Result<OperationInfo> {
     let id = info.id.clone();
+    if let (Some(user), None) = (info.user, info.ended_at)
+        && user != workers::own_user()
+    {
+        warn(format_args!("if it was interrupted, only the user with the id {user} can resume it"));
+    }
     let mut watcher = Watcher { session, info, position: 0, display: Display::new()? };
     let following = async {
         match interrupt::wait(watcher.follow(until)).await {

@@ -127,6 +127,9 @@ impl Worker {
         let made: Option<K::Made> = serde_json::from_value(self.operation.result.clone())?;
         let mut made = made.unwrap_or_default();
 
+        if self.operation.attempts > 1 {
+            warn("resuming after an interruption");
+        }
         let watchdog = self.start_watchdog()?;
         while self.has_turn(OperationState::Running) {
             let index = self.operation.steps_done;

@@ -21,10 +21,10 @@ pub async fn run(projects: usize) {
     let fill = |first| {
         for number in (first..projects).step_by(PARALLEL) {
             hosts.varve(1, &["project", "create", &format!("p{number}"), "--sleep-after", "2s"]);
-            hosts.varve(
-                1,
-                &["psql", &format!("p{number}:main"), "-c", "CREATE TABLE t AS SELECT 7"],
-            );
+            let query = "CREATE TABLE IF NOT EXISTS t AS SELECT 7";
+            eventually("it has a table", || {
+                hosts.output(1, &["psql", &format!("p{number}:main"), "-c", query]).status.success()
+            });
             if number % 100 == 99 {
                 eprintln!("{} projects", number + 1);
             }

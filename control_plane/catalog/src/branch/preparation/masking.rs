@@ -59,7 +59,7 @@ impl Branch {
     /// Whether its data is to be masked, and no start has confirmed that.
     pub fn awaits_masking(&self) -> bool {
         self.preparation.masking.is_needed()
-            && (self.preparation.is_under_way() || self.lacks_checkpoint())
+            && (self.preparation.is_under_way() || self.has_never_run())
     }
 }
 
