@@ -251,11 +251,17 @@ fn a_branch_whose_branch_point_is_lost_does_not_read_its_parents_future() {
 #[test]
 fn a_damaged_project_holds_up_no_other_after_a_restore() {
     let lost = Cluster::start(&[]);
-    for project in ["damaged", "sound"] {
+    for project in ["damaged", "hopeless", "sound"] {
         lost.varve(&["project", "create", project]);
         lost.sql(&format!("{project}:main"), "CREATE TABLE t AS SELECT 7");
     }
-    let id = lost.json(&["branch", "list", "--project", "damaged"])[0]["timeline_id"].clone();
+    let ids = ["damaged", "hopeless"].map(|project| {
+        lost.json(&["branch", "list", "--project", project])[0]["timeline_id"].clone()
+    });
+    for (branch, parent) in [("child", "main"), ("grandchild", "child")] {
+        lost.varve(&["branch", "create", branch, "--from", parent, "--project", "hopeless"]);
+        lost.sql(&format!("hopeless:{branch}"), "DELETE FROM t");
+    }
     lost.varve(&["down"]);
     let scratch = tempfile::tempdir().unwrap();
     let store = scratch.path().join("store");
@@ -263,15 +269,14 @@ fn a_damaged_project_holds_up_no_other_after_a_restore() {
     drop(lost);
     let tenant =
         std::fs::read_dir(&store).unwrap().flatten().find(|one| one.path().join("wal").exists());
-    let timeline = tenant.unwrap().path().join("timelines").join(id.as_str().unwrap());
-    let manifest = std::fs::read_dir(timeline.join("manifests"))
-        .unwrap()
-        .flatten()
-        .map(|one| one.path())
-        .min()
-        .unwrap();
-    let intact = std::fs::read(&manifest).unwrap();
-    std::fs::write(&manifest, "damaged").unwrap();
+    let timelines = tenant.unwrap().path().join("timelines");
+    let [(manifest, intact), _] = ids.map(|id| {
+        let all = std::fs::read_dir(timelines.join(id.as_str().unwrap()).join("manifests"));
+        let newest = all.unwrap().flatten().map(|one| one.path()).min().unwrap();
+        let intact = std::fs::read(&newest).unwrap();
+        std::fs::write(&newest, "damaged").unwrap();
+        (newest, intact)
+    });
 
     let cluster = Cluster::start(&[
         "--object-store",
@@ -284,6 +289,10 @@ fn a_damaged_project_holds_up_no_other_after_a_restore() {
     // The replica comes first, so no primary has written a checkpoint since the recovery.
     cluster.varve(&["endpoint", "start", "sound:main", "--replica"]);
     assert_eq!(cluster.sql("sound:main", "TABLE t"), "7");
+    cluster.varve(&["project", "delete", "hopeless", "--now"]);
+    eventually("its name is free", || {
+        cluster.output(&["project", "create", "hopeless"]).status.success()
+    });
     assert!(
         cluster.refused(&["safekeeper", "recover"]).1.contains("'damaged:main' is not recovered")
     );

@@ -232,6 +232,28 @@ pub async fn read_newest(
     Ok(None)
 }
 
+/// Puts the `last` manifest of a timeline behind one that cannot be read. Returns `false` if a
+/// writer has gone on meanwhile.
+pub async fn end_damaged(
+    bucket: &dyn Bucket,
+    prefix: &str,
+    last: Content,
+) -> Result<bool, StorageError> {
+    let newest = newest_key(bucket, prefix).await?.unwrap_or_default();
+    let position = newest.rsplit('/').next().and_then(|name| u64::from_str_radix(name, 16).ok());
+    let sequence = position.and_then(|position| (u64::MAX - position).checked_add(1));
+    let sequence =
+        sequence.ok_or_else(|| StorageError::Corrupt(format!("'{newest}' is no manifest")))?;
+
+    // Each epoch has begun with a manifest, so none is as high as this.
+    let writer_epoch = u32::try_from(sequence).unwrap_or(u32::MAX);
+    let stamp =
+        Stamp { sequence, writer_epoch, attached_at: sequence, ..Stamp::first(rand::random()) };
+    let key = key(prefix, sequence);
+    Ok(bucket::put_once(bucket, &key, encode(None, stamp, last)?.1).await?
+        && newest_key(bucket, prefix).await? == Some(key))
+}
+
 async fn newest_key(bucket: &dyn Bucket, prefix: &str) -> Result<Option<String>, BucketError> {
     Ok(bucket.list(&format!("{prefix}manifests/"), 1).await?.pop())
 }

@@ -13,7 +13,7 @@ use types::{Lsn, TimelineId};
 
 use super::Storage;
 use crate::StorageError;
-use crate::manifest::sequence::{ManifestSequence, Outcome};
+use crate::manifest::sequence::{self, ManifestSequence, Outcome};
 use crate::manifest::stored::Manifest;
 use crate::manifest::{Content, Origin, rules};
 use crate::timeline::Timeline;
@@ -52,6 +52,8 @@ impl Storage {
                 }
                 // Deleted since: then an earlier attempt of ours had removed the pin.
                 Err(StorageError::NotFound(_)) => {}
+                // If it is repaired, it finds the pin to be an orphan.
+                Err(StorageError::Corrupt(_)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -94,12 +96,15 @@ impl Storage {
                 timeline.publish().await?;
                 Ok(timeline.manifests.lock().await.content().clone())
             }
-            // An earlier attempt got this far, or the object store has lost its ancestor.
-            Err(StorageError::NotFound(_)) => {
+            // An earlier attempt got this far, or it or an ancestor is lost or damaged.
+            Err(StorageError::NotFound(_) | StorageError::Corrupt(_)) => {
                 if let Some(halted) = self.open_one(id) {
                     halted.publish().await?;
                 }
-                let newest = self.newest_manifest(id).await?.ok_or(StorageError::NotFound(id))?;
+                let newest = match self.newest_manifest(id).await {
+                    Err(StorageError::Corrupt(_)) => return self.end_damaged(id).await,
+                    newest => newest?.ok_or(StorageError::NotFound(id))?,
+                };
                 if newest.content.head.deleted {
                     Ok(newest.content)
                 } else {
@@ -110,13 +115,31 @@ impl Storage {
         }
     }
 
-    /// Writes the last manifest of a timeline that cannot be opened, since the object store has
-    /// lost its ancestor. Returns what it says.
-    async fn end_orphan(&self, id: TimelineId, newest: Manifest) -> Result<Content, StorageError> {
-        if let Some(child) = newest.content.pins.keys().next() {
+    /// Writes the last manifest of a timeline whose own are damaged. Its pins are unknown, so only
+    /// the caller can tell that it has no branches. Its pins on its ancestors become orphans.
+    async fn end_damaged(&self, id: TimelineId) -> Result<Content, StorageError> {
+        let root = Content::empty(Origin::Root { lsn: Lsn::INVALID }, serde_json::Value::Null);
+        let mut last = Content::deleted(root.head);
+        last.head.pageserver = self.context.config.pageserver;
+        if !sequence::end_damaged(&*self.context.bucket, &self.context.prefix(id), last.clone())
+            .await?
+        {
             return Err(StorageError::Conflict(format!(
-                "timeline {id} has branches, for example {child}: delete them first"
+                "another pageserver works with timeline {id}"
             )));
+        }
+        Ok(last)
+    }
+
+    /// Writes the last manifest of a timeline that cannot be opened, since an ancestor is lost or
+    /// damaged. Returns what it says.
+    async fn end_orphan(&self, id: TimelineId, newest: Manifest) -> Result<Content, StorageError> {
+        for child in newest.content.pins.keys() {
+            if !self.is_deleted(*child).await? {
+                return Err(StorageError::Conflict(format!(
+                    "timeline {id} has branches, for example {child}: delete them first"
+                )));
+            }
         }
 
         let last = Content::deleted(newest.content.head);
