@@ -81,7 +81,9 @@ pub fn add_node(roster: &mut Roster, roles: &[NodeRole]) -> Option<NodeId> {
 
     let started = roster_of(1).nodes.remove(0);
     let entry = roster.node_mut(id).ok()?;
-    (entry.key, entry.version, entry.has_fuse) = (started.key, started.version, true);
+    entry.key = started.key;
+    entry.has_fuse = true;
+    entry.record_version("1");
     Some(id)
 }
 

@@ -31,6 +31,7 @@ fn each_kind_of_operation_goes_on_after_a_crash_behind_any_step() {
         assert!(output.status.success(), "{said}");
         let all = cluster.json(&["operation", "list"]);
         let last = all.as_array().unwrap().last().unwrap();
+        assert!(last["user"].is_null(), "the node starts its workers");
         for step in &last["steps"].as_array().unwrap()[1..] {
             let line = format!("varve: {}\n", step.as_str().unwrap());
             assert_eq!(said.matches(&line).count(), 2, "{said}");

@@ -16,6 +16,7 @@ use crate::directory::cluster::{
 use crate::directory::local_dirs;
 use crate::directory::password;
 use crate::supervisor::tokens::OLD_KEY_FILE;
+use crate::supervisor::workers;
 
 /// What is deleted last, in this order.
 const LAST: [&str; 4] = ["run", SETTINGS_FILE, SAFEKEEPERS_FILE, KEY_FILE];
@@ -83,6 +84,9 @@ fn delete_objects(cluster: &Cluster, folder: &Path) -> anyhow::Result<()> {
 
 /// Whether Varve made `path`, which is called `name` in a cluster's directory.
 fn is_made_by_varve(path: &Path, name: &str) -> bool {
+    if name == roles::CONTROL_PLANE && path.join(workers::ACCESS_FILE).exists() {
+        return true;
+    }
     if roles::has_directory(name) {
         // A user's directory may have such a name too. A process's directory has one of these
         // entries, even when half deleted.
@@ -124,6 +128,7 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         CATALOG_COPY_FILE,
         "control-plane.log",
         "control-plane.old",
+        "control-plane.start",
     ];
 
     // Left by a crash in `write_private`.

@@ -19,6 +19,8 @@ use crate::directory::private_files::make_private_dir;
 use crate::processes::background;
 use crate::shared::state::SharedState;
 
+/// Has the node's user and its mount namespace.
+pub const ACCESS_FILE: &str = "file-access";
 /// How soon a worker that has ended is replaced.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The most output that one answer has.
@@ -109,7 +111,8 @@ pub async fn run(state: Arc<SharedState>) {
         Vec::from_iter(own.map(|operation| (operation.id.clone(), operation.user)))
     };
     // Without this file, commands start their workers themselves.
-    let _ = fs::write(access_file(&state.cluster.dir), own_access());
+    let _ = fs::create_dir_all(state.cluster.process_dir(CONTROL_PLANE))
+        .and_then(|()| fs::write(access_file(&state.cluster.dir), own_access()));
     let mut job = state
         .jobs
         .add("start the workers of operations", POLL_INTERVAL)
@@ -169,7 +172,7 @@ pub fn own_user() -> u32 {
 }
 
 fn access_file(node_dir: &Path) -> PathBuf {
-    node_dir.join(CONTROL_PLANE).join("file-access")
+    node_dir.join(CONTROL_PLANE).join(ACCESS_FILE)
 }
 
 fn own_access() -> String {
