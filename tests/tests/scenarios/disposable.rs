@@ -61,6 +61,8 @@ fn any_subset_of_the_harmless_files_may_be_lost() {
 
     let cluster = Cluster::start(&[]);
     cluster.expect_errors(&["page file system failed", "cannot read", "PANIC"]);
+    // The library logs that it cannot unmount a directory which this test has deleted.
+    cluster.expect_errors(&["fuser::mnt"]);
     cluster.expect_errors(harness::AFTER_FAULTS);
     cluster
         .sql("main", "CREATE TABLE t AS SELECT i, 0 AS round FROM generate_series(1, 20000) AS i");
