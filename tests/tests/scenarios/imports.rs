@@ -5,7 +5,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, PermissionsExt as _, c
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::source::{NOISE, ROWS, SLOTS, Source, send_signal};
+use harness::source::{NOISE, ROWS, SLOTS, Source};
 use harness::{
     Cluster, PgBouncer, as_postgres, disk_bytes, eventually, postgres_dir, postgres_user, query,
 };
@@ -226,21 +226,6 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
     fs::copy(&torn, &rotten).unwrap();
     assert!(cluster.refused(&mixed).1.contains("have changed since"));
     fs::remove_file(obstacle).unwrap();
-
-    let mut command = cluster.command(&["import", &data, "--project", "disturbed"]);
-    let importing = command.stderr(Stdio::piped()).spawn().unwrap();
-    let pid = importing.id().to_string();
-    eventually("the import has begun", || {
-        send_signal(&pid, libc::SIGCONT);
-        std::thread::sleep(Duration::from_millis(20));
-        send_signal(&pid, libc::SIGSTOP);
-        cluster.varve(&["project", "list"]).contains("disturbed")
-    });
-    source.start();
-    send_signal(&pid, libc::SIGCONT);
-    let output = importing.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("cannot go on"), "{said}");
 }
 
 /// Hazard H-I8.

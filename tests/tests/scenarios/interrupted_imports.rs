@@ -33,6 +33,22 @@ fn worker(cluster: &Cluster) -> String {
     all.into_iter().find(is_varve).expect("a worker").to_string()
 }
 
+#[test]
+fn an_import_of_files_fails_if_their_server_is_started_meanwhile() {
+    let source = Source::new("");
+    source.stop("fast");
+    let cluster = Cluster::start(&[]);
+    let pageserver = cluster.process("pageserver")["pid"].to_string();
+
+    send_signal(&pageserver, SIGSTOP);
+    let mut importing = spawn(&cluster, &["import", &source.path("data"), "--project", "prod"]);
+    await_line(&mut importing, "copying the files: 0 B");
+    source.start();
+    send_signal(&pageserver, SIGCONT);
+    await_line(&mut importing, "Postgres was started");
+    assert!(!importing.wait().unwrap().success());
+}
+
 /// Hazard H-I15.
 #[test]
 fn others_see_whether_an_import_of_files_runs_and_it_resumes_only_with_the_same_wal() {
