@@ -562,7 +562,8 @@ async fn a_survivor_says_what_it_has_and_that_it_is_too_little() {
     let path = format!("timelines/{TIMELINE}/recovery");
     let recover = async |lsn: Lsn| {
         let applied = json!({ "lsn": lsn, "prev_record_lsn": PREV, "term": 0 });
-        let body = json!({ "timeline": new_timeline(Term(0), &members), "applied": applied });
+        let mut body = json!({ "timeline": new_timeline(Term(0), &members), "applied": applied });
+        body["timeline"]["configuration"]["generation"] = json!(2);
         node.call(reqwest::Method::PUT, &path, Some(&body)).await.0
     };
 

@@ -259,7 +259,10 @@ mod tests {
     fn no_endpoint_has_a_node_during_a_recovery() {
         let mut catalog = catalog();
         place(&mut catalog, "dev");
-        catalog.replace_lost_quorum(catalog.quorum.members.clone()).unwrap();
+        let incarnation = types::Incarnation([1; 16]);
+        catalog
+            .replace_lost_quorum(vec![consensus::Member { node_id: NodeId(1), incarnation }])
+            .unwrap();
 
         let dev = catalog.branch("dev").unwrap();
         assert_eq!((dev.placement.node_id, dev.placement.should_run), (None, true));

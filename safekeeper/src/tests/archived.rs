@@ -191,10 +191,11 @@ async fn a_survivor_that_lacks_archived_wal_leaves_the_recovery_to_another_membe
     assert_eq!(cluster.verify().await.unwrap().end_lsn, end);
 
     let recover = async |cluster: &Cluster, index: usize| {
-        let lost = json!({
+        let mut lost = json!({
             "timeline": new_timeline(Term(1), &cluster.members().await),
             "applied": { "lsn": first_end, "prev_record_lsn": START, "term": 1 },
         });
+        lost["timeline"]["configuration"]["generation"] = json!(2);
         let path = format!("timelines/{TIMELINE}/recovery");
         cluster.nodes[index].call(reqwest::Method::PUT, &path, Some(&lost)).await
     };
