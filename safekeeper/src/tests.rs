@@ -587,6 +587,9 @@ async fn a_survivor_says_what_it_has_and_that_it_is_too_little() {
     assert_eq!((status, &refused["code"]), (404, &json!("wal_behind")));
     let (status, state) = join(START).await;
     assert_eq!((status, &state["generation"]), (200, &json!(2)));
+
+    // A request that arrives this late must not judge a log that the new quorum uses already.
+    assert_eq!(recover(Lsn(START.0 + 8)).await, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
