@@ -33,6 +33,16 @@ fn worker(cluster: &Cluster) -> String {
     all.into_iter().find(is_varve).expect("a worker").to_string()
 }
 
+/// Lets a stopped pageserver make the timeline for which the worker waits, and returns the stopped
+/// worker. If the worker ended instead, the pageserver might drop its request.
+fn pause_worker_after_first_request(cluster: &Cluster, pageserver: &str) -> String {
+    let worker = worker(cluster);
+    send_signal(&worker, SIGSTOP);
+    send_signal(pageserver, SIGCONT);
+    eventually("it has a timeline", || !cluster.files_with("objects", "files_checksum").is_empty());
+    worker
+}
+
 #[test]
 fn an_import_of_files_fails_if_their_server_is_started_meanwhile() {
     let source = Source::new("");
@@ -78,6 +88,9 @@ fn others_see_whether_an_import_of_files_runs_and_it_resumes_only_with_the_same_
     assert_eq!(api.get("/import?wait=true")["state"], "copying");
     assert!(began.elapsed() >= Duration::from_millis(500));
 
+    let paused = pause_worker_after_first_request(&cluster, &pageserver);
+    send_signal(&pageserver, SIGSTOP);
+    send_signal(&paused, SIGCONT);
     send_signal(&cancelled.id().to_string(), SIGTERM);
     await_line(&mut cancelled, "The same command resumes it");
     cancelled.wait().unwrap();
@@ -193,14 +206,13 @@ fn an_import_of_files_ends_if_its_project_is_deleted_before_its_election() {
     send_signal(&pageserver, SIGSTOP);
     let mut command = spawn(&cluster, &["import", &source.path("data"), "--project", "prod"]);
     await_line(&mut command, "copying the files: 0 B");
-    send_signal(&worker(&cluster), SIGSTOP);
-    send_signal(&pageserver, SIGCONT);
-    eventually("it has a timeline", || !cluster.files_with("objects", "files_checksum").is_empty());
+    await_line(&mut command, "still waiting");
+    let paused = pause_worker_after_first_request(&cluster, &pageserver);
 
     // The catalog then names the timeline until that one is back.
     cluster.varve(&["down", "safekeeper-3"]);
     cluster.varve(&["project", "delete", "prod", "--now"]);
-    send_signal(&worker(&cluster), SIGCONT);
+    send_signal(&paused, SIGCONT);
     eventually("it has ended", || command.try_wait().unwrap().is_some());
     await_line(&mut command, "was deleted meanwhile");
     assert!(!command.wait().unwrap().success());
