@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use types::{Generation, PgTimelineId, TenantId, TimelineId};
-use wire::compute::StoredPassword;
+use wire::compute::{SqlStep, StoredPassword};
 use wire::safekeeper::Ancestor;
 use wire::sockets::Sockets;
 
@@ -97,10 +97,9 @@ pub struct Config {
     /// connect, and reports that it is running once that is committed. A replica ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_password: Option<NewPassword>,
-    /// A primary empties all tables before any client can connect, unless the data says that this
-    /// was done for the branch with this number.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schema_only: Option<u32>,
+    /// A primary does these steps before any client can connect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preparation: Vec<SqlStep>,
     /// The project to which the branch belongs. Absent for the cluster's first project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Project>,

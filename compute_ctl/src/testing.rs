@@ -57,7 +57,7 @@ pub fn config(dir: &Path) -> Config {
         auth_keys_file: None,
         standby: None,
         new_password: None,
-        schema_only: None,
+        preparation: vec![],
         is_cut_off: false,
         new_owner: None,
         script: None,

@@ -6,7 +6,7 @@
 //! - `own_sql`: work that must be done in single-user mode, before any client connects
 //! - `subscriptions`: the part of that work which makes subscriptions safe
 //! - `passwords`: the part that gives a new branch a password of its own
-//! - `schema_only`: the part that empties the tables of a branch which is to have no rows
+//! - `preparation`: the part that runs the SQL which a new branch owes
 //! - `start`: retries until a start works, leaves out the settings that were shown to prevent it,
 //!   and finds a role for compute_ctl
 //!
@@ -17,8 +17,8 @@ pub mod cron;
 pub mod culprits;
 mod own_sql;
 mod passwords;
+mod preparation;
 pub mod repair;
-mod schema_only;
 mod start;
 mod subscriptions;
 pub mod trial;

@@ -42,8 +42,8 @@ pub async fn prepare(
             launch.replace_passwords(new).await,
         )?;
     }
-    if let Some(number) = config.schema_only {
-        note("tables", "its tables cannot be emptied", launch.empty_tables(number).await)?;
+    for step in &config.preparation {
+        note("tables", &step.failure, launch.run_step(step).await)?;
     }
     if has_worked { launch.last_checkpoint_lsn().await.map(Some) } else { Ok(None) }
 }

@@ -209,3 +209,14 @@ pub struct WarmingRequest {
     /// Whether to begin fetching all pages, unless that is under way.
     pub begin: bool,
 }
+
+/// A step of a branch's preparation that consists of SQL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SqlStep {
+    /// One transaction a line. A superuser runs them in each database, perhaps more than once.
+    pub sql: String,
+    /// The sentence that says in the data that this step is done.
+    pub mark: String,
+    /// Completes the sentence "The branch does not start, because …".
+    pub failure: String,
+}

@@ -165,12 +165,7 @@ async fn spawn_compute(
             local_dir: replica.record.local_dir,
         }),
         new_password: new_password(state, catalog, branch),
-        schema_only: branch
-            .preparation
-            .emptying
-            .schema_only
-            .filter(|_| branch.preparation.is_under_way())
-            .map(|id| id.0),
+        preparation: branch.preparation.sql_due(),
         project: catalog.projects.get(branch.project()).map(|project| compute_ctl::Project {
             number: project.number,
             extensions: project.extensions.clone(),

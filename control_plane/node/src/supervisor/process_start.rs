@@ -77,8 +77,10 @@ pub fn check_configuration<C: DeserializeOwned>(
     id: &str,
 ) -> anyhow::Result<()> {
     cluster.check_edits()?;
-    last_configuration(cluster, id)?
-        .map_or(Ok(()), |last| with_own_keys::<C>(cluster, role, last).map(drop))
+    let Some(mut last) = last_configuration(cluster, id)? else { return Ok(()) };
+    // An earlier version may have written this key.
+    last.remove("schema_only");
+    with_own_keys::<C>(cluster, role, last).map(drop)
 }
 
 /// The configuration with which the process `id` was last started, if it ever was.

@@ -56,7 +56,7 @@ pub fn open(session: &Session, branch: &str, scope: Scope) -> anyhow::Result<(Co
         pageserver: Pageserver { listen_pg: route.listen_pg, listen_http: route.listen_http },
         standby: None,
         new_password: None,
-        schema_only: None,
+        preparation: vec![],
         project: None,
         is_cut_off: false,
         new_owner: None,

@@ -3,10 +3,40 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::Lsn;
+use wire::compute::SqlStep;
 
 use super::{Descent, Point, Purpose, Step};
 use crate::branch::{Branch, BranchId};
 use crate::project::DatabaseSystem;
+
+/// One statement a line, for each database.
+///
+/// A trigger on `TRUNCATE` would run its owner's code as a superuser (hazard H-V12). So the bit for
+/// that event moves to an unused place meanwhile, from where a later attempt brings it back too.
+/// Each table has a transaction of its own, since one could not hold all locks. Tables of
+/// extensions keep their rows. Statistics have samples of the rows.
+const EMPTY: &str = "\
+SET allow_system_table_mods = on; SET client_min_messages = error;
+UPDATE pg_trigger SET tgtype = tgtype - 32 + 1024 WHERE tgtype & 32 <> 0;
+DO $$DECLARE one record; BEGIN \
+    FOR one IN SELECT oid, relkind FROM pg_class c \
+        WHERE oid >= 16384 AND relkind IN ('r', 'm', 'S') AND relpersistence <> 't' \
+        AND NOT EXISTS (SELECT FROM pg_depend \
+            WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e') \
+    LOOP \
+        CONTINUE WHEN one.relkind = 'r' AND pg_relation_size(one.oid) = 0; \
+        EXECUTE format(CASE one.relkind WHEN 'r' THEN 'TRUNCATE ONLY %s CASCADE' \
+            WHEN 'm' THEN 'REFRESH MATERIALIZED VIEW %s WITH NO DATA' \
+            ELSE 'ALTER SEQUENCE %s RESTART' END, one.oid::regclass); \
+        COMMIT; \
+    END LOOP; END$$;
+UPDATE pg_trigger SET tgtype = tgtype - 1024 + 32 WHERE tgtype & 1024 <> 0;
+TRUNCATE pg_largeobject, pg_largeobject_metadata; \
+    DELETE FROM pg_description WHERE classoid = 'pg_largeobject'::regclass; \
+    DELETE FROM pg_shdepend WHERE classid = 'pg_largeobject'::regclass \
+        AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database());
+DELETE FROM pg_statistic WHERE starelid >= 16384; DELETE FROM pg_statistic_ext_data;
+";
 
 /// Where and when a branch was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -57,5 +87,13 @@ impl Step for Emptying {
 
     fn is_needed(&self) -> bool {
         self.schema_only.is_some()
+    }
+
+    fn sql(&self) -> Option<SqlStep> {
+        Some(SqlStep {
+            sql: EMPTY.into(),
+            mark: format!("Varve has emptied all tables for branch {}.", self.schema_only?.0),
+            failure: "its tables cannot be emptied".into(),
+        })
     }
 }

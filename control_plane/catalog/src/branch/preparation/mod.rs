@@ -2,6 +2,7 @@
 //!
 //! A timeline begins with another one's data. The first start of its primary disables the
 //! subscriptions that came along (hazard H-P6c), and carries out the steps that are listed here.
+//! A further step is one file with a `Step`, and one line in `steps!`.
 //!
 //! # Crash story
 //! The catalog says that the preparation is under way before any compute starts, and that it is
@@ -18,6 +19,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use types::{Lsn, PgTimelineId};
+use wire::compute::SqlStep;
 
 use crate::branch::Branch;
 use crate::project::DatabaseSystem;
@@ -66,6 +68,12 @@ trait Step {
     fn derive(system: &DatabaseSystem, own: &Branch, descent: Descent<'_>) -> Self;
     /// Whether a first start has to carry out this step.
     fn is_needed(&self) -> bool;
+    /// What the compute has to run for it. Passwords and the branch script are no such SQL, since
+    /// the one is secret and the other must not run as a superuser.
+    fn sql(&self) -> Option<SqlStep> {
+        None
+    }
+
     /// A start has carried out all steps.
     fn note_done(&mut self, _start: &mut FirstStart) {}
     /// The WAL of that start is lost.
@@ -124,6 +132,12 @@ macro_rules! steps {
             /// Whether the data may hold something that the branch's clients must not get.
             pub fn has_steps(&self) -> bool {
                 $(self.$field.is_needed())||*
+            }
+
+            /// The SQL that the next start of the primary has to run.
+            pub fn sql_due(&self) -> Vec<SqlStep> {
+                let all = [$(self.$field.sql()),*].into_iter().flatten();
+                if self.is_under_way { all.collect() } else { vec![] }
             }
 
             fn note_all_done(&mut self, start: &mut FirstStart) {
