@@ -13,6 +13,7 @@ use wire::compute::{LoginAnswer, LoginRequest, login_checks_address};
 use wire::proxy::{Awake, PostgresAddress, Refusal, Wake};
 
 use crate::backend::{self, Backend};
+use crate::lease::Lease;
 use crate::messages;
 use crate::parsers::scram::Keys;
 use crate::parsers::startup::{CancelKey, Startup, cancel_packet};
@@ -136,6 +137,17 @@ pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), 
     let session =
         proxy.sessions.add(endpoint, backend.cancel_key, address, startup.is_replication())?;
     Ok((backend, session))
+}
+
+/// Connects to the Postgres of an endpoint that has a port, for a client who logs in by itself.
+pub async fn connect(proxy: &Proxy, id: &str) -> Result<(Box<dyn Stream>, Arc<Lease>), Refusal> {
+    match wake(proxy, id, Wake::ForLogin).await? {
+        // On a socket file, Postgres would not ask every role for a password (hazard H-V6).
+        Some((Awake { postgres: address @ PostgresAddress::Tcp(_), .. }, endpoint)) => {
+            Ok((backend::connect(&address).await?, endpoint.lease.clone()))
+        }
+        _ => Err(Refusal::new(Refusal::REJECTED, "the endpoint has no port")),
+    }
 }
 
 /// Connects to the compute: see [`login_checks_address`].

@@ -17,7 +17,8 @@ use wire::proxy::Refusal;
 use wire::safekeeper::LEASE_TIME;
 
 use crate::api_client::ApiClient;
-use crate::copy::Wait;
+use crate::copy::{Observer, Wait};
+use crate::parsers::startup::is_cancel_packet;
 
 /// The part of a lease that is used, in microseconds. Two clocks may run at different speeds.
 const USED_MICROS: u64 = LEASE_TIME.as_micros() as u64 * 9 / 10;
@@ -101,5 +102,13 @@ impl Lease {
             let message = format!("the endpoint may have been replaced: {reason}");
             Refusal::new("57P01", message).with_hint("The statement was not run. Connect again")
         })
+    }
+}
+
+/// For a connection that the proxy has not logged in itself.
+impl Observer for Arc<Lease> {
+    fn on_request(&self, bytes: &[u8]) -> Option<Wait> {
+        // A commit that waits for its quorum can still be cancelled.
+        if is_cancel_packet(bytes) { None } else { self.check(now()) }
     }
 }

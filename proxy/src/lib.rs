@@ -40,6 +40,7 @@ mod places;
 
 mod peers;
 
+mod own_ports;
 mod reach;
 
 mod sql;

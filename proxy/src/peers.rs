@@ -39,6 +39,7 @@ enum Request {
     Login(Login),
     Cancel(CancelKey),
     Watch(Watch),
+    Connect(String),
 }
 
 async fn send(stream: &mut impl Stream, value: &impl Serialize) -> io::Result<()> {
@@ -79,6 +80,15 @@ pub async fn log_in(
     login: &Login,
 ) -> Result<(i32, Box<dyn Stream>), Refusal> {
     ask(proxy, node_id, Request::Login(login.clone())).await
+}
+
+/// [`home::connect`] on another node.
+pub async fn connect(
+    proxy: &Proxy,
+    node_id: NodeId,
+    id: String,
+) -> Result<Box<dyn Stream>, Refusal> {
+    Ok(ask::<()>(proxy, node_id, Request::Connect(id)).await?.1)
 }
 
 /// [`home::watch`] on another node.
@@ -127,6 +137,14 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
             send(&mut caller, &compute.as_ref().map(drop)).await?;
             if let Ok(mut compute) = compute {
                 copy::carry(&mut caller, &mut *compute, &(), std::future::pending()).await;
+            }
+            return Ok(());
+        }
+        Request::Connect(id) => {
+            let opened = Box::pin(home::connect(&proxy, &id)).await;
+            send(&mut caller, &opened.as_ref().map(drop)).await?;
+            if let Ok((mut server, lease)) = opened {
+                copy::carry(&mut caller, &mut *server, &lease, std::future::pending()).await;
             }
             return Ok(());
         }

@@ -19,14 +19,16 @@ use wire::direct::Side;
 use wire::http::{Admin, Json, Monitor, Path, with_errors};
 use wire::listener::Listener;
 use wire::problems::ProblemCode;
-use wire::proxy::{Close, PROXY_API, PROXY_INNER, Script, ScriptOutcome, Settings, Status, Usage};
+use wire::proxy::{
+    Close, PROXY_API, PROXY_INNER, PROXY_PORTS, Script, ScriptOutcome, Settings, Status, Usage,
+};
 use wire::routing::{get, post};
 use wire::tcp::make_relayed;
 
 use crate::shared::{Current, Proxy};
 use crate::sql::{Pools, script};
 use crate::tls::{POSTGRES_PROTOCOL, Tls};
-use crate::{Config, edge, peers};
+use crate::{Config, edge, own_ports, peers};
 
 /// How often the node is asked for the settings, and a port that is taken is tried again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,6 +63,7 @@ pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, an
 async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let proxy = Arc::new(Proxy::new(config)?);
     let mut inner = Listener::bind_with(PROXY_INNER, &proxy.sockets, Some(Side::Handover)).await?;
+    let mut of_ports = Listener::bind(PROXY_PORTS, &proxy.sockets).await?;
     let api = Listener::bind(PROXY_API, &proxy.sockets).await?;
     let (pools, ports, refreshing) = Default::default();
     let app = App { proxy: proxy.clone(), pools, ports, refreshing };
@@ -79,6 +82,12 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
             wire::task::spawn(peers::serve(proxy.clone(), inner.accept().await));
         }
     };
+    let serving_ports = async {
+        loop {
+            let node = of_ports.accept().await.socket.transport;
+            wire::task::spawn(own_ports::serve(proxy.clone(), node));
+        }
+    };
     let following = async {
         loop {
             app.follow_node().await;
@@ -87,7 +96,7 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         }
     };
     let api = wire::http_server::serve(api, router, CancellationToken::new());
-    let running = Box::pin(async { tokio::join!(serving_peers, following, api) });
+    let running = Box::pin(async { tokio::join!(serving_peers, serving_ports, following, api) });
     shutdown.run_until_cancelled(running).await;
     proxy.carriers.end();
     Ok(())

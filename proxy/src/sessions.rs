@@ -59,6 +59,12 @@ fn asks_for_physical_wal(bytes: &[u8]) -> bool {
     words.next() == Some(b"START_REPLICATION") && !words.any(|word| word == b"LOGICAL")
 }
 
+/// Why a session ends whose endpoint is gone.
+pub fn moved() -> Refusal {
+    let message = "terminating connection, because the endpoint has stopped or moved";
+    Refusal::new("57P01", message).with_hint("Connect again")
+}
+
 fn asleep() -> Refusal {
     let message = "terminating connection, because the endpoint was idle and goes to sleep";
     Refusal::new("57P05", message).with_hint("Connect again to wake it")
@@ -161,8 +167,7 @@ impl Session {
         if self.endpoint.used_at.load(Ordering::Relaxed) == CLOSED {
             return asleep();
         }
-        let message = "terminating connection, because the endpoint has stopped or moved";
-        Refusal::new("57P01", message).with_hint("Connect again")
+        moved()
     }
 
     /// Returns the time, unless the session was ended for a sleep.

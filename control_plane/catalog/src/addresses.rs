@@ -42,6 +42,11 @@ pub fn pg_service(id: &str) -> String {
     format!("{id}/pg")
 }
 
+/// An endpoint for the clients of its own port.
+pub fn port_service(id: &str) -> String {
+    format!("{id}/port")
+}
+
 /// A process's management API.
 pub fn http_service(id: &str) -> String {
     format!("{id}/http")

@@ -16,8 +16,10 @@ impl FeatureLevel {
     pub const KEPT_ROLES: FeatureLevel = FeatureLevel(2);
     /// Timelines are recovered one by one, and the catalog has operations.
     pub const OPERATIONS: FeatureLevel = FeatureLevel(3);
+    /// The proxy carries the clients of the endpoints' own ports.
+    pub const PROXIED_PORTS: FeatureLevel = FeatureLevel(4);
     /// The level of this program.
-    pub const OWN: FeatureLevel = FeatureLevel::OPERATIONS;
+    pub const OWN: FeatureLevel = FeatureLevel::PROXIED_PORTS;
 
     /// The level of a node that has last started with `version`.
     pub(crate) fn of(version: &str, recorded: Option<&RecordedLevel>) -> FeatureLevel {

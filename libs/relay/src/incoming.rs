@@ -145,7 +145,7 @@ impl Relay {
         let server: Connection = match &route.target {
             // Never forward to a third node: two nodes that disagree about a service would send its
             // callers in a circle.
-            Target::Remote(_) => return Err(is_not_here()),
+            Target::Remote(_) | Target::Proxy(..) => return Err(is_not_here()),
             Target::Tcp(address) => Box::new(connect_tcp(address).await?),
             Target::Unix(path) if wants_direct => match Side::Handover.reach(path).await? {
                 Reached::Direct(role) => {

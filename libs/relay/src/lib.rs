@@ -5,11 +5,11 @@
 //! a port or a socket of their own node:
 //!
 //! ```text
-//! psql ─► port 5432 ──────► TLS ─► the other node's port ─► its Postgres
-//!         Relay::forward           Relay::accept_peers
+//! varve ─► a socket ───────► TLS ─► the other node's port ─► its API
+//!          Relay::forward           Relay::accept_peers
 //! ```
 //! For WAL and pages the nodes only make the connection, and pass it to the roles
-//! ([`wire::direct`]).
+//! ([`wire::direct`]). The clients of an endpoint's port are passed to the proxy in the same way.
 //!
 //! A connection of either kind lasts as long as its [`Route`]. So when a host is lost or a service
 //! moves, all its clients are disconnected at once, and connect again to the same socket (hazard
@@ -87,6 +87,8 @@ enum Opened {
     Local(UnixStream),
     /// It can be passed to a role, and leads to a role with this key on another host.
     Remote(TcpStream, PublicKey),
+    /// It leads to the proxy, which waits to be passed the client.
+    Proxy(UnixStream),
 }
 
 /// How many connections a node has made for its roles' WAL and pages.
@@ -188,6 +190,7 @@ impl Relay {
             Target::Tcp(address) => Ok(Opened::Relayed(Box::new(connect_tcp(address).await?))),
             Target::Unix(path) if is_direct => Ok(Opened::Local(connect_unix(path).await?)),
             Target::Unix(path) => Ok(Opened::Relayed(Box::new(connect_unix(path).await?))),
+            Target::Proxy(path, to) => Ok(Opened::Proxy(direct::announce_client(path, to).await?)),
             Target::Remote(peer) => {
                 self.call_with(peer, service, is_direct.then_some(DIRECT_PROTOCOL)).await
             }
@@ -322,6 +325,14 @@ impl Relay {
             (Opened::Remote(server, key), Transport::Unix(role)) => {
                 direct::pass_remote(role, server, Some(&key)).await?;
                 role
+            }
+            (Opened::Proxy(mut proxy), _) => {
+                let Transport::Tcp(client) = socket.transport else {
+                    return Err(io::Error::other("the proxy takes only the clients of a port"));
+                };
+                direct::pass_remote(&mut proxy, client, None).await?;
+                hold_until(&mut proxy, end).await;
+                return Ok(());
             }
             (Opened::Relayed(server), _) => {
                 if is_direct {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use wire::proxy::Destination;
 use wire::tls::PublicKey;
 
 /// Another node.
@@ -21,6 +22,8 @@ pub enum Target {
     Tcp(String),
     /// On this host, at a socket file.
     Unix(PathBuf),
+    /// Behind this host's proxy, which takes the client's connection over at this socket file.
+    Proxy(PathBuf, Destination),
     /// Behind another node, which knows it by the same name.
     Remote(Peer),
 }

@@ -31,6 +31,7 @@ use rustix::net::{
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest};
 use tokio::net::{TcpStream, UnixStream};
 
+use crate::proxy::Destination;
 use crate::socket::{CIPHERTEXT_BYTES, RouteGuard, Socket, Transport, connect_unix};
 use crate::tls::{self, Identity, PublicKey};
 
@@ -151,6 +152,30 @@ pub async fn pass_remote(
 ) -> io::Result<()> {
     send(role, REMOTE, socket.as_fd()).await?;
     role.write_all(&key.map(encode_key).unwrap_or_default()).await
+}
+
+/// For a node: returns once the proxy at the socket file `path` has reached `destination`. The
+/// client then follows by [`pass_remote`].
+pub async fn announce_client(path: &Path, destination: &Destination) -> io::Result<UnixStream> {
+    let mut proxy = connect_unix(path).await?;
+    let json = serde_json::to_vec(destination)?;
+    let len = u8::try_from(json.len()).map_err(io::Error::other)?;
+    proxy.write_all(&[&[len], &json[..]].concat()).await?;
+    proxy.read_u8().await?;
+    Ok(proxy)
+}
+
+/// For a proxy: reads what [`announce_client`] has sent.
+pub async fn read_destination(node: &mut UnixStream) -> io::Result<Destination> {
+    let mut json = vec![0; node.read_u8().await?.into()];
+    node.read_exact(&mut json).await?;
+    Ok(serde_json::from_slice(&json)?)
+}
+
+/// For a proxy that has reached that destination: takes the client's connection.
+pub async fn take_client(node: &mut UnixStream) -> io::Result<OwnedFd> {
+    node.write_u8(REMOTE).await?;
+    receive(node).await?.1.ok_or_else(no_socket)
 }
 
 /// A key as [`read_key`] reads it: its text, after a byte with its length.

@@ -21,6 +21,8 @@ pub const PROXY_API: &str = "proxy.http";
 /// Where a proxy takes the clients that other proxies bring.
 pub const PROXY_INNER: &str = "proxy.pg";
 
+/// Where a proxy takes the clients that its node has accepted at an endpoint's own port.
+pub const PROXY_PORTS: &str = "proxy-ports.pg";
 /// What every endpoint's id begins with.
 pub const ID_PREFIX: &str = "ep-";
 /// What the id of a read replica ends with.
@@ -34,6 +36,15 @@ pub const LOCAL_DOMAIN: &str = "varve.localhost";
 /// The node's socket that leads to the proxy of another node.
 pub fn route_to(node_id: NodeId) -> String {
     format!("to-proxy-{node_id}.pg")
+}
+
+/// The endpoint that a client of an own port wants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    /// The endpoint's id.
+    pub endpoint: String,
+    /// Its node, unless that is the proxy's own.
+    pub node_id: Option<NodeId>,
 }
 
 /// `GET /v1/settings` of the node.

@@ -75,6 +75,12 @@ pub fn cancel_packet(key: CancelKey) -> Vec<u8> {
     [&16_u32.to_be_bytes()[..], &CANCEL.to_be_bytes(), &key].concat()
 }
 
+/// Whether `bytes` are one whole request to cancel a statement.
+pub fn is_cancel_packet(bytes: &[u8]) -> bool {
+    let rest = bytes.strip_prefix(&(bytes.len() as u32).to_be_bytes());
+    rest.is_some_and(|rest| rest.starts_with(&CANCEL.to_be_bytes()))
+}
+
 impl Startup {
     fn parse(version: u32, body: &[u8]) -> Result<Startup, Refusal> {
         let malformed = || violation("the start-up packet is malformed");

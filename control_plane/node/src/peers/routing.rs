@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use catalog::MAIN;
 use catalog::addresses::{
-    API, POSTGRES_PORT, api_service, http_service, pg_service, proxy_service, socket_service,
-    with_port,
+    API, POSTGRES_PORT, api_service, http_service, pg_service, port_service, proxy_service,
+    socket_service, with_port,
 };
+use catalog::feature_level::FeatureLevel;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, pageserver_id, safekeeper_id};
 use catalog::roster::NodeRole;
@@ -29,7 +30,7 @@ use wire::client::Address;
 use wire::direct::Side;
 use wire::listener::Listener;
 use wire::problems::ProblemCode;
-use wire::proxy::{PROXY_INNER, route_to};
+use wire::proxy::{Destination, PROXY_INNER, PROXY_PORTS, route_to};
 use wire::sockets::Sockets;
 
 use crate::peers::joining;
@@ -113,11 +114,35 @@ fn routes(state: &SharedState, view: &View) -> Routes {
         );
     }
 
+    add_port_routes(state, view, &mut routes);
     routes.aliases.insert(API.into(), api_service(view.node_for_commands()));
     routes.trusted = view.roster.nodes.iter().filter_map(|node| node.key.clone()).collect();
     routes.lost =
         view.own().unreachable.iter().filter_map(|id| view.roster.node(*id)?.key.clone()).collect();
     routes
+}
+
+/// Leads the clients of the endpoints' own ports to the proxy, which keeps them from a primary that
+/// has a successor. They go straight to Postgres where there can be none, and where the endpoint's
+/// node is too old.
+fn add_port_routes(state: &SharedState, view: &View, routes: &mut Routes) {
+    let Some(catalog) = &view.catalog else { return };
+    let socket = state.cluster.sockets().file(PROXY_PORTS).unwrap_or_default();
+    for (branch, kind) in view.wanted_endpoints().filter(|(branch, _)| branch.has_ports()) {
+        let id = kind.process_id(&branch.name);
+        let home = branch.placement(kind).node_id.and_then(|id| view.roster.node(id));
+        let Some((home, route)) = home.zip(routes.services.get(&pg_service(&id))) else { continue };
+        if state.node.is_standalone() || home.is_below(FeatureLevel::PROXIED_PORTS) {
+            routes.aliases.insert(port_service(&id), pg_service(&id));
+            continue;
+        }
+        let destination = Destination {
+            endpoint: catalog.endpoint_id(branch.branch_id, kind),
+            node_id: (home.node_id != view.own_id).then_some(home.node_id),
+        };
+        let route = Route { target: Target::Proxy(socket.clone(), destination), ..*route };
+        routes.services.insert(port_service(&id), route);
+    }
 }
 
 /// The safekeepers of the other nodes that have started, each after its node.
@@ -213,7 +238,7 @@ fn wanted_client_ports(state: &SharedState, view: &View, history: &History, now:
             // The proxy has it.
             return;
         }
-        let (address, service) = (with_port(host, port), pg_service(id));
+        let (address, service) = (with_port(host, port), port_service(id));
         ports.push(Port {
             address,
             service,
