@@ -131,16 +131,14 @@ impl Backpressure {
     pub fn problem(&self) -> Option<Problem> {
         let state = self.0.lock();
         let waited = state.marks.front()?.1.elapsed();
-        (waited >= WAIT_MAX && state.lag() >= FLOW_BYTES).then(|| Problem {
-            code: ProblemCode::QuorumBehind.as_str().into(),
-            subject: String::new(),
-            cause: None,
-            message: format!(
+        (waited >= WAIT_MAX && state.lag() >= FLOW_BYTES).then(|| {
+            let message = format!(
                 "commits wait {} seconds: Postgres writes WAL faster than the safekeepers take it, \
                  and is {} MiB ahead. Check their disks and the network, or slow down bulk writes",
                 waited.as_secs(),
                 state.lag() >> 20
-            ),
+            );
+            Problem::new(ProblemCode::QuorumBehind, "", message)
         })
     }
 

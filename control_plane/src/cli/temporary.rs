@@ -7,7 +7,7 @@ use catalog::branch::Branch;
 use catalog::branch_name;
 use control::branches::retention_settings::Period;
 use control::branches::{Created, NewBranch};
-use node::processes::api_client::ApiClient;
+use node::processes::api_client::{ApiClient, CallError};
 
 use crate::cli::branch::path_of;
 use crate::cli::{Session, path_in, warn};
@@ -41,7 +41,7 @@ pub fn with_branch<T>(
 
     let renewing = keep_renewing(session.api.clone(), format!("{path}/renew"));
     let outcome = work(&name, created).map_err(|error| {
-        if !format!("{error:#}").contains(&name) {
+        if !error.is::<CallError>() {
             return error;
         }
         error.context(format!("'{parent}' is read through a temporary branch, which has failed"))

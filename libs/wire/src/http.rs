@@ -26,12 +26,15 @@ use crate::http_server::{Caller, REQUEST_TIMEOUT};
 use crate::routing::get;
 
 /// The body of every answer that is not a success.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ErrorBody {
     /// Stable word for programs, for example `timeline_not_found`.
     pub code: String,
     /// What went wrong and what to do next, for people.
     pub message: String,
+    /// What to do about it, without the details that the message has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
     /// What lies behind it, if that has a code: an object with `code`, `message` and `hint`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
@@ -60,7 +63,8 @@ impl HasCause for ApiError {
 
 impl From<ApiError> for ErrorBody {
     fn from(ApiError { code, message, cause, .. }: ApiError) -> ErrorBody {
-        ErrorBody { code: code.as_str().into(), message, cause }
+        let hint = cause.as_ref().map(|cause| &*cause.hint).or(code.hint()).map(String::from);
+        ErrorBody { code: code.as_str().into(), message, hint, cause }
     }
 }
 

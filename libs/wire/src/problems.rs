@@ -28,6 +28,9 @@ pub struct Problem {
     pub subject: String,
     /// What is wrong and what to do about it, for people.
     pub message: String,
+    /// What to do about it, without the details that the message has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
     /// What lies behind it, if that has a code: an object with `code`, `message` and `hint`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
@@ -38,7 +41,8 @@ impl Problem {
     /// A problem of this version.
     pub fn new(code: ProblemCode, subject: &str, message: impl Into<Message>) -> Problem {
         let Message { text, cause } = message.into();
-        Problem { code: code.into(), subject: subject.into(), message: text, cause }
+        let hint = Some(cause.as_ref().map_or(code.explanation().1, |cause| &cause.hint).into());
+        Problem { code: code.into(), subject: subject.into(), message: text, hint, cause }
     }
 }
 

@@ -127,7 +127,7 @@ impl Toml {
 }
 
 /// The unknown key in one of serde's messages, with the expected key that is nearly the same.
-fn misspelt(message: &str) -> Option<(&str, &str)> {
+pub fn misspelt(message: &str) -> Option<(&str, &str)> {
     let mut names = message.strip_prefix("unknown field ")?.split('`').skip(1).step_by(2);
     let unknown = names
         .next()

@@ -98,11 +98,7 @@ pub struct Switched {
 
 impl Switched {
     fn new(branch: Branch, start_errors: Vec<ApiError>, warning: Option<String>) -> Switched {
-        let start_error = start_errors.first().map(|error| ErrorBody {
-            cause: error.cause.clone(),
-            code: error.code.as_str().into(),
-            message: error.message.clone(),
-        });
+        let start_error = start_errors.first().cloned().map(ErrorBody::from);
         let warnings = start_errors.into_iter().map(|error| error.message).chain(warning).collect();
         Switched { branch, warnings, start_error }
     }

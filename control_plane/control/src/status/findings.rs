@@ -118,7 +118,7 @@ impl Findings {
         {
             let message = &problem.message;
             let text = match branches.get(&problem.subject) {
-                Some(branch) if !message.contains(&format!("'{branch}'")) => {
+                Some(branch) => {
                     format!(" ('{branch}'): {message}")
                 }
                 _ => message

@@ -39,13 +39,15 @@ pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
         check_positive(toml, root, &[name], "is too little: give at least 1, or remove the line")?;
     }
     check_monitoring_address(toml, root)?;
-    let value = match toml.parse() {
+    let value = match toml::from_str(&toml.text) {
         Ok(value) => value,
         // A key that seems to be missing may be misspelt, and that mistake has a line.
-        Err(mistake) if mistake.to_string().contains("missing field") => {
-            return Err(check_pageserver_keys(toml).err().unwrap_or_else(|| mistake.into()));
+        Err(mistake) if mistake.message().starts_with("missing field") => {
+            return Err(check_pageserver_keys(toml)
+                .err()
+                .unwrap_or_else(|| toml.explain(&mistake).into()));
         }
-        Err(mistake) => return Err(mistake.into()),
+        Err(mistake) => return Err(toml.explain(&mistake).into()),
     };
 
     check::<compute_ctl::Hydrate>(toml, root, &["hydrate"])?;
@@ -125,7 +127,7 @@ fn explain_for_compute(toml: &Toml, error: &toml::de::Error) -> std::io::Error {
     let Some((unknown, expected)) = error.message().split_once(", expected one of ") else {
         return explained;
     };
-    if !expected.contains("`settings`") || explained.to_string().contains("Did you mean") {
+    if !expected.contains("`settings`") || wire::text_file::misspelt(error.message()).is_some() {
         return explained;
     }
 

@@ -60,8 +60,8 @@ fn problem(file: &Path, mistake: &anyhow::Error, effect: Option<&str>) -> Proble
         message += effect;
     }
 
-    let subject = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    Problem { code: ProblemCode::ConfigurationInvalid.into(), subject, message, cause: None }
+    let subject = file.file_name().unwrap_or_default().to_string_lossy();
+    Problem::new(ProblemCode::ConfigurationInvalid, &subject, message)
 }
 
 #[cfg(test)]

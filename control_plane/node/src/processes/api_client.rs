@@ -184,9 +184,9 @@ impl ApiClient {
 
         let text = response.text().await.map_err(unreachable)?;
         let body = serde_json::from_str(&text).unwrap_or_else(|_| ErrorBody {
-            cause: None,
             code: "http".into(),
             message: format!("{} answers {status}: {text}", self.address),
+            ..ErrorBody::default()
         });
         Err(CallError::Refused { status, body })
     }

@@ -38,12 +38,8 @@ pub async fn shape(request: Request, next: Next) -> Response {
 
     if !parts.status.is_success() {
         let bytes = to_bytes(body, ERROR_BYTES_MAX).await.unwrap_or_default();
-        let ErrorBody { code, mut message, .. } =
-            serde_json::from_slice(&bytes).unwrap_or_else(|_| ErrorBody {
-                cause: None,
-                code: ErrorCode::RequestMalformed.as_str().into(),
-                message: String::from_utf8_lossy(&bytes).into(),
-            });
+        let ErrorBody { code, mut message, .. } = serde_json::from_slice(&bytes)
+            .unwrap_or_else(|_| malformed(String::from_utf8_lossy(&bytes)).into());
         if [ErrorCode::PathNotFound, ErrorCode::MethodNotAllowed]
             .iter()
             .any(|own| own.as_str() == code)
