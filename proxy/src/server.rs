@@ -1,7 +1,6 @@
 //! Runs a proxy: follows its node's settings, keeps its ports open, and answers its node.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -246,10 +245,7 @@ async fn metrics(_: Monitor, State(app): State<App>) -> String {
         ("http_requests_total", "Requests for SQL over HTTP", read(&proxy.counters.requests)),
         ("dropped_log_lines_total", "Lines that the disk did not take", read(&proxy.log.dropped)),
     ] {
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        let name = format!("varve_proxy_{name}");
-        // Writing into a string cannot fail.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+        text += &types::metrics::single(&format!("varve_proxy_{name}"), help, value);
     }
     text
 }

@@ -7,7 +7,6 @@
 //! and deleting the older ones leaves those to the next save.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -255,14 +254,9 @@ pub fn metrics(state: &SharedState) -> String {
         ("wal_bytes", "WAL written", |usage| usage.wal_bytes),
         ("compute_seconds", "Time of endpoints", |usage| usage.compute_seconds),
     ];
-    let mut text = String::new();
-    for (name, help, figure) in families {
-        let name = format!("varve_project_{name}");
-        // Writing into a string cannot fail.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
-        for (project, usage) in all.iter().flatten() {
-            let _ = writeln!(text, "{name}{{project=\"{project}\"}} {}", figure(usage));
-        }
-    }
-    text
+    let render = |(name, help, figure): (_, _, Figure)| {
+        let series = all.iter().flatten().map(|(project, usage)| ([project], figure(usage)));
+        types::metrics::family(&format!("varve_project_{name}"), help, ["project"], series)
+    };
+    families.map(render).concat()
 }

@@ -3,11 +3,11 @@
 //! S3 counts every attempt. A folder counts one for each operation, as S3 would for up to a
 //! thousand objects.
 
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use types::metrics::{family, single};
 
 /// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,22 +61,10 @@ pub fn failures() -> u64 {
 
 /// The counts in Prometheus's text format, to be appended to other metrics.
 pub fn metrics() -> String {
-    let mut text = String::from(
-        "# HELP varve_object_store_requests_total Requests of this process to the object store\n# \
-         TYPE varve_object_store_requests_total counter\n",
-    );
-    for (label, requests) in LABELS.iter().zip(&REQUESTS) {
-        // Writing into a string cannot fail.
-        let _ = writeln!(
-            text,
-            "varve_object_store_requests_total{{kind=\"{label}\"}} {}",
-            requests.load(Ordering::Relaxed)
-        );
-    }
-
-    text += "# HELP varve_object_store_failures_total Operations on the object store that failed \
-             after all their attempts\n";
-    text += "# TYPE varve_object_store_failures_total counter\n";
-    let _ = writeln!(text, "varve_object_store_failures_total {}", failures());
-    text
+    let counts = REQUESTS.iter().map(|requests| requests.load(Ordering::Relaxed));
+    let help = "Requests of this process to the object store";
+    let series = LABELS.iter().map(|label| [label]).zip(counts);
+    let requests = family("varve_object_store_requests_total", help, ["kind"], series);
+    let help = "Operations on the object store that failed after all their attempts";
+    requests + &single("varve_object_store_failures_total", help, failures())
 }

@@ -12,6 +12,7 @@ mod key;
 mod lsn;
 mod major;
 mod message;
+pub mod metrics;
 mod priority;
 mod relation;
 mod value;

@@ -6,7 +6,6 @@
 //! detects its problems again.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -103,22 +102,9 @@ impl Problems {
 
 /// Formats `problems` for Prometheus, as [`Problems::metrics`] does.
 pub fn metrics(problems: &[Problem]) -> String {
-    let escaped = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    let mut text = "# HELP varve_problem Something that needs attention; the management API says \
-                    what to do\n# TYPE varve_problem gauge\n"
-        .to_owned();
-
-    for Problem { code, subject, .. } in problems {
-        // Writing into a string cannot fail.
-        let _ = writeln!(
-            text,
-            "varve_problem{{code=\"{}\",subject=\"{}\"}} 1",
-            escaped(code),
-            escaped(subject)
-        );
-    }
-
-    text
+    let help = "Something that needs attention; the management API says what to do";
+    let series = problems.iter().map(|problem| ([&problem.code, &problem.subject], 1));
+    types::metrics::family("varve_problem", help, ["code", "subject"], series)
 }
 
 #[cfg(test)]

@@ -80,8 +80,7 @@ impl ScrubState {
             ("finished_seconds", "When a scrub was last completed", scrub.finished_at.unwrap_or(0)),
         ];
         let text = gauges.map(|(name, help, value)| {
-            let name = format!("varve_pageserver_scrub_{name}");
-            format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n")
+            types::metrics::single(&format!("varve_pageserver_scrub_{name}"), help, value)
         });
         text.concat()
     }

@@ -9,7 +9,6 @@ pub mod proxy;
 pub mod tree;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 
 use std::time::Instant;
@@ -27,6 +26,7 @@ use node::shared::lag::Follower;
 use node::shared::pageserver_client::PageserverStatus;
 use node::shared::state::SharedState;
 use node::shared::storage::{SafekeeperReport, damage_in};
+use types::metrics::{family, single};
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -374,58 +374,34 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
     // A node reports only its own processes: monitoring reads every node, and none knows the
     // failures of the others.
     let processes = state.processes.list();
-    text += "# HELP varve_process_running 1 while a process of this machine lives\n# TYPE \
-             varve_process_running gauge\n";
-    for process in &processes {
-        // Writing into a string cannot fail.
-        let _ = writeln!(
-            text,
-            "varve_process_running{{id=\"{}\"}} {}",
-            process.record.id,
-            u8::from(process.running)
-        );
-    }
+    let series = processes.iter().map(|process| ([&process.record.id], u8::from(process.running)));
+    let help = "1 while a process of this machine lives";
+    text += &family("varve_process_running", help, ["id"], series);
 
-    text += "# HELP varve_process_failures Unexpected exits within the last hour\n# TYPE \
-             varve_process_failures gauge\n";
-    for process in &processes {
+    let series = processes.iter().map(|process| {
         let mut failures = state.processes.failures(&process.record.id);
         planner::host::restarts::forget_old(&mut failures, jiff::Timestamp::now());
-        let failures = failures.len();
-        let _ = writeln!(text, "varve_process_failures{{id=\"{}\"}} {failures}", process.record.id);
-    }
+        ([&process.record.id], failures.len())
+    });
+    let help = "Unexpected exits within the last hour";
+    text += &family("varve_process_failures", help, ["id"], series);
 
     if !status.nodes.is_empty() {
-        text += "# HELP varve_role_connections_total Connections for WAL and pages that this node \
-                 has made for its roles\n# TYPE varve_role_connections_total counter\n";
         let connections = &state.node.relay.role_connections;
-        for (path, count) in [("direct", &connections.direct), ("relayed", &connections.relayed)] {
-            let count = count.load(Ordering::Relaxed);
-            let _ = writeln!(text, "varve_role_connections_total{{path=\"{path}\"}} {count}");
-        }
+        let series = [("direct", &connections.direct), ("relayed", &connections.relayed)]
+            .map(|(path, count)| ([path], count.load(Ordering::Relaxed)));
+        let help = "Connections for WAL and pages that this node has made for its roles";
+        text += &family("varve_role_connections_total", help, ["path"], series);
 
-        text += "# HELP varve_node_ready 1 while a node is reachable and ready\n# TYPE \
-                 varve_node_ready gauge\n";
-    }
-    for node in &status.nodes {
-        let _ = writeln!(
-            text,
-            "varve_node_ready{{node=\"{}\"}} {}",
-            node.node.name,
-            u8::from(node.ready)
-        );
+        let series = status.nodes.iter().map(|node| ([&node.node.name], u8::from(node.ready)));
+        let help = "1 while a node is reachable and ready";
+        text += &family("varve_node_ready", help, ["node"], series);
     }
 
     let asleep = sleep::of_machine(state).iter().filter(|one| one.asleep).count();
-    text += "# HELP varve_endpoints_asleep Endpoints that sleep on this node\n# TYPE \
-             varve_endpoints_asleep gauge\n";
-    let _ = writeln!(text, "varve_endpoints_asleep {asleep}");
-
+    text += &single("varve_endpoints_asleep", "Endpoints that sleep on this node", asleep);
     let waiting = state.catalog.get().await.map_or(0, |catalog| catalog.unrecovered().count());
-    text += "# HELP varve_timelines_unrecovered Timelines that wait for a recovery\n# TYPE \
-             varve_timelines_unrecovered gauge\n";
-    let _ = writeln!(text, "varve_timelines_unrecovered {waiting}");
-
+    text += &single("varve_timelines_unrecovered", "Timelines that wait for a recovery", waiting);
     Ok(text + &usage::metrics(state))
 }
 

@@ -33,11 +33,9 @@ pub async fn collect(state: &SharedState) -> Result<String, ApiError> {
     let mut families = Families::default();
     families.add(CONTROL_PLANE, &own?);
     for (id, answer) in answers {
-        let answers = format!(
-            "# HELP varve_process_answers 1 if a running process has told its metrics\n\
-             # TYPE varve_process_answers gauge\nvarve_process_answers {}\n",
-            u8::from(answer.is_some())
-        );
+        let help = "1 if a running process has told its metrics";
+        let answers =
+            types::metrics::single("varve_process_answers", help, u8::from(answer.is_some()));
         families.add(&id, &answers);
         families.add(&id, &String::from_utf8_lossy(&answer.unwrap_or_default()));
     }
