@@ -121,25 +121,13 @@ pub async fn save_last(state: &SharedState) {
 
 /// Stores entries, and deletes old ones, for as long as the node runs.
 pub async fn run(state: Arc<SharedState>) {
-    let (mut saved_at, mut pruned_at) = (Instant::now(), Instant::now());
+    let job = state.jobs.add("store the log of changes from this node's disk", INTERVAL);
+    let mut job = job.failing_as(ProblemCode::AuditLogWaits).tolerating(WAIT_MAX);
+    let mut pruned_at = Instant::now();
+    job.pause().await;
     loop {
-        sleep(INTERVAL).await;
-        if !AUDIT_FILES.iter().any(|name| state.cluster.dir.join(name).exists()) {
-            state.problems.clear(ProblemCode::AuditLogWaits, "");
-            saved_at = Instant::now();
-            continue;
-        }
+        job.round(save(&state)).await;
 
-        match save(&state).await {
-            Ok(()) => saved_at = Instant::now(),
-            Err(error) if saved_at.elapsed() > WAIT_MAX => {
-                let message = catalog::message_of(
-                    &error.context("the log of changes is only on this node's disk"),
-                );
-                state.problems.set(ProblemCode::AuditLogWaits, "", message);
-            }
-            Err(_) => {}
-        }
         // A wrong clock must not delete the whole log.
         if pruned_at.elapsed() > PRUNE_INTERVAL
             && state.node.view().own().health.clock_error.is_none()

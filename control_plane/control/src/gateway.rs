@@ -42,6 +42,7 @@ pub async fn run(state: Arc<SharedState>) {
     let (tls, mut certificate) = (watch::Sender::new(None), None);
     let mut ports = BTreeMap::<String, Option<AbortOnDropHandle<()>>>::new();
 
+    let mut job = state.jobs.add("open the API's ports", RETRY_DELAY);
     loop {
         let side = sides.borrow_and_update().clone();
         if certificate != side.certificate {
@@ -74,7 +75,7 @@ pub async fn run(state: Arc<SharedState>) {
                 }
             }
         }
-        let _ = timeout(RETRY_DELAY, sides.changed()).await;
+        job.pause_until(sides.changed()).await;
     }
 }
 

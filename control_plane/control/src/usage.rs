@@ -57,40 +57,26 @@ pub async fn run(state: &SharedState) {
         tracing::debug!("usage is not counted yet: {error:#}");
         sleep(INTERVAL).await;
     }
-    let sleepers = watch::Sender::default();
-    tokio::join!(
-        count_compute(state, &sleepers),
-        find_sleepers(state, &sleepers),
-        count_storage(state)
-    );
+    tokio::join!(count_compute(state), count_storage(state));
 }
 
 fn with_meter<T>(state: &SharedState, change: impl FnOnce(&mut Meter) -> T) -> Option<T> {
     state.meter.lock().as_mut().map(change)
 }
 
-/// Keeps the ids of the processes up to date whose endpoints sleep. No report tells of that.
-async fn find_sleepers(state: &SharedState, sleepers: &watch::Sender<BTreeSet<String>>) {
-    loop {
-        let asleep = sleeping::of_all(state, None).await.into_iter().filter(|one| one.asleep);
-        sleepers.send_replace(asleep.map(|one| one.process).collect());
-        sleep(INTERVAL).await;
-    }
-}
-
 /// This asks no other process, so it goes on whatever hangs.
-async fn count_compute(state: &SharedState, sleepers: &watch::Sender<BTreeSet<String>>) {
+async fn count_compute(state: &SharedState) {
     const STEP: Duration = Duration::from_secs(1);
+    let mut job = state.jobs.add("count the time of endpoints", STEP);
     loop {
         let began = Instant::now();
-        sleep(STEP).await;
+        job.pause().await;
         // A longer step means that the machine was suspended.
         let (time, view) = (began.elapsed().min(2 * STEP), state.node.view());
         let Some(catalog) = &view.catalog else { continue };
         with_meter(state, |meter| {
-            let sleepers = sleepers.borrow();
             let serving = view.wanted_endpoints().filter(|(one, kind)| {
-                view.is_serving(one, *kind) && !sleepers.contains(&kind.process_id(&one.name))
+                view.endpoint(one, *kind).is_some_and(|own| own.boot_id.is_some() && !own.is_asleep)
             });
             serving.for_each(|(branch, _)| meter.note_compute(catalog, branch, time));
         });
@@ -101,8 +87,9 @@ async fn count_storage(state: &SharedState) {
     let (mut saved, mut saved_at) =
         (state.meter.lock().clone().unwrap_or_default(), Instant::now());
     let (mut asks_all, mut history) = (true, usage_history::Recorder::default());
+    let mut job = state.jobs.add("measure the storage of projects", INTERVAL);
     for round in 0.. {
-        sleep(INTERVAL).await;
+        job.pause().await;
         if round < HANDOVER_ROUNDS
             && !state.node.is_standalone()
             && let Ok(newest) = load(state).await

@@ -59,13 +59,8 @@ pub struct TreeEntry {
     pub state: Activity,
 }
 
-/// What an endpoint is doing, given what the nodes have said of their `sleepers`.
-pub fn activity(
-    state: &SharedState,
-    sleepers: &[SleepStatus],
-    branch: &Branch,
-    kind: EndpointKind,
-) -> Activity {
+/// What an endpoint is doing.
+pub fn activity(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Activity {
     if !branch.placement(kind).should_run {
         return if branch.is_startable_by_clients(kind) {
             Activity::Asleep
@@ -73,9 +68,7 @@ pub fn activity(
             Activity::Stopped
         };
     }
-    let id = kind.process_id(&branch.name);
     match state.node.view().endpoint(branch, kind) {
-        _ if sleepers.iter().any(|one| one.asleep && one.process == id) => Activity::Asleep,
         Some(report) if report.is_asleep => Activity::Asleep,
         Some(report) if report.boot_id.is_some() => Activity::Running,
         _ => Activity::Starting,
@@ -84,7 +77,6 @@ pub fn activity(
 
 /// The branches of a project by name, without views of the past.
 pub async fn of_project(state: &SharedState, catalog: &Catalog, project: &str) -> Vec<TreeEntry> {
-    let sleepers = sleep::of_all(state, Some(project)).await;
     let period = retention_settings::of_project(state, catalog, project).seconds;
     let stored = |branch| Some(state.meter.lock().as_ref()?.of_branch(branch)?.0);
 
@@ -104,7 +96,7 @@ pub async fn of_project(state: &SharedState, catalog: &Catalog, project: &str) -
             .is_followed
             .then(|| imports::progress::describe(state, catalog, project).ok())
             .flatten(),
-        state: activity(state, &sleepers, branch, EndpointKind::Primary),
+        state: activity(state, branch, EndpointKind::Primary),
     });
     entries.collect()
 }

@@ -67,30 +67,33 @@ pub async fn keep_reading(state: Arc<SharedState>) {
     let has_succeeded = read_and_report(&state, &view, Read::Everything).await;
     let mut polls = Polls::new(Instant::now(), first, has_succeeded);
 
+    let mut job = state.jobs.add("read the roster and the catalog", TICK);
     loop {
         let view = node.view();
         let situation = situation(&state, &view).await;
         if let Some(what) = polls.due(Instant::now(), situation) {
             let has_succeeded = read_and_report(&state, &view, what).await;
             polls.note(Instant::now(), situation, what, has_succeeded);
+            job.pause_until(async {}).await;
         } else if situation.is_behind {
             // The last read has failed.
-            sleep(TICK).await;
+            job.pause().await;
         } else {
             let versions = own_versions(&state).await;
-            let _ = timeout(TICK, node.until(|view| is_behind(view, versions).then_some(()))).await;
+            job.pause_until(node.until(|view| is_behind(view, versions).then_some(()))).await;
         }
     }
 }
 
 /// Tells the planner how slow the store is. That must not wait for the end of a slow read.
 pub async fn keep_reporting_delay(state: Arc<SharedState>) {
+    let mut job = state.jobs.add("report the object store's delay", TICK);
     loop {
         let seconds = bucket::requests::answer_time().as_secs_f32().round() as u32;
         if state.node.subscribe().borrow().own().store_delay_seconds != seconds {
             state.node.report(|report| report.store_delay_seconds = seconds);
         }
-        sleep(TICK).await;
+        job.pause().await;
     }
 }
 

@@ -25,6 +25,7 @@ const LONG_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn run(state: Arc<SharedState>) {
     let node = &state.node;
     let (mut was_ready, mut said) = (false, None);
+    let mut job = state.jobs.add("check whether this node is ready", SHORT_INTERVAL);
     loop {
         let lack = check(&state).await.err();
         node.report(|report| report.is_ready = lack.is_none() && !report.is_stopping);
@@ -46,7 +47,8 @@ pub async fn run(state: Arc<SharedState>) {
             let _ = std::io::Write::write_all(&mut std::io::stdout(), b"ready\n");
         }
 
-        sleep(if lack.is_some() { SHORT_INTERVAL } else { LONG_INTERVAL }).await;
+        job.period = if lack.is_some() { SHORT_INTERVAL } else { LONG_INTERVAL };
+        job.pause().await;
         said = Some(lack);
     }
 }

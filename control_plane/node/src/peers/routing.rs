@@ -5,6 +5,7 @@
 //! at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use catalog::feature_level::FeatureLevel;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::{EndpointKind, pageserver_id, safekeeper_id};
 use catalog::roster::NodeRole;
+use futures::future::select;
 use planner::host::duties;
 use planner::observed::deadlines::Now;
 use planner::observed::history::History;
@@ -313,17 +315,14 @@ impl Routing {
 
         Ok(async move {
             let (node, mut checked_roster) = (&state.node, 0);
+            let mut job = state
+                .jobs
+                .add("tell its roles about new nodes", 2 * RETRY_DELAY)
+                .failing_as(ProblemCode::RoutesOutdated);
             loop {
-                let _ = timeout(2 * RETRY_DELAY, relayed.changed()).await;
                 let others = relayed.borrow_and_update().clone();
-                match write_safekeepers(&state, &others) {
-                    Ok(()) => node.problems.clear(ProblemCode::RoutesOutdated, ""),
-                    Err(error) => {
-                        let message =
-                            format!("its roles cannot be told about new nodes: {error:#}");
-                        node.problems.set(ProblemCode::RoutesOutdated, "", message);
-                    }
-                }
+                job.round_until(async { write_safekeepers(&state, &others) }, relayed.changed())
+                    .await;
 
                 let version = node.roster.get().version;
                 if std::mem::replace(&mut checked_roster, version) != version {
@@ -335,14 +334,14 @@ impl Routing {
 
     /// Updates routes and ports whenever the view changes, and retries ports that were taken.
     pub async fn run(mut self) {
-        let mut changes = self.state.node.subscribe();
+        let state = self.state.clone();
+        let mut changes = state.node.subscribe();
+        let mut job = state.jobs.add("update routes and ports", RETRY_DELAY);
         loop {
             changes.mark_unchanged();
             self.follow().await;
-            tokio::select! {
-                _ = timeout(RETRY_DELAY, changes.changed()) => {}
-                () = self.state.node.reroute.notified() => {}
-            }
+            let rerouting = pin!(state.node.reroute.notified());
+            job.pause_until(select(pin!(changes.changed()), rerouting)).await;
         }
     }
 

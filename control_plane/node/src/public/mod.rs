@@ -33,13 +33,15 @@ pub async fn run(state: Arc<SharedState>) {
         let service = &view.catalog.as_ref()?.service;
         Some((service.domain.clone(), service.authority.clone()))
     };
+    let mut job = state.jobs.add("renew the addresses and the certificate", POLL_INTERVAL);
     loop {
         let seen = service(&state.node.view());
         refresh(&state).await;
 
         let lacks = seen.is_some() && state.node.public_side.borrow().certificate.is_none();
         let changing = state.node.until(|view| (service(view) != seen).then_some(()));
-        let _ = timeout(if lacks { SHORT_INTERVAL } else { POLL_INTERVAL }, changing).await;
+        job.period = if lacks { SHORT_INTERVAL } else { POLL_INTERVAL };
+        job.pause_until(changing).await;
     }
 }
 

@@ -26,6 +26,7 @@ pub async fn supervise(state: Arc<SharedState>) {
 }
 
 async fn keep_running(state: Arc<SharedState>) {
+    let mut job = state.jobs.add("supervise the proxy", CHECK_INTERVAL);
     loop {
         let dead = state.processes.find(PROXY).filter(|process| !process.running);
         let log = state.cluster.process_log(PROXY);
@@ -37,15 +38,16 @@ async fn keep_running(state: Arc<SharedState>) {
             state.problems.set(ProblemCode::StartFailed, PROXY, message);
             sleep(ERROR_DELAY).await;
         }
-        sleep(CHECK_INTERVAL).await;
+        job.pause().await;
     }
 }
 
 /// Ends a proxy that hangs. The endpoints of this node are out of reach without it.
 async fn watch(state: Arc<SharedState>) {
     let mut silent_for = Duration::ZERO;
+    let mut job = state.jobs.add("check that the proxy answers", PROBE_INTERVAL);
     loop {
-        sleep(PROBE_INTERVAL).await;
+        job.pause().await;
         let running = state.processes.find(PROXY).filter(|process| process.running);
         let answer = api(&state).get::<Status>("/v1/status", &[]).await;
         // A refusal is an answer too, for example while this node cannot read its signing key.

@@ -33,6 +33,8 @@ pub struct JobStatus {
 
 struct Record {
     code: Option<ProblemCode>,
+    /// Failures are a problem once they have lasted this long.
+    tolerance: Duration,
     began_at: Instant,
     is_running: bool,
     /// The last error, and since when all rounds have failed.
@@ -55,8 +57,13 @@ pub struct Job<'a> {
 impl Jobs {
     /// Adds a job. Its `name` completes the sentence "Varve cannot …".
     pub fn add(&self, name: &'static str, period: Duration) -> Job<'_> {
-        let record =
-            Record { code: None, began_at: Instant::now(), is_running: false, failure: None };
+        let record = Record {
+            code: None,
+            began_at: Instant::now(),
+            tolerance: FAILURES_MAX,
+            is_running: true,
+            failure: None,
+        };
         self.0.lock().insert(name, record);
         Job { jobs: self, name, period, backoff: BACKOFF }
     }
@@ -82,7 +89,7 @@ impl Jobs {
                     record.began_at.elapsed().as_secs()
                 )
                 .into(),
-                Some((error, since)) if record.code.is_some() || since.elapsed() > FAILURES_MAX => {
+                Some((error, since)) if since.elapsed() >= record.tolerance => {
                     error.explain(format!("Varve cannot {name}, and keeps retrying: {error}"))
                 }
                 _ => return None,
@@ -100,6 +107,13 @@ impl Job<'_> {
     #[must_use]
     pub fn failing_as(self, code: ProblemCode) -> Self {
         self.change(|record| record.code = Some(code));
+        self.tolerating(Duration::ZERO)
+    }
+
+    /// Makes failures a problem only once they have lasted for `time`.
+    #[must_use]
+    pub fn tolerating(self, time: Duration) -> Self {
+        self.change(|record| record.tolerance = time);
         self
     }
 
@@ -117,11 +131,21 @@ impl Job<'_> {
         work: impl Future<Output = Result<(), E>>,
         wake_up: impl Future,
     ) {
-        self.change(|record| {
-            record.began_at = Instant::now();
-            record.is_running = true;
-        });
-        let error = work.await.err().map(|error| catalog::message_of(&error.into()));
+        self.end_round(work.await.map_err(Into::into), wake_up).await;
+    }
+
+    /// Ends a round that cannot fail, and waits until the next is due.
+    pub async fn pause(&mut self) {
+        self.pause_until(std::future::pending::<()>()).await;
+    }
+
+    /// The same. The next round is also due when `wake_up` completes.
+    pub async fn pause_until(&mut self, wake_up: impl Future) {
+        self.end_round(Ok(()), wake_up).await;
+    }
+
+    async fn end_round(&mut self, outcome: anyhow::Result<()>, wake_up: impl Future) {
+        let error = outcome.err().map(|error| catalog::message_of(&error));
         self.change(|record| {
             let since = record.failure.take().map(|(_, since)| since);
             if let (Some(error), None) = (&error, since) {
@@ -132,10 +156,15 @@ impl Job<'_> {
         });
 
         if error.is_some() {
-            return sleep(self.backoff.next_delay()).await;
+            sleep(self.backoff.next_delay()).await;
+        } else {
+            self.backoff = BACKOFF;
+            let _ = timeout(self.period, wake_up).await;
         }
-        self.backoff = BACKOFF;
-        let _ = timeout(self.period, wake_up).await;
+        self.change(|record| {
+            record.began_at = Instant::now();
+            record.is_running = true;
+        });
     }
 
     fn change(&self, change: impl FnOnce(&mut Record)) {

@@ -39,6 +39,7 @@ pub async fn run(state: Arc<SharedState>) {
     let mut tasks: BTreeMap<String, (SeenEndpoint, CancellationToken)> = BTreeMap::new();
     let mut age = Age::Resumed;
 
+    let mut job = state.jobs.add("start and stop endpoints", POLL_INTERVAL);
     loop {
         changes.mark_unchanged();
         let (wanted, omissions, view) = node.decide(|view, history, now| {
@@ -76,7 +77,7 @@ pub async fn run(state: Arc<SharedState>) {
         if view.own().catalog_version != version {
             node.report(|report| report.catalog_version = version);
         }
-        let _ = timeout(POLL_INTERVAL, changes.changed()).await;
+        job.pause_until(changes.changed()).await;
     }
 }
 

@@ -37,6 +37,7 @@ struct Supervisor {
 pub async fn supervise(state: Arc<SharedState>) {
     let supervisor =
         Arc::new(Supervisor { state, starting: Mutex::default(), cleaned_up: Mutex::default() });
+    let mut job = supervisor.state.jobs.add("supervise the storage roles", CHECK_INTERVAL);
     loop {
         let checking = supervisor.clone();
         let missing = wire::task::spawn_blocking(move || checking.find_missing()).await;
@@ -52,7 +53,7 @@ pub async fn supervise(state: Arc<SharedState>) {
             }
         }
 
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        job.pause().await;
     }
 }
 

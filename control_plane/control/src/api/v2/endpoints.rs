@@ -91,12 +91,11 @@ impl Fields {
 }
 
 /// The endpoints of some branches.
-pub async fn of_branches(scope: &InProject, branches: &[&Branch]) -> Vec<Value> {
-    let sleepers = sleep::of_all(&scope.state, Some(&scope.project)).await;
+fn of_branches(scope: &InProject, branches: &[&Branch]) -> Vec<Value> {
     let mut all = Vec::new();
     for branch in branches {
         let kinds = EndpointKind::ALL.into_iter().filter(|kind| has_endpoint(branch, *kind));
-        all.extend(kinds.map(|kind| objects::endpoint(scope, &sleepers, branch, kind)));
+        all.extend(kinds.map(|kind| objects::endpoint(scope, branch, kind)));
     }
     all
 }
@@ -129,7 +128,7 @@ pub async fn surroundings(scope: &InProject, branch: &Branch) -> Result<Value, A
         Vec::from_iter(all_databases.iter().map(|one| databases::describe(scope, branch, one)));
     Ok(json!({
         "branch": objects::branch(scope, branch),
-        "endpoints": of_branches(scope, &[branch]).await,
+        "endpoints": of_branches(scope, &[branch]),
         "operations": operations,
         "roles": all_roles,
         "databases": all_databases,
@@ -144,25 +143,23 @@ async fn changed(
     action: Action,
 ) -> Result<Value, ApiError> {
     let scope = scope.refreshed().await?;
-    let (branch, sleepers) =
-        (scope.current(seen)?, sleep::of_all(&scope.state, Some(&scope.project)).await);
-    let endpoint = objects::endpoint(&scope, &sleepers, &branch, kind);
+    let branch = scope.current(seen)?;
+    let endpoint = objects::endpoint(&scope, &branch, kind);
     Ok(json!({ "endpoint": endpoint, "operations": [done(&scope, action, &branch)] }))
 }
 
 pub async fn list(scope: InProject) -> Answer {
     let branches = Vec::from_iter(scope.branches());
-    Ok(Json(json!({ "endpoints": of_branches(&scope, &branches).await })))
+    Ok(Json(json!({ "endpoints": of_branches(&scope, &branches) })))
 }
 
 pub async fn list_of_branch(scope: InProject) -> Answer {
-    Ok(Json(json!({ "endpoints": of_branches(&scope, &[&scope.branch()?]).await })))
+    Ok(Json(json!({ "endpoints": of_branches(&scope, &[&scope.branch()?]) })))
 }
 
 pub async fn get(scope: InProject) -> Answer {
     let (branch, kind) = scope.endpoint()?;
-    let sleepers = sleep::of_all(&scope.state, Some(&scope.project)).await;
-    Ok(Json(json!({ "endpoint": objects::endpoint(&scope, &sleepers, &branch, kind) })))
+    Ok(Json(json!({ "endpoint": objects::endpoint(&scope, &branch, kind) })))
 }
 
 pub async fn create(scope: InProject, Json(Request { endpoint }): Json<Request>) -> Created {

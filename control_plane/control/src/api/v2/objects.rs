@@ -178,17 +178,10 @@ pub fn annotation(scope: &InProject, branch: &Branch) -> Value {
 }
 
 /// One endpoint.
-pub fn endpoint(
-    scope: &InProject,
-    sleepers: &[SleepStatus],
-    branch: &Branch,
-    kind: EndpointKind,
-) -> Value {
+pub fn endpoint(scope: &InProject, branch: &Branch, kind: EndpointKind) -> Value {
     let (catalog, proxy, placement) = (&scope.catalog, Proxy::of(scope), branch.placement(kind));
-    let (id, activity) = (
-        catalog.endpoint_id(branch.branch_id, kind),
-        activity(&scope.state, sleepers, branch, kind),
-    );
+    let (id, activity) =
+        (catalog.endpoint_id(branch.branch_id, kind), activity(&scope.state, branch, kind));
     let current_state = match activity {
         Activity::Running => "active",
         Activity::Starting => "init",
