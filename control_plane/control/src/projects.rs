@@ -3,7 +3,7 @@
 //! Each is one change of the catalog. The planner does what follows from it: it stops the endpoints
 //! of a deleted project, and deletes its data when its time is over.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::branch::Stage;
@@ -25,7 +25,7 @@ use wire::http::{ApiError, ErrorCode};
 use crate::branches::retention_settings::{self, check_seconds};
 use crate::branches::{branch_reconciler, expiry, first_data, followed, from_now};
 use crate::endpoints::clients::ClientRules;
-use crate::endpoints::{self, sleep};
+use crate::endpoints::{self, config, sleep};
 use crate::usage::{self, Usage};
 
 /// How long a deleted project can be recovered.
@@ -68,6 +68,12 @@ pub struct NewProject {
     /// See [`Clients::display_name`]. No request below `/v1` can give it.
     #[serde(skip)]
     pub display_name: Option<String>,
+    /// Postgres's settings, likewise.
+    #[serde(skip)]
+    pub settings: BTreeMap<String, String>,
+    /// The annotations of its `main`, likewise.
+    #[serde(skip)]
+    pub annotations: BTreeMap<String, String>,
     /// Whether that role is a superuser, who can run programs on the host.
     #[serde(default)]
     pub superuser: bool,
@@ -246,6 +252,7 @@ pub fn names<'a>(catalog: &'a Catalog, first: &str) -> impl Iterator<Item = &'a 
 pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo, ApiError> {
     let sleep_after = new.clients.sleep_after_seconds;
     let listed = new.extensions.clone();
+    let annotations = new.annotations.clone();
     let project = plan_project(state, &*state.catalog.get().await?, new)?;
     let (name, major) = (&project.name, project.system.postgres_version);
     if first_data::nodes_with(state, major).is_empty() {
@@ -256,16 +263,20 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
         })?;
     }
 
+    config::check_all(state, major, &project.system.settings).await?;
+
     let (password, stored) = state.node.generate_password().map_err(internal)?;
     let timeline_id = TimelineId(rand::random());
     let add = |catalog: &mut Catalog| {
         state.raise_format(catalog, catalog::FORMAT_WITH_PROJECTS)?;
         let pageserver = state.pageserver_for_new_project(catalog);
-        Ok(catalog.add_project(
+        catalog.add_project(
             Project { pageserver, ..project.clone() },
             timeline_id,
             stored.clone(),
-        )?)
+        )?;
+        catalog.branches.change(timeline_id, |main| main.annotations.clone_from(&annotations));
+        Ok(())
     };
     state.catalog.update(add).await?;
 
@@ -375,7 +386,7 @@ pub(crate) fn plan_project(
         system_id: (created_at.as_second() as u64) << 32 | u64::from(rand::random::<u32>()),
         wal_segment_size: WAL_SEGMENT_SIZE,
         postgres_version: new.postgres_version.unwrap_or(catalog.first.postgres_version),
-        settings: Default::default(),
+        settings: config::merge(BTreeMap::new(), &new.settings)?,
         limits: Limits::default().changed_by(new.limits).map_err(invalid)?,
         branch_script: None,
     };

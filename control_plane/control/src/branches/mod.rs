@@ -22,6 +22,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use catalog::branch::preparation::{Descent, Preparation, Purpose};
 use catalog::branch::{Branch, Placement, Stage};
+use catalog::settings::Settings;
 use catalog::{Catalog, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
@@ -33,6 +34,7 @@ use wire::http::{ApiError, ErrorCode};
 
 use crate::branches::history::Moment;
 use crate::branches::retention_settings::check_seconds;
+use crate::endpoints::config;
 
 /// The shortest retention period of a parent whose child may get its storage later, in seconds.
 /// Retention advances only while the pageserver runs, and then the storage is made within seconds.
@@ -98,8 +100,12 @@ pub struct Extras {
     pub annotations: BTreeMap<String, String>,
     /// See [`Branch::lease_seconds`].
     pub lease_seconds: Option<u64>,
-    /// Its primary [is removed](Placement::is_removed).
-    pub lacks_endpoint: bool,
+    /// How its primary and its replica begin.
+    pub placements: [Placement; 2],
+    /// Settings of Postgres beside its parent's.
+    pub settings: Settings,
+    /// See [`Branch::sleep_after_seconds`].
+    pub sleep_after_seconds: Option<u64>,
     /// See [`Branch::protected`].
     pub is_protected: bool,
 }
@@ -161,6 +167,8 @@ pub async fn create(
     let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
     let mut warning = None;
     state.catalog.get().await?.check_restored(project)?;
+    let major = state.catalog.get().await?.system(project).postgres_version;
+    config::check_all(state, major, &new.extras.settings).await?;
     if let Some(parent) =
         state.catalog.get().await?.branches.named(&from).filter(|own| own.is_followed)
     {
@@ -191,7 +199,8 @@ pub async fn create(
             return Err(catalog::CatalogError::Changed(from.clone()).into());
         }
         let password = password.clone().or_else(|| parent.password.clone());
-        let Extras { created_by, annotations, lacks_endpoint, .. } = new.extras.clone();
+        let Extras { created_by, annotations, placements, sleep_after_seconds, .. } =
+            new.extras.clone();
         let next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
         // A view of the past shows what its parent has had, to those who may read the parent.
         let runs_script = created_by.is_some() || !(new.ephemeral || new.without_script);
@@ -199,16 +208,14 @@ pub async fn create(
         let mut branch = Branch {
             parent_id: Some(present.branch_id),
             ephemeral: new.ephemeral,
-            settings: present.settings,
+            settings: config::merge(present.settings, &new.extras.settings)?,
             created_by,
             annotations,
             lease_seconds: new.extras.lease_seconds,
             protected: new.extras.is_protected,
-            placement: Placement {
-                is_stopped: lacks_endpoint,
-                is_removed: lacks_endpoint,
-                ..next.placement
-            },
+            placement: placements[0],
+            replica_placement: placements[1],
+            sleep_after_seconds,
             branched_at: moment.and_then(Moment::time),
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),

@@ -9,6 +9,7 @@ use node::directory::settings::postgres_for;
 use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
+use types::Major;
 use wire::http::{ApiError, ErrorCode};
 
 /// One setting.
@@ -82,17 +83,16 @@ pub async fn set(
     project: &str,
     change: &SetConfig,
 ) -> Result<ConfigChanged, ApiError> {
-    let name = change.name.trim().to_ascii_lowercase();
+    let name = normalize(&change.name);
     if let Some(value) = &change.value {
-        check(state, project, &name, value).await?;
+        let major = state.catalog.get().await?.system(project).postgres_version;
+        check(state, major, &name, value).await?;
     }
 
     let apply = |settings: &mut Settings| {
         let previous = settings.get(&name).cloned();
         let changed = settings::change(settings, &name, change.value.as_deref());
-        changed
-            .map(|()| previous)
-            .map_err(|reason| ApiError::bad_request(ErrorCode::SettingInvalid, reason))
+        changed.map(|()| previous).map_err(invalid)
     };
     let only = change.branch.as_ref().map(|branch| branch_name::full(project, branch));
     let update = |catalog: &mut Catalog| {
@@ -120,17 +120,37 @@ pub async fn set(
     Ok(ConfigChanged { previous, needs_restart })
 }
 
-/// Refuses a setting that endpoints would run without.
-async fn check(
-    state: &SharedState,
-    project: &str,
-    name: &str,
-    value: &str,
-) -> Result<(), ApiError> {
-    let invalid = |reason| ApiError::bad_request(ErrorCode::SettingInvalid, reason);
-    settings::change(&mut Settings::new(), name, Some(value)).map_err(invalid)?;
+fn invalid(reason: String) -> ApiError {
+    ApiError::bad_request(ErrorCode::SettingInvalid, reason)
+}
 
-    let major = state.catalog.get().await?.system(project).postgres_version;
+fn normalize(name: &str) -> String {
+    name.trim().to_ascii_lowercase()
+}
+
+/// Adds the settings that a new branch or project was given to those that it has anyway.
+pub fn merge(mut all: Settings, given: &Settings) -> Result<Settings, ApiError> {
+    for (name, value) in given {
+        settings::change(&mut all, &normalize(name), Some(value)).map_err(invalid)?;
+    }
+    Ok(all)
+}
+
+/// Refuses those settings if endpoints would run without one of them.
+pub async fn check_all(
+    state: &SharedState,
+    major: Major,
+    given: &Settings,
+) -> Result<(), ApiError> {
+    for (name, value) in given {
+        check(state, major, &normalize(name), value).await?;
+    }
+    Ok(())
+}
+
+/// Refuses a setting that endpoints would run without.
+async fn check(state: &SharedState, major: Major, name: &str, value: &str) -> Result<(), ApiError> {
+    settings::change(&mut Settings::new(), name, Some(value)).map_err(invalid)?;
     let (cluster, setting) = (state.cluster.clone(), (name.to_owned(), value.to_owned()));
     let objection = blocking::run(move || {
         let postgres_dir = postgres_for(&cluster.current_settings()?, major).ok();

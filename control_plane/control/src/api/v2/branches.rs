@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use catalog::branch::Branch;
+use catalog::branch::{Branch, Placement};
 use catalog::roles::EndpointKind;
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};
@@ -10,7 +10,7 @@ use serde_json::json;
 use types::Lsn;
 use wire::http::{ApiError, ErrorCode, Json, Query};
 
-use super::errors::{malformed, unsupported};
+use super::errors::{after_undo, malformed, unsupported};
 use super::objects::{self, without_nulls};
 use super::operations::{Action, done};
 use super::scope::InProject;
@@ -177,7 +177,7 @@ pub async fn create(scope: InProject, body: axum::body::Bytes) -> Created {
     let state = scope.state.clone();
     let completing = async {
         for endpoint in &request.endpoints {
-            endpoint.add_to(&scope, &branch).await?;
+            endpoint.start(&scope, &branch).await?;
         }
         let scope = scope.refreshed().await?;
         endpoints::surroundings(&scope, &scope.current(&branch)?).await
@@ -185,30 +185,38 @@ pub async fn create(scope: InProject, body: axum::body::Bytes) -> Created {
     match completing.await {
         Ok(answer) => created(answer),
         Err(error) => {
-            // The first failure is what the caller should see.
-            if branch.protected {
-                let _ =
-                    branches::set_protection(&state, &branch.name, Protection { protected: false })
-                        .await;
-            }
-            let _ = branches::delete(&state, &branch.name, false).await;
-            Err(error)
+            let undoing = async {
+                if branch.protected {
+                    let none = Protection { protected: false };
+                    branches::set_protection(&state, &branch.name, none).await?;
+                }
+                branches::delete(&state, &branch.name, false).await
+            };
+            Err(after_undo(error, "branch", undoing.await))
         }
     }
 }
 
 fn plan(scope: &InProject, request: &CreateRequest) -> Result<NewBranch, ApiError> {
     let CreateRequest { branch: fields, endpoints, annotation_value } = request;
+    let is_protected = fields.protected == Some(true);
+    let absent = Placement { is_stopped: true, is_removed: true, ..Placement::default() };
+    let mut extras = Extras {
+        created_by: scope.rights.own_branches.clone(),
+        annotations: annotation_value.clone(),
+        placements: [absent, Placement::default()],
+        is_protected,
+        ..Extras::default()
+    };
     let mut kinds = Vec::new();
     for endpoint in endpoints {
-        endpoint.check(scope)?;
+        endpoint.plan(scope, &mut extras)?;
         if kinds.contains(&endpoint.kind()?) {
             return Err(unsupported("branches with two endpoints of one type"));
         }
         kinds.push(endpoint.kind()?);
     }
     check_annotations(annotation_value)?;
-    let is_protected = fields.protected == Some(true);
     if is_protected {
         scope.require_project()?;
     }
@@ -232,13 +240,7 @@ fn plan(scope: &InProject, request: &CreateRequest) -> Result<NewBranch, ApiErro
             Some("schema-only" | "parent-schema") => true,
             Some(other) => return Err(unsupported(&format!("init_source '{other}'"))),
         },
-        extras: Extras {
-            created_by: scope.rights.own_branches.clone(),
-            annotations: annotation_value.clone(),
-            lacks_endpoint: !kinds.contains(&EndpointKind::Primary),
-            is_protected,
-            ..Extras::default()
-        },
+        extras,
         ..NewBranch::default()
     })
 }

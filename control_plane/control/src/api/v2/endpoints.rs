@@ -1,18 +1,19 @@
 //! Routes to endpoints and to their connection strings. A branch has one endpoint of each type at
 //! most, and both sleep after the same time.
 
-use catalog::branch::Branch;
+use catalog::branch::{Branch, Placement};
 use catalog::roles::EndpointKind;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use wire::http::{ApiError, ErrorCode, Json, Query};
 use wire::proxy::POOLER_SUFFIX;
 
-use super::errors::{malformed, unsupported};
+use super::errors::{after_undo, malformed, unsupported};
 use super::operations::{Action, done};
 use super::scope::{InProject, has_endpoint};
 use super::settings::{self, EndpointSettings, sleep_seconds};
 use super::{Answer, Created, created, databases, ids, objects, roles};
+use crate::branches::Extras;
 use crate::branches::branch_reconciler::await_storage;
 use crate::endpoints::placement::{Stop, check_startable};
 use crate::endpoints::sleep::{self, SetSleep};
@@ -62,7 +63,7 @@ impl Fields {
     }
 
     /// Fails if the caller cannot have these settings.
-    pub fn check(&self, scope: &InProject) -> Result<(), ApiError> {
+    fn check(&self, scope: &InProject) -> Result<(), ApiError> {
         self.suspend_timeout_seconds.map(sleep_seconds).transpose()?;
         if self.settings.for_postgres()?.is_empty() { Ok(()) } else { scope.require_cluster() }
     }
@@ -78,9 +79,27 @@ impl Fields {
         Ok(())
     }
 
-    /// Gives `branch` this endpoint, and returns once that accepts connections.
-    pub async fn add_to(&self, scope: &InProject, branch: &Branch) -> Result<(), ApiError> {
-        self.apply(scope, branch).await?;
+    /// Adds this endpoint to a branch that is about to be made, so that one put has all of it. If
+    /// the node dies before it has started the endpoint, the first client does that.
+    pub fn plan(&self, scope: &InProject, new: &mut Extras) -> Result<(), ApiError> {
+        self.check(scope)?;
+        new.settings.extend(self.settings.for_postgres()?);
+        if let Some(seconds) = self.suspend_timeout_seconds.map(sleep_seconds).transpose()? {
+            sleep::check_seconds(seconds)?;
+            new.sleep_after_seconds = seconds.or(new.sleep_after_seconds);
+        }
+        let is_replica = self.kind()? == EndpointKind::Replica;
+        new.placements[usize::from(is_replica)] = Placement {
+            is_stopped: self.disabled == Some(true),
+            // A branch counts as having a replica once that has had a node.
+            last_node_id: is_replica.then(|| scope.state.node.id()),
+            ..Placement::default()
+        };
+        Ok(())
+    }
+
+    /// Returns once this endpoint of `branch` has accepted connections.
+    pub async fn start(&self, scope: &InProject, branch: &Branch) -> Result<(), ApiError> {
         await_storage(&scope.state, &branch.name).await?;
         endpoints::start(&scope.state, &branch.name, self.kind()?).await?;
         if self.disabled == Some(true) {
@@ -172,10 +191,10 @@ pub async fn create(scope: InProject, Json(Request { endpoint }): Json<Request>)
         return Err(ApiError::conflict(ErrorCode::EndpointExists, message));
     }
 
-    if let Err(error) = endpoint.add_to(&scope, &branch).await {
-        // The first failure is what the caller should see.
-        let _ = endpoints::stop_as(&scope.state, &branch.name, kind, Stop::Removed).await;
-        return Err(error);
+    endpoint.apply(&scope, &branch).await?;
+    if let Err(error) = endpoint.start(&scope, &branch).await {
+        let undone = endpoints::stop_as(&scope.state, &branch.name, kind, Stop::Removed).await;
+        return Err(after_undo(error, "endpoint", undone));
     }
     created(changed(scope, &branch, kind, Action::Start(kind)).await?)
 }

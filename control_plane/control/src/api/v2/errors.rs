@@ -24,6 +24,13 @@ pub fn malformed(message: impl Into<String>) -> ApiError {
     ApiError::bad_request(ErrorCode::RequestMalformed, message)
 }
 
+/// The `error` of a request that has made a `thing`, and has then tried to delete it again.
+pub fn after_undo<T>(error: ApiError, thing: &str, undone: Result<T, ApiError>) -> ApiError {
+    let Err(second) = undone else { return error };
+    let message = format!("{error}. The new {thing} may still exist: {second}");
+    ApiError { message, ..error }
+}
+
 /// The middleware.
 pub async fn shape(request: Request, next: Next) -> Response {
     if !request.uri().path().starts_with(PREFIX) {

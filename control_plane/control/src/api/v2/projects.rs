@@ -11,7 +11,7 @@ use types::Major;
 use wire::http::{ApiError, ErrorCode, Json, Query};
 
 use super::branches::check_annotations;
-use super::errors::{malformed, unsupported};
+use super::errors::{after_undo, malformed, unsupported};
 use super::objects::{self, without_nulls};
 use super::scope::{Account, InProject};
 use super::settings::{self, EndpointSettings, PgSettings, ProjectSettings};
@@ -156,6 +156,8 @@ pub async fn create(account: Account, Json(Request { project: fields }): Json<Re
         database: Some(database.into()),
         limits,
         clients,
+        settings: settings.into_iter().collect(),
+        annotations: fields.branch.annotations,
         ..NewProject::default()
     };
     let state = account.state.clone();
@@ -167,34 +169,18 @@ pub async fn create(account: Account, Json(Request { project: fields }): Json<Re
         outcome => outcome?,
     };
 
-    match complete(account, &made, settings, fields.branch.annotations).await {
+    match complete(account, &made).await {
         Ok(answer) => created(answer),
         Err(error) => {
-            // The first failure is what the caller should see.
-            let _ = projects::delete(&state, &made.name, true).await;
-            Err(error)
+            Err(after_undo(error, "project", projects::delete(&state, &made.name, true).await))
         }
     }
 }
 
 /// Starts a new project, and returns the answer to its creation.
-async fn complete(
-    account: Account,
-    made: &ProjectInfo,
-    settings: PgSettings,
-    annotations: BTreeMap<String, String>,
-) -> Result<Value, ApiError> {
+async fn complete(account: Account, made: &ProjectInfo) -> Result<Value, ApiError> {
     let (scope, main) =
         (account.enter(made.name.clone()).await?, branch_name::full(&made.name, MAIN));
-    settings::apply(&scope, None, settings).await?;
-    if !annotations.is_empty() {
-        let id = scope.default_branch()?.timeline_id;
-        scope
-            .state
-            .catalog
-            .update_branch(id, |main| main.annotations = annotations.clone())
-            .await?;
-    }
     projects::make_storage(&scope.state, &made.name).await?;
     crate::endpoints::start(&scope.state, &main, EndpointKind::Primary).await?;
 
