@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::http::HeaderMap;
 use catalog::roles::EndpointKind;
+use futures::future::join_all;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::cache::Warming;
@@ -96,7 +97,12 @@ pub async fn list_endpoints(
             endpoints.push(describe(branch, EndpointKind::Replica));
         }
     }
-    Ok(Json(endpoints))
+    // Asking an endpoint for its password would keep it awake.
+    let complete = async |endpoint: Endpoint| match endpoint.sleep_after_seconds {
+        None => roles::with_present_password(&state, endpoint).await,
+        Some(_) => endpoint,
+    };
+    Ok(Json(join_all(endpoints.into_iter().map(complete)).await))
 }
 
 /// Starts a branch's compute if needed; answers once it accepts connections.
@@ -120,7 +126,8 @@ pub async fn start_endpoint(
         if query.standby {
             endpoints::set_standby(&state, &branch, true).await?;
         }
-        endpoints::start(&state, &branch, query.kind()).await
+        let endpoint = endpoints::start(&state, &branch, query.kind()).await?;
+        Ok(roles::with_present_password(&state, endpoint).await)
     };
     to_the_end(start).await.map(Json)
 }
@@ -224,7 +231,8 @@ pub async fn restart_endpoint(
 ) -> Answer<Endpoint> {
     let restart = async move {
         await_storage(&state, &branch).await?;
-        endpoints::restart(&state, &branch, query.kind()).await
+        let endpoint = endpoints::restart(&state, &branch, query.kind()).await?;
+        Ok(roles::with_present_password(&state, endpoint).await)
     };
     to_the_end(restart).await.map(Json)
 }

@@ -11,6 +11,7 @@ use axum::http::StatusCode;
 use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::feature_level::FeatureLevel;
+use catalog::roles::EndpointKind;
 use node::directory::password;
 use node::shared::state::SharedState;
 use proxy::parsers::scram::Verifier;
@@ -21,8 +22,11 @@ use wire::http::{ApiError, ErrorCode};
 
 use super::tasks::{self, name_in, quoted, sql};
 use crate::branches::restore::Passwords;
-use crate::endpoints::{self, Login};
+use crate::endpoints::connection::urlencode;
+use crate::endpoints::{self, Endpoint, Login};
 
+/// Longest that the description of an endpoint waits for the owner's password.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest that a restore waits to learn the present passwords.
 const PASSWORDS_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -321,4 +325,21 @@ pub async fn owner(state: &SharedState, catalog: &Catalog, branch: &Branch) -> L
         login.password = role.password;
     }
     login
+}
+
+/// Puts the password that Postgres has now into the connection string of an endpoint's own port, if
+/// the branch's primary runs and tells it in time.
+pub async fn with_present_password(state: &SharedState, mut endpoint: Endpoint) -> Endpoint {
+    let asking = async {
+        let (_, address) = endpoint.connection_string.as_ref()?.split_once('@')?;
+        let catalog = state.catalog.get().await.ok()?;
+        let branch = catalog.live_branch(&endpoint.branch).ok()?;
+        state.node.view().is_serving(branch, EndpointKind::Primary).then_some(())?;
+        let Login { user, password, .. } = owner(state, &catalog, branch).await;
+        Some(format!("postgresql://{user}:{}@{address}", urlencode(&password?)))
+    };
+    if let Ok(Some(url)) = timeout(DESCRIPTION_TIMEOUT, asking).await {
+        endpoint.connection_string = Some(url);
+    }
+    endpoint
 }
