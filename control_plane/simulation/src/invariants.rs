@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::MAIN;
-use catalog::branch::{Branch, Recovery};
+use catalog::branch::{Branch, Recovery, Stage};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState};
@@ -269,6 +269,12 @@ impl World {
             }
         }
 
+        // A pageserver's move changes which nodes are fit for its endpoints.
+        if actions.iter().any(|planned| matches!(planned.action, Action::Roster(_)))
+            && !self.cuts.is_empty()
+        {
+            return;
+        }
         let (Some(node), Some(moved)) = (self.node(id), moved) else { return };
         let placer = Placer::new(&node.view, &node.history, self.clocks(id));
         let load = |id: NodeId| placer.load(id) + gains.get(&id).copied().unwrap_or_default();
@@ -514,7 +520,12 @@ impl World {
         catalog.branches.lineage(branch).any(|timeline| match timeline.recovery {
             Some(Recovery::LeftBehind) => true,
             Some(Recovery::Due) => self.damaged_pages == Some(timeline.timeline_id) || has_faults(),
-            _ => false,
+            // The node in control does not give way to one that more safekeepers accept.
+            _ => {
+                timeline.stage == Stage::Incomplete
+                    && self.hosts.values().any(|host| host.has_retired_key)
+                    && self.controllers().iter().any(|id| !self.has_quorum(*id))
+            }
         })
     }
 
@@ -657,6 +668,7 @@ impl World {
             .first()
             .map(|planned| planned.what.clone())
             .or(waits.map(|obstacle| obstacle.why_not.clone()));
-        left.or_else(|| self.catalog.is_none().then(|| "there is no catalog".into()))
+        let Some(catalog) = &self.catalog else { return Some("there is no catalog".into()) };
+        left.or_else(|| Some(format!("operation {}", catalog.active_operations().next()?.id)))
     }
 }

@@ -22,6 +22,7 @@ mod invariants;
 mod node;
 mod operator;
 mod safekeepers;
+mod workers;
 
 mod run;
 #[cfg(test)]

@@ -59,6 +59,7 @@ impl World {
             slow_actions: vec![],
             recoveries: BTreeMap::new(),
             generation: None,
+            worker: None,
             sleepers: BTreeSet::new(),
             read_ends_at: None,
         });
@@ -179,6 +180,7 @@ impl World {
             self.host(id).copy_to_disk();
             self.run_pageservers(id);
             self.run_computes(id);
+            self.run_worker(id);
         }
 
         let Some(node) = self.node(id) else { return };

@@ -41,9 +41,10 @@ enum Command {
     Import,
     GoOnWithImport,
     Recover,
+    Operation,
 }
 
-const COMMANDS: [Command; 23] = {
+const COMMANDS: [Command; 24] = {
     use {Command::*, EndpointKind::*, NodeState::*};
     [
         Create,
@@ -66,6 +67,7 @@ const COMMANDS: [Command; 23] = {
         DeleteProject,
         RecoverProject,
         Import,
+        Operation,
         Recover,
         GoOnWithImport,
         GoOnWithImport,
@@ -149,6 +151,7 @@ impl World {
             Command::RecoverProject => {
                 self.change_catalog(id, |catalog| Ok(catalog.recover_project(branch.project())?))
             }
+            Command::Operation => self.begin_or_cancel_operation(id),
             Command::Import => self.import(id),
             Command::GoOnWithImport => self.go_on_with_import(id, &catalog),
             Command::Create | Command::Start(EndpointKind::Replica)

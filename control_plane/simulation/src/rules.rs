@@ -45,6 +45,8 @@ pub enum Invariant {
     /// A new epoch of the catalog, which leaves objects for ever, begins only when another node
     /// takes control or runs a command.
     CatalogStaysSmall,
+    /// A worker cannot change an operation that has moved to another node.
+    OperationsHaveOneWorker,
     /// A restore succeeds in a cluster without faults.
     RestoresSucceed,
     /// At rest, at most one node is in control, but for three seconds in all.
@@ -60,7 +62,7 @@ pub enum Invariant {
     EndpointsServe,
     /// At rest, a node that takes clients can lead them to their endpoint.
     ClientsAreNotTrapped,
-    /// Once all faults have ended, nothing is left to do.
+    /// Once all faults have ended, every operation ends, and nothing is left to do.
     PlanRunsOut,
 }
 

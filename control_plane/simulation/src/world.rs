@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::branch::{Branch, BranchId};
+use catalog::operation::Operation;
 use catalog::roles::EndpointKind;
 use catalog::roster::Roster;
 use catalog::store::catalog_store::CatalogStore;
@@ -105,6 +106,8 @@ pub struct Node {
     pub slow_actions: Vec<Planned>,
     /// The recoveries that it runs, each with the catalog that it began with.
     pub recoveries: BTreeMap<TimelineId, (RecoveryState, Arc<Catalog>)>,
+    /// The operation that it works on, as of its last report, and the time of that.
+    pub worker: Option<(Operation, Duration)>,
     /// The quorum's generation at its last plan.
     pub generation: Option<Generation>,
 }
