@@ -211,7 +211,7 @@ impl Board {
         TextEncoder::new().encode(&registry.gather(), &mut text)?;
         let cache = status.cache.unwrap_or_default().metrics("varve_compute");
         let help = "Bytes of written pages that can be evicted without a comparison";
-        let marked = ("marked_clean_bytes_total", "counter", help, self.cache.marked_bytes());
+        let marked = ("marked_clean_bytes_total", help, self.cache.marked_bytes());
         Ok(String::from_utf8_lossy(&text).into_owned()
             + &cache
             + &wire::cache::render_metrics("varve_compute", &[marked])

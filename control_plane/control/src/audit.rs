@@ -20,7 +20,7 @@ use node::directory::cluster::AUDIT_FILES;
 use node::shared::blocking::{self, internal};
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 

@@ -6,7 +6,7 @@
 //! A crash loses the seconds of compute since the last save. A crash between storing a new object
 //! and deleting the older ones leaves those to the next save.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -16,11 +16,9 @@ use jiff::Timestamp;
 use node::shared::state::SharedState;
 use planner::observed::usage::{Meter, Totals};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use types::{Lsn, TimelineId};
 
-use crate::endpoints::sleep as sleeping;
 use crate::usage_history;
 
 /// The interval between two counts.

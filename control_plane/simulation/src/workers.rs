@@ -37,8 +37,8 @@ impl World {
     /// Lets the worker of the node `id` begin, or report what it has done.
     pub fn run_worker(&mut self, id: NodeId) -> Option<()> {
         let node = self.node(id)?;
-        let mut active = node.view.catalog.as_ref()?.active_operations();
-        let placed = active.find(|operation| operation.node_id == Some(id))?;
+        let catalog = node.view.catalog.as_ref()?;
+        let placed = catalog.active_operations().find(|one| one.node_id == Some(id))?;
         // A worker goes by what it was last told, even if another has taken over since.
         let (known, event) = match node.worker.clone().filter(|(known, _)| known.id == placed.id) {
             Some((_, since)) if self.now < since + STEP_TIME => return None,

@@ -109,40 +109,34 @@ impl CacheStatus {
     /// Its figures for Prometheus, with names that begin with `prefix`.
     pub fn metrics(&self, prefix: &str) -> String {
         let metrics = [
-            ("bytes", "gauge", "Local disk that the cache takes", self.bytes),
-            ("limit_bytes", "gauge", "The most that the cache may take", self.limit_bytes),
-            ("unevictable_bytes", "gauge", "What cannot be evicted", self.unevictable_bytes),
-            ("hits_total", "counter", "Reads that the local disk has answered", self.hits),
-            ("misses_total", "counter", "Reads that it has not", self.misses),
-            (
-                "evicted_bytes_total",
-                "counter",
-                "Space that evictions have freed",
-                self.evicted_bytes,
-            ),
+            ("bytes", "Local disk that the cache takes", self.bytes),
+            ("limit_bytes", "The most that the cache may take", self.limit_bytes),
+            ("unevictable_bytes", "What cannot be evicted", self.unevictable_bytes),
+            ("hits_total", "Reads that the local disk has answered", self.hits),
+            ("misses_total", "Reads that it has not", self.misses),
+            ("evicted_bytes_total", "Space that evictions have freed", self.evicted_bytes),
         ];
         let common = render_metrics(prefix, &metrics);
         let Some(Waits { pageserver_millis, store_millis, .. }) = self.waits else { return common };
 
-        let seconds = |name, help, millis: u64| (name, "counter", help, millis as f64 / 1e3);
+        let seconds = |name, help, millis: u64| (name, help, millis as f64 / 1e3);
         let waits = [
             seconds("pageserver_wait_seconds_total", "Waits for the pageserver", pageserver_millis),
             seconds("store_wait_seconds_total", "Waits for the object store", store_millis),
         ];
         let run = self.warming.clone().unwrap_or_default();
         let warming = [
-            ("warmed_bytes", "gauge", "What warming has made local", run.done_bytes),
-            ("warming_remaining_bytes", "gauge", "What warming will fetch", run.remaining_bytes()),
+            ("warmed_bytes", "What warming has made local", run.done_bytes),
+            ("warming_remaining_bytes", "What warming will fetch", run.remaining_bytes()),
         ];
         common + &render_metrics(prefix, &waits) + &render_metrics(prefix, &warming)
     }
 }
 
-/// Figures of a cache for Prometheus. Each has a name, a type, a description and a value.
-pub fn render_metrics<T: Display>(prefix: &str, metrics: &[(&str, &str, &str, T)]) -> String {
-    let render = |(name, kind, help, value): &(&str, &str, &str, T)| {
-        let name = format!("{prefix}_cache_{name}");
-        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+/// Figures of a cache for Prometheus. Each has a name, a description and a value.
+pub fn render_metrics<T: Display>(prefix: &str, metrics: &[(&str, &str, T)]) -> String {
+    let render = |(name, help, value): &(&str, &str, T)| {
+        types::metrics::single(&format!("{prefix}_cache_{name}"), help, value)
     };
     metrics.iter().map(render).collect()
 }

@@ -66,8 +66,8 @@ impl Cache {
         const PREFIX: &str = "varve_pageserver";
         let CopyStats { fetched_bytes, repeats, .. } = self.storage.copy_stats();
         let own = [
-            ("fetched_bytes_total", "counter", "Bytes of layers that were fetched", fetched_bytes),
-            ("repeated_requests_total", "counter", "Slow requests that were sent again", repeats),
+            ("fetched_bytes_total", "Bytes of layers that were fetched", fetched_bytes),
+            ("repeated_requests_total", "Slow requests that were sent again", repeats),
         ];
         self.status().metrics(PREFIX) + &render_metrics(PREFIX, &own)
     }

@@ -8,7 +8,6 @@ use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
 
 use crate::branches::retention_settings;
-use crate::endpoints::sleep::{self, SleepStatus};
 use crate::imports::{self, ImportInfo};
 
 /// What an endpoint is doing.

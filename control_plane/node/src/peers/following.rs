@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use planner::observed::view::View;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 

@@ -11,7 +11,6 @@ use catalog::roles::EndpointKind;
 use catalog::roster::SAFEKEEPERS_MIN;
 use consensus::Standing;
 use planner::observed::view::View;
-use tokio::time::sleep;
 use wire::problems::{Problem, ProblemCode};
 
 use crate::shared::state::SharedState;

@@ -25,7 +25,6 @@ use planner::observed::history::History;
 use planner::observed::view::View;
 use relay::{Route, Routes, Target};
 use tokio::sync::watch;
-use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use types::NodeId;
 use wire::client::Address;

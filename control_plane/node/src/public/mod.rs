@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use catalog::addresses::PROXY_PORT;
 use catalog::roster::NodeRole;
-use tokio::time::timeout;
 
 use crate::directory::cluster::PROXY_PORTS_FILE;
 use crate::directory::networks::ListenAddress;

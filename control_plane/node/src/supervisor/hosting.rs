@@ -11,7 +11,7 @@ use std::time::Duration;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use planner::host::{duties, omissions};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use types::TimelineId;
 

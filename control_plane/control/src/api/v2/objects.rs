@@ -11,7 +11,6 @@ use wire::proxy::{LOCAL_DOMAIN, POOLER_SUFFIX};
 use super::ids::{self, ORGANIZATION, REGION};
 use super::scope::{Account, InProject};
 use crate::endpoints::connection::{self, urlencode};
-use crate::endpoints::sleep::SleepStatus;
 use crate::projects::ProjectInfo;
 use crate::status::tree::{Activity, activity};
 

@@ -14,7 +14,7 @@ use super::branches::check_annotations;
 use super::errors::{after_undo, malformed, unsupported};
 use super::objects::{self, without_nulls};
 use super::scope::{Account, InProject};
-use super::settings::{self, EndpointSettings, PgSettings, ProjectSettings};
+use super::settings::{self, EndpointSettings, ProjectSettings};
 use super::{Answer, Created, created, endpoints, ids};
 use crate::branches::first_data::find_postgres;
 use crate::branches::retention_settings::{self, Period};
