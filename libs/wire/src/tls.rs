@@ -25,7 +25,8 @@ use tokio_rustls::rustls::server::{AlwaysResolvesServerRawPublicKeys, NoClientAu
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, NamedGroup, ServerConfig,
+    SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -37,8 +38,12 @@ pub use tokio_rustls::TlsStream;
     reason = "ring lacks post-quantum key exchange, but is built anyway for S3; the other \
               provider takes minutes"
 )]
-pub static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(crypto::ring::default_provider()));
+pub static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let mut provider = crypto::ring::default_provider();
+    // A client uses the first group. The default is P-384, for which ring has no fast code.
+    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
+    Arc::new(provider)
+});
 
 /// What others know a node or a role by: its SubjectPublicKeyInfo in base64.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
