@@ -55,7 +55,8 @@ pub fn export<'a>(
 }
 
 async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow::Result<Settings> {
-    let (term, read_lsn) = (watch::Sender::new(Term(0)), watch::Sender::new(lsn));
+    let term = watch::Sender::new(Term(0));
+    let read_lsn = watch::Sender::new(lsn);
     let client =
         PageClient::new(config, term.subscribe(), read_lsn.subscribe(), Problems::default());
     let mut snapshot = client.get_snapshot(lsn, true).await?;

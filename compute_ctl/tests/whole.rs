@@ -202,7 +202,8 @@ impl Storage {
         }
 
         let answer = request.send().await.unwrap();
-        let (status, text) = (answer.status(), answer.text().await.unwrap());
+        let status = answer.status();
+        let text = answer.text().await.unwrap();
         assert!(status.is_success(), "{path}: {status}: {text}");
         serde_json::from_str(&text).unwrap()
     }
@@ -238,7 +239,8 @@ impl Storage {
                 .parse()
                 .unwrap()
             };
-            let (uid, gid) = (ids("-u"), ids("-g"));
+            let uid = ids("-u");
+            let gid = ids("-g");
             chown(&scratch, Some(uid), Some(gid)).unwrap();
             command.uid(uid).gid(gid);
         }
@@ -654,7 +656,8 @@ async fn a_postgres_that_crashes_takes_its_compute_along() {
     let client = storage.running(&mut first).await;
     client.batch_execute("CREATE TABLE t (a int)").await.unwrap();
 
-    let (victim, writer) = (first.connect().await, first.connect().await);
+    let victim = first.connect().await;
+    let writer = first.connect().await;
     let writing = tokio::spawn(async move {
         let mut acknowledged = 0;
         while writer.batch_execute("INSERT INTO t VALUES (1)").await.is_ok() {

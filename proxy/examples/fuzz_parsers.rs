@@ -35,7 +35,8 @@ fn main() -> std::io::Result<()> {
     let seed = number(1).unwrap_or_else(rand::random);
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let (began, mut count) = (Instant::now(), 0_u64);
+    let began = Instant::now();
+    let mut count = 0_u64;
     while began.elapsed() < Duration::from_secs(seconds) {
         exercise(&damaged(&mut random));
         count += 1;

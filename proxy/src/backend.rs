@@ -77,7 +77,8 @@ pub async fn log_in(
     }
     exchange(&mut server, &[], step::DONE).await?;
 
-    let (mut greeting, mut cancel_key) = (messages::authentication(step::DONE, &[]), [0; 8]);
+    let mut greeting = messages::authentication(step::DONE, &[]);
+    let mut cancel_key = [0; 8];
     while greeting.len() < GREETING_BYTES_MAX {
         let (tag, body) = next(&mut server).await?;
         greeting.extend(messages::encode(tag, &body));

@@ -35,7 +35,8 @@ impl Grant {
         if bytes <= self.bytes.max(FREE_BYTES) {
             return Ok(());
         }
-        let (mut taken, more) = (self.budget.0.lock(), bytes - self.bytes);
+        let mut taken = self.budget.0.lock();
+        let more = bytes - self.bytes;
         let own = taken.get(&self.project).copied().unwrap_or_default() + more;
         if own > BYTES_OF_PROJECT_MAX || taken.values().sum::<usize>() + more > BYTES_MAX {
             let message = "the proxy has no memory for this request now: too many are large";

@@ -180,7 +180,8 @@ impl Carrier {
                         self.futures.push(None);
                         self.futures.len() - 1
                     });
-                    let (inbox, is_queued) = (self.inbox.clone(), AtomicBool::new(false));
+                    let inbox = self.inbox.clone();
+                    let is_queued = AtomicBool::new(false);
                     let waker = Arc::new(FutureWaker { inbox, index, is_queued });
                     self.futures[index] = Some((future, waker.into()));
                     self.poll(index, false);
@@ -280,8 +281,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_future_that_is_woken_twice_gets_one_turn() {
-        let (carriers, turns) = (Carriers::start(1).unwrap(), Arc::new(AtomicUsize::new(0)));
-        let (counted, (done, outcome)) = (turns.clone(), tokio::sync::oneshot::channel());
+        let carriers = Carriers::start(1).unwrap();
+        let turns = Arc::new(AtomicUsize::new(0));
+        let counted = turns.clone();
+        let (done, outcome) = tokio::sync::oneshot::channel();
         carriers.spawn(async move {
             let mut rounds = 0..10;
             let mut wake = |context: &mut Context<'_>| {

@@ -140,8 +140,11 @@ pub async fn carry(
     observer: &impl Observer,
     end: impl Future<Output = Refusal>,
 ) {
-    let (mut requests, mut answers) = (Some(Direction::default()), Direction::default());
-    let (mut end, mut has_polled_end, is_ready) = (pin!(end), false, AtomicBool::new(true));
+    let mut requests = Some(Direction::default());
+    let mut answers = Direction::default();
+    let mut end = pin!(end);
+    let mut has_polled_end = false;
+    let is_ready = AtomicBool::new(true);
     let mut step = |context: &mut Context<'_>, space: &mut [u8]| {
         let on_answer = |bytes: &[u8]| {
             observer.on_answer();
@@ -176,7 +179,7 @@ pub async fn carry(
     let goodbye = async {
         // An error in the middle of an answer would be taken for data.
         let is_between_answers = answers.held.is_empty() && is_ready.load(Ordering::Relaxed);
-        if let Some(refusal) = refusal.filter(|_| is_between_answers) {
+        if is_between_answers && let Some(refusal) = refusal {
             client.write_all(&messages::fatal(&refusal)).await?;
         }
         client.shutdown().await
@@ -205,7 +208,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_bytes_arrive_in_order_through_small_buffers_also_after_the_client_has_ended() {
-        let ((mut client, mut near), (mut far, server)) = (duplex(1000), duplex(7));
+        let (mut client, mut near) = duplex(1000);
+        let (mut far, server) = duplex(7);
         let sent = Vec::from_iter((1..=255).cycle().take(100_000));
         let echo = async {
             let (mut reader, mut writer) = tokio::io::split(server);
@@ -225,7 +229,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_request_never_reaches_postgres_and_the_client_is_told() {
-        let ((mut client, mut near), (mut far, mut server)) = (duplex(100), duplex(100));
+        let (mut client, mut near) = duplex(100);
+        let (mut far, mut server) = duplex(100);
         client.write_all(&[0, 1]).await.unwrap();
         carry(&mut near, &mut far, &Slow, pending()).await;
         drop(far);
@@ -236,7 +241,8 @@ mod tests {
 
     #[tokio::test]
     async fn no_error_is_put_into_half_a_row() {
-        let ((mut client, mut near), (mut far, mut server)) = (duplex(100), duplex(100));
+        let (mut client, mut near) = duplex(100);
+        let (mut far, mut server) = duplex(100);
         server.write_all(b"d\0\0\0\x20half").await.unwrap();
         carry(&mut near, &mut far, &(), async { Refusal::new("XX000", "no") }).await;
 

@@ -157,7 +157,8 @@ pub async fn watch(proxy: &Proxy, watch: &Watch) -> Result<Box<dyn Stream>, Refu
     let file = proxy.sockets.file(&login_checks_address(&awake.listen_http)).unwrap_or_default();
     let mut stream = backend::connect(&PostgresAddress::Unix(file)).await?;
 
-    let (role, database) = (hex::encode(&watch.role), hex::encode(&watch.database));
+    let role = hex::encode(&watch.role);
+    let database = hex::encode(&watch.database);
     let token = read_token(&proxy.config.token_file).unwrap_or_default();
     let request = (token, LoginRequest { role, pooled_database: Some(database) });
     let request = messages::encode(b'j', &serde_json::to_vec(&request).unwrap_or_default());

@@ -79,7 +79,8 @@ impl Lease {
 
     /// Succeeds if the compute runs, and has no successor now.
     pub async fn renew(&self) -> Result<(), Refusal> {
-        let (asked_at, request) = (now(), LeaseRequest { asks_quorum: self.is_needed() });
+        let asked_at = now();
+        let request = LeaseRequest { asks_quorum: self.is_needed() };
         self.compute.post::<bool>("/v1/lease", &request).await?;
         self.until.fetch_max(asked_at + USED_MICROS, Ordering::Relaxed);
         Ok(())

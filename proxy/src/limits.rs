@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn a_flood_on_one_project_evicts_only_its_own_oldest_logins() {
-        let (mut logins, now) = (Logins::new(u64::MAX), Instant::now());
+        let mut logins = Logins::new(u64::MAX);
+        let now = Instant::now();
         let project = |name: &str| Group::Project(name.into());
         let tokens = Vec::from_iter((0..LOGINS_OF_GROUP_MAX).map(|_| CancellationToken::new()));
         for (number, token) in (0..).zip(&tokens) {
@@ -157,7 +158,8 @@ mod tests {
 
     #[test]
     fn wakes_without_a_login_become_rare_for_that_host_and_endpoint_alone() {
-        let (mut wakes, now) = (Wakes::default(), Instant::now());
+        let mut wakes = Wakes::default();
+        let now = Instant::now();
         let [host, same, other] = ["1::1", "1::2", "2::1"].map(|text| text.parse().unwrap());
         for _ in 0..FREE_WAKES {
             assert!(wakes.delay(host, "ep-1", now).is_zero());
@@ -175,8 +177,9 @@ mod tests {
 
     #[test]
     fn logins_leave_the_descriptors_of_sessions_alone() {
-        let (mut logins, evict, now) =
-            (Logins::new(1024), CancellationToken::new(), Instant::now());
+        let mut logins = Logins::new(1024);
+        let evict = CancellationToken::new();
+        let now = Instant::now();
         let taken = (0..1024).filter(|number| logins.join(Group::All, *number, &evict, now));
         assert_eq!(taken.count(), 102);
     }

@@ -77,7 +77,8 @@ impl Passwords {
 
         // The turns last as long as the work, also if the client leaves.
         let turns = (turn, self.threads.clone().acquire_owned().await);
-        let (verifier, password) = (verifier.clone(), password.to_vec());
+        let verifier = verifier.clone();
+        let password = password.to_vec();
         let hashing = wire::task::spawn_blocking(move || (verifier.keys_for(&password), turns));
         let (keys, _turns) =
             hashing.await.map_err(|error| Refusal::new("XX000", error.to_string()))?;

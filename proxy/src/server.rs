@@ -231,7 +231,8 @@ async fn close(
 }
 
 async fn metrics(_: Monitor, State(app): State<App>) -> String {
-    let (proxy, read) = (&app.proxy, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+    let proxy = &app.proxy;
+    let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let unfinished = proxy.logins.lock().count() as u64;
 
     let mut text = proxy.problems.metrics();

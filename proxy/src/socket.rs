@@ -225,7 +225,8 @@ mod tests {
     /// Sends more than the kernel holds, while it reads the same back.
     async fn hear_echo(own: &mut Socket) {
         let sent = Vec::from_iter((0..4 << 20).map(|at: u32| (at % 251) as u8));
-        let ((mut reader, mut writer), mut received) = (tokio::io::split(own), vec![0; sent.len()]);
+        let (mut reader, mut writer) = tokio::io::split(own);
+        let mut received = vec![0; sent.len()];
         tokio::try_join!(reader.read_exact(&mut received), writer.write_all(&sent)).unwrap();
         assert!(received == sent);
     }
@@ -259,7 +260,8 @@ mod tests {
 
     #[tokio::test]
     async fn neither_a_flood_nor_a_panic_holds_up_the_other_sessions_of_a_carrier() {
-        let ((mut own, other), carriers) = (pair(), Carriers::start(1).unwrap());
+        let (mut own, other) = pair();
+        let carriers = Carriers::start(1).unwrap();
         carriers.spawn(async move {
             rustix::io::write(&other, b"always one more").unwrap();
             while own.read_u8().await.is_ok() {

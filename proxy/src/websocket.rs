@@ -71,7 +71,8 @@ impl<S: Stream> AsyncRead for WebSocket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, before) = (self.get_mut(), buffer.remaining());
+        let this = self.get_mut();
+        let before = buffer.remaining();
         while !this.has_ended && buffer.remaining() == before && before > 0 {
             if let Some(Header { opcode, len: 0, .. }) = this.frame {
                 this.end_frame(opcode);
@@ -161,7 +162,8 @@ mod tests {
         let sent = frames.map(|(first, payload)| masked(first, payload)).concat();
         for piece in [1, 7, 1 << 20] {
             let (mut client, server) = duplex(piece.max(4));
-            let (mut server, mut received) = (WebSocket::new(server), Vec::new());
+            let mut server = WebSocket::new(server);
+            let mut received = Vec::new();
             tokio::try_join!(client.write_all(&sent), server.read_to_end(&mut received)).unwrap();
             assert!(received == [b"abc", &long[..]].concat());
             assert_eq!(client.read_u32().await.unwrap().to_be_bytes(), *b"\x8a\x02hi");

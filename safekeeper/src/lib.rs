@@ -81,7 +81,8 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         wire::task::spawn_blocking(move || Timelines::open(&config, data_dir, standing)).await??,
     );
 
-    let (unchecked, stop) = (timelines.clone(), shutdown.clone());
+    let unchecked = timelines.clone();
+    let stop = shutdown.clone();
     let checking = wire::task::spawn_blocking(move || unchecked.check_all(|| stop.is_cancelled()));
     let _ = tokio::time::timeout(CHECK_WAIT, checking).await;
 

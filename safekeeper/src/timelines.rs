@@ -179,8 +179,9 @@ impl Timelines {
         drop(entries);
 
         let threads = ids.len().min(OPENING_THREADS);
-        let (ids, outcome) = (Mutex::new(ids.into_iter()), Mutex::new(Ok(())));
-        let next = || ids.lock().next().filter(|_| !is_cancelled());
+        let ids = Mutex::new(ids.into_iter());
+        let outcome = Mutex::new(Ok(()));
+        let next = || if is_cancelled() { None } else { ids.lock().next() };
         let check = |id| {
             if let Err(error) = self.checked_entry(id) {
                 *outcome.lock() = Err(error);

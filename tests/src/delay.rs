@@ -46,7 +46,8 @@ impl Delay {
             let mtu = PACKET_BYTES_MAX.to_string();
             network.run(&["ip", "link", "set", DEVICE, "up", "mtu", &mtu]);
             for (other, _) in hosts.iter().filter(|(other, _)| other != own) {
-                let (own, other) = (own.to_string(), other.to_string());
+                let own = own.to_string();
+                let other = other.to_string();
                 network.run(&["ip", "route", "add", &other, "dev", DEVICE, "src", &own]);
             }
         }

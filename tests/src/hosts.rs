@@ -193,7 +193,8 @@ impl Hosts {
 
     /// Mounts a new file system as a host's folder. Its image takes only the space that is written.
     fn make_disk(&self, host: usize) {
-        let (dir, image) = (self.dir(host), self.dir(host).with_extension("disk"));
+        let dir = self.dir(host);
+        let image = self.dir(host).with_extension("disk");
         std::fs::create_dir(&dir).expect("a directory");
         // A new file, since a file system that was detached may still write to the old one.
         let _ = std::fs::remove_file(&image);

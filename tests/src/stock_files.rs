@@ -84,7 +84,8 @@ async fn compare(mut pageserver: Pageserver, data_dir: &Path, source: Option<&Pa
         |file: &FileTag| source_files.as_ref().is_some_and(|all| !all.contains_key(file));
 
     let mut sizes = pageserver.sizes().await;
-    let (mut compared, mut differences) = (0, Vec::new());
+    let mut compared = 0;
+    let mut differences = Vec::new();
     let data_files = files_of_pages(data_dir);
     for (file, segments) in data_files.clone() {
         let read = |path| std::fs::read(path).expect("a file of the standby");

@@ -13,7 +13,8 @@ use std::process::Command;
 pub fn copy_to(dir: &Path, make: impl FnOnce(&Path)) {
     let Ok(run) = std::env::var("VARVE_TEST_RUN") else { return };
     let folder = std::env::temp_dir().join(format!("varve-template-{run}"));
-    let (original, whole) = (folder.join("cluster"), folder.join("whole"));
+    let original = folder.join("cluster");
+    let whole = folder.join("whole");
     fs::create_dir_all(&folder).expect("a directory");
 
     let lock = fs::File::create(folder.join("lock")).expect("a lock file");

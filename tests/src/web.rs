@@ -35,7 +35,8 @@ impl Web {
         let listener = RUNTIME.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port");
         let url = format!("http://{}{prefix}", listener.local_addr().expect("an address"));
         let web = Web::at(url).with("Host", &format!("{host}:{port}"));
-        let (connector, host) = (tls_connector(authority, "http/1.1"), host.to_owned());
+        let connector = tls_connector(authority, "http/1.1");
+        let host = host.to_owned();
         RUNTIME.spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
                 let socket = TcpStream::connect((&*host, port)).await.expect("a connection");

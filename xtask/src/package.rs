@@ -162,7 +162,8 @@ pub fn try_out(root: &Path, arguments: &TrialArgs) -> anyhow::Result<()> {
 
 /// Puts into `tree` what both packages have, at the places that it has on Debian.
 fn fill_tree(root: &Path, program: &Path, build: &Build, tree: &Path) -> anyhow::Result<()> {
-    let (source, prefix) = (root.join("deploy/debian"), tree.join("usr"));
+    let source = root.join("deploy/debian");
+    let prefix = tree.join("usr");
     for folder in ["bin", "share/man/man1"] {
         fs::create_dir_all(prefix.join(folder))?;
     }
@@ -215,7 +216,8 @@ fn make_tar(root: &Path, build: &Build, tree: &Path, target: &Path) -> anyhow::R
 
 /// `work` has the tree in its folder for Debian, where dpkg-shlibdeps expects it.
 fn make_deb(root: &Path, build: &Build, work: &Path, target: &Path) -> anyhow::Result<PathBuf> {
-    let (source, tree) = (root.join("deploy/debian"), work.join("debian/varve"));
+    let source = root.join("deploy/debian");
+    let tree = work.join("debian/varve");
     let overrides = fs::read_to_string(source.join("lintian-overrides"))?;
     write(&tree.join("usr/share/lintian/overrides/varve"), &overrides)?;
     // The systemd of Debian 12 reads both places, but its tools for packages know only this one.

@@ -59,7 +59,9 @@ fn tool(scratch: &Path, name: &str, arguments: &[&str]) -> Command {
 pub fn ci() -> anyhow::Result<()> {
     let [own, other, distribution] = POSTGRES_VARIABLES
         .map(|name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test")));
-    let (own, other, distribution) = (own?, other?, distribution?);
+    let own = own?;
+    let other = other?;
+    let distribution = distribution?;
     lint_and_build()?;
 
     // One more test at a time fills the moments in which all of the main tests wait.

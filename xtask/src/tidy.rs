@@ -121,6 +121,12 @@ fn check_file(file: &str, text: &str) -> Vec<String> {
             broken.push(format!("{file}:{}: wider than {COLUMNS_MAX} columns", index + 1));
         }
 
+        if line.contains(concat!(".filter(", "|_|")) {
+            broken.push(format!("{file}:{}: this filter ignores its item: use 'if'", index + 1));
+        }
+        if pairs_bindings(line) {
+            broken.push(format!("{file}:{}: give each binding a 'let' of its own", index + 1));
+        }
         let leftover =
             ["FIXME", "XXX"].into_iter().find(|word| line.contains(&format!("// {word}")));
         if let Some(word) = leftover {
@@ -128,6 +134,17 @@ fn check_file(file: &str, text: &str) -> Vec<String> {
         }
     }
     broken
+}
+
+/// Whether `line` has the form `let (a, b) = (x, y);`.
+fn pairs_bindings(line: &str) -> bool {
+    let parts = line.trim_start().strip_prefix("let (").and_then(|rest| rest.split_once(") = ("));
+    let mut depth = 1;
+    let ends_tuple = |letter| {
+        depth += i32::from(letter == '(') - i32::from(letter == ')');
+        depth == 0
+    };
+    parts.and_then(|(_, values)| values.split_once(ends_tuple)).is_some_and(|(_, rest)| rest == ";")
 }
 
 #[cfg(test)]

@@ -245,8 +245,10 @@ impl Contents {
         for (at, _) in &failed.0 {
             let block = bytes_of_block((at / BLOCK) as BlockNumber);
             let is_damaged = !self.checks(&(*at..at + HALF)).is_empty();
-            for number in chunks_in(&block).filter(|_| is_damaged) {
-                self.give_up_unverified(number, covered_halves(number, &block));
+            if is_damaged {
+                for number in chunks_in(&block) {
+                    self.give_up_unverified(number, covered_halves(number, &block));
+                }
             }
         }
         for number in chunks_in(blocks) {

@@ -178,7 +178,9 @@ impl Differences {
         let mut all = Differences::default();
         let mut fields = Cursor::new(if bytes.is_empty() { bytes } else { checked(bytes)? });
         while !fields.rest().is_empty() {
-            let (block, lsn, sum) = (fields.u32()?, Lsn(fields.u64()?), fields.u32()?);
+            let block = fields.u32()?;
+            let lsn = Lsn(fields.u64()?);
+            let sum = fields.u32()?;
             let len = fields.u16()?;
             all.0.insert(block, Difference { lsn, sum, packed: fields.take(len.into())?.to_vec() });
         }
@@ -238,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_page_whose_lsn_only_a_hint_has_moved_is_evicted_and_comes_back_exactly() {
-        let (stored, later) = (page_at(LSN), Lsn(2 * LSN.0));
+        let stored = page_at(LSN);
+        let later = Lsn(2 * LSN.0);
         let written = hinted(&stored, later);
         let Some(Verdict::Differs(difference)) = Verdict::of(&written, &stored, later) else {
             panic!("it stays")
@@ -274,7 +277,8 @@ mod tests {
     /// Hazard H-S25.
     #[test]
     fn a_difference_is_applied_only_to_its_own_version() {
-        let (stored, newer) = (page_at(LSN), page_at(Lsn(2 * LSN.0)));
+        let stored = page_at(LSN);
+        let newer = page_at(Lsn(2 * LSN.0));
         let mut written = stored;
         written[5000] ^= 1;
         let Some(Verdict::Differs(difference)) = Verdict::of(&written, &stored, LSN) else {

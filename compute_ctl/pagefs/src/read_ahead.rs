@@ -123,7 +123,8 @@ mod tests {
             ahead.windows(2).all(|pair| pair[0].end == pair[1].start),
             "no gap, nothing twice: {ahead:?}"
         );
-        let (first, last) = (ahead.first().unwrap(), ahead.last().unwrap());
+        let first = ahead.first().unwrap();
+        let last = ahead.last().unwrap();
         assert!(first.start <= SCAN_MIN && last.end >= 1000 * BLOCK + 4 * AHEAD_MIN, "{ahead:?}");
         assert!(ahead.len() < 40, "{} proposals", ahead.len());
     }

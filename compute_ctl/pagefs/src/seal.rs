@@ -116,7 +116,9 @@ impl Seal {
     pub fn decode(bytes: &[u8]) -> Result<Seal, Damaged> {
         let mut fields = Cursor::new(checked(bytes)?.strip_prefix(MAGIC).ok_or(Damaged)?);
         let chunk = |fields: &mut Cursor<'_>| {
-            let (number, halves, written) = (fields.u32()?, fields.u64()?, fields.u64()?);
+            let number = fields.u32()?;
+            let halves = fields.u64()?;
+            let written = fields.u64()?;
             let sums = (0..halves.count_ones()).map(|_| fields.u32()).collect::<Result<_, _>>()?;
             Ok(SealedChunk { number, halves, written, sums })
         };

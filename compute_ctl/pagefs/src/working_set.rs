@@ -141,9 +141,13 @@ impl WorkingSet {
         let mut fields = Cursor::new(checked(bytes)?.strip_prefix(MAGIC).ok_or(Damaged)?);
         let mut chunks = Vec::new();
         while !fields.rest().is_empty() && chunks.len() < CHUNKS_MAX {
-            let (spc, db, rel) = (fields.u32()?, fields.u32()?, fields.u32()?);
+            let spc = fields.u32()?;
+            let db = fields.u32()?;
+            let rel = fields.u32()?;
             let file = FileTag::new(spc, db, rel, Fork::from_number(fields.u8()?).ok_or(Damaged)?);
-            let (segment, number, halves) = (fields.u32()?, fields.u32()?, fields.u64()?);
+            let segment = fields.u32()?;
+            let number = fields.u32()?;
+            let halves = fields.u64()?;
             if number >= chunk::locate(BLOCKS_PER_SEGMENT).0 {
                 return Err(Damaged);
             }
@@ -183,7 +187,10 @@ mod tests {
 
     #[test]
     fn catalogs_and_a_busy_index_are_fetched_before_the_table_and_an_unused_index_after_it() {
-        let (table, unused, busy, catalog) = (1, 2, 3, 4);
+        let table = 1;
+        let unused = 2;
+        let busy = 3;
+        let catalog = 4;
         let set = set_of(&[(table, 100, 7), (unused, 10, 2), (busy, 10, 9), (catalog, 1, 1)]);
 
         let mut order = Vec::from_iter(set.requests(u64::MAX).map(|((file, _), _)| file.rel));

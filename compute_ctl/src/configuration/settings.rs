@@ -140,7 +140,8 @@ fn is_name(name: &str) -> bool {
 
 /// Why a setting cannot work here, whatever the machine.
 fn objection(setting: &UserSetting, major: Major) -> Option<String> {
-    let (name, value) = (setting.name.as_str(), setting.value.as_str());
+    let name = setting.name.as_str();
+    let value = setting.value.as_str();
     if !is_name(name) || value.contains('\0') {
         return Some("Postgres knows no such names".into());
     }

@@ -102,7 +102,8 @@ impl State {
 impl Backpressure {
     /// Postgres has flushed its WAL up to `lsn`. That falls if the last record proves incomplete.
     pub fn note_flushed(&self, lsn: Lsn) {
-        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut state = self.0.lock();
+        let now = Instant::now();
         state.flush_lsn = lsn;
         state.marks.retain(|(flushed, _)| *flushed <= lsn);
         let is_due = state.marks.back().is_none_or(|(_, at)| now >= *at + MARK_INTERVAL);
@@ -113,7 +114,8 @@ impl Backpressure {
 
     /// The quorum has the WAL up to `lsn`.
     pub fn note_committed(&self, lsn: Lsn) {
-        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut state = self.0.lock();
+        let now = Instant::now();
         let before = std::mem::replace(&mut state.commit_lsn, lsn);
         if before != Lsn::INVALID && before.0 / FLOW_BYTES < lsn.0 / FLOW_BYTES {
             state.flowed_at = Some(now);
@@ -145,7 +147,8 @@ impl Backpressure {
     /// Takes a write of `len` bytes. If it has to wait, returns its turn, for
     /// [`Backpressure::wait`].
     pub fn admit(&self, len: u64, disk: DiskSpace) -> Option<Instant> {
-        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut state = self.0.lock();
+        let now = Instant::now();
         let turn = state.take_turn(now, len, disk);
         state.holds(now, turn, disk).then_some(turn)
     }
@@ -156,7 +159,8 @@ impl Backpressure {
         loop {
             sleep(POLL_INTERVAL).await;
             let disk = disk();
-            let (mut state, now) = (self.0.lock(), Instant::now());
+            let mut state = self.0.lock();
+            let now = Instant::now();
             state.count_held(began, now);
             if now >= began + DELAY_MAX || !state.holds(now, turn, disk) {
                 return;
@@ -181,7 +185,8 @@ mod tests {
     /// Writes 32 MiB at once on a disk of 2 GiB, while Postgres is `lag` MiB ahead and does not go
     /// on, and the quorum takes `speed` MiB a second. Returns the milliseconds that this takes.
     async fn write(free: u64, lag: u64, speed: u64) -> u128 {
-        let (backpressure, began) = (Backpressure::default(), Instant::now());
+        let backpressure = Backpressure::default();
+        let began = Instant::now();
         let disk = DiskSpace { size: 2048 * MIB, free: free * MIB };
         backpressure.note_flushed(Lsn((100 + lag) * MIB));
         backpressure.note_committed(Lsn(99 * MIB));

@@ -115,7 +115,9 @@ impl Board {
         status.cache = (status.hydrate.as_deref() == Some("lazy")).then(|| self.cache.status());
         status.problems = self.problems.list();
         // Without a quorum, the reason says it all.
-        status.problems.extend(self.backpressure.problem().filter(|_| status.reason.is_none()));
+        if status.reason.is_none() {
+            status.problems.extend(self.backpressure.problem());
+        }
         status
     }
 

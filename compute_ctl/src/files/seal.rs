@@ -126,7 +126,11 @@ struct Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        let _ = self.path.as_ref().filter(|_| self.is_taken).map(fs::remove_dir_all);
+        if self.is_taken
+            && let Some(path) = &self.path
+        {
+            let _ = fs::remove_dir_all(path);
+        }
     }
 }
 
@@ -197,7 +201,8 @@ impl Sealed {
     /// Keeps the unlogged tables valid for a log that ends with the record of `boot`. That changes
     /// no page, and no Postgres runs before [`Sealed::take_into`].
     pub async fn extend_to(&mut self, boot: &Boot) -> anyhow::Result<()> {
-        let seal = self.seal.take().filter(|_| self.has_unlogged());
+        let seal = self.seal.take();
+        let seal = if self.has_unlogged() { seal } else { None };
         let (Some(seal), Some(dir)) = (seal, self.directory.path.clone()) else { return Ok(()) };
         let next = Seal {
             end_lsn: boot.checkpoint.end,

@@ -63,7 +63,8 @@ impl Follower<'_> {
         self.move_slot(Lsn::INVALID).await?;
 
         // Those pages may be newer than the end of a backup from another standby (hazard H-I7).
-        let (wanted, mut source) = (self.backup.get(), self.follow.source.clone());
+        let wanted = self.backup.get();
+        let mut source = self.follow.source.clone();
         let needs_primary = stored != Amount::default() && source.hosts.len() > 1;
         source.prefers_standby &= !needs_primary;
         let host = connection::choose(&source, wanted.system_id).await?;
@@ -96,8 +97,8 @@ impl Follower<'_> {
         let size = self.backup.get().wal_segment_size;
         let lsn = records::boundary_before(lsn, size);
         let client = self.choose_host().await?.client;
-        let (mut receiver, mut decoder) =
-            (Receiver::start(self, client, lsn).await?, StreamDecoder::checked(lsn, size));
+        let mut receiver = Receiver::start(self, client, lsn).await?;
+        let mut decoder = StreamDecoder::checked(lsn, size);
         loop {
             let (at, wal) = receiver.next(self).await?.context("the source has ended its WAL")?;
             decoder.feed_bytes(at, wal)?;

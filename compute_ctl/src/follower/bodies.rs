@@ -53,7 +53,8 @@ impl Packer {
         if self.end_lsn.is_some() {
             return None;
         }
-        let (mut pieces, mut bytes) = (Vec::new(), 0);
+        let mut pieces = Vec::new();
+        let mut bytes = 0;
         while bytes + HEADER_BYTES_MAX + PART_BYTES <= BODY_BYTES && self.end_lsn.is_none() {
             match self.items.recv().await? {
                 Item::End(lsn) => self.end_lsn = Some(lsn),

@@ -187,7 +187,8 @@ impl<'a> Destination<'a> {
         query: &[(&str, String)],
     ) -> anyhow::Result<Option<Bytes>> {
         let nodes = Nodes::open(&self.config.safekeepers_file)?.all();
-        let (mut lost, mut reason) = (0, String::new());
+        let mut lost = 0;
+        let mut reason = String::new();
         for node in &nodes {
             let route = (Method::GET, node.listen_http.as_str(), path);
             match self.call(route, |call| call.query(query).timeout(TIMEOUT / 6)).await {

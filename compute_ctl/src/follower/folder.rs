@@ -86,8 +86,8 @@ async fn run(
     }
     let end_lsn = folder.end_lsn;
     if stored.consistent_lsn.is_none() {
-        let (done, (sender, items)) =
-            (BTreeSet::from_iter(stored.files.clone()), mpsc::channel(PARTS_AHEAD));
+        let done = BTreeSet::from_iter(stored.files.clone());
+        let (sender, items) = mpsc::channel(PARTS_AHEAD);
         let reading = spawn_blocking(move || read_files(&folder, &done, &sender, &progress));
         let (stored, read) = tokio::join!(destination.store(stored, items), reading);
         read?.and(stored)?;
@@ -124,7 +124,8 @@ async fn finish(destination: &Destination<'_>, end_lsn: Lsn) -> anyhow::Result<(
 
 async fn append_wal(config: &Config, folder: &Folder) -> anyhow::Result<()> {
     let leader = proposer::elect_for(config, &Board::new(config), true).await?;
-    let (mut at, control) = (leader.end_lsn(), &folder.control);
+    let mut at = leader.end_lsn();
+    let control = &folder.control;
     let mut records = Records::new(at, None, control.major, control.segment_size());
     // Without a label, nothing has changed while the files were read.
     let consistent_lsn = Some(if folder.is_backup { folder.end_lsn } else { Lsn::INVALID });

@@ -236,7 +236,9 @@ impl Follower<'_> {
         loop {
             sleep(WATCH_INTERVAL).await;
             let host = self.host.borrow().clone();
-            if let Some(host) = host.filter(|_| self.has_seen_end.get() && !self.is_streaming.get())
+            if self.has_seen_end.get()
+                && !self.is_streaming.get()
+                && let Some(host) = host
                 && connection::connect(&host, Purpose::Sql(&host.database))
                     .await
                     .map_or_else(|none| none.is_open, |_| true)

@@ -69,14 +69,17 @@ fn collations(fields: &[u8]) -> Vec<Collation> {
         String::from_utf8(text.get(1..)?.to_vec()).ok()
     };
 
-    let (order, letters, third) = (next_text(), next_text(), next_text());
+    let order = next_text();
+    let letters = next_text();
+    let third = next_text();
     // Columns that are null take no room.
     let is_version = |text: &String| {
         fields[PROVIDER_AT] == b'c' && text.bytes().all(|byte| b"0123456789.".contains(&byte))
     };
     let locales = [(order, third.filter(is_version)), (letters, None)].into_iter();
     let collation = |(locale, version): (Option<String>, Option<String>)| {
-        let (provider, version) = ("c".into(), version.unwrap_or_default());
+        let provider = "c".into();
+        let version = version.unwrap_or_default();
         Some(Collation { provider, locale: locale?, version, sorted: Vec::new() })
     };
     locales.filter_map(collation).collect()

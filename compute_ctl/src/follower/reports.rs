@@ -61,11 +61,11 @@ impl Follower<'_> {
             is_resumed: self.attempts.get().0 != Amount::default(),
             total_bytes,
             applied_lsn: Some(applied_lsn).filter(|lsn| lsn.is_valid()),
-            lag_bytes: samples
-                .back()
-                .and_then(|(lsn, _)| lsn.checked_sub(applied_lsn))
-                .filter(|_| applied_lsn.is_valid())
-                .unwrap_or(0),
+            lag_bytes: if applied_lsn.is_valid() {
+                samples.back().and_then(|(lsn, _)| lsn.checked_sub(applied_lsn)).unwrap_or(0)
+            } else {
+                0
+            },
             lag_millis: since.map_or(0, |(_, at)| at.elapsed().as_millis() as u64),
             trouble: trouble.map(|(message, _)| message.clone()),
             has_seen_end: self.has_seen_end.get(),
@@ -89,7 +89,8 @@ impl Follower<'_> {
     }
 
     pub(super) async fn keep_reporting(&self) -> Infallible {
-        let (problems, mut applied_time) = (&self.board.problems, None);
+        let problems = &self.board.problems;
+        let mut applied_time = None;
         loop {
             let mut progress = self.progress(self.applied_lsn().await);
             self.count_downtime(&mut progress, &mut applied_time).await;

@@ -54,7 +54,8 @@ impl Follower<'_> {
 
     /// A follower that cannot go on keeps no WAL on the source.
     pub(super) async fn move_slot(&self, lsn: Lsn) -> anyhow::Result<()> {
-        let (name, mut place) = (&self.follow.slot, self.slot.lock().await);
+        let name = &self.follow.slot;
+        let mut place = self.slot.lock().await;
         let Some(host) = self.host.borrow().clone() else { return Ok(()) };
         if let Some((_, slot)) = place.take_if(|(old, _)| *old != host) {
             // That host may be gone.

@@ -69,7 +69,8 @@ impl Receiver {
     }
 
     async fn send_status(&mut self, reply: bool) -> anyhow::Result<()> {
-        let (flushed_lsn, applied_lsn) = (Lsn::INVALID, Lsn::INVALID);
+        let flushed_lsn = Lsn::INVALID;
+        let applied_lsn = Lsn::INVALID;
         let status =
             StandbyStatus { written_lsn: self.received_lsn, flushed_lsn, applied_lsn, reply };
         self.writer.put(b'd', |out| status.encode(out));
@@ -115,7 +116,8 @@ impl Receiver {
 
 /// Follows the source until the connection ends. The end of our log must be the same there.
 pub async fn follow(follower: &Follower<'_>, leader: &Leader, reach: Reach) -> anyhow::Result<()> {
-    let (config, backup) = (follower.config, follower.backup.get());
+    let config = follower.config;
+    let backup = follower.backup.get();
     let Host { client, identity: theirs, .. } = follower.choose_host().await?;
     let end = leader.end_lsn();
     let ours = Identity {
@@ -164,7 +166,8 @@ async fn read_overlap(
     end: Lsn,
     reach: Reach,
 ) -> anyhow::Result<(Overlap, Option<Lsn>)> {
-    let (start, size) = (follower.backup.get().start, follower.backup.get().wal_segment_size);
+    let start = follower.backup.get().start;
+    let size = follower.backup.get().wal_segment_size;
     if end <= start.lsn {
         return Ok((Overlap::none(end), Some(start.prev_record_lsn)));
     }
@@ -236,7 +239,8 @@ async fn receive(
 async fn commit(leader: &Leader, mut waiting: mpsc::Receiver<(Lsn, Bytes)>) -> anyhow::Result<()> {
     let mut pieces = Vec::new();
     while waiting.recv_many(&mut pieces, WAITING_MAX).await > 0 {
-        let (at, mut wal) = (pieces[0].0, BytesMut::new());
+        let at = pieces[0].0;
+        let mut wal = BytesMut::new();
         pieces.drain(..).for_each(|(_, piece)| wal.extend_from_slice(&piece));
         leader.append(at, wal.freeze()).await?;
     }

@@ -60,7 +60,8 @@ fn search(count: usize, tries: &mut Tries<'_>) -> Result<Vec<(usize, String)>, S
     while !untried.is_empty() && tries.outcome(&good, &untried)?.is_err() {
         // The first `works` of the untried ones work, the first `fails` do not. In the end the last
         // of these is a suspect.
-        let (mut works, mut fails) = (0, untried.len());
+        let mut works = 0;
+        let mut fails = untried.len();
         while fails - works > 1 {
             let middle = works + (fails - works) / 2;
             match tries.outcome(&good, &untried[..middle])? {

@@ -358,7 +358,8 @@ async fn send_calls(
             id += 1;
             // Read before the request is encoded: while the commit LSN is borrowed, the proposer
             // waits.
-            let (term, commit_lsn) = (pageserver.term(), pageserver.read_lsn());
+            let term = pageserver.term();
+            let commit_lsn = pageserver.read_lsn();
             body.clear();
             request(id, question, term, commit_lsn).encode(&mut body);
             writer.copy_data(&body);

@@ -270,7 +270,7 @@ fn place(mounts: &str, own: &str, controller: Controller) -> Result<Place, Strin
         };
         let mut fields = mount.split(' ').skip(3);
         let below = Path::new(path).strip_prefix(fields.next()?).ok()?;
-        Some((Path::new(fields.next()?), below)).filter(|_| is_right)
+        is_right.then_some((Path::new(fields.next()?), below))
     });
     let (mountpoint, below) = found.ok_or("the cgroup of this process is not mounted")?;
 

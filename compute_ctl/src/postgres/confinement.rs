@@ -222,7 +222,8 @@ mod tests {
     #[test]
     fn postgres_stays_usable_in_a_temporary_directory() {
         let (mut confinement, dir) = confinement(0o755);
-        let (real, link) = (dir.path().join("real"), dir.path().join("link"));
+        let real = dir.path().join("real");
+        let link = dir.path().join("link");
         for name in ["bin", "share/extension"] {
             fs::create_dir_all(real.join(name)).unwrap();
         }

@@ -333,7 +333,8 @@ mod tests {
     fn the_oldest_logs_go_and_the_current_ones_stay() {
         let dir = tempfile::tempdir().unwrap();
         let watched = logs_in(dir.path());
-        let (logs, data) = (&watched.directory, &watched.data);
+        let logs = &watched.directory;
+        let data = &watched.data;
         for (second, name) in (1..).zip(["current", "oldest", "older", "newest"]) {
             let file = fs::File::create(logs.join(name)).unwrap();
             file.set_len(100).unwrap();

@@ -36,8 +36,10 @@ pub fn written_bytes(pid: i32) -> BTreeMap<i32, u64> {
 
     let written = |child: &str| {
         let child = child.parse().ok()?;
-        let counters = read(child, "io")
-            .filter(|_| read(child, "cmdline").is_some_and(|title| is_session(&title)))?;
+        if !read(child, "cmdline").is_some_and(|title| is_session(&title)) {
+            return None;
+        }
+        let counters = read(child, "io")?;
         let bytes = counters.lines().find_map(|line| line.strip_prefix("wchar: "))?;
         Some((child, bytes.parse().ok()?))
     };

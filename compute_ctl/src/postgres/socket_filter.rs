@@ -86,7 +86,8 @@ fn install(statements: &mut [sock_filter]) -> io::Result<()> {
     let program =
         libc::sock_fprog { len: statements.len() as u16, filter: statements.as_mut_ptr() };
     // Without this flag some kernels would slow the process down, against speculative execution.
-    let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW);
+    let mode = libc::SECCOMP_SET_MODE_FILTER;
+    let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     // SAFETY: a program that outlives the call.
     match unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) } {
         0 => Ok(()),

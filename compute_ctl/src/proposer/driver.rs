@@ -219,7 +219,8 @@ impl Driver {
 
     /// Waits for the next event. Events on the commit path have priority.
     async fn wait(&mut self) -> Happened {
-        let (mut due_at, mut due) = (self.heartbeat_at, Happened::HeartbeatDue);
+        let mut due_at = self.heartbeat_at;
+        let mut due = Happened::HeartbeatDue;
         for (at, earlier) in
             [(self.announce_at, Happened::AnnouncementDue), (self.release_at, Happened::ReleaseDue)]
         {

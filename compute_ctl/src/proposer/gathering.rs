@@ -69,7 +69,8 @@ mod tests {
 
     /// After one append that took `round`, and with the WAL up to 200 under way.
     fn after_a_round(round: Duration) -> (Gathering, Instant) {
-        let (mut gathering, start) = (Gathering::default(), Instant::now());
+        let mut gathering = Gathering::default();
+        let start = Instant::now();
         assert_eq!(gathering.on_extended(Lsn(100), start), Some(Lsn(100)));
         assert_eq!(gathering.on_committed(Lsn(100), start + round), None);
         assert_eq!(gathering.on_extended(Lsn(200), start + round), Some(Lsn(200)));
@@ -91,7 +92,8 @@ mod tests {
 
     #[test]
     fn a_near_quorum_is_noticed_while_appends_overlap() {
-        let (mut gathering, now) = (Gathering::default(), Instant::now());
+        let mut gathering = Gathering::default();
+        let now = Instant::now();
         assert_eq!(gathering.on_extended(Lsn(100), now), Some(Lsn(100)));
         assert_eq!(gathering.on_extended(Lsn(200), now), Some(Lsn(200)));
         assert_eq!(gathering.on_committed(Lsn(100), now + NEAR / 2), None);

@@ -145,7 +145,8 @@ impl Safekeepers {
     pub fn missing_quorum(&self, configuration: Option<&Configuration>) -> Option<NoQuorum> {
         let (late, answering): (Vec<&Link>, Vec<&Link>) =
             self.links.values().partition(|link| link.is_silent(Instant::now(), REPORTED_AFTER));
-        let (present, all) = (answering.len(), self.listed.len());
+        let present = answering.len();
+        let all = self.listed.len();
         let is_present = |member| answering.iter().any(|link| link.member == member);
         let is_quorum = configuration
             .map_or(present > all / 2, |configuration| configuration.has_majority(is_present));

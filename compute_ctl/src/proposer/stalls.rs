@@ -56,7 +56,8 @@ mod tests {
 
     /// The problem after one observation for each second in `seconds`; `x` is a stall.
     fn problem_after(seconds: &str) -> Option<String> {
-        let (mut stalls, start) = (Stalls::default(), Instant::now());
+        let mut stalls = Stalls::default();
+        let start = Instant::now();
         for (second, mark) in (0..).zip(seconds.chars()) {
             let awaited = if mark == 'x' { vec![NodeId(2), NodeId(3)] } else { vec![] };
             stalls.observe(start + Duration::from_secs(second), awaited);

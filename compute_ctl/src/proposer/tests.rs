@@ -300,7 +300,8 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
             );
 
             let (reader, writer) = tokio::io::split(stream);
-            let (mut reader, mut writer) = (MessageReader::new(reader), MessageWriter::new(writer));
+            let mut reader = MessageReader::new(reader);
+            let mut writer = MessageWriter::new(writer);
             writer.put(b'R', |out| out.put_u32(0));
             writer.put(b'Z', |out| out.put_u8(b'I'));
             writer.flush().await.unwrap();
@@ -475,7 +476,8 @@ async fn catch_up_while_commits_are_gathered() {
 
     let has = |member: usize| safekeepers[member].memory.lock().wal.len();
     let mut commits = futures::stream::FuturesOrdered::new();
-    let (inherited, mut count) = (all.len(), 0);
+    let inherited = all.len();
+    let mut count = 0;
     while has(2) <= inherited || count < 400 {
         assert!(count < 100_000, "the third member does not catch up");
         let at = Lsn(START.0 + all.len() as u64);

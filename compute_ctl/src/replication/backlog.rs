@@ -71,7 +71,8 @@ mod tests {
     fn stream(backlog: &mut Backlog, applied: u64, free: u64) -> u64 {
         backlog.begin_stream();
         let is_last = |sent: &u64| {
-            let (written_lsn, applied_lsn) = (Lsn((applied + sent) * MIB), Lsn(applied * MIB));
+            let written_lsn = Lsn((applied + sent) * MIB);
+            let applied_lsn = Lsn(applied * MIB);
             let status =
                 StandbyStatus { written_lsn, flushed_lsn: written_lsn, applied_lsn, reply: false };
             backlog.note_status(status);
@@ -96,7 +97,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_reports_nothing_is_bounded_too() {
-        let (mut backlog, full) = (Backlog::default(), DiskSpace { size: 2048 * MIB, free: 0 });
+        let mut backlog = Backlog::default();
+        let full = DiskSpace { size: 2048 * MIB, free: 0 };
         assert_eq!(backlog.note_sent(32 * MIB, || full), None);
         assert_eq!(backlog.note_sent(MIB, || full), Some(33 * MIB));
     }

@@ -172,16 +172,20 @@ impl Safekeepers {
         postgres: impl AsyncRead + Unpin,
         mut safekeeper: impl AsyncWrite + Unpin,
     ) -> anyhow::Result<()> {
-        let (mut postgres, mut message) = (BufReader::new(postgres), Vec::new());
+        let mut postgres = BufReader::new(postgres);
+        let mut message = Vec::new();
         loop {
-            let (tag, len) = (postgres.read_u8().await?, postgres.read_u32().await?);
+            let tag = postgres.read_u8().await?;
+            let len = postgres.read_u32().await?;
             ensure!((4..=STARTUP_BYTES_MAX).contains(&(len as usize)), "a message of {len} bytes");
             message.resize(1 + len as usize, 0);
             message[0] = tag;
             message[1..5].copy_from_slice(&len.to_be_bytes());
             postgres.read_exact(&mut message[5..]).await?;
 
-            if let Some(status) = StandbyStatus::decode(&message[5..]).filter(|_| tag == b'd') {
+            if tag == b'd'
+                && let Some(status) = StandbyStatus::decode(&message[5..])
+            {
                 self.backlog.lock().note_status(status);
             }
             safekeeper.write_all(&message).await?;

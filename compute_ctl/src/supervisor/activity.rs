@@ -31,7 +31,8 @@ pub async fn find(postgres: &Postgres, mount_has_unlogged: bool) -> anyhow::Resu
     let has_unlogged = if postgres.is_mounted || postgres.config.replica {
         mount_has_unlogged
     } else {
-        let (data, owner) = (postgres.config.local_dir.join("data"), postgres.owner);
+        let data = postgres.config.local_dir.join("data");
+        let owner = postgres.owner;
         let look = move || has_init_fork(&data.join("base"), 1);
         spawn_blocking(move || owner.impersonate(look)).await?
     };
@@ -42,7 +43,8 @@ pub async fn find(postgres: &Postgres, mount_has_unlogged: bool) -> anyhow::Resu
 }
 
 fn describe(processes: &[Row]) -> Activity {
-    let (mut sessions, mut work) = (Vec::new(), BTreeSet::new());
+    let mut sessions = Vec::new();
+    let mut work = BTreeSet::new();
     for row in processes {
         let [pid, Some(kind), in_transaction, has_lock] = &row[..] else { continue };
         let is_true = |column: &Option<String>| column.as_deref() == Some("t");

@@ -80,7 +80,9 @@ impl Compute {
 
     /// Tells the management API that Postgres listens at `socket`, and lets `role` in.
     pub fn publish(&self, socket: &Socket, role: &str, owner: Owner) {
-        let (socket, role, config) = (socket.clone(), role.to_owned(), self.config.clone());
+        let socket = socket.clone();
+        let role = role.to_owned();
+        let config = self.config.clone();
         self.running.set(Postgres {
             socket,
             role,

@@ -53,7 +53,8 @@ struct Sample {
 
 impl Sample {
     fn of_disk(disk: DiskSpace, own_bytes: u64, written: BTreeMap<i32, u64>) -> Sample {
-        let (is_exhausted, tolerance) = (disk.is_left_to_wal(), disk.reserve() / 8);
+        let is_exhausted = disk.is_left_to_wal();
+        let tolerance = disk.reserve() / 8;
         Sample { is_exhausted, tolerance, own_bytes, written }
     }
 
@@ -154,7 +155,8 @@ pub async fn watch(board: &Board, local: &LocalDir, pid: i32, segment_size: u32)
             continue;
         }
 
-        let (temporary, pages) = (local.join("tmp"), board.cache.bytes());
+        let temporary = local.join("tmp");
+        let pages = board.cache.bytes();
         let sampling = spawn_blocking(move || {
             Sample::of_disk(disk, pages + bytes_in(temporary), sessions::written_bytes(pid))
         });
@@ -176,7 +178,8 @@ pub async fn watch_limit(board: &Board, local: &LocalDir, pid: i32, segment_size
     let mut shortage = Shortage::default();
     loop {
         // What exceeds the cache's own limit is about to be evicted, and its writers wait for that.
-        let (temporary, pages) = (local.join("tmp"), board.cache.bytes().min(board.cache.limit()));
+        let temporary = local.join("tmp");
+        let pages = board.cache.bytes().min(board.cache.limit());
         let own_bytes = pages + spawn_blocking(move || bytes_in(temporary)).await.unwrap_or(0);
         report_limit(&board.problems, own_bytes, limit);
         if own_bytes <= limit {

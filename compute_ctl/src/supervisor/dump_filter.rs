@@ -8,8 +8,10 @@ const MAPPING: &str = "CREATE USER MAPPING FOR ";
 /// Names and the bodies of functions may have any text, so only what stands outside of quotes
 /// counts.
 pub fn for_readers(dump: &str) -> String {
-    let (mut shown, mut rest) = (String::new(), dump);
-    let (mut is_in_mapping, mut is_in_options) = (false, false);
+    let mut shown = String::new();
+    let mut rest = dump;
+    let mut is_in_mapping = false;
+    let mut is_in_options = false;
     while !rest.is_empty() {
         let token;
         (token, rest) = rest.split_at(token_len(rest));
@@ -53,8 +55,8 @@ mod tests {
     #[test]
     fn no_name_and_no_value_brings_a_password_out() {
         for role in ["app", "\"a;\nb\"", "\"$$\"", "\"it's (\"\"--\""] {
-            let (comment, begin) =
-                ("-- Name: it's\n", format!("{MAPPING}{role} SERVER s OPTIONS ("));
+            let comment = "-- Name: it's\n";
+            let begin = format!("{MAPPING}{role} SERVER s OPTIONS (");
             let dump =
                 format!("\\restrict a'1\n{comment}{begin}\n    x E'\\\\''\n);\nsecret'\n);\nü;");
             assert_eq!(for_readers(&dump), format!("{comment}{begin});\nü;"));

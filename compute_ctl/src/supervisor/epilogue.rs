@@ -155,7 +155,8 @@ fn encode(
         writer.append(&NewRecord::pages(images.collect()))?;
     }
 
-    let (end, prev) = (writer.end(), writer.prev());
+    let end = writer.end();
+    let prev = writer.prev();
     let counters = pgformat::control::CheckPoint {
         prev_timeline: identity.timeline,
         ..control.check_point.clone()
@@ -345,9 +346,11 @@ mod tests {
         let mut seen = Vec::new();
         while let Some(raw) = decoder.next().unwrap() {
             let record = Record::decode(raw.bytes, control.major).unwrap();
-            let message = LogicalMessage::decode(&record.main)
-                .ok()
-                .filter(|_| record.rmid == pgformat::records::rmgr::LOGICAL_MESSAGE);
+            let message = if record.rmid == pgformat::records::rmgr::LOGICAL_MESSAGE {
+                LogicalMessage::decode(&record.main).ok()
+            } else {
+                None
+            };
             if let Some(message) = &message {
                 assert!(message.database == 0 && !message.transactional && record.xid == 0);
             }

@@ -121,7 +121,8 @@ pub async fn serve(
 async fn serve_checks(listener: Option<Listener>, state: AppState) {
     let Some(mut listener) = listener else { return std::future::pending().await };
     loop {
-        let (accepted, state) = (listener.accept().await, state.clone());
+        let accepted = listener.accept().await;
+        let state = state.clone();
         // After a failure the proxy logs in anew, and Postgres tells the client what is wrong.
         wire::task::spawn(async move {
             state.logins.check_repeatedly(accepted, &state.verifier, &state.running).await
@@ -288,7 +289,7 @@ async fn hand_over(
 
     let refused = |reason: String| ApiError::conflict(ErrorCode::NoHandover, reason);
     let (sender, answer) = oneshot::channel();
-    let replica = state.handovers.filter(|_| status.state == compute::State::Running);
+    let replica = if status.state == compute::State::Running { state.handovers } else { None };
     replica
         .and_then(|replica| replica.try_send((request, sender)).ok())
         .ok_or_else(|| refused("this is not a running replica".into()))?;

@@ -54,7 +54,8 @@ impl Logins {
         request: &LoginRequest,
         problems: &Problems,
     ) -> Result<LoginAnswer, ApiError> {
-        let (role, database) = (decode_name(&request.role)?, &request.pooled_database);
+        let role = decode_name(&request.role)?;
+        let database = &request.pooled_database;
         let rows = self.query(postgres, &lookup(request)?).await.map_err(|error| {
             ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}"))
         })?;
@@ -98,14 +99,16 @@ impl Logins {
         running: &Running,
     ) -> anyhow::Result<()> {
         let (mut proxy, login) = accepted.open().await?;
-        let (_, len) = (proxy.read_u8().await?, proxy.read_u32().await?);
+        let _ = proxy.read_u8().await?;
+        let len = proxy.read_u32().await?;
         let mut first = vec![0; len.saturating_sub(4).min(FIRST_MESSAGE_LEN_MAX) as usize];
         proxy.read_exact(&mut first).await?;
         let (token, request): (String, LoginRequest) = serde_json::from_slice(&first)?;
         verifier.verify(&token)?.require_proxy()?;
         drop(login);
 
-        let (postgres, sql) = (running.get()?, lookup(&request)?);
+        let postgres = running.get()?;
+        let sql = lookup(&request)?;
         while proxy.read_u8().await.is_ok() {
             let rows = self.query(&postgres, &sql).await?;
             let mut message = BytesMut::new();
@@ -128,7 +131,8 @@ impl Logins {
         let mut client = match slot.take() {
             Some(client) => client,
             None => {
-                let (mut client, session) = (postgres.connect().await?, self.session.clone());
+                let mut client = postgres.connect().await?;
+                let session = self.session.clone();
                 client.query(PREPARE).await.context("cannot look up roles")?;
                 wire::task::spawn(async move {
                     tokio::time::sleep(SESSION_TIME).await;

@@ -130,7 +130,8 @@ async fn write(
     name: &'static str,
     content: Vec<u8>,
 ) -> anyhow::Result<()> {
-    let (owner, dir) = (postgres.owner, dir.to_owned());
+    let owner = postgres.owner;
+    let dir = dir.to_owned();
     spawn_blocking(move || owner.impersonate(|| replace_file(&dir, name, &content))).await?
 }
 

@@ -75,7 +75,8 @@ async fn start_unless_stopped(
     leader: &Leader,
     local: LocalDir,
 ) -> anyhow::Result<Option<Started>> {
-    let (stop, has_unlogged) = (compute.stop.clone(), AtomicBool::new(false));
+    let stop = compute.stop.clone();
+    let has_unlogged = AtomicBool::new(false);
     let giving_up = async {
         stop.cancelled().await;
         if has_unlogged.load(Relaxed) {
@@ -93,7 +94,8 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     let stop = compute.stop.clone();
     let Some(started) = start_unless_stopped(compute, leader, local).await? else { return Ok(()) };
 
-    let (compute, postmaster) = (&*compute, compute.postmaster());
+    let postmaster = compute.postmaster();
+    let compute = &*compute;
     let stopping = CancellationToken::new();
     let options = started.socket.options();
     let mut streaming = pin!(leader.stream(
@@ -347,7 +349,8 @@ async fn seal_pages(
 ) -> anyhow::Result<()> {
     let Config { seal_dir, timeline_id, .. } = &compute.config;
     let (Some(mount), Some(dir)) = (&compute.mount, seal_dir.clone()) else { return Ok(()) };
-    let (checkpoint_lsn, end_lsn) = (leader.last_record_lsn(), leader.end_lsn());
+    let checkpoint_lsn = leader.last_record_lsn();
+    let end_lsn = leader.end_lsn();
     let writing = seal::write(dir, *timeline_id, mount, control, checkpoint_lsn, end_lsn);
     writing.await.context("its pages could not be sealed")
 }

@@ -101,7 +101,8 @@ async fn follow(
         () = stop.cancelled() => return Ok(None),
     };
 
-    let (compute, postmaster) = (&*compute, compute.postmaster());
+    let postmaster = compute.postmaster();
+    let compute = &*compute;
     started.role.iter().for_each(|role| compute.publish(&started.socket, role, owner));
     compute.board.update(|status| status.state = State::Running);
     tracing::info!(
@@ -252,7 +253,8 @@ async fn start(
     nodes: &Nodes,
     local: &LocalDir,
 ) -> anyhow::Result<Option<Started>> {
-    let (config, board) = (&compute.config, &*compute.board);
+    let config = &compute.config;
+    let board = &*compute.board;
     let token = read_token(&config.token_file)
         .with_context(|| format!("cannot read {}", config.token_file.display()))?;
     let base_lsn = find_base(config, nodes, &token).await?;

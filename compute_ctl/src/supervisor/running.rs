@@ -64,7 +64,8 @@ impl Postgres {
         // attempt is never given up, and there is only one at a time.
         let usual = async {
             let turn = self.connecting.clone().lock_owned().await;
-            let (socket, role) = (socket.clone(), role.clone());
+            let socket = socket.clone();
+            let role = role.clone();
             let attempt = wire::task::spawn(async move {
                 let _turn = turn;
                 access::connect_for_sql(&socket, &role, QUIET).await

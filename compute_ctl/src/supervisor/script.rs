@@ -78,7 +78,8 @@ pub async fn run(compute: &Compute, leader: &Leader, started: &Started) -> anyho
     }
 
     let files = access::configuration(&compute.config.superuser, access::own_login().as_deref());
-    let (owner, data) = (started.local.owner(), started.local.data());
+    let owner = started.local.owner();
+    let data = started.local.data();
     let write = move || {
         files.iter().try_for_each(|(name, text)| replace_file(&data, name, text.as_bytes()))
     };

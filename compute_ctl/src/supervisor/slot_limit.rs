@@ -86,7 +86,8 @@ impl Limits {
 /// Runs until the future is dropped. It connects to Postgres only while there are slots, and the
 /// WAL grows or some slot is named.
 pub async fn enforce(compute: &Compute, local: &LocalDir, segment_size: u32, pages: &PageClient) {
-    let (mut checked_lsn, mut checked_at) = (Lsn::INVALID, Instant::now());
+    let mut checked_lsn = Lsn::INVALID;
+    let mut checked_at = Instant::now();
     // The slots that are named as filling the disk.
     let mut named = BTreeSet::new();
     loop {
@@ -116,7 +117,8 @@ pub async fn enforce(compute: &Compute, local: &LocalDir, segment_size: u32, pag
 
 /// Whether there is a slot besides the proposer's.
 async fn has_slots(local: &LocalDir) -> bool {
-    let (directory, owner) = (local.data().join(SLOTS_DIRECTORY), local.owner());
+    let directory = local.data().join(SLOTS_DIRECTORY);
+    let owner = local.owner();
     let list = move || {
         std::fs::read_dir(directory)
             .map(|entries| entries.flatten().any(|entry| entry.file_name() != SLOT))
@@ -132,7 +134,8 @@ async fn check(
     commit_lsn: Lsn,
     named: &mut BTreeSet<String>,
 ) -> anyhow::Result<()> {
-    let (board, mut client) = (&compute.board, compute.running.get()?.connect().await?);
+    let board = &compute.board;
+    let mut client = compute.running.get()?.connect().await?;
     let limits = client.query(LIMITS).await?;
     let limits =
         limits.first().and_then(Limits::parse).context("the last checkpoint is unknown")?;

@@ -89,7 +89,8 @@ pub async fn start(
     local: LocalDir,
     has_unlogged: &AtomicBool,
 ) -> anyhow::Result<Started> {
-    let (config, board) = (&compute.config, &*compute.board);
+    let config = &compute.config;
+    let board = &*compute.board;
 
     // 1. Snapshot
     let page_client =
@@ -224,7 +225,8 @@ async fn check_seal(
     found: seal::Found,
     snapshot: &Snapshot,
 ) -> anyhow::Result<Sealed> {
-    let (timeline_id, snapshot) = (config.timeline_id, snapshot.clone());
+    let timeline_id = config.timeline_id;
+    let snapshot = snapshot.clone();
     if let Some(seal_dir) = found.unlogged_dir(timeline_id, &snapshot) {
         disk_guard::await_room_for_start(board, seal_dir).await;
     }
@@ -238,8 +240,8 @@ fn end_seal(compute: &Compute, sealed: Sealed, snapshot: &Snapshot) {
         Ok(_) => None,
         Err(reason) => Some(reason.as_str()),
     };
-    if let Some(reason) =
-        reason.filter(|_| snapshot.files.iter().any(|(file, _)| file.fork == Fork::Init))
+    if snapshot.files.iter().any(|(file, _)| file.fork == Fork::Init)
+        && let Some(reason) = reason
     {
         report::unlogged_emptied(&compute.board, reason);
     }
@@ -297,7 +299,7 @@ async fn append_and_hydrate(
 
     // Only a mount can take over the pages of a standby.
     let is_wanted = config.hydrate != Hydrate::Eager && sealed.logged.is_empty();
-    let standby = config.standby.as_ref().filter(|_| is_wanted);
+    let standby = if is_wanted { config.standby.as_ref() } else { None };
     if standby.is_none() && !sealed.has_unlogged() {
         sealed.take_into(&mut directory).await?;
         let hydrating = hydrate(config, board, local, directory, pages, Some(kept_slots));

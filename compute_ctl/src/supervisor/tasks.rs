@@ -83,8 +83,8 @@ async fn dump_schema(postgres: &Postgres, database: &str) -> anyhow::Result<Stri
         std::os::unix::net::UnixListener::bind(&path)
     })?;
     listener.set_nonblocking(true)?;
-    let (listener, secret) =
-        (UnixListener::from_std(listener)?, hex::encode(rand::random::<[u8; 16]>()));
+    let listener = UnixListener::from_std(listener)?;
+    let secret = hex::encode(rand::random::<[u8; 16]>());
 
     // The shell changes the directory once the process has its view of the machine.
     let mut command = program::beside_postgres(Path::new("/bin/sh"), config, *owner)?;

@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The mount, if a clean stop would keep its unlogged tables.
 fn sealing_mount(compute: &Compute) -> Option<&Mounted> {
-    compute.mount.as_ref().filter(|_| compute.config.seal_dir.is_some())
+    if compute.config.seal_dir.is_some() { compute.mount.as_ref() } else { None }
 }
 
 /// Gives a start that has no unlogged tables to take over the reason from the note.

@@ -101,7 +101,8 @@ async fn compute_ctl_runs_no_code_of_the_databases_owner() {
     let mut config = project_config(&storage, 1);
     config.settings.insert("wal_level".into(), "logical".into());
     let compute = start(&storage, config).await;
-    let (admin, owner) = (session(&compute, ADMIN).await, session(&compute, "owner").await);
+    let admin = session(&compute, ADMIN).await;
+    let owner = session(&compute, "owner").await;
 
     let operator = "CREATE SEQUENCE calls;
         CREATE FUNCTION counted(name, text) RETURNS bool RETURN nextval('calls') > 0;
@@ -137,7 +138,8 @@ async fn a_project_has_its_own_user_temporary_files_processes_and_port() {
 async fn check_temporary_directories(admin: &Client) {
     for directory in ["/tmp", "/var/tmp", "/dev/shm"] {
         let hosts = tempfile::NamedTempFile::new_in(directory).unwrap();
-        let (path, own) = (hosts.path().display(), hosts.path().with_added_extension("own"));
+        let path = hosts.path().display();
+        let own = hosts.path().with_added_extension("own");
         let script = format!("test -e {path} || echo unseen >{0}; cat {0}", own.display());
         assert_eq!(shell(admin, &script).await, "unseen");
         assert!(!own.exists());
@@ -241,7 +243,8 @@ async fn clients_get_their_connections_and_compute_ctl_still_gets_in() {
     let compute = start(&storage, config).await;
 
     let token_file = storage.token_file("b", Scope::Replica, Some(MAIN));
-    let (project, limits) = (compute.config.project.clone(), compute.config.limits);
+    let project = compute.config.project.clone();
+    let limits = compute.config.limits;
     let config = storage.compute_config(MAIN, 1, "b", 1, Hydrate::Lazy);
     let config = Config { replica: true, token_file, project, limits, ..config };
     let replica = start(&storage, config).await;
@@ -290,7 +293,8 @@ async fn a_full_branch_does_not_grow_and_can_be_emptied() {
     // The next compute knows from its start that the branch is full.
     let limits = Limits { size_bytes: Some(24 << 20), ..limits };
     let compute = start_limited(&storage, 2, limits).await;
-    let (admin, owner) = (session(&compute, ADMIN).await, session(&compute, "owner").await);
+    let admin = session(&compute, ADMIN).await;
+    let owner = session(&compute, "owner").await;
     await_problem(&storage, &compute, "size-limit", true).await;
     for sql in ["CREATE TABLE copy AS TABLE t", "CREATE DATABASE copy STRATEGY file_copy"] {
         assert_eq!(code(admin.batch_execute(sql).await.unwrap_err()), SqlState::DISK_FULL, "{sql}");

@@ -23,7 +23,8 @@ impl Catalog {
 
     /// The script that the next start of a branch's primary has to make sure of, with its mark.
     pub fn script_due(&self, branch: &Branch) -> Option<(&BranchScript, BranchId)> {
-        let mark = branch.preparation.masking.script_mark.filter(|_| branch.awaits_masking());
+        let mark =
+            if branch.awaits_masking() { branch.preparation.masking.script_mark } else { None };
         self.system_of(branch).branch_script.as_ref().zip(mark)
     }
 }

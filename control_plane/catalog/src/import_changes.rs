@@ -174,7 +174,8 @@ impl Catalog {
         let name = name_with(taken + 1);
         self.check_new_name(&name)?;
         let branch = self.next_branch(&name, lost.0, main.timeline_id, lost.1, now);
-        let (parent_id, password) = (Some(main.branch_id), main.password.clone());
+        let parent_id = Some(main.branch_id);
+        let password = main.password.clone();
         self.branches.put(Branch {
             parent_id,
             password,
@@ -219,8 +220,7 @@ impl Catalog {
     /// Lets the follower of a project run again, if it has one.
     pub(crate) fn resume_following(&mut self, project: &str) {
         let has_source = self.import_of(project).is_some_and(|import| import.source.is_some());
-        if let Some(id) = self.main_of(project).filter(|_| has_source).map(|main| main.timeline_id)
-        {
+        if has_source && let Some(id) = self.main_of(project).map(|main| main.timeline_id) {
             self.branches.change(id, |main| main.placement.should_run = true);
         }
     }
@@ -345,7 +345,8 @@ mod tests {
 
     #[test]
     fn only_a_promotion_ends_following() {
-        let (mut catalog, next) = (copying(true), TimelineId([11; 16]));
+        let mut catalog = copying(true);
+        let next = TimelineId([11; 16]);
         catalog.note_consistent(&main_of(&catalog), (at(2000), vec![]), next, NOW).unwrap();
         catalog.begin_again(&main_of(&catalog), next, ROOT, at(2500), NOW).unwrap();
         let main = main_of(&catalog);
@@ -367,7 +368,8 @@ mod tests {
     fn a_failover_keeps_what_the_source_has_lost_as_a_branch() {
         for (end, branches) in [(3000, 1), (3500, 2)] {
             let mut catalog = copying(true);
-            let (main, next) = (main_of(&catalog), TimelineId([11; 16]));
+            let main = main_of(&catalog);
+            let next = TimelineId([11; 16]);
             catalog.note_consistent(&main, (at(2000), vec![]), next, NOW).unwrap();
             let lost = (TimelineId([12; 16]), at(end));
             catalog.follow_failover(&main, (next, at(3000), PgTimelineId(4)), lost, NOW).unwrap();

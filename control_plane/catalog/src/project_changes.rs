@@ -356,7 +356,8 @@ mod tests {
         assert!(catalog.check_room_for("shop", true).is_ok());
 
         let main = catalog.main_of("shop").unwrap().clone();
-        let (id, now) = (TimelineId([99; 16]), main.created_at);
+        let id = TimelineId([99; 16]);
+        let now = main.created_at;
         let view = catalog.next_branch("shop:past", id, main.timeline_id, main.start(), now);
         catalog.branches.put(Branch { ephemeral: true, ..view });
         assert!(catalog.check_room_for("shop", true).is_err());

@@ -144,7 +144,7 @@ impl NodeEntry {
     pub fn peer(&self) -> Option<Peer> {
         Some(Peer {
             address: addresses::with_port(&self.address, self.port),
-            key: self.key.clone().filter(|_| self.port != 0)?,
+            key: (self.port != 0).then_some(self.key.clone()?)?,
         })
     }
 
@@ -449,7 +449,7 @@ impl Roster {
             |name: &str| name.trim_end_matches(|letter: char| letter.is_ascii_digit()).to_owned();
         let mut voting = self.nodes.iter().filter(|node| node.should_vote());
         let has_sibling = voting.clone().any(|node| stem(&node.name) == stem(name));
-        voting.next().filter(|_| !has_sibling)
+        if has_sibling { None } else { voting.next() }
     }
 
     /// The nodes `PREFIX-N` whose N is `count` or more, the highest first.

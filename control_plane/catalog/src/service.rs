@@ -48,7 +48,8 @@ impl Catalog {
 
     /// The key with this secret. It is for the project that the secret names, or for the cluster.
     pub fn key_with(&self, secret: &str) -> Option<&ApiKey> {
-        let (project, hash) = (ApiKey::project_in(secret), ApiKey::hash_of(secret));
+        let project = ApiKey::project_in(secret);
+        let hash = ApiKey::hash_of(secret);
         self.keys_of(project).iter().find(|key| key.hash == hash)
     }
 }

@@ -132,7 +132,8 @@ async fn prepare_keys(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     tokens::renew(cluster)?;
 
     // What a wrong key encrypts is lost when the right one is back.
-    let (stored, roster) = (PasswordKey::read(&cluster.dir), node.roster.get());
+    let stored = PasswordKey::read(&cluster.dir);
+    let roster = node.roster.get();
     let stored = stored.filter(|key| roster.encrypted_password.is_none() || key.fits(&roster));
     let mut password_key = node.password_key.lock();
     *password_key = password_key.or(stored);
@@ -252,7 +253,8 @@ async fn keep_renewing_registration(
 /// Ends the roles of a node that has no place in the cluster any more. A clean stop would write
 /// WAL, and archive it beside that of the node's successor (hazard H-N89).
 async fn kill_roles(state: &SharedState) -> anyhow::Result<()> {
-    let (processes, cluster) = (state.processes.clone(), state.cluster.clone());
+    let processes = state.processes.clone();
+    let cluster = state.cluster.clone();
     let kill = move || {
         processes.keep_stopped(CLUSTER)?;
         let mut roles = processes.list();

@@ -69,7 +69,8 @@ fn change_keys<T>(
 
 /// Makes a key, and returns it with its secret.
 pub async fn create(state: &SharedState, new: &NewKey) -> Result<KeyInfo, ApiError> {
-    let (name, project) = (&new.name, new.project.as_deref());
+    let name = &new.name;
+    let project = new.project.as_deref();
     let invalid = |message: String| Err(ApiError::bad_request(ErrorCode::ApiKeyInvalid, message));
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.@".contains(letter);
     if !name.starts_with(char::is_alphanumeric)
@@ -86,7 +87,8 @@ pub async fn create(state: &SharedState, new: &NewKey) -> Result<KeyInfo, ApiErr
     }
 
     let secret = ApiKey::secret(rand::random(), project);
-    let (hash, created_at) = (ApiKey::hash_of(&secret), Timestamp::now());
+    let hash = ApiKey::hash_of(&secret);
+    let created_at = Timestamp::now();
     let key = ApiKey { name: name.clone(), hash, created_at, own_branches: new.own_branches };
     let add = |keys: &mut Vec<ApiKey>| {
         let refuse = |message: String| Err(ApiError::conflict(ErrorCode::ApiKeyExists, message));

@@ -72,7 +72,8 @@ fn entries_in(bytes: &[u8]) -> impl Iterator<Item = Entry> {
 /// Adds an entry. Its request has taken effect, so a failure is only reported.
 pub async fn record(state: &SharedState, entry: &Entry) {
     let _turn = state.process_lock("audit file").lock_owned().await;
-    let (file, line) = (state.cluster.dir.join(AUDIT_FILES[0]), serde_json::to_string(entry));
+    let file = state.cluster.dir.join(AUDIT_FILES[0]);
+    let line = serde_json::to_string(entry);
     let append = move || {
         let mut file = OpenOptions::new().create(true).append(true).mode(0o600).open(file)?;
         Ok(file.write_all(format!("\n{}", line?).as_bytes())?)

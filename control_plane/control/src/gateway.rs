@@ -39,7 +39,8 @@ pub async fn run(state: Arc<SharedState>) {
     let router = router.fallback(forward).layer(axum::middleware::from_fn(v2::errors::shape));
     let router = router.with_state(state.clone());
     let mut sides = state.node.public_side.subscribe();
-    let (tls, mut certificate) = (watch::Sender::new(None), None);
+    let tls = watch::Sender::new(None);
+    let mut certificate = None;
     let mut ports = BTreeMap::<String, Option<AbortOnDropHandle<()>>>::new();
 
     let mut job = state.jobs.add("open the API's ports", RETRY_DELAY);

@@ -189,7 +189,8 @@ pub fn describe(
     catalog: &Catalog,
     name: &str,
 ) -> Result<ProjectInfo, ApiError> {
-    let (project, main) = (catalog.projects.get(name), catalog.main_of(name));
+    let project = catalog.projects.get(name);
+    let main = catalog.main_of(name);
     let first = main.and_then(|main| catalog.branches.lineage(main).last());
     let created_at = project.map(|own| own.created_at).or(first.map(|first| first.created_at));
     let created_at = created_at.ok_or_else(|| CatalogError::NoProject(name.into()))?;
@@ -254,7 +255,8 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
     let listed = new.extensions.clone();
     let annotations = new.annotations.clone();
     let project = plan_project(state, &*state.catalog.get().await?, new)?;
-    let (name, major) = (&project.name, project.system.postgres_version);
+    let name = &project.name;
+    let major = project.system.postgres_version;
     if first_data::nodes_with(state, major).is_empty() {
         // It may have been installed a moment ago.
         first_data::find_postgres(state, major).await.map_err(|error| {
@@ -304,7 +306,8 @@ fn with_warnings(
 ) -> ProjectInfo {
     project.warnings = conflicts(project.limits, project.branches);
 
-    let (view, major) = (state.node.view(), project.postgres_version);
+    let view = state.node.view();
+    let major = project.postgres_version;
     let is_first = view.catalog.as_ref().is_some_and(|own| own.first.postgres_version == major);
     let suffix = if is_first { String::new() } else { major_suffix(major) };
     let is_installed = |name: &str| {
@@ -312,10 +315,12 @@ fn with_warnings(
         offers.any(|offered| offered.contains(&format!("{name}{suffix}")))
     };
     // Each Postgres has plpgsql, so without that no node has looked at this major yet.
-    for name in listed.into_iter().flatten().filter(|_| is_installed("plpgsql")) {
-        if !is_installed(name) {
-            let warning = format!("no node has the extension '{name}' for PostgreSQL {major}");
-            project.warnings.push(warning);
+    if is_installed("plpgsql") {
+        for name in listed.into_iter().flatten() {
+            if !is_installed(name) {
+                let warning = format!("no node has the extension '{name}' for PostgreSQL {major}");
+                project.warnings.push(warning);
+            }
         }
     }
     project
@@ -376,7 +381,8 @@ pub(crate) fn plan_project(
         )));
     }
 
-    let (sleep_after_seconds, display_name) = (Some(PERIOD_DEFAULT.as_secs()), new.display_name);
+    let sleep_after_seconds = Some(PERIOD_DEFAULT.as_secs());
+    let display_name = new.display_name;
     let mut clients = Clients { sleep_after_seconds, display_name, ..Clients::default() };
     new.clients.apply(&mut clients)?;
 
@@ -576,7 +582,8 @@ mod tests {
     #[test]
     fn no_owner_or_locale_gets_in_that_would_need_quotes() {
         let check = |owner: &str, locale: &str| {
-            let (owner, locale) = (owner.into(), Some(locale.into()));
+            let owner = owner.into();
+            let locale = Some(locale.into());
             check_origin(&Origin {
                 owner,
                 locale,

@@ -24,7 +24,8 @@ pub async fn serve(state: Arc<SharedState>, shutdown: CancellationToken) -> anyh
     };
     let _ = tokio::time::timeout(FIRST_READ_TIMEOUT, shutdown.run_until_cancelled(has_read)).await;
 
-    let (sockets, address) = (state.cluster.sockets(), state.own_api());
+    let sockets = state.cluster.sockets();
+    let address = state.own_api();
     let router = api::router(state.clone())?;
     // Bind last, so that a client that can connect can count on an answer.
     let listener = Listener::bind(&address, &sockets).await?;

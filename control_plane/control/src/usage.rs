@@ -70,7 +70,8 @@ async fn count_compute(state: &SharedState) {
         let began = Instant::now();
         job.pause().await;
         // A longer step means that the machine was suspended.
-        let (time, view) = (began.elapsed().min(2 * STEP), state.node.view());
+        let time = began.elapsed().min(2 * STEP);
+        let view = state.node.view();
         let Some(catalog) = &view.catalog else { continue };
         with_meter(state, |meter| {
             let serving = view.wanted_endpoints().filter(|(one, kind)| {
@@ -82,9 +83,10 @@ async fn count_compute(state: &SharedState) {
 }
 
 async fn count_storage(state: &SharedState) {
-    let (mut saved, mut saved_at) =
-        (state.meter.lock().clone().unwrap_or_default(), Instant::now());
-    let (mut asks_all, mut history) = (true, usage_history::Recorder::default());
+    let mut saved = state.meter.lock().clone().unwrap_or_default();
+    let mut saved_at = Instant::now();
+    let mut asks_all = true;
+    let mut history = usage_history::Recorder::default();
     let mut job = state.jobs.add("measure the storage of projects", INTERVAL);
     for round in 0.. {
         job.pause().await;
@@ -152,7 +154,8 @@ async fn measure(state: &SharedState) -> anyhow::Result<()> {
     let mut outcome = Ok(());
     for id in due.into_iter().take(MEASUREMENTS_MAX) {
         let folder = |kind| format!("{}/{kind}/{id}/", state.cluster.settings.tenant_id);
-        let (layers, wal) = (folder("timelines"), folder("wal"));
+        let layers = folder("timelines");
+        let wal = folder("wal");
         match tokio::try_join!(state.bucket.sizes(&layers), state.bucket.sizes(&wal)) {
             Ok((layers, wal)) => {
                 let bytes = layers.iter().chain(&wal).map(|(_, bytes)| bytes).sum();
@@ -188,7 +191,8 @@ async fn load(state: &SharedState) -> anyhow::Result<Meter> {
 async fn save(state: &SharedState) -> anyhow::Result<()> {
     let json =
         with_meter(state, |meter| serde_json::to_vec(meter)).context("it is not counted")??;
-    let (folder, older) = (folder(state), saved_keys(state).await?);
+    let folder = folder(state);
+    let older = saved_keys(state).await?;
     let number = |key: &String| u64::from_str_radix(key.strip_prefix(&folder)?, 16).ok();
     let next = older.iter().filter_map(number).max().map_or(0, |last| last.saturating_add(1));
 
@@ -226,7 +230,10 @@ pub fn metrics(state: &SharedState) -> String {
     let Some(catalog) = state.node.view().catalog else { return String::new() };
     let all = with_meter(state, |meter| {
         let further = catalog.projects.all().map(|project| project.name.as_str());
-        let names = further.chain([DEFAULT_PROJECT]).filter(|_| meter.is_current);
+        if !meter.is_current {
+            return vec![];
+        }
+        let names = further.chain([DEFAULT_PROJECT]);
         Vec::from_iter(
             names.filter_map(|name| Some((name, Usage::from(meter.of(&catalog, name)?)))),
         )

@@ -96,13 +96,17 @@ pub async fn read(
     let pick = |all: &Snapshot| {
         Snapshot::from_iter(projects.iter().filter_map(|number| Some((*number, *all.get(number)?))))
     };
-    let (hours, now) = (stored_hours(state).await?, Timestamp::now());
-    let (mut snapshots, mut last) = (Vec::new(), (None, Snapshot::new()));
+    let hours = stored_hours(state).await?;
+    let now = Timestamp::now();
+    let mut snapshots = Vec::new();
+    let mut last = (None, Snapshot::new());
     for time in times {
         let hour = hours.range(..=hour_of(*time)).next_back().copied();
         if *time > now {
             last.1 = state.meter.lock().as_ref().map_or(last.1, |meter| pick(meter.totals()));
-        } else if let Some(hour) = hour.filter(|_| hour != last.0) {
+        } else if hour != last.0
+            && let Some(hour) = hour
+        {
             let stored = state.bucket.get(&key(state, hour)).await?;
             last = (Some(hour), pick(&serde_json::from_slice(&stored)?));
         }

@@ -225,7 +225,8 @@ impl World {
     }
 
     fn keep_running(&self, id: NodeId, branch: &Branch, compute: &Compute) -> Option<Event> {
-        let (node, seen) = (self.node(id)?, compute.state.seen());
+        let node = self.node(id)?;
+        let seen = compute.state.seen();
         if seen.kind == EndpointKind::Primary {
             let promised =
                 self.timelines.get(&branch.timeline_id).map(|(generation, _)| *generation);

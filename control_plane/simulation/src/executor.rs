@@ -133,11 +133,9 @@ impl World {
 
         let is_blocked =
             plan.obstacles.iter().any(|obstacle| obstacle.kind == ObstacleKind::Quorum);
-        if let Some(catalog) = node
-            .view
-            .catalog
-            .as_ref()
-            .filter(|_| is_blocked && self.has(Flaw::QuorumChangesBlindly))
+        if is_blocked
+            && self.has(Flaw::QuorumChangesBlindly)
+            && let Some(catalog) = node.view.catalog.as_ref()
         {
             let wanted = quorum::wanted_members(&node.view.roster, &catalog.quorum.members, &[]);
             let action =
@@ -198,7 +196,10 @@ impl World {
             }
             StorageWork::Repair | StorageWork::FillGaps => {
                 // Hazard H-N17.
-                let newest = self.catalog.clone().filter(|_| self.hosts[&id].store.works())?;
+                if !self.hosts[&id].store.works() {
+                    return None;
+                }
+                let newest = self.catalog.clone()?;
                 let storage = &mut self.node_mut(id)?.storage;
                 storage.needs_repair &= *work != StorageWork::Repair;
                 storage.has_gaps = false;
@@ -214,7 +215,8 @@ impl World {
             StorageWork::Branch(timeline_id, step) => self.take_step(id, *timeline_id, *step),
             StorageWork::Expire(branch_id) => self.expire(id, *branch_id),
             StorageWork::SetRetention => {
-                let (catalog, seconds) = (catalog?, cluster_retention(&self.node(id)?.view));
+                let catalog = catalog?;
+                let seconds = cluster_retention(&self.node(id)?.view);
                 let mut updates = retention::updates(&catalog, seconds);
                 let has_pages = |timeline: &Branch| self.has_pages(id, timeline);
                 updates
@@ -261,7 +263,8 @@ impl World {
 
     /// Gives an endpoint a node, as a command does.
     pub fn start_endpoint(&mut self, id: NodeId, name: &str, kind: EndpointKind) -> Option<()> {
-        let (node, clocks) = (self.node(id)?, self.clocks(id));
+        let node = self.node(id)?;
+        let clocks = self.clocks(id);
         let branch = node
             .view
             .catalog
@@ -280,7 +283,8 @@ impl World {
 
     /// Deposes all computes of a branch, and returns it with the generation that this took.
     pub fn fence(&mut self, id: NodeId, branch: &Branch) -> Option<Branch> {
-        let promise = self.timelines.get(&branch.timeline_id).filter(|_| self.has_quorum(id));
+        let promise =
+            if self.has_quorum(id) { self.timelines.get(&branch.timeline_id) } else { None };
         let promised = promise.map(|(promised, _)| *promised);
         let take = |branch: &mut Branch| _ = branch.take_generation(promised.unwrap_or_default());
         let fenced = self.change_catalog(id, |catalog| Ok(catalog.change_branch(branch, take)?))?;

@@ -95,7 +95,8 @@ impl World {
     pub fn inject_fault(&mut self) -> Option<()> {
         let fault = *FAULTS.choose(&mut self.random)?;
         let ids = || self.roster.nodes.iter().map(|node| node.node_id);
-        let (id, other) = (ids().choose(&mut self.random)?, ids().choose(&mut self.random)?);
+        let id = ids().choose(&mut self.random)?;
+        let other = ids().choose(&mut self.random)?;
         let (now, all): (Duration, Vec<NodeId>) = (self.now, ids().collect());
         let clock_error = *[-7200, 7200].choose(&mut self.random)?;
 

@@ -175,7 +175,8 @@ impl World {
     }
 
     fn note_cuts(&mut self) {
-        let (roster, now) = (self.roster.clone(), Some(self.now));
+        let roster = self.roster.clone();
+        let now = Some(self.now);
         let reaches_all = |id| {
             let is_cut =
                 |owner| self.cuts.contains(&(id, owner)) || self.cuts.contains(&(owner, id));
@@ -200,9 +201,12 @@ impl World {
             let lacks_pageserver = roster.pageservers().any(|(_, owner)| is_cut(owner));
 
             let host = self.host(id);
-            host.without_readers_at = now.filter(|_| lacks_readers).or(host.without_readers_at);
-            host.without_pageserver_at =
-                now.filter(|_| lacks_pageserver).or(host.without_pageserver_at);
+            if lacks_readers {
+                host.without_readers_at = now;
+            }
+            if lacks_pageserver {
+                host.without_pageserver_at = now;
+            }
         }
     }
 
@@ -216,11 +220,10 @@ impl World {
 
     /// Checks the moves that the node `id` has planned, if it can carry them out.
     pub fn check_moves(&mut self, id: NodeId, actions: &[Planned]) {
-        let Some(catalog) = self
-            .node(id)
-            .filter(|_| !actions.is_empty() && self.hosts[&id].store.works())
-            .and_then(|node| node.view.catalog.clone())
-        else {
+        if actions.is_empty() || !self.hosts[&id].store.works() {
+            return;
+        }
+        let Some(catalog) = self.node(id).and_then(|node| node.view.catalog.clone()) else {
             return;
         };
         self.check_capacity(id, &catalog, actions);
@@ -250,7 +253,7 @@ impl World {
                 Action::Catalog(CatalogChange::Release(seen)) if !is_rebalancing => {
                     let Ok(branch) = catalog.same_endpoint(seen) else { continue };
                     // A replica also makes way for its primary.
-                    branch.placement.node_id.filter(|_| seen.kind == EndpointKind::Primary)
+                    if seen.kind == EndpointKind::Primary { branch.placement.node_id } else { None }
                 }
                 _ => None,
             };
@@ -422,9 +425,10 @@ impl World {
     /// Checks what must hold at rest. Returns whether nothing more is to be expected.
     pub fn check_rest(&mut self) -> bool {
         let rest = (self.now - self.disturbed_at).saturating_sub(self.store_delay * SLOW_REQUESTS);
-        let Some(catalog) =
-            self.catalog.clone().filter(|_| rest >= SETTLING_TIME && self.restore.is_none())
-        else {
+        if rest < SETTLING_TIME || self.restore.is_some() {
+            return false;
+        }
+        let Some(catalog) = self.catalog.clone() else {
             return false;
         };
         let group = self.able_majority(&catalog);
@@ -468,8 +472,8 @@ impl World {
             > self.store_delay * 2 * SLOW_REQUESTS
                 + if is_searching { SEARCH_TIME } else { RECOVERY_TIME }
         {
-            let (process, node_id) =
-                (kind.process_id(&branch.name), branch.placement(kind).node_id);
+            let process = kind.process_id(&branch.name);
+            let node_id = branch.placement(kind).node_id;
             let compute = node_id.and_then(|id| self.node(id)?.computes.get(&process));
             let phase = compute.map(|compute| compute.state.phase());
             let details =
@@ -563,7 +567,8 @@ impl World {
         let controllers = self.controllers();
 
         // Control changes hands when a node finds that the store is away, which may be late.
-        let (now, rest_since) = (self.now, self.disturbed_at + SETTLING_TIME);
+        let now = self.now;
+        let rest_since = self.disturbed_at + SETTLING_TIME;
         let lapses = &mut self.ledger.control;
         if lapses.checked_at < rest_since {
             *lapses = ControlLapses { checked_at: now, ..ControlLapses::default() };
@@ -606,10 +611,14 @@ impl World {
     }
 
     fn check_clients(&mut self, catalog: &Catalog) {
-        for id in self.running().into_iter().filter(|_| !self.is_busy).collect::<Vec<_>>() {
-            let Some(node) =
-                self.node(id).filter(|_| !self.hangs(id) && self.roster.node(id).is_some())
-            else {
+        if self.is_busy {
+            return;
+        }
+        for id in self.running() {
+            if self.hangs(id) || self.roster.node(id).is_none() {
+                continue;
+            }
+            let Some(node) = self.node(id) else {
                 continue;
             };
             let is_trapped = |(known, kind): &(&Branch, EndpointKind)| {

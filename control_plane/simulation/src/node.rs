@@ -32,12 +32,16 @@ const EXTENSION: &str = "vector";
 impl World {
     /// Starts the node of a host. A new disk has no copy of the roster, and needs the store.
     pub fn boot(&mut self, id: NodeId) {
-        let (newest, boot_id, now) = (self.roster.clone(), self.random.random(), self.now);
-        let capacity = self.capacity.filter(|_| !self.has(Flaw::CapacityIsUnseen));
+        let newest = self.roster.clone();
+        let boot_id = self.random.random();
+        let now = self.now;
+        let capacity = if self.has(Flaw::CapacityIsUnseen) { None } else { self.capacity };
         let host = self.host(id);
         let roster = if host.store.works() { Some(newest.clone()) } else { host.roster.clone() };
-        let Some(roster) = roster.filter(|_| host.node.is_none() && newest.node(id).is_some())
-        else {
+        if host.node.is_some() || newest.node(id).is_none() {
+            return;
+        }
+        let Some(roster) = roster else {
             return;
         };
 
@@ -71,7 +75,7 @@ impl World {
         let now = self.now;
 
         for other in roster.nodes.iter().map(|node| node.node_id).filter(|other| *other != id) {
-            let answerer = self.node(other).filter(|_| self.can_call(id, other));
+            let answerer = if self.can_call(id, other) { self.node(other) } else { None };
             let mut told = answerer.map(|node| node.view.reports_for(id));
             if self.has(Flaw::ReportsAreNotPassedOn) {
                 told.iter_mut().for_each(|told| told.retain(|about, _| *about == other));
@@ -94,7 +98,8 @@ impl World {
 
     /// Reads roster and catalog if the node has a reason to.
     pub fn follow_store(&mut self, id: NodeId) {
-        let (now, changes) = (self.now, self.objects.lock().changes);
+        let now = self.now;
+        let changes = self.objects.lock().changes;
         let read_time = self.store_delay * READ_REQUESTS;
         let gives_up = self.has(Flaw::SlowStoreCountsAsAway) && !read_time.is_zero();
         let keeps_copy = !self.has(Flaw::NoCopyOfCatalog);
@@ -161,8 +166,11 @@ impl World {
             is_stalled: false,
             disk_is_full: host.disk == Disk::Full && !self.has(Flaw::FullDiskIsUnseen),
             lacks_postgres: !host.has_postgres && !self.has(Flaw::MissingMajorIsUnseen),
-            clock_error: health::clock_error(&offsets, node.view.own().health.clock_error)
-                .filter(|_| compares_clocks),
+            clock_error: if compares_clocks {
+                health::clock_error(&offsets, node.view.own().health.clock_error)
+            } else {
+                None
+            },
         }
     }
 
@@ -184,7 +192,8 @@ impl World {
         }
 
         let Some(node) = self.node(id) else { return };
-        let (view, own) = (&node.view, node.view.own());
+        let view = &node.view;
+        let own = node.view.own();
         let offers = view.roster.node(id).is_some_and(|entry| entry.is(NodeRole::Compute))
             && !self.has(Flaw::MissingExtensionIsUnseen);
         let extensions =
@@ -245,8 +254,8 @@ impl World {
         node: &Node,
         pageserver: PageserverId,
     ) -> Option<PageserverReport> {
-        let (since, silent) =
-            (node.pageservers.get(&pageserver), node.silent_since.get(&pageserver));
+        let since = node.pageservers.get(&pageserver);
+        let silent = node.silent_since.get(&pageserver);
         let history_seconds = if self.hangs(id) {
             node.view.own().pageserver(pageserver).and_then(|own| own.history_seconds)
         } else {
@@ -260,7 +269,8 @@ impl World {
     }
 
     fn run_pageservers(&mut self, id: NodeId) {
-        let (now, can_write) = (self.now, self.can_write(id));
+        let now = self.now;
+        let can_write = self.can_write(id);
         let blames_outage = self.has(Flaw::OutageBlamesPageserver);
         let has_store = self.hosts[&id].store.works();
         let start_time = Duration::from_millis(500) + self.store_delay * READ_REQUESTS;

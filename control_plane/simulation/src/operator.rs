@@ -95,7 +95,7 @@ impl World {
         use NodeRole::{Compute, Control, Pageserver, Proxy, Safekeeper};
         [Safekeeper, Pageserver, Compute, Control, Proxy]
             .into_iter()
-            .filter(|_| random.random_ratio(3, 4))
+            .filter(|_role| random.random_ratio(3, 4))
             .collect()
     }
 
@@ -130,7 +130,10 @@ impl World {
         let view = self.node(asked)?.view.clone();
         let id =
             Some(view.node_for_commands()).filter(|id| self.is_linked(asked, *id)).unwrap_or(asked);
-        let catalog = self.node(id).filter(|_| !self.hangs(id))?.view.catalog.clone()?;
+        if self.hangs(id) {
+            return None;
+        }
+        let catalog = self.node(id)?.view.catalog.clone()?;
         let branch = catalog.live_branches().choose(&mut self.random)?;
 
         let subject = match command {
@@ -207,7 +210,8 @@ impl World {
 
     /// Makes a branch, and starts its endpoint. Its storage is left to the planner.
     pub fn create_branch(&mut self, id: NodeId, parent: &Branch) -> Option<()> {
-        let (timeline_id, clock) = (TimelineId(self.random.random()), self.clocks(id).clock);
+        let timeline_id = TimelineId(self.random.random());
+        let clock = self.clocks(id).clock;
         let start = self.branch_point(parent, timeline_id);
         let lifetime = self
             .random
@@ -236,7 +240,8 @@ impl World {
 
     /// Makes a project, and uses it at once.
     pub fn create_project(&mut self, id: NodeId) -> Option<()> {
-        let (timeline_id, is_other) = (TimelineId(self.random.random()), self.random.random());
+        let timeline_id = TimelineId(self.random.random());
+        let is_other = self.random.random();
         let pageservers = self.roster.pageservers_max();
         let sleep = self.has_sleep.then_some(2);
         let name = self.change_catalog(id, |catalog| {
@@ -257,7 +262,8 @@ impl World {
     /// Begins an import, whose backup begins at once. The planner has to find a host for its
     /// follower.
     fn import(&mut self, id: NodeId) -> Option<()> {
-        let (timeline_id, follows) = (TimelineId(self.random.random()), self.random.random());
+        let timeline_id = TimelineId(self.random.random());
+        let follows = self.random.random();
         self.change_catalog(id, |catalog| {
             let name = format!("i{}", catalog.pg_timeline_id_last.0 + 1);
             add_import(catalog, &name, timeline_id, follows)?;
@@ -271,7 +277,8 @@ impl World {
         let is_followed = |main: &&Branch| main.is_followed && main.stage == Stage::Complete;
         let main = catalog.live_branches().filter(is_followed).choose(&mut self.random)?;
         let [new, lost] = [(); 2].map(|()| TimelineId(self.random.random()));
-        let (clock, fails_over) = (self.clocks(id).clock, self.random.random());
+        let clock = self.clocks(id).clock;
+        let fails_over = self.random.random();
         let end = Boundary { lsn: Lsn(START.lsn.0 + 8), prev_record_lsn: START.lsn };
 
         self.backup = None;
@@ -348,7 +355,8 @@ impl World {
             && branch.stage == Stage::Complete
             && self.has_pages(id, branch)
             && self.has_quorum(id);
-        let (draft, clock) = (TimelineId(self.random.random()), self.clocks(id).clock);
+        let draft = TimelineId(self.random.random());
+        let clock = self.clocks(id).clock;
         let is_calm = self.is_without_faults()
             && self.now - self.disturbed_at > Duration::from_secs(15)
             && branch.expires_at.is_none();

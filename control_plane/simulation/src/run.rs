@@ -211,7 +211,9 @@ impl World {
             world.allow_recovery();
             world.check_rest() && world.work_left().is_none()
         });
-        if let Some(left) = self.work_left().filter(|_| self.violations.is_empty()) {
+        if self.violations.is_empty()
+            && let Some(left) = self.work_left()
+        {
             self.violate(Invariant::PlanRunsOut, left);
         }
     }

@@ -39,7 +39,8 @@ fn large_catalog() -> Catalog {
     catalog.quorum.members = [1, 2, 3].map(member).into();
 
     for number in 0..PROJECTS {
-        let (name, id) = (format!("p{number}"), TimelineId(u128::from(number).to_be_bytes()));
+        let name = format!("p{number}");
+        let id = TimelineId(u128::from(number).to_be_bytes());
         let pageserver = catalog.projects.emptiest_pageserver(2 * NODES);
         add_project_on(&mut catalog, &name, id, pageserver).unwrap();
         catalog.branches.change(id, |main| main.stage = Stage::Complete);
@@ -89,8 +90,8 @@ fn the_thousand_endpoints_of_a_lost_host_move_evenly_in_one_put() {
     println!("a snapshot of {} MB, made in {:.1?}", snapshot.len() / 1_000_000, began.elapsed());
 
     let view = view_after_loss(file.catalog.clone());
-    let (mut history, mut now) =
-        (History::default(), Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO });
+    let mut history = History::default();
+    let mut now = Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
     history.observe(&view, now);
     now.uptime += Duration::from_secs(5);
 

@@ -36,7 +36,7 @@ pub enum ApiKey {
 /// The project of a key; `None` for the cluster. No key gets more rights because an option was left
 /// out.
 fn owner(options: &Options, is_for_cluster: bool) -> anyhow::Result<Option<String>> {
-    let project = options.named_project().filter(|_| !is_for_cluster);
+    let project = if is_for_cluster { None } else { options.named_project() };
     ensure!(is_for_cluster || project.is_some(), "say whose key: --project PROJECT, or --cluster");
     Ok(project.map(String::from))
 }

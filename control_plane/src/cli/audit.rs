@@ -33,7 +33,9 @@ impl Audit {
             return print_json(&entries);
         }
 
-        if let Some(name) = options.named_project().filter(|_| entries.is_empty()) {
+        if entries.is_empty()
+            && let Some(name) = options.named_project()
+        {
             warn(format_args!("no entry names a project '{name}'"));
         }
         let rows = entries.into_iter().map(

@@ -171,7 +171,8 @@ impl Branch {
                 without_script,
                 settings,
             } => {
-                let (name, at) = (options.branch(&name), At::read(at.as_deref())?);
+                let name = options.branch(&name);
+                let at = At::read(at.as_deref())?;
                 let new = NewBranch {
                     new_passwords,
                     schema_only,
@@ -458,7 +459,8 @@ fn set(
     confirm_for(session, name, options, || loss_by_settings(session, name, settings))?;
 
     if let Some(protected) = protected {
-        let (path, body) = (format!("{path}/protection"), Protection { protected });
+        let path = format!("{path}/protection");
+        let body = Protection { protected };
         session.wait(session.api.put::<BranchRecord>(&path, &body))?;
         say(format!("Branch '{name}' is {}protected.", if protected { "" } else { "not " }))?;
     }
@@ -482,7 +484,8 @@ fn set(
     if let Some(Choice(seconds)) = settings.history {
         let set: History =
             session.wait(session.api.put(&format!("{path}/history"), &SetHistory { seconds }))?;
-        let (period, oldest) = (duration::in_words(set.seconds), space::oldest_moment(&set));
+        let period = duration::in_words(set.seconds);
+        let oldest = space::oldest_moment(&set);
         say(format!(
             "Branch '{name}' keeps {period} of history. Its oldest moment now is {oldest}."
         ))?;

@@ -33,7 +33,8 @@ pub struct Script {
 impl Script {
     /// Runs the subcommand.
     pub fn run(self, session: &Session, options: &Options) -> anyhow::Result<()> {
-        let (name, is_change) = (&self.name, self.file.is_some());
+        let name = &self.name;
+        let is_change = self.file.is_some();
         let path = format!("{}/branch-script", project_path(name)?);
         if self.remove {
             session.wait(session.api.delete(&path))?;

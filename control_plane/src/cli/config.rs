@@ -62,12 +62,10 @@ impl Config {
             return print_json(&changed);
         }
 
-        let (name, whom) = (
-            &change.name,
-            change
-                .branch
-                .map_or_else(|| format!("the project '{project}'"), |branch| format!("'{branch}'")),
-        );
+        let name = &change.name;
+        let whom = change
+            .branch
+            .map_or_else(|| format!("the project '{project}'"), |branch| format!("'{branch}'"));
         match (&change.value, &changed.previous) {
             (Some(value), _) => print(format_args!("{name} is {value} for {whom}."))?,
             (None, Some(previous)) => {

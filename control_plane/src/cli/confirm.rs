@@ -47,7 +47,8 @@ pub fn shorter_history(whom: &str, old: u64, new: u64) -> Option<String> {
     if new >= old {
         return None;
     }
-    let (old, new) = (duration::in_words(old), duration::in_words(new));
+    let old = duration::in_words(old);
+    let new = duration::in_words(new);
     Some(format!(
         "This shortens the history of {whom} from {old} to {new}. Older moments are deleted for \
          good: they cannot be read or restored."

@@ -51,7 +51,8 @@ impl Database {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let path = |on: OnBranch, name: Option<&str>| on.path(options, "databases", name);
-        let (api, is_deleted) = (&session.api, matches!(self, Database::Delete { .. }));
+        let api = &session.api;
+        let is_deleted = matches!(self, Database::Delete { .. });
         let database: databases::Database = match self {
             Database::List(on) => {
                 return list(&session.wait(api.get::<Vec<_>>(&path(on, None)?, &[]))?, options);

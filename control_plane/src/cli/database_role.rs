@@ -79,8 +79,8 @@ impl DatabaseRole {
                 );
             }
             DatabaseRole::Create { role, no_login } => {
-                let (path, new) =
-                    (role.on.path(options, "roles", None)?, NewRole { name: role.name, no_login });
+                let path = role.on.path(options, "roles", None)?;
+                let new = NewRole { name: role.name, no_login };
                 (session.wait(api.post(&path, &new))?, "made")
             }
             DatabaseRole::Password(role) => {

@@ -227,7 +227,8 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
 
 /// Reads the catalog as a start would, and writes nothing.
 fn check_store(cluster: &Cluster) -> Outcome {
-    let (url, tenant_id) = (&cluster.settings.object_store, cluster.settings.tenant_id);
+    let url = &cluster.settings.object_store;
+    let tenant_id = cluster.settings.tenant_id;
     let guard = Guard::new(&tenant_id.to_string(), &cluster.dir.join(guard::VERSION_FILE));
     let read = async {
         let bucket = bucket::open(url).await?;

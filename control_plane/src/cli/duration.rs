@@ -73,7 +73,8 @@ pub fn span(text: &str) -> Result<Span, String> {
 fn has_ambiguous_comma(text: &str) -> bool {
     let is_digit = |letter: char| letter.is_ascii_digit();
     text.match_indices(',').any(|(at, _)| {
-        let (before, after) = (&text[..at], &text[at + 1..]);
+        let before = &text[..at];
+        let after = &text[at + 1..];
         let is_in_clock = before.trim_end_matches(is_digit).ends_with(':');
         let digits_after = after.len() - after.trim_start_matches(is_digit).len();
         before.ends_with(is_digit) && digits_after == 3 && !is_in_clock

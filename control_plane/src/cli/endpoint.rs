@@ -215,7 +215,8 @@ pub fn start(
     branch: &str,
     kind: EndpointKind,
 ) -> anyhow::Result<EndpointRecord> {
-    let (path, is_replica) = (path_among("endpoints", branch)?, kind == EndpointKind::Replica);
+    let path = path_among("endpoints", branch)?;
+    let is_replica = kind == EndpointKind::Replica;
     let endpoint = change(session, &path, "start", &format!("replica={is_replica}"))?;
     ensure!(
         endpoint.state != EndpointState::Stopped,

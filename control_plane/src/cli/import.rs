@@ -68,7 +68,8 @@ fn parse(url: &str) -> anyhow::Result<Address> {
 impl Import {
     /// Returns once the project can have branches.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
-        let (project, session) = (named_project(options)?, Session::open(options)?);
+        let project = named_project(options)?;
+        let session = Session::open(options)?;
         let complete = |source: &String| match address::is_url(source) {
             true => address::with_variables(source, |name| std::env::var(name).ok()),
             false => source.clone(),
@@ -159,10 +160,8 @@ impl Promote {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let project = self.name.as_deref().map_or_else(|| named_project(options), Ok)?;
         let session = Session::open(options)?;
-        let (path, how) = (
-            format!("{}/promote", project_path(project)?),
-            promotion::Promote { force: self.force },
-        );
+        let path = format!("{}/promote", project_path(project)?);
+        let how = promotion::Promote { force: self.force };
         let promoted: Promoted = session.wait(session.api.post(&path, &how))?;
         if options.json {
             return print_json(&promoted);

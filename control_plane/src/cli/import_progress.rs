@@ -33,7 +33,8 @@ fn is_settled(info: &ImportInfo, waited: Duration) -> bool {
 
 /// Shows the progress of a project's copy until that has ended.
 pub fn await_copy(session: &Session, project: &str, no_wait: bool) -> anyhow::Result<ImportInfo> {
-    let (path, display) = (format!("{}/import", project_path(project)?), Display::new()?);
+    let path = format!("{}/import", project_path(project)?);
+    let display = Display::new()?;
     let mut info: ImportInfo = session.wait(session.api.get(&path, &[]))?;
     if !no_wait {
         let settling = await_settled(session, &path, info, &display);
@@ -57,10 +58,13 @@ async fn await_settled(
     mut info: ImportInfo,
     display: &Display,
 ) -> anyhow::Result<ImportInfo> {
-    let (began_at, mut told) = (Instant::now(), None);
-    let (mut asked_at, mut answered_at) = (began_at, began_at);
+    let began_at = Instant::now();
+    let mut told = None;
+    let mut asked_at = began_at;
+    let mut answered_at = began_at;
     while !is_settled(&info, began_at.elapsed()) {
-        let (progress, words) = (info.progress.clone().unwrap_or_default(), in_words(&info));
+        let progress = info.progress.clone().unwrap_or_default();
+        let words = in_words(&info);
         ensure!(!is_stopped(&info), words);
         display.update(progress.copied_bytes, progress.total_bytes, &words);
         if progress.is_resumed && progress.trouble.is_none() && told.take().is_some() {

@@ -24,8 +24,8 @@ pub fn is_stopped(info: &ImportInfo) -> bool {
 pub fn in_words(info: &ImportInfo) -> String {
     let ImportInfo { project, state, source, progress, .. } = info;
     let is_by_command = source.is_none();
-    let (source, progress) =
-        (source.as_deref().unwrap_or("its files"), progress.clone().unwrap_or_default());
+    let source = source.as_deref().unwrap_or("its files");
+    let progress = progress.clone().unwrap_or_default();
     let has_reported = Progress { trouble: None, ..progress.clone() } != Progress::default();
     let trouble =
         progress.trouble.as_ref().map(|trouble| format!(": {trouble}")).unwrap_or_default();

@@ -98,9 +98,10 @@ pub struct NodeFile {
 impl Join {
     /// Returns once the roster has the node, and its folder has its file.
     pub async fn run(self, options: &Options) -> anyhow::Result<()> {
-        let (dir, url) =
-            (std::path::absolute(&options.dir)?, object_store_url(&self.object_store)?);
-        let (name, (new, ticket)) = (&self.name, self.node(&dir));
+        let dir = std::path::absolute(&options.dir)?;
+        let url = object_store_url(&self.object_store)?;
+        let name = &self.name;
+        let (new, ticket) = self.node(&dir);
         let own =
             NodeFile { name: name.clone(), object_store: url.clone(), dir: dir.clone(), ticket };
         let text = self.checked_text(&own)?;
@@ -117,7 +118,9 @@ impl Join {
             self.await_first_node(&store, &new, &url).await?;
             let checked = store.get();
             self.check_other_nodes(&checked, &new, &own).await?;
-            if let Some(copy) = copy.filter(|_| checked.named(name).is_err()) {
+            if checked.named(name).is_err()
+                && let Some(copy) = copy
+            {
                 check_return(copy, &store, &new, &dir).await?;
                 empty_folder(&dir, name)?;
             }
@@ -145,7 +148,8 @@ impl Join {
     fn checked_text(&self, own: &NodeFile) -> anyhow::Result<String> {
         let mut text = format!("{HEADING}{}", toml::to_string(own)?);
         let Some(file) = &self.settings else { return Ok(text) };
-        let (keys, added_lines) = (wire::text_file::read(file), text.lines().count());
+        let keys = wire::text_file::read(file);
+        let added_lines = text.lines().count();
         text += &keys.with_context(|| format!("cannot read {}", file.display()))?;
 
         let toml = Toml { file: file.clone(), text, added_lines };
@@ -377,8 +381,9 @@ mod tests {
 
     /// Why the node n4 may not empty its folder after `removal`, whether or not it has seen that.
     async fn refusal(removal: fn(&mut Vec<NodeEntry>)) -> Option<String> {
-        let (dir, before, new) =
-            (tempfile::tempdir().unwrap(), roster_of(4), new_node("n4", "host4"));
+        let dir = tempfile::tempdir().unwrap();
+        let before = roster_of(4);
+        let new = new_node("n4", "host4");
         let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
         RosterStore::create(&*bucket, &before).await.unwrap();
         let store = RosterStore::find(bucket).await.unwrap();

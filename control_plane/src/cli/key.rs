@@ -133,9 +133,12 @@ async fn change(
     };
     let started = Instant::now();
     let waiting = async || {
-        Ok(behind(&*store.refresh().await?)
-            .filter(|_| started.elapsed() < NODE_TIMEOUT)
-            .map(|names| format!("waiting for {names}")))
+        let names = behind(&*store.refresh().await?);
+        Ok(if started.elapsed() < NODE_TIMEOUT {
+            names.map(|names| format!("waiting for {names}"))
+        } else {
+            None
+        })
     };
     await_nodes(options, waiting).await?;
 

@@ -33,7 +33,8 @@ impl Logs {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let path = format!("{}/log", path_among("endpoints", &options.branch(&self.branch))?);
-        let (mut after, mut has_warned) = (None, false);
+        let mut after = None;
+        let mut has_warned = false;
 
         loop {
             let mut query =

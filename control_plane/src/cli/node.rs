@@ -297,7 +297,7 @@ impl Add {
         let object_store = object_store_url(&self.object_store)?;
         let store = find_roster(&object_store).await?;
         let roster = store.get();
-        let former = roster.named(&name).ok().filter(|_| replace);
+        let former = if replace { roster.named(&name).ok() } else { None };
 
         let dir = folder_for(&name, former, &roster, options)?;
         let roles = match former {
@@ -337,7 +337,8 @@ impl Add {
         if options.json {
             return print_json(&serde_json::json!({ "node": NodeInfo::of(&node), "config": text }));
         }
-        let (address, roles) = (&node.address, names(&NodeInfo::of(&node)));
+        let address = &node.address;
+        let roles = names(&NodeInfo::of(&node));
         print(format_args!(
             "# The node at {address}, as {roles}. Run it there: varve node --config FILE\n{}",
             text.trim_end()

@@ -33,7 +33,8 @@ impl Display {
 
     /// `line` says the same in words.
     pub fn update(&self, copied_bytes: u64, total_bytes: u64, line: &str) {
-        let (bar, now) = (&self.bar, Instant::now());
+        let bar = &self.bar;
+        let now = Instant::now();
         if copied_bytes < total_bytes {
             if bar.is_hidden() {
                 bar.reset();

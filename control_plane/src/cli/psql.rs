@@ -322,7 +322,8 @@ fn start_within_reach(
     branch: &str,
     kind: EndpointKind,
 ) -> anyhow::Result<Option<OwnRelay>> {
-    let (cluster, mut deadline) = (session.cluster()?, None);
+    let cluster = session.cluster()?;
+    let mut deadline = None;
     loop {
         let node = endpoint::start(session, branch, kind)?.node;
         let Some(node) = node.filter(|node| Some(node) != cluster.settings.node.as_ref()) else {

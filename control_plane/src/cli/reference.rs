@@ -102,9 +102,11 @@ fn row(argument: &Arg) -> String {
             .and_then(<[_]>::first)
             .map_or_else(|| argument.get_id().as_str().to_uppercase(), ToString::to_string);
         let is_optional = argument.is_positional() && !argument.is_required_set();
-        match words.last_mut().filter(|_| argument.is_require_equals_set()) {
-            Some(option) => *option = format!("{option}[={value}]"),
-            None => words.push(if is_optional { format!("[{value}]") } else { value }),
+        match words.last_mut() {
+            Some(option) if argument.is_require_equals_set() => {
+                *option = format!("{option}[={value}]")
+            }
+            _ => words.push(if is_optional { format!("[{value}]") } else { value }),
         }
 
         let choices = argument.get_possible_values();

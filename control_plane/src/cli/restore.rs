@@ -164,7 +164,8 @@ async fn inspect(url: &str, tenant: Option<TenantId>) -> anyhow::Result<StoredCl
 /// Fails if the cluster's objects change while they are watched. Nodes of `varve node` write even
 /// when idle, and a safekeeper renews its registration after each minute in which it got WAL.
 async fn refuse_if_running(url: &str, tenant_id: TenantId) -> anyhow::Result<()> {
-    let (bucket, folder) = (bucket::open(url).await?, format!("{tenant_id}/"));
+    let bucket = bucket::open(url).await?;
+    let folder = format!("{tenant_id}/");
     let roster = RosterStore::of_tenant(bucket.clone(), tenant_id).await.map(|store| store.get());
     let has_nodes = roster.is_ok_and(|roster| roster.nodes.len() > 1);
     let time = if has_nodes { WATCH_TIME } else { ONE_MACHINE_WATCH_TIME };
@@ -173,7 +174,8 @@ async fn refuse_if_running(url: &str, tenant_id: TenantId) -> anyhow::Result<()>
         time.as_secs()
     ));
 
-    let (before, deadline) = (bucket.sizes(&folder).await?, Instant::now() + time);
+    let before = bucket.sizes(&folder).await?;
+    let deadline = Instant::now() + time;
     while Instant::now() < deadline {
         tokio::time::sleep(WATCH_TIME / 4).await;
         ensure!(
@@ -351,7 +353,8 @@ fn set_new_password(
             continue;
         }
         has_main |= branch.name == MAIN;
-        let (awaits_masking, name) = (branch.awaits_masking(), branch.name);
+        let awaits_masking = branch.awaits_masking();
+        let name = branch.name;
         if awaits_masking {
             warn(format_args!(
                 "'{name}' keeps the old password, since it stays closed until a start has made \

@@ -50,7 +50,8 @@ fn follow(session: &Session, mut scrub: scrub::Scrub) -> anyhow::Result<scrub::S
         if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
     bar.set_style(ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left")?);
 
-    let (mut answered_at, mut told) = (Instant::now(), None);
+    let mut answered_at = Instant::now();
+    let mut told = None;
     while scrub.is_running {
         std::thread::sleep(POLL_INTERVAL);
         let poll = async {
@@ -83,7 +84,8 @@ fn describe(scrub: &scrub::Scrub) -> anyhow::Result<()> {
         }
     }
 
-    let (objects, bytes) = (scrub.objects, BinaryBytes(scrub.bytes));
+    let objects = scrub.objects;
+    let bytes = BinaryBytes(scrub.bytes);
     let finished_at = scrub.finished_at.and_then(|at| Timestamp::from_second(at as i64).ok());
     let state = match finished_at {
         _ if scrub.is_running => {
@@ -92,7 +94,8 @@ fn describe(scrub: &scrub::Scrub) -> anyhow::Result<()> {
         Some(at) => format!("The scrub that ended at {at} has read {objects} objects, {bytes}"),
         None => return print("No scrub has run yet. 'varve scrub' runs one now."),
     };
-    let (damaged, repaired) = (scrub.damaged.len(), scrub.repaired.len());
+    let damaged = scrub.damaged.len();
+    let repaired = scrub.repaired.len();
     print(format_args!("{state}: {damaged} damaged, {repaired} repaired."))?;
 
     if let Some(trouble) = &scrub.trouble {

@@ -52,7 +52,8 @@ impl Store {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let Store::Move { object_store } = self;
         let cluster = Cluster::open_as_edited(&options.dir)?;
-        let (old, new) = (cluster.settings.object_store.clone(), object_store_url(&object_store)?);
+        let old = cluster.settings.object_store.clone();
+        let new = object_store_url(&object_store)?;
         let marker = cluster.dir.join(MOVING_FILE);
         ensure!(
             old != new,
@@ -121,8 +122,8 @@ impl Store {
 /// While the cluster runs, it may delete an object that was listed. Once it `is_stopped`, every
 /// object must arrive.
 async fn copy(cluster: &Cluster, url: &str, is_stopped: bool) -> anyhow::Result<u64> {
-    let (source, target) =
-        (bucket::open(&cluster.settings.object_store).await?, bucket::open(url).await?);
+    let source = bucket::open(&cluster.settings.object_store).await?;
+    let target = bucket::open(url).await?;
     let tenant_id = cluster.settings.tenant_id;
 
     // An unmounted store would look like one whose objects are all deleted.

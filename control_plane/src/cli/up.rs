@@ -198,7 +198,7 @@ impl Up {
         let spinner = ProgressBar::new_spinner();
         spinner.enable_steady_tick(Duration::from_millis(100));
         let has_retention_in_file = cluster.settings.profile().has_retention_in_file;
-        if let Some(seconds) = self.history.filter(|_| has_retention_in_file) {
+        if has_retention_in_file && let Some(seconds) = self.history {
             cluster.set_history(seconds)?;
         }
 
@@ -212,7 +212,7 @@ impl Up {
             report,
             session.api.post("/v1/up?only_active=true", &()),
         ))?;
-        if let Some(seconds) = self.history.filter(|_| !has_retention_in_file) {
+        if !has_retention_in_file && let Some(seconds) = self.history {
             session.block_on(session.api.put::<Period>("/v1/history", &Period { seconds }))?;
         }
         // Each control plane of this version keeps a copy of the roster.
@@ -279,7 +279,9 @@ impl Up {
     /// address that it has may be gone, or it may be unable to start without one.
     fn start_control_plane(&self, cluster: Cluster) -> anyhow::Result<Session> {
         let address = self.new_address(&cluster);
-        if let Some(address) = address.filter(|_| cluster.settings.address.is_some()) {
+        if cluster.settings.address.is_some()
+            && let Some(address) = address
+        {
             return restart_with_address(&cluster, address);
         }
 

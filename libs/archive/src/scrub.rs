@@ -32,7 +32,9 @@ impl Archive {
     /// Checks all copies of a segment, or its pieces if there is no copy. Damaged copies are
     /// removed if another one is intact, so a crash at any point leaves that one.
     pub async fn scrub(&self, segment: Segment) -> Result<Checked, ArchiveError> {
-        let (mut bytes, mut has_intact_copy, mut damaged) = (0, false, Vec::new());
+        let mut bytes = 0;
+        let mut has_intact_copy = false;
+        let mut damaged = Vec::new();
         for copy in self.copies(segment.timeline_id, &segment.name()).await? {
             bytes += copy.compressed_bytes.unwrap_or(segment.size.into());
             match copy.get(&*self.bucket, &[], segment.size as usize).await {

@@ -353,7 +353,8 @@ async fn each_of_300_flipped_bytes_is_found_unless_the_wal_is_the_same_and_none_
     use bucket::checked::Verdict;
     use rand::{Rng as _, SeedableRng as _};
 
-    let (store, wal) = (Store::filled().await, wal());
+    let store = Store::filled().await;
+    let wal = wal();
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     let mut found = 0;
     for _ in 0..300 {

@@ -395,10 +395,12 @@ async fn a_put_removes_what_failed_ones_have_left() {
 
 #[tokio::test]
 async fn a_folder_takes_a_file_whole_or_not_at_all() {
-    let (dir, mut file) = (tempfile::tempdir().unwrap(), tempfile::tempfile().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut file = tempfile::tempfile().unwrap();
     let content = Vec::from_iter((0..200_000_u32).flat_map(u32::to_le_bytes));
     std::io::Write::write_all(&mut file, &content).unwrap();
-    let (folder, file) = (Folder::open(dir.path()).await.unwrap(), Arc::new(file));
+    let folder = Folder::open(dir.path()).await.unwrap();
+    let file = Arc::new(file);
     let put = |len| folder.put_file_if_absent("file", file.clone(), len);
 
     assert_eq!(put(800_001).await, Ok(None), "it is too short");

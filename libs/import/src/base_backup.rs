@@ -67,14 +67,16 @@ impl BaseBackup {
 
         let Answer::Row(start) = client.answer().await? else { bail!("the backup has no start") };
         let (start_lsn, timeline) = position(start)?;
-        let (mut total_bytes, mut parts) = (0, VecDeque::new());
+        let mut total_bytes = 0;
+        let mut parts = VecDeque::new();
         while let Answer::Row(tablespace) = client.answer().await? {
             let [oid, _, kilobytes] = columns(tablespace)?;
             total_bytes += kilobytes.parse::<u64>().unwrap_or_default() << 10;
             parts.extend((!oid.is_empty()).then(|| files::tablespace(&oid)));
         }
         client.reserve(READ_BYTES);
-        let (done_bytes, archive) = (0, None);
+        let done_bytes = 0;
+        let archive = None;
         Ok(BaseBackup {
             client,
             major,
@@ -118,7 +120,8 @@ impl BaseBackup {
                 self.archive = Some(TarStream::new(&take_string(&mut message)?, self.major));
             }
             b'd' => {
-                let (archive, mut parts) = (self.archive.as_mut(), Vec::new());
+                let archive = self.archive.as_mut();
+                let mut parts = Vec::new();
                 archive
                     .context("the backup has data before an archive")?
                     .feed(&message, &mut parts)?;

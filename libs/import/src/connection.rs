@@ -76,7 +76,8 @@ pub async fn choose(address: &Address, system_id: u64) -> anyhow::Result<Host> {
             .enumerate()
             .map(async |(place, address)| (place, Box::pin(ask_host(address)).await)),
     );
-    let (mut hosts, mut failure) = (Vec::new(), None);
+    let mut hosts = Vec::new();
+    let mut failure = None;
     let mut deadline = Instant::now() + CONNECT_TIMEOUT + QUERY_TIMEOUT;
     while let Ok(Some((place, answer))) = timeout_at(deadline, asked.next()).await {
         match answer {
@@ -122,7 +123,9 @@ fn join_failures(first: Option<anyhow::Error>, second: anyhow::Error) -> anyhow:
 
 /// Connects to the first host that lets us in.
 pub async fn connect(address: &Address, purpose: Purpose<'_>) -> Result<Client, NoConnection> {
-    let (mut reasons, mut is_alive, mut is_open) = (Vec::new(), false, false);
+    let mut reasons = Vec::new();
+    let mut is_alive = false;
+    let mut is_open = false;
     for (host, port) in &address.hosts {
         let mut has_answered = false;
         let logging_in = log_in(address, (host, *port), purpose, &mut has_answered);

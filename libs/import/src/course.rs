@@ -85,7 +85,8 @@ mod tests {
     use super::*;
 
     fn at(timeline: u32, flush_lsn: u64, history: &str) -> Identity {
-        let (timeline, history) = (PgTimelineId(timeline), parse_history(history).unwrap());
+        let timeline = PgTimelineId(timeline);
+        let history = parse_history(history).unwrap();
         Identity { system_id: 7, timeline, flush_lsn: Lsn(flush_lsn), history }
     }
 

@@ -178,7 +178,8 @@ mod tests {
         let tar = tar.into_inner().unwrap();
 
         for step in [1, 511, 512, 5000, tar.len()] {
-            let (mut stream, mut parts) = (TarStream::new("base.tar", Major::V17), Vec::new());
+            let mut stream = TarStream::new("base.tar", Major::V17);
+            let mut parts = Vec::new();
             tar.chunks(step).for_each(|bytes| stream.feed(bytes, &mut parts).unwrap());
             let found = parts.iter().map(|part| (&*part.path, part.bytes.len(), part.is_last));
             let wanted = [

@@ -81,7 +81,8 @@ pub struct Folder {
 impl Index {
     fn add_file(&mut self, path: String, file: PathBuf) -> anyhow::Result<()> {
         let metadata = file.metadata()?;
-        let (len, version) = (metadata.len(), version(&metadata));
+        let len = metadata.len();
+        let version = version(&metadata);
         self.files.insert(path, Place { file, offset: 0, len, version });
         Ok(())
     }
@@ -113,14 +114,16 @@ impl Index {
 
     fn add_tar(&mut self, opened: File, file: &Path, prefix: &str) -> anyhow::Result<()> {
         let metadata = opened.metadata()?;
-        let (version, mut end) = (version(&metadata), 0);
+        let version = version(&metadata);
+        let mut end = 0;
         let mut archive = tar::Archive::new(opened);
         for entry in archive.entries_with_seek()? {
             let entry = entry?;
             let path =
                 format!("{prefix}{}", entry.path()?.to_string_lossy().trim_start_matches("./"));
             ensure!(!entry.header().entry_type().is_gnu_sparse(), "{path} is sparse");
-            let (offset, len) = (entry.raw_file_position(), entry.size());
+            let offset = entry.raw_file_position();
+            let len = entry.size();
             end = offset.saturating_add(len);
             if entry.header().entry_type().is_file() {
                 self.files.insert(path, Place { file: file.into(), offset, len, version });
@@ -208,7 +211,8 @@ impl Folder {
             path.display()
         );
 
-        let (label, checkpoint) = (index.text("backup_label"), &control.check_point);
+        let label = index.text("backup_label");
+        let checkpoint = &control.check_point;
         let (start_lsn, timeline) = match &label {
             Some(label) => {
                 ensure!(
@@ -291,7 +295,8 @@ impl Folder {
     fn scan_wal(&mut self, start_lsn: Lsn) -> anyhow::Result<bool> {
         let mut decoder =
             StreamDecoder::new(self.start.lsn, self.control.segment_size()).of(self.control.major);
-        let (mut read_lsn, mut has_end_record) = (self.start.lsn, false);
+        let mut read_lsn = self.start.lsn;
+        let mut has_end_record = false;
         loop {
             match decoder.next() {
                 Ok(Some(record)) => {
@@ -374,7 +379,7 @@ impl Folder {
         let options = self.index.text("postmaster.opts").unwrap_or_default();
         let named = options.split('"').find_map(|word| word.strip_prefix("config_file="));
         let is_inside = self.index.files.contains_key(CONFIGURATION_FILE);
-        named.filter(|_| !is_inside).unwrap_or(CONFIGURATION_FILE).into()
+        if is_inside { CONFIGURATION_FILE } else { named.unwrap_or(CONFIGURATION_FILE) }.into()
     }
 
     /// A file of its configuration, inside it or at an absolute path.
@@ -467,7 +472,8 @@ mod tests {
 
     #[test]
     fn a_file_that_has_changed_since_it_was_listed_is_not_read() {
-        let (dir, mut index) = (tempfile::tempdir().unwrap(), Index::default());
+        let dir = tempfile::tempdir().unwrap();
+        let mut index = Index::default();
         let file = File::create(dir.path().join("a")).unwrap();
         file.write_all_at(b"old", 0)
             .and_then(|()| file.set_modified(std::time::UNIX_EPOCH))
@@ -481,13 +487,14 @@ mod tests {
 
     #[test]
     fn a_tar_file_is_refused_wherever_it_is_cut_off() {
-        let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_ustar());
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_ustar();
         header.set_size(600);
         for name in ["a", "b"] {
             archive.append_data(&mut header, name, &[7; 600][..]).unwrap();
         }
-        let (bytes, file) =
-            (archive.into_inner().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let bytes = archive.into_inner().unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
         let is_taken = |len: usize| {
             fs::write(&file, &bytes[..len]).unwrap();
             Index::default().add_archive(file.path(), "").is_ok()

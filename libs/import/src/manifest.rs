@@ -55,7 +55,8 @@ impl Manifest {
             return Ok(None);
         }
         let files = document.files.into_iter().filter_map(|entry| {
-            let digits = entry.checksum.filter(|_| entry.algorithm.as_deref() == Some("CRC32C"));
+            let digits =
+                if entry.algorithm.as_deref() == Some("CRC32C") { entry.checksum } else { None };
             let printed = digits.and_then(|digits| u32::from_str_radix(&digits, 16).ok());
             // Postgres prints the bytes in the order in which they lie in memory.
             Some((entry.path?, (entry.size, printed.map(u32::from_be))))

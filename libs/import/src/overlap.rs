@@ -72,7 +72,10 @@ impl Overlap {
     pub fn new(wal: &Bytes, to: Lsn, end: Boundary, segment_size: u32) -> Overlap {
         let at = Lsn(to.0 - wal.len() as u64);
         let last = boundary_before(end.prev_record_lsn, segment_size);
-        let Some(before) = last.checked_sub(at).filter(|_| last < to) else {
+        if last >= to {
+            return Overlap::none(end.lsn);
+        }
+        let Some(before) = last.checked_sub(at) else {
             return Overlap::none(end.lsn);
         };
         let start = first_of_records(at, &wal.slice(..before as usize), segment_size);
@@ -142,7 +145,8 @@ mod tests {
             segment_size: SIZE,
             major: Major::V17,
         };
-        let (mut writer, mut prev_record_lsn) = (WalWriter::new(identity, START, Lsn(8)), Lsn(8));
+        let mut writer = WalWriter::new(identity, START, Lsn(8));
+        let mut prev_record_lsn = Lsn(8);
         for (len, letter) in messages {
             let message = NewRecord::message("test", &vec![*letter; *len]);
             prev_record_lsn = writer.append(&message).unwrap();
@@ -163,7 +167,8 @@ mod tests {
         assert!(wal.len() as u64 <= 2 * COMPARED_BYTES);
 
         let mut overlap = Overlap::new(&wal, range.end, *end, SIZE);
-        let (mut at, mut new) = (overlap.start(), Vec::new());
+        let mut at = overlap.start();
+        let mut new = Vec::new();
         for piece in theirs[offset(at)..].chunks(100_000) {
             new.push(overlap.pass(at, theirs.slice_ref(piece))?);
             at.0 += piece.len() as u64;

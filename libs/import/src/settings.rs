@@ -110,7 +110,8 @@ fn parse_line(line: &str) -> Option<(String, String)> {
         let value = rest.split(['#', ' ', '\t']).next()?;
         return Some((name.to_ascii_lowercase(), value.into()));
     };
-    let (mut value, mut letters) = (String::new(), quoted.chars().peekable());
+    let mut value = String::new();
+    let mut letters = quoted.chars().peekable();
     loop {
         value.push(match letters.next()? {
             '\'' if letters.next_if_eq(&'\'').is_none() => break,
@@ -138,8 +139,8 @@ mod tests {
             "d/1.conf" => Some("b = 2\nc = 'a\\'#'\nd = 'open".into()),
             _ => Some("b = never".into()),
         };
-        let (list, mut found) =
-            (|_: &Path| vec!["d/1.conf".into(), "d/2.old".into()], Settings::new());
+        let list = |_: &Path| vec!["d/1.conf".into(), "d/2.old".into()];
+        let mut found = Settings::new();
         read_file(Path::new("main.conf"), &read, &list, 0, &mut found).unwrap();
         assert_eq!(format!("{found:?}"), r#"{"b": "2", "c": "a'#", "timezone": "It's"}"#);
     }

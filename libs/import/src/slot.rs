@@ -164,7 +164,9 @@ impl Slot {
             useless += &format!(" OR NOT temporary OR {end} - restart_lsn > {HELD_BYTES_MAX}");
         }
 
-        let (name, is_temporary, own) = (&self.name, !self.is_lasting, self.own_row());
+        let name = &self.name;
+        let is_temporary = !self.is_lasting;
+        let own = self.own_row();
         let sql = format!(
             "SELECT pg_drop_replication_slot(slot_name) {own} AND ({useless}); \
              SELECT pg_create_physical_replication_slot('{name}', true, {is_temporary}) \

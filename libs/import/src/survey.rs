@@ -236,7 +236,8 @@ async fn open_for_dump(address: &Address) -> anyhow::Result<Client> {
 /// another.
 pub async fn check_for_dump(address: &Address) -> anyhow::Result<(u32, String)> {
     let mut client = open_for_dump(address).await?;
-    let (user, role) = (&address.user, address.user.replace('"', "\"\""));
+    let user = &address.user;
+    let role = address.user.replace('"', "\"\"");
     let mut lacks = Vec::new();
     for [table, has_row_security] in rows(&mut client, UNREADABLE).await? {
         lacks.push(match has_row_security.as_str() {

@@ -71,7 +71,8 @@ impl ServerCertVerifier for Verifier {
         if let Some(authorities) = &self.authorities {
             // A self-signed certificate is mostly marked as an authority, and is its own.
             let is_named = authorities.iter().any(|authority| authority == own);
-            let (own, all) = (ParsedCertificate::try_from(own)?, self.algorithms.all);
+            let own = ParsedCertificate::try_from(own)?;
+            let all = self.algorithms.all;
             if !is_named {
                 let mut store = RootCertStore::empty();
                 store.add_parsable_certificates(authorities.iter().cloned());

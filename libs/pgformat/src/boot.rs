@@ -99,7 +99,8 @@ pub fn segment_pieces(identity: WalIdentity, at: Lsn, stream: &[u8]) -> Vec<Segm
     }
 
     // The stream itself, split at segment boundaries.
-    let (mut at, mut rest) = (at, stream);
+    let mut at = at;
+    let mut rest = stream;
     while !rest.is_empty() {
         let room = segment::round_up(Lsn(at.0 + 1), size).0 - at.0;
         let (here, later) = rest.split_at(rest.len().min(room as usize));

@@ -23,10 +23,14 @@ pub enum Flaw {
 
 /// The statements of `script`, without empty ones.
 pub fn statements(script: &str) -> Vec<Statement> {
-    let (mut all, mut current) = (Vec::new(), None::<Statement>);
+    let mut all = Vec::new();
+    let mut current = None::<Statement>;
     // A semicolon ends nothing within parentheses, or within the BEGIN ATOMIC of a function.
-    let (mut parentheses, mut blocks) = (0_usize, 0_usize);
-    let (mut rest, mut line, mut previous) = (script, 1, "");
+    let mut parentheses = 0_usize;
+    let mut blocks = 0_usize;
+    let mut rest = script;
+    let mut line = 1;
+    let mut previous = "";
     let mut is_certain = true;
 
     while !rest.is_empty() {
@@ -94,7 +98,8 @@ fn token_len(text: &str) -> Option<usize> {
 }
 
 fn comment_len(text: &[u8]) -> Option<usize> {
-    let (mut len, mut depth) = (2, 1_usize);
+    let mut len = 2;
+    let mut depth = 1_usize;
     while depth > 0 {
         match text.get(len..len + 2)? {
             b"/*" => (len, depth) = (len + 2, depth + 1),

@@ -55,7 +55,8 @@ impl Relay {
         // The semaphore is never closed.
         while let Ok(turn) = handshakes.clone().acquire_owned().await {
             let stream = accept(&listener).await;
-            let (relay, own) = (self.clone(), own.clone());
+            let relay = self.clone();
+            let own = own.clone();
             tokio::spawn(async move {
                 let greeted = timeout(HANDSHAKE_TIMEOUT, relay.greet(stream)).await;
                 drop(turn);

@@ -237,7 +237,9 @@ impl Relay {
             // Logging in is the service's business.
             let Accepted { socket, peer, .. } = listener.accept().await;
             let client = Client { socket, is_direct: matches!(peer, listener::Peer::Direct(_)) };
-            let (relay, service, openings) = (self.clone(), service.clone(), openings.clone());
+            let relay = self.clone();
+            let service = service.clone();
+            let openings = openings.clone();
             tokio::spawn(async move {
                 if openings.is_none() || has_spoken(&client.socket, time_limit).await {
                     relay.carry(client, service, time_limit, openings).await;

@@ -217,7 +217,8 @@ async fn start_role(side: Option<Side>) -> Role {
     let mut listener = Listener::bind_with("127.0.0.1:0", &sockets, side).await.expect("a port");
     let target = Target::Unix(sockets.file(listener.address()).expect("a socket file"));
 
-    let (issuer, tenant_id) = (Issuer::generate(), TenantId([1; 16]));
+    let issuer = Issuer::generate();
+    let tenant_id = TenantId([1; 16]);
     let verifier = issuer.verifier(tenant_id);
     let serve = async move |accepted: Accepted| -> Result<(), WireError> {
         let peer = accepted.peer.clone();
@@ -295,7 +296,8 @@ async fn roles_get_a_direct_connection_unless_one_is_of_an_earlier_version() {
         (None, true, [0, 1]),
         (None, false, [1, 0]),
     ] {
-        let (caller, role) = (new_relay(), start_role(side).await);
+        let caller = new_relay();
+        let role = start_role(side).await;
         caller.set_routes(routes_to(role.target.clone().into()));
         if is_remote {
             other_node_with(&role, &caller).await;
@@ -316,7 +318,8 @@ async fn roles_get_a_direct_connection_unless_one_is_of_an_earlier_version() {
 
 #[tokio::test]
 async fn a_direct_connection_needs_a_trusted_node_and_a_token() {
-    let (caller, role) = (new_relay(), start_role(Some(Side::Handover)).await);
+    let caller = new_relay();
+    let role = start_role(Some(Side::Handover)).await;
     let (server, routes) = other_node_with(&role, &caller).await;
     let (address, _sockets) = port_for_roles(&caller).await;
 
@@ -360,7 +363,8 @@ async fn a_role_with_another_key_than_the_node_has_named_gets_no_token() {
 #[tokio::test]
 async fn a_direct_connection_ends_with_its_route_or_with_the_trust_in_its_caller() {
     for case in 0..5 {
-        let (caller, role) = (new_relay(), start_role(Some(Side::Handover)).await);
+        let caller = new_relay();
+        let role = start_role(Some(Side::Handover)).await;
         let (server, routes) = other_node_with(&role, &caller).await;
         if case == 4 {
             caller.set_routes(routes_to(role.target.clone().into()));

@@ -323,7 +323,8 @@ mod tests {
     #[tokio::test]
     async fn a_tail_arrives_in_its_place_however_little_each_write_takes() {
         let (near, far) = tokio::io::duplex(7);
-        let (mut writer, mut reader) = (MessageWriter::new(near), MessageReader::new(far));
+        let mut writer = MessageWriter::new(near);
+        let mut reader = MessageReader::new(far);
         writer.copy_data(b"first");
         writer.put_with_tail(
             b'd',

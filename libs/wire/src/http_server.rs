@@ -47,7 +47,8 @@ pub async fn serve(mut listener: Listener, router: Router, shutdown: Cancellatio
     while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
         let Accepted { socket, peer, login, .. } = accepted;
         let caller = Caller { peer, login: Arc::new(login) };
-        let (router, shutdown) = (router.clone(), shutdown.clone());
+        let router = router.clone();
+        let shutdown = shutdown.clone();
         connections.spawn(boxed_connection(Box::new(socket), caller, router, shutdown));
     }
 
@@ -95,7 +96,8 @@ fn answer(
     let given = request.headers().get(request_id::HEADER).and_then(|id| id.to_str().ok());
     let id = given.and_then(RequestId::parse).unwrap_or_else(RequestId::random);
     let header = HeaderValue::from_str(id.as_str());
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let answering = router.call(request).map(move |Ok(mut response)| {
         let status = response.status().as_u16();
         tracing::debug!(%method, path = uri.path(), status, "answered");

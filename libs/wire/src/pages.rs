@@ -415,7 +415,8 @@ impl Response {
 impl Versions {
     fn decode(mut input: Bytes) -> Result<Versions, MalformedPageMessage> {
         need(&input, 12)?;
-        let (lsn, count) = (Lsn(input.get_u64()), input.get_u32() as usize);
+        let lsn = Lsn(input.get_u64());
+        let count = input.get_u32() as usize;
         if count.checked_mul(8 + BLOCK_SIZE) != Some(input.len()) {
             return Err(MalformedPageMessage("versions and pages do not match"));
         }

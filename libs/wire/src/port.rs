@@ -31,7 +31,8 @@ pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
         .unwrap_or(EPHEMERAL_MIN);
     let end = if ephemeral_min > PORT_MIN + 1000 { ephemeral_min } else { u16::MAX };
 
-    let (mut ports, mut recent) = (Vec::new(), RECENT.lock());
+    let mut ports = Vec::new();
+    let mut recent = RECENT.lock();
     for _ in 0..1000 + 10 * count {
         if ports.len() == count {
             let excess = recent.len().saturating_sub(RECENT_MAX);

@@ -88,7 +88,8 @@ pub struct Access {
 impl Access {
     /// Whether a client may come from `address`.
     pub fn allows(&self, address: IpAddr) -> bool {
-        let (allowed, address) = (&self.allowed_addresses, address.to_canonical());
+        let allowed = &self.allowed_addresses;
+        let address = address.to_canonical();
         allowed.is_empty() || allowed.iter().any(|network| network.contains(&address))
     }
 }
@@ -104,7 +105,8 @@ pub fn parse_network(text: &str) -> Result<IpNet, String> {
 
     // As in Postgres's type cidr: `10.1.2.3/8` may be a slip that admits millions.
     if network.trunc() != network {
-        let (whole, one) = (network.trunc(), network.addr());
+        let whole = network.trunc();
+        let one = network.addr();
         return Err(format!("'{text}' is no network: write {whole}, or {one} for one host"));
     }
     Ok(network)

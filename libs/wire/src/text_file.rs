@@ -146,8 +146,8 @@ fn with_quotes(line: &str) -> Option<String> {
         return None;
     }
     let (key, value) = line.split(" #").next()?.split_once('=')?;
-    let (key, value) =
-        (key.trim(), value.trim().trim_matches(['"', '\'', '“', '”', '„', '‘', '’']));
+    let key = key.trim();
+    let value = value.trim().trim_matches(['"', '\'', '“', '”', '„', '‘', '’']);
 
     let is_setting = !key.is_empty()
         && key

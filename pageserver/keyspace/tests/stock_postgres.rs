@@ -262,7 +262,8 @@ fn the_store_equals_what_crash_recovery_leaves() {
     // writes a checkpoint of its own.
     let found = store.control_file();
     let control = ControlFile::decode(&cluster.read("global/pg_control")).unwrap();
-    let (found_counters, exact) = (found.check_point, control.check_point);
+    let found_counters = found.check_point;
+    let exact = control.check_point;
     assert!((exact.next_xid..exact.next_xid + 128).contains(&found_counters.next_xid));
     assert!(
         (exact.newest_commit_ts_xid..found_counters.next_xid as u32)

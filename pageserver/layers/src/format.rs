@@ -79,7 +79,8 @@ fn hash(key: &[u8; Key::LEN]) -> u64 {
 /// The bits of a filter of `words` words that stand for a key: the word's number, and the bit in
 /// it.
 fn probes(hash: u64, words: usize) -> impl Iterator<Item = (usize, u64)> {
-    let (start, step) = (hash & 0xFFFF_FFFF, (hash >> 32) | 1);
+    let start = hash & 0xFFFF_FFFF;
+    let step = (hash >> 32) | 1;
     (0..FILTER_PROBES).map(move |probe| {
         let bit = (((start + probe * step) & 0xFFFF_FFFF) * (words as u64 * 64)) >> 32;
         ((bit / 64) as usize, 1 << (bit % 64))

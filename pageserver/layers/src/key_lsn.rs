@@ -80,7 +80,8 @@ impl KeyLsn {
 
     /// The span of all versions of its key.
     pub fn key_span(self) -> Span {
-        let (mut first, mut last) = (self, self);
+        let mut first = self;
+        let mut last = self;
         first.0[Key::LEN..].fill(0);
         last.0[Key::LEN..].fill(u8::MAX);
         first..last.next()

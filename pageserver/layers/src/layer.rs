@@ -406,7 +406,8 @@ impl Layer {
 fn part_of(index: &Index, numbers: Range<usize>, fetched: Range<usize>) -> Part {
     let start = index.blocks[numbers.start].range.start;
     let end = index.blocks[numbers.end - 1].range.end.max(start);
-    let (first, last) = (&index.blocks[fetched.start], &index.blocks[fetched.end - 1]);
+    let first = &index.blocks[fetched.start];
+    let last = &index.blocks[fetched.end - 1];
     Part {
         range: start..end,
         request: first.range.start.min(start)..last.range.end.max(end),
@@ -449,7 +450,8 @@ mod tests {
         let bucket = bucket::open(&dir.path().join("store").to_string_lossy()).await.unwrap();
         let config = StorageConfig::new(dir.path().join("local"), TenantId([9; 16]));
         let storage = Storage::open(config, bucket, Arc::new(OnlyWholeValues)).await.unwrap();
-        let (id, origin) = (TimelineId([1; 16]), Origin::Root { lsn: Lsn(1) });
+        let id = TimelineId([1; 16]);
+        let origin = Origin::Root { lsn: Lsn(1) };
         let timeline = storage.create(id, origin, Default::default()).await.unwrap();
         let entries = vec![(Key::MIN, Lsn(2), Value::Whole("a".into()))];
         let writer = crate::write::RunWriter::new(&timeline);

@@ -142,7 +142,8 @@ impl MemoryLayer {
 
     /// Adds its versions up to `at` to a search.
     pub fn search(&self, search: &mut Search, at: Lsn) {
-        let (key, floor) = (search.key, search.floor);
+        let key = search.key;
+        let floor = search.floor;
         let _ = self
             .versions_until(&key, at)
             .take_while(|version| version.lsn > floor)

@@ -38,7 +38,8 @@ pub async fn update(
         files(dir).await.iter().filter_map(|(_, path)| Some(path.parent()?.to_owned())),
     );
     let mut layers = Vec::new();
-    let (mut pending, mut seen) = (VecDeque::from_iter(timelines.iter().copied()), BTreeSet::new());
+    let mut pending = VecDeque::from_iter(timelines.iter().copied());
+    let mut seen = BTreeSet::new();
     while let Some(id) = pending.pop_front() {
         let prefix = format!("{tenant_id}/timelines/{id}/");
         if !seen.insert(id) {

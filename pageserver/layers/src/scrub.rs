@@ -108,7 +108,8 @@ impl Scrubber {
 
     /// Returns whether there was an intact copy.
     async fn repair(&self, layer: &StoredLayer) -> Result<bool, StorageError> {
-        let (bucket, repair_key) = (self.bucket(), self.repair_key(layer));
+        let bucket = self.bucket();
+        let repair_key = self.repair_key(layer);
         let mut copy = verified(self.get(&repair_key).await?, layer).await?;
         if copy.is_err() {
             copy = verified(self.mend(layer).await?, layer).await?;

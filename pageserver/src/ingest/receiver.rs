@@ -256,7 +256,8 @@ async fn another_is_better(
     current: &Node,
     failures: &Failures,
 ) -> Result<(), StreamEnd> {
-    let (safekeepers, node_id) = (&context.safekeepers, current.node_id);
+    let safekeepers = &context.safekeepers;
+    let node_id = current.node_id;
     let local_can_send = async |from| {
         let local = safekeepers.ask_local(timeline.id).await;
         local.is_some_and(|Candidate { node, status, .. }| {

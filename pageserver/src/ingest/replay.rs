@@ -66,7 +66,8 @@ pub async fn repair(
 /// The end of a record from which on the WAL gives all versions that are lost.
 async fn beginning(timeline: &Timeline, loss: &Loss) -> anyhow::Result<Lsn> {
     let store = &timeline.store;
-    let (oldest, first) = (store.gc_cutoff().max(timeline.first_lsn()), *loss.lsns().start());
+    let oldest = store.gc_cutoff().max(timeline.first_lsn());
+    let first = *loss.lsns().start();
     if oldest < first {
         let before = timeline.newest_value(RESUME_POINT, Lsn(first.0 - 1)).await?;
         return Ok(before.map_or(oldest, |(lsn, _)| lsn.max(oldest)));
@@ -104,12 +105,15 @@ impl Replay {
     /// Replays all records up to the last LSN of the loss. This call blocks.
     fn run(&mut self) -> anyhow::Result<()> {
         let attributes = self.timeline.attributes;
-        let (major, size) = (attributes.postgres_version, attributes.wal_segment_size);
+        let major = attributes.postgres_version;
+        let size = attributes.wal_segment_size;
         let mut decoder = StreamDecoder::new(self.from, size).of(major);
         let mut ingest = Ingest::new(ClusterState::load(self)?);
         let resumes_at = self.timeline.store.lsns().remote_consistent_lsn;
 
-        let (mut fed, mut reached, mut made) = (self.from, self.from, Vec::new());
+        let mut fed = self.from;
+        let mut reached = self.from;
+        let mut made = Vec::new();
         while reached < *self.loss.lsns().end() {
             let Some(raw) = decoder.next()? else {
                 let wal = self.read_wal(fed)?;
@@ -118,7 +122,8 @@ impl Replay {
                 continue;
             };
 
-            let (start, end) = (raw.start, raw.end);
+            let start = raw.start;
+            let end = raw.end;
             let record = Record::decode(raw.bytes, major)?;
             for copy in ingest.apply(start, end, &record, self, &mut made)? {
                 self.copy(&copy, reached, end)?;

@@ -220,7 +220,8 @@ impl Job<'_> {
 
     /// Brings the list of problems up to date.
     fn report(&mut self) {
-        let (problems, scrub) = (&self.context.problems, &self.progress.lock().scrub);
+        let problems = &self.context.problems;
+        let scrub = &self.progress.lock().scrub;
         let mut by_subject = BTreeMap::<String, Vec<&Damage>>::new();
         for damage in &scrub.damaged {
             let subject = damage.timeline_id.map(|id| id.to_string()).unwrap_or_default();
@@ -260,7 +261,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_scrub_is_named_once_it_stands_still_and_not_while_it_advances() {
-        let (progress, problems) = (Mutex::new(Progress::default()), Problems::default());
+        let progress = Mutex::new(Progress::default());
+        let problems = Problems::default();
         progress.lock().begin(true);
         let mut watching = std::pin::pin!(watch_for_stall(&progress, &problems));
 

@@ -139,7 +139,8 @@ impl Upkeep<'_> {
     /// Makes the receiver choose another safekeeper if its own has fallen behind. One that is cut
     /// off from the compute still sends keepalives, and only a reader would notice.
     async fn check_for_more_wal(&mut self) {
-        let (timeline, (lsn, since)) = (self.timeline, self.quiet_since);
+        let timeline = self.timeline;
+        let (lsn, since) = self.quiet_since;
         if timeline.ingest_lsn() == lsn && *timeline.following.borrow() {
             if since.elapsed() < QUIET_MAX {
                 return;

@@ -419,9 +419,11 @@ async fn layer_map(
 
     let count = extents.len() as u64;
     let layers = extents.into_iter().take(LAYERS_MAX).map(|extent| {
-        let ([first_key, last_key], [min_lsn, max_lsn]) =
-            (extent.keys.map(hex::encode), extent.lsns);
-        let (name, bytes, is_merged) = (extent.name, extent.bytes, extent.is_partitioned);
+        let [first_key, last_key] = extent.keys.map(hex::encode);
+        let [min_lsn, max_lsn] = extent.lsns;
+        let name = extent.name;
+        let bytes = extent.bytes;
+        let is_merged = extent.is_partitioned;
         LayerExtent { name, bytes, first_key, last_key, min_lsn, max_lsn, is_merged }
     });
     Ok(Json(LayerMap { layers: layers.collect(), count, ingest_lsn: timeline.ingest_lsn() }))

@@ -80,7 +80,8 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let lease = timeline.leases.take_for_compute(claims.sub.clone());
     // After a crash the next start must check for this compute's WAL, and wait for its lease. No
     // read waits for that note, and if it fails, upkeep repeats it.
-    let (shared, id) = (context.clone(), timeline.id);
+    let shared = context.clone();
+    let id = timeline.id;
     let mut noting = pin!(shared.agenda.begin_work(id).fuse());
 
     let mut session = Session {

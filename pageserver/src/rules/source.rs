@@ -40,7 +40,7 @@ impl Failures {
 
     /// How often this safekeeper has failed to send the WAL at `ingest_lsn`.
     pub fn count(&self, safekeeper: NodeId, ingest_lsn: Lsn) -> u32 {
-        let count = self.counts.get(&safekeeper).filter(|_| ingest_lsn == self.ingest_lsn);
+        let count = if ingest_lsn == self.ingest_lsn { self.counts.get(&safekeeper) } else { None };
         count.copied().unwrap_or_default()
     }
 }
@@ -139,7 +139,8 @@ mod tests {
             })
         };
 
-        let (mut failures, from) = (Failures::default(), Lsn(100));
+        let mut failures = Failures::default();
+        let from = Lsn(100);
         for id in [0, 1, 2, 0, 1] {
             assert_eq!(choose(&offers(&failures, from), from, Lsn(0)), Some(id as usize));
             failures.note(NodeId(id), from);

@@ -91,7 +91,8 @@ impl Context {
     /// Opens the object store. One that does not answer is waited for; one that does not keep its
     /// promises is refused (hazard H-D11).
     pub async fn open(config: Config, stopping: CancellationToken) -> anyhow::Result<Arc<Context>> {
-        let (sockets, folder) = (config.sockets(), config.folder());
+        let sockets = config.sockets();
+        let folder = config.folder();
         let scratch_dir = config.data_dir.join("scratch");
         // Archives that a killed process was unpacking.
         let _ = std::fs::remove_dir_all(&scratch_dir);
@@ -177,7 +178,8 @@ fn storage_config(config: &Config) -> StorageConfig {
 }
 
 async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, ClusterAge, Agenda)> {
-    let (url, folder) = (&config.object_store, &config.folder());
+    let url = &config.object_store;
+    let folder = &config.folder();
     if config.is_offline {
         // Age and agenda only steer work that begins with a write to the store.
         let bucket = Arc::new(bucket::Offline(url.clone()));

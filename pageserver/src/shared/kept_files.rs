@@ -166,7 +166,8 @@ fn copy_name(timeline_id: TimelineId) -> String {
 pub fn check_slots(files: &[u8]) -> Result<(), String> {
     let text = |error: std::io::Error| error.to_string();
     for file in tar::Archive::new(wire::pages::checked_slots(files)?).entries().map_err(text)? {
-        let (mut file, mut content) = (file.map_err(text)?, Vec::new());
+        let mut file = file.map_err(text)?;
+        let mut content = Vec::new();
         file.read_to_end(&mut content).map_err(text)?;
         let path = String::from_utf8_lossy(&file.path_bytes()).into_owned();
         if path.starts_with("pg_replslot/") && path.ends_with("/state") {

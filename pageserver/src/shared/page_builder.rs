@@ -99,7 +99,8 @@ pub async fn build_pages(pages: Vec<PageVersions>, share: &layers::Share) -> Vec
     }
 
     let running = portions(pages).into_iter().map(async |portion| {
-        let (page_count, _turn) = (portion.len(), share.read_turn().await);
+        let page_count = portion.len();
+        let _turn = share.read_turn().await;
         let built = wire::task::spawn_blocking(move || {
             portion.into_iter().map(PageVersions::build).collect::<Vec<BuiltPage>>()
         })

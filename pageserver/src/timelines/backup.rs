@@ -159,10 +159,12 @@ impl Backup {
     async fn bytes_of(&self, path: &str) -> Result<u64, ReadError> {
         let Some((file, segment)) = pagefs::parse(path) else { return Ok(0) };
         let first = segment * pagefs::BLOCKS_PER_SEGMENT;
-        let (mut low, mut high) = (first, first.saturating_add(pagefs::BLOCKS_PER_SEGMENT));
+        let mut low = first;
+        let mut high = first.saturating_add(pagefs::BLOCKS_PER_SEGMENT);
         while low < high {
             let middle = low.midpoint(high);
-            let (from, to) = (Key::page(file, middle), Key::page(file, high));
+            let from = Key::page(file, middle);
+            let to = Key::page(file, high);
             match self.store.scan(from, to, self.last_lsn(), 1).await?.first() {
                 Some((key, _)) => low = key.block + 1,
                 None => high = middle,
@@ -195,11 +197,13 @@ impl Backup {
     /// Stores the parts in `body`, which follows this many `bodies`.
     pub async fn add(&self, bodies: u64, mut body: Bytes) -> Result<(), ApiError> {
         self.check_turn(bodies)?;
-        let (attributes, start_lsn) = (self.attributes, self.start_lsn);
+        let attributes = self.attributes;
+        let start_lsn = self.start_lsn;
         // A short body lies in a buffer of the usual size too.
         let buffer_bytes = body.len().max(BODY_BYTES);
         let reading = wire::task::spawn_blocking(move || {
-            let (mut versions, mut note) = (Versions::new(), Note::default());
+            let mut versions = Versions::new();
+            let mut note = Note::default();
             while !body.is_empty() {
                 let part = FilePart::decode(&mut body).map_err(refused)?;
                 add_part(&part, attributes, start_lsn, (&mut versions, &mut note))?;
@@ -233,7 +237,8 @@ impl Backup {
         control.state = DbState::ShutDown;
         let small = keyspace::import(control.major, "global/pg_control", &control.encode()[..]);
         let mut versions = small.map_err(refused)?;
-        let (mut files, mut begun) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut begun = Vec::new();
         let mut last = Note { consistent_lsn: Some(end.consistent_lsn), ..Note::default() };
         for (key, note) in self.notes().await? {
             versions.push((key, Value::Whole(Bytes::new())));
@@ -327,8 +332,8 @@ fn sizes(files: &[(String, u64)], begun: &[String]) -> BTreeMap<FileTag, Option<
     let mut sizes =
         BTreeMap::from_iter(begun.iter().filter_map(|path| Some((pagefs::parse(path)?.0, None))));
     for ((file, segment), len) in BTreeMap::from_iter(segments) {
-        let (before, blocks) =
-            (segment * pagefs::BLOCKS_PER_SEGMENT, (len / BLOCK_SIZE as u64) as u32);
+        let before = segment * pagefs::BLOCKS_PER_SEGMENT;
+        let blocks = (len / BLOCK_SIZE as u64) as u32;
         let size = sizes.entry(file).or_default();
         if size.unwrap_or(0) == before {
             *size = Some(before.saturating_add(blocks));

@@ -117,7 +117,8 @@ fn last_record(files: &Spool, control: &ControlFile) -> Result<(Lsn, Lsn), DataD
 
     let mut decoder = StreamDecoder::new(start, segment_size).of(control.major);
     loop {
-        let (at, timeline) = (decoder.position(), control.check_point.timeline);
+        let at = decoder.position();
+        let timeline = control.check_point.timeline;
         let name = segment::file_name(timeline, at.segment_number(segment_size), segment_size);
         let bytes = files
             .read(&format!("pg_wal/{name}"), at.segment_offset(segment_size).into(), READ_BYTES)

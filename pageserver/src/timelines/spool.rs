@@ -35,7 +35,9 @@ impl Spool {
     pub fn fill(path: &Path, tar: impl Read) -> io::Result<Spool> {
         let file = File::create_new(path)?;
         let mut writer = BufWriter::with_capacity(256 << 10, &file);
-        let (mut files, mut end, mut has_tablespaces) = (BTreeMap::new(), 0, false);
+        let mut files = BTreeMap::new();
+        let mut end = 0;
+        let mut has_tablespaces = false;
 
         for entry in tar::Archive::new(tar).entries()? {
             let mut entry = entry?;
@@ -91,7 +93,8 @@ mod tests {
         header.set_size(0);
         header.set_entry_type(EntryType::Link);
         tar.append_link(&mut header, "base/1/3", "./base/1/2").unwrap();
-        let (tar, dir) = (tar.into_inner().unwrap(), tempfile::tempdir().unwrap());
+        let tar = tar.into_inner().unwrap();
+        let dir = tempfile::tempdir().unwrap();
 
         let spool = Spool::fill(&dir.path().join("whole"), &tar[..]).unwrap();
         assert_eq!(Vec::from_iter(spool.list()), [("base/1/2", 5), ("base/1/3", 5)]);

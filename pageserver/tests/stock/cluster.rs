@@ -225,7 +225,8 @@ fn owner(page: &Page) -> u8 {
 pub fn assert_same(file: FileTag, block: u32, own: &[u8], stored: &[u8]) {
     let page =
         |bytes: &[u8]| -> Box<Page> { bytes.to_vec().into_boxed_slice().try_into().unwrap() };
-    let (mut own, mut stored) = (page(own), page(stored));
+    let mut own = page(own);
+    let mut stored = page(stored);
 
     if file.spc != 0 && !page::is_new(&own) {
         let owner = owner(&own);

@@ -359,12 +359,14 @@ async fn every_page_is_the_one_that_postgres_has() {
     compare(&pageserver, start_lsn, &stock.files()).await;
 
     stock.run(FIRST);
-    let (first_lsn, first) = (stock.end_lsn(), stock.files());
+    let first_lsn = stock.end_lsn();
+    let first = stock.files();
     safekeeper.state.send_modify(|state| state.commit_lsn = first_lsn);
     let between = jiff::Timestamp::now();
 
     stock.run(SECOND);
-    let (second_lsn, second) = (stock.end_lsn(), stock.files());
+    let second_lsn = stock.end_lsn();
+    let second = stock.files();
     safekeeper.state.send_modify(|state| state.commit_lsn = second_lsn);
     pageserver.wait_for(second_lsn).await;
 

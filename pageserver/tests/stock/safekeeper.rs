@@ -70,7 +70,8 @@ impl FakeSafekeeper {
         tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (safekeeper, verifier) = (serving.clone(), verifier.clone());
+                let safekeeper = serving.clone();
+                let verifier = verifier.clone();
                 tokio::spawn(async move { safekeeper.serve(stream, verifier).await });
             }
         });
@@ -117,7 +118,8 @@ impl FakeSafekeeper {
         let mut at = from;
         let mut state = self.state.subscribe();
         let history = state.borrow_and_update().history.clone();
-        let (cuts, hangs) = (state.borrow().cuts, state.borrow().hangs);
+        let cuts = state.borrow().cuts;
+        let hangs = state.borrow().hangs;
 
         while at.bytes_since(from) < STREAM_BYTES && state.borrow().history == history {
             if state.borrow().hangs != hangs {

@@ -154,7 +154,8 @@ impl Client {
         let (_, connection) = stream.get_mut();
         connection.set_buffer_limit(Some(TLS_BUFFER_BYTES));
         let protocol = connection.alpn_protocol().map(Vec::from);
-        let (host, domain) = (connection.server_name(), current.settings.domain.as_deref());
+        let host = connection.server_name();
+        let domain = current.settings.domain.as_deref();
         self.endpoint_in_host = host.and_then(|host| endpoint_name::in_server_name(host, domain));
         self.binding = tls.binding.clone().map_or(Binding::None, Binding::Offered);
         self.origin.has_tls = true;

@@ -28,7 +28,8 @@ pub async fn log_in(
     let name = endpoint_name::take(&mut startup, client.endpoint_in_host.as_deref())?;
     client.identity = reach::identity(&name, &startup);
 
-    let (location, address) = (reach::find(proxy, &name.id).await?, client.origin.address);
+    let location = reach::find(proxy, &name.id).await?;
+    let address = client.origin.address;
     reach::check_access(client.origin, &location)?;
     waiting.join(Group::Project(location.project.clone()))?;
 
@@ -44,7 +45,9 @@ pub async fn log_in(
     };
     let keys = keys.ok_or_else(|| passwords::wrong(startup.user()))?;
 
-    let (endpoint, project, is_pooled) = (name.id, location.project, name.is_pooled);
+    let endpoint = name.id;
+    let project = location.project;
+    let is_pooled = name.is_pooled;
     let login = Login { endpoint, project, is_pooled, startup, keys, address, is_shared: false };
     let mut begun = reach::begin(proxy, &login, &client.to_string()).await?;
     messages::send(client.stream()?, &std::mem::take(&mut begun.greeting)).await?;

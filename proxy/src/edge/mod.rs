@@ -79,7 +79,8 @@ async fn admit(
     socket: TcpStream,
     address: IpAddr,
 ) -> Option<(Client, Begun)> {
-    let (mut client, waiting) = (Client::new(socket, address), Waiting::new(proxy));
+    let mut client = Client::new(socket, address);
+    let waiting = Waiting::new(proxy);
     let outcome = tokio::select! {
         outcome = begin(proxy, pools, &mut client, &waiting) => outcome,
         refusal = waiting.evicted() => Err(refusal.into()),

@@ -53,7 +53,9 @@ pub async fn serve_until_websocket(
     client: &mut Client,
     waiting: &Waiting<'_>,
 ) -> Result<(), Stop> {
-    let (place, upgrade, origin) = (OnceLock::new(), Mutex::default(), client.origin);
+    let place = OnceLock::new();
+    let upgrade = Mutex::default();
+    let origin = client.origin;
     let connection = Connection { proxy, pools, origin, waiting, place, upgrade };
     let service = service_fn(|request| connection.answer(request));
 

@@ -62,7 +62,7 @@ pub fn parse(text: &str) -> Result<Target, Refusal> {
     startup.set(b"database", decode(url.path().trim_start_matches('/')));
     startup.set(b"client_encoding", b"UTF8".into());
 
-    let password = url.password().map(decode).filter(|_| !startup.user().is_empty());
+    let password = if startup.user().is_empty() { None } else { url.password().map(decode) };
     let password = password.ok_or_else(|| invalid("lacks the role or its password"))?;
     if startup.parameters.iter().any(|(name, value)| name.contains(&0) || value.contains(&0)) {
         return Err(invalid("has a zero byte"));

@@ -80,7 +80,8 @@ impl std::fmt::Display for EndpointName {
 
 /// Options are separated by spaces, and a backslash keeps the byte after it in its option.
 fn take_from_options(startup: &mut Startup) -> Vec<Vec<u8>> {
-    let (options, mut is_escaped) = (startup.get(b"options").to_vec(), false);
+    let options = startup.get(b"options").to_vec();
+    let mut is_escaped = false;
     let words = options.split(|byte| {
         let is_separator = byte.is_ascii_whitespace() && !is_escaped;
         is_escaped = *byte == b'\\' && !is_escaped;

@@ -61,8 +61,8 @@ impl Verifier {
     /// Reads `pg_authid.rolpassword`; `None` if that is of another kind.
     pub fn parse(text: &str) -> Option<Verifier> {
         let (parameters, keys) = text.strip_prefix("SCRAM-SHA-256$")?.split_once('$')?;
-        let ((iterations, salt), (stored_key, server_key)) =
-            (parameters.split_once(':')?, keys.split_once(':')?);
+        let (iterations, salt) = parameters.split_once(':')?;
+        let (stored_key, server_key) = keys.split_once(':')?;
         Some(Verifier {
             iterations: iterations.parse().ok()?,
             salt: BASE64.encode(BASE64.decode(salt).ok()?),
@@ -236,7 +236,8 @@ impl Keys {
         let normalized = text.and_then(|text| stringprep::saslprep(text).ok());
         let password = normalized.as_ref().map_or(password, |text| text.as_bytes());
 
-        let (mut salted, iterations) = (Key::default(), NonZeroU32::new(iterations));
+        let mut salted = Key::default();
+        let iterations = NonZeroU32::new(iterations);
         let iterations = iterations.unwrap_or(NonZeroU32::MIN);
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, salt, password, &mut salted);
         Keys { client_key: sign(&salted, b"Client Key"), server_key: sign(&salted, b"Server Key") }
@@ -321,7 +322,8 @@ mod tests {
     /// Hazard H-N20.
     #[test]
     fn a_binding_to_another_certificate_and_a_hidden_offer_are_noticed() {
-        let (verifier, offer) = (verifier(), Binding::Offered(vec![1; 32]));
+        let verifier = verifier();
+        let offer = Binding::Offered(vec![1; 32]);
         let refusal = |client| log_in(&verifier, &offer, client, "right").err();
         let bound_to = |byte| (WITH_BINDING, ChannelBinding::tls_server_end_point(vec![byte; 32]));
 

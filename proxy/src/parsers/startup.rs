@@ -62,7 +62,8 @@ impl Packet {
                 Startup::parse(version, rest).map(Packet::Startup)
             }
             (version, _) => {
-                let (major, minor) = (version >> 16, version & 0xffff);
+                let major = version >> 16;
+                let minor = version & 0xffff;
                 let message = format!("unsupported frontend protocol {major}.{minor}: use 3.0");
                 Err(Refusal::new("0A000", message))
             }

@@ -30,7 +30,8 @@ impl Header {
         if first & 0x70 != 0 || second & 0x80 == 0 {
             return Err("a frame of WebSocket has no mask, or uses an extension");
         }
-        let (short_len, is_final) = (second & 0x7f, first & FINAL != 0);
+        let short_len = second & 0x7f;
+        let is_final = first & FINAL != 0;
         let opcode = match first & 0x0f {
             CONTINUATION | BINARY => BINARY,
             opcode @ (CLOSE | PING | PONG) if is_final && short_len < 126 => opcode,

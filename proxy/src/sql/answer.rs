@@ -116,7 +116,8 @@ impl Writer<'_> {
     }
 
     fn add_row(&mut self, body: &[u8], is_array: bool) -> Result<(), Failure> {
-        let (out, [opening, closing]) = (&mut self.out, if is_array { *b"[]" } else { *b"{}" });
+        let out = &mut self.out;
+        let [opening, closing] = if is_array { *b"[]" } else { *b"{}" };
         out.extend(std::mem::replace(&mut self.has_rows, true).then_some(b','));
         out.push(opening);
         for (at, (value, field)) in rows::values(body)?.iter().zip(&self.fields).enumerate() {

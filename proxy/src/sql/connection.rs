@@ -74,7 +74,9 @@ impl Connection {
         Target { name, startup, password }: &Target,
         location: &Location,
     ) -> Result<Connection, Refusal> {
-        let (waiting, project, address) = (Waiting::new(proxy), &location.project, origin.address);
+        let waiting = Waiting::new(proxy);
+        let project = &location.project;
+        let address = origin.address;
         waiting.join(Group::Project(project.clone()))?;
         let checking = async {
             let verifier =
@@ -88,7 +90,8 @@ impl Connection {
         }?;
 
         let client = format!("{origin}{} over=http", reach::identity(name, startup));
-        let (endpoint, project) = (name.id.clone(), project.clone());
+        let endpoint = name.id.clone();
+        let project = project.clone();
         let mut startup = startup.clone();
         startup.set(b"client_connection_check_interval", CLOSE_CHECK_INTERVAL.into());
         // Postgres only warns of a commit that the quorum lacks, so no default may hide warnings.
@@ -169,7 +172,8 @@ impl Requests {
 impl Answers {
     /// Reads a message into [`Answers::body`], and returns its type.
     pub async fn next(&mut self, grant: &mut Grant) -> Result<u8, Failure> {
-        let (tag, len) = (self.stream.read_u8().await?, self.stream.read_u32().await? as usize);
+        let tag = self.stream.read_u8().await?;
+        let len = self.stream.read_u32().await? as usize;
         let len = len.checked_sub(4).ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
         if len > MESSAGE_BYTES_MAX {
             let message = "a row of more than 32 MiB needs WebSocket or plain Postgres";

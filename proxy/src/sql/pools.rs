@@ -160,14 +160,16 @@ async fn ask(watch: &mut impl Stream) -> Option<Vec<u8>> {
 
 impl Pooled {
     async fn open(proxy: &Arc<Proxy>, origin: Origin, target: &Target) -> Result<Pooled, Refusal> {
-        let (endpoint, now) = (target.name.id.clone(), Instant::now());
+        let endpoint = target.name.id.clone();
+        let now = Instant::now();
         let location = reach::find(proxy, &endpoint).await?;
         reach::check_access(origin, &location)?;
         let connection = Connection::open(proxy, origin, target, &location).await?;
 
         // This comes after the login, so it never leads to an earlier start of the endpoint.
         let watching = async {
-            let (role, database) = (target.startup.user().into(), target.startup.database().into());
+            let role = target.startup.user().into();
+            let database = target.startup.database().into();
             let watch = Watch { endpoint: endpoint.clone(), role, database };
             let mut watch = BufReader::with_capacity(256, reach::watch(proxy, &watch).await.ok()?);
             let answer = ask(&mut watch).await?;
@@ -175,7 +177,10 @@ impl Pooled {
             (verifier == connection.verifier).then_some((watch, answer))
         };
         let watch = timeout(CHECK_TIMEOUT, watching).await.ok().flatten();
-        let (state, opened_at, located_at, used_at) = (State::Ready, now, now, now);
+        let state = State::Ready;
+        let opened_at = now;
+        let located_at = now;
+        let used_at = now;
         Ok(Pooled { connection, location, endpoint, watch, state, opened_at, located_at, used_at })
     }
 

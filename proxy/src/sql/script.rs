@@ -104,7 +104,8 @@ impl Kept {
             b'D' => {
                 let StatementResult { columns, rows, row_count, .. } = &mut self.current;
                 let is_wanted = rows.len() as u64 == *row_count && rows.len() < ROWS_MAX;
-                let (width, is_wanted) = (columns.len(), is_wanted && !columns.is_empty());
+                let width = columns.len();
+                let is_wanted = is_wanted && !columns.is_empty();
                 *row_count += 1;
                 if is_wanted && self.take(body.len() + VALUE_BYTES * width) {
                     let values = rows::values(body)?.into_iter();

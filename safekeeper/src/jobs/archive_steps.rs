@@ -196,7 +196,8 @@ impl Steps<'_> {
     /// Archives what is new of the newest segment, so that the object store has all that was
     /// committed.
     async fn archive_beginning(&mut self) -> Result<(), ArchiveError> {
-        let (id, commit_lsn) = (self.timeline.id, self.due.commit_lsn);
+        let id = self.timeline.id;
+        let commit_lsn = self.due.commit_lsn;
         let segment = self.segment_at(commit_lsn);
         if self.progress.archived_lsn != segment.start()
             || self.due.pieces_to <= self.progress.pieces_lsn.max(segment.start())

@@ -49,7 +49,8 @@ pub async fn run(timelines: Arc<Timelines>, peers: Peers, shutdown: Cancellation
         let mut questions = Vec::new();
 
         for timeline in timelines.open_timelines(Timeline::is_undecided) {
-            let (id, state) = (timeline.id, timeline.published().peer_state);
+            let id = timeline.id;
+            let state = timeline.published().peer_state;
             let unmoved = before.remove(&id).filter(|known| known.state == state);
             let mut known = unmoved.unwrap_or(Undecided { state, since: now, due: now + INTERVAL });
             if known.due <= now {

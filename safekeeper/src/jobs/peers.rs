@@ -72,7 +72,7 @@ impl Peers {
 
     /// Gets `path`, relative to the timeline's URL, from the safekeeper `donor`.
     pub async fn get(&self, donor: NodeId, id: TimelineId, path: &str) -> Result<Bytes, ApiError> {
-        let peer = self.nodes.find(donor).filter(|_| donor != self.own_id);
+        let peer = if donor == self.own_id { None } else { self.nodes.find(donor) };
         let peer = peer.ok_or_else(|| {
             ApiError::bad_request(
                 ErrorCode::UnknownDonor,

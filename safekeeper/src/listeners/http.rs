@@ -289,7 +289,9 @@ async fn get_timeline(
 ) -> Answer<TimelineState> {
     claims.require_timeline(id)?;
     let mut answer = state.timelines.state(id)?;
-    if let Some(timeline) = state.timelines.get_if_awake(id).filter(|_| details.last_record) {
+    if details.last_record
+        && let Some(timeline) = state.timelines.get_if_awake(id)
+    {
         answer.last_record_lsn = find_last_record(timeline, answer.peer_state()).await;
     }
     Ok(Json(answer))

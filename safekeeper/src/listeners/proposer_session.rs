@@ -127,7 +127,8 @@ async fn in_thread(
     session: &Arc<Mutex<Session>>,
     work: impl FnOnce(&Mutex<Session>) -> Result<(), WireError> + Send + 'static,
 ) -> Result<(), WireError> {
-    let (runtime, session) = (Handle::current(), session.clone());
+    let runtime = Handle::current();
+    let session = session.clone();
     let (outcome_sender, outcome) = oneshot::channel();
     std::thread::Builder::new().name(name.into()).spawn(move || {
         // Old WAL may have to come from the object store.

@@ -454,7 +454,8 @@ async fn stock_readers_are_told_when_their_timeline_ends() {
     const START_STREAM: &str = "START_REPLICATION 0/1000000";
     const NO_BRANCH: &str = "its branch was restored, reset or deleted";
     let mut cluster = Cluster::start(1).await;
-    let (archive, members) = (cluster.archive().await, cluster.members().await);
+    let archive = cluster.archive().await;
+    let members = cluster.members().await;
     let node = &mut cluster.nodes[0];
 
     for (byte, method, path, said) in [

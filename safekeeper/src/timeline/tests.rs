@@ -168,7 +168,8 @@ fn a_record_that_comes_in_parts_counts_once_it_is_whole() {
 /// records of the next leader that writes there.
 #[test]
 fn nothing_is_left_of_a_record_that_never_became_whole() {
-    let (large, small) = (log("large", &[3 << 20]), log("small", &[50]));
+    let large = log("large", &[3 << 20]);
+    let small = log("small", &[50]);
     let staged = || {
         let fixture = Fixture::new();
         stage(&fixture, &append(1, START, &large), &large, large.len() / 2);

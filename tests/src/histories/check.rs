@@ -97,7 +97,8 @@ fn lists(history: &[Transaction]) -> BTreeMap<u32, List<'_>> {
     }
 
     for (index, _, key, values) in reads(history) {
-        let (list, ended) = (lists.entry(key).or_default(), history[index].ended);
+        let list = lists.entry(key).or_default();
+        let ended = history[index].ended;
         if values.len() > list.longest.len() {
             list.longest = values;
         }
@@ -113,11 +114,13 @@ fn lists(history: &[Transaction]) -> BTreeMap<u32, List<'_>> {
 pub fn anomalies(history: &[Transaction]) -> Vec<Anomaly> {
     let lists = lists(history);
     let check = |(index, position, key, values): (usize, usize, u32, &[u64])| {
-        let (list, reader) = (&lists[&key], &history[index]);
+        let list = &lists[&key];
+        let reader = &history[index];
         let is_true = |value| {
             list.writers.get(value).is_some_and(|(by, _)| history[*by].outcome != Outcome::Aborted)
         };
-        let (seen, own) = (BTreeSet::from_iter(values), &reader.steps[..position]);
+        let seen = BTreeSet::from_iter(values);
+        let own = &reader.steps[..position];
         let is_missed =
             |(value, since): (_, &Duration)| *since < reader.began && !seen.contains(value);
         let stops_early = |last| matches!(list.writers[last], (by, Some(_)) if by != index);
@@ -159,7 +162,8 @@ fn successors(history: &[Transaction], lists: &BTreeMap<u32, List<'_>>) -> Vec<B
 }
 
 fn cycle(after: &[BTreeSet<usize>]) -> Option<Anomaly> {
-    let (mut is_visited, mut is_on_path) = (vec![false; after.len()], vec![false; after.len()]);
+    let mut is_visited = vec![false; after.len()];
+    let mut is_on_path = vec![false; after.len()];
     for start in 0..after.len() {
         let mut path = Vec::from_iter((!is_visited[start]).then(|| (start, after[start].iter())));
         while let Some((last, rest)) = path.last_mut() {

@@ -37,7 +37,8 @@ fn a_copied_or_renamed_directory_uses_its_own_objects_and_git_takes_none() {
     let copy = copy_of(&cluster);
     let original = std::mem::replace(&mut cluster.dir, copy);
     // As if the original had this folder on another disk.
-    let (link, aside) = (cluster.dir.join("safekeeper-1"), cluster.dir.join("aside"));
+    let link = cluster.dir.join("safekeeper-1");
+    let aside = cluster.dir.join("aside");
     std::fs::rename(&link, &aside).expect("a folder");
     std::os::unix::fs::symlink(original.join("safekeeper-1"), &link).expect("a link");
     assert!(cluster.refused(&["up"]).1.contains("safekeeper-1 is a link"));

@@ -45,7 +45,7 @@ fn lose_some(cluster: &Cluster, random: &mut StdRng) {
         let mut within = StdRng::seed_from_u64(random.random());
         let mut paths = Vec::new();
         walk(group, &mut paths);
-        for path in paths.iter().filter(|_| within.random_bool(share)) {
+        for path in paths.iter().filter(|_path| within.random_bool(share)) {
             let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
         }
     }

@@ -14,7 +14,8 @@ SELECT count(*) FROM pg_stat_replication WHERE application_name = 'varve' AND st
 /// Hazards H-I1, H-I2, H-I6 and H-I18.
 #[test]
 fn no_branch_acts_on_the_source() {
-    let (source, publisher) = (Source::new(""), Source::new("wal_level = logical"));
+    let source = Source::new("");
+    let publisher = Source::new("wal_level = logical");
     publisher.sql("CREATE PUBLICATION p FOR TABLE t");
     source.sql(&format!(
         "CREATE SUBSCRIPTION feed CONNECTION '{}' PUBLICATION p WITH (copy_data = false)",
@@ -174,7 +175,8 @@ fn a_source_that_has_run_unseen_is_not_taken_over_and_a_failed_promotion_costs_n
 /// Hazard H-I9.
 #[test]
 fn a_host_that_never_answers_does_not_hide_that_the_source_has_run_again() {
-    let (source, cluster) = (Source::new(LIMITED), Cluster::start(&[]));
+    let source = Source::new(LIMITED);
+    let cluster = Cluster::start(&[]);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let hosts = format!("127.0.0.1:{},{}", source.port, silent.local_addr().unwrap());
     let url = format!("postgresql://mover:{PASSWORD}@{hosts}/app");
@@ -199,7 +201,8 @@ fn a_host_that_never_answers_does_not_hide_that_the_source_has_run_again() {
 #[test]
 fn no_slot_stays_on_a_host_that_the_follower_has_left() {
     let primary = Source::new(LIMITED);
-    let (standby, cluster) = (Source::standby_of(&primary.admin()), Cluster::start(&[]));
+    let standby = Source::standby_of(&primary.admin());
+    let cluster = Cluster::start(&[]);
     let hosts = format!("127.0.0.1:{},127.0.0.1:{1},localhost:{1}", primary.port, standby.port);
     let url = format!("postgresql://mover:{PASSWORD}@{hosts}/app");
     let import = ["import", &url, "--project", "prod", "--follow"];
@@ -405,13 +408,14 @@ fn following_goes_on_with_a_new_password_key_which_a_restore_accepts() {
     }
 
     cluster.varve(&["down"]);
-    let (key, objects) =
-        (fs::read(cluster.dir.join("password.key")), cluster.dir.with_file_name("objects"));
+    let key = fs::read(cluster.dir.join("password.key"));
+    let objects = cluster.dir.with_file_name("objects");
     fs::rename(cluster.dir.join("objects"), &objects).unwrap();
     fs::remove_dir_all(&cluster.dir).and_then(|()| fs::create_dir(&cluster.dir)).unwrap();
     fs::write(cluster.dir.join("password.key"), key.unwrap()).unwrap();
     cluster.varve(&["up", "--restore", "--force", "--object-store", objects.to_str().unwrap()]);
-    let ((login, _), url) = (old_url.split_once('@').unwrap(), cluster.url("main"));
+    let (login, _) = old_url.split_once('@').unwrap();
+    let url = cluster.url("main");
     assert_eq!(query(&format!("{login}@{}", url.split_once('@').unwrap().1), "SELECT 7"), "7");
 }
 
@@ -470,7 +474,8 @@ fn main_goes_through_two_failovers_and_a_branch_keeps_what_was_lost() {
 fn follow_and_restore(prepare: impl FnOnce(&Source)) -> (Source, Cluster) {
     let source = Source::new(LIMITED);
     let cluster = source.follow();
-    let (data, snapshot) = (source.path("data"), source.path("snapshot"));
+    let data = source.path("data");
+    let snapshot = source.path("snapshot");
     source.stop("fast");
     assert!(Command::new("cp").args(["-a", &data, &snapshot]).status().expect("cp runs").success());
     source.start();

@@ -57,7 +57,8 @@ fn the_store_moves_and_the_cluster_comes_back_from_it_alone() {
     let cluster = Cluster::start(&["--history", "30d"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 1000) a");
     cluster.varve(&["branch", "create", "dev"]);
-    let (url, store) = (cluster.url("main"), cluster.dir.with_file_name("moved"));
+    let url = cluster.url("main");
+    let store = cluster.dir.with_file_name("moved");
 
     std::os::unix::fs::symlink(cluster.dir.join("objects"), &store).expect("a link");
     let (_, message) = cluster.refused(&["store", "move", text(&store)]);
@@ -95,7 +96,8 @@ fn the_store_moves_and_the_cluster_comes_back_from_it_alone() {
 fn an_interrupted_move_of_the_store_goes_on_and_starts_the_cluster() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 1000) a");
-    let (url, store) = (cluster.url("main"), cluster.dir.with_file_name("moved"));
+    let url = cluster.url("main");
+    let store = cluster.dir.with_file_name("moved");
     let arguments = ["store", "move", text(&store)];
 
     let mut moving = cluster.command(&arguments).spawn().expect("varve runs");
@@ -165,7 +167,8 @@ fn a_cluster_that_still_runs_is_not_restored_and_ends_if_that_is_forced() {
     let old = Cluster::start(&[]);
     old.expect_errors(&["is exiting", "ingest has ended"]);
     old.expect_errors(harness::AFTER_FAULTS);
-    let (store, dir) = (old.dir.join("objects"), old.dir.with_file_name("new"));
+    let store = old.dir.join("objects");
+    let dir = old.dir.with_file_name("new");
     let varve = |arguments: &[&str]| {
         let mut command = std::process::Command::new(harness::varve_binary());
         command

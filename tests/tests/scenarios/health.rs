@@ -61,7 +61,8 @@ async fn a_compute_that_refuses_its_probes_is_not_taken_for_hung() {
     cluster.expect_errors(&["cannot read", "a token is needed"]);
     let session = Cluster::connect(&cluster.url("main")).await.expect("a connection");
 
-    let (key, away) = (cluster.dir.join("auth.key"), cluster.dir.with_file_name("key"));
+    let away = cluster.dir.with_file_name("key");
+    let key = cluster.dir.join("auth.key");
     std::fs::rename(&key, &away).expect("a key");
     let sleeping = session.batch_execute("SELECT pg_sleep(16)").await;
     std::fs::rename(&away, &key).expect("a key");

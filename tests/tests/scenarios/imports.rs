@@ -60,7 +60,8 @@ fn what_this_host_lacks_is_named_before_anything_is_copied() {
 /// Hazard H-I17. No such builds are at hand, so the source's system catalogs pretend.
 #[test]
 fn a_server_of_another_kind_is_refused_by_name() {
-    let (source, cluster) = (Source::new(""), Cluster::start(&[]));
+    let source = Source::new("");
+    let cluster = Cluster::start(&[]);
     let refusal_after = |sql: &str| {
         source
             .sql(&format!("SET allow_system_table_mods = on; SET search_path = pg_catalog; {sql}"));
@@ -218,8 +219,8 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
     cluster.refused(&["psql", "folder:main", "-c", "TABLE rotten"]);
 
     // No WAL repairs what is changed between two runs of the command.
-    let (obstacle, mixed) =
-        (format!("{data}/pg_twophase/00000999"), ["import", &data, "--project", "mixed"]);
+    let obstacle = format!("{data}/pg_twophase/00000999");
+    let mixed = ["import", &data, "--project", "mixed"];
     fs::File::create(&obstacle).unwrap().set_len(49 << 20).unwrap();
     assert!(cluster.refused(&mixed).1.contains("too much"));
     assert!(cluster.refused(&mixed).1.contains("too much"));
@@ -231,7 +232,8 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
 /// Hazard H-I8.
 #[test]
 fn an_import_fails_if_a_databases_files_are_copied_meanwhile() {
-    let (source, cluster) = (Source::new(""), Cluster::start(&[]));
+    let source = Source::new("");
+    let cluster = Cluster::start(&[]);
     source.sql("SET password_encryption = md5; CREATE ROLE old LOGIN PASSWORD 'o'");
     let arguments = ["import", &source.admin(), "--project", "prod", "--max-rate", "1MB"];
     let importing = cluster.command(&arguments).stderr(Stdio::piped()).spawn().unwrap();
@@ -287,7 +289,8 @@ fn an_import_stores_nothing_twice_after_a_break_and_begins_at_its_end() {
 #[test]
 fn a_copy_that_keeps_failing_spares_the_source_and_does_not_go_on_from_a_standby() {
     let source = Source::new("log_checkpoints = on");
-    let (standby, cluster) = (Source::standby_of(&source.admin()), Cluster::start(&[]));
+    let standby = Source::standby_of(&source.admin());
+    let cluster = Cluster::start(&[]);
     let closed = source.path("data/lost+found");
     fs::DirBuilder::new().mode(0o000).create(&closed).unwrap();
     let checkpoints = || {

@@ -62,7 +62,8 @@ fn an_import_of_files_fails_if_their_server_is_started_meanwhile() {
 /// Hazard H-I15.
 #[test]
 fn others_see_whether_an_import_of_files_runs_and_it_resumes_only_with_the_same_wal() {
-    let (source, cluster) = (Source::new(""), Cluster::start(&[]));
+    let source = Source::new("");
+    let cluster = Cluster::start(&[]);
     source.sql("CHECKPOINT");
     source.sql("SELECT pg_switch_wal(); INSERT INTO t VALUES (2)");
     let segment = source.sql("SELECT 'data/pg_wal/' || pg_walfile_name(pg_current_wal_lsn())");
@@ -127,7 +128,8 @@ fn others_see_whether_an_import_of_files_runs_and_it_resumes_only_with_the_same_
 #[test]
 fn kill_cancels_a_dump_and_the_loss_of_its_terminal_does_not() {
     const DUMPS: &str = "SELECT count(*) FROM pg_locks WHERE NOT granted";
-    let (source, cluster) = (Source::new("max_prepared_transactions = 1"), Cluster::start(&[]));
+    let source = Source::new("max_prepared_transactions = 1");
+    let cluster = Cluster::start(&[]);
     source.sql("BEGIN; LOCK t; PREPARE TRANSACTION 'obstacle'");
     let import = ["import", &source.admin(), "--project", "prod", "--dump"];
 
@@ -155,7 +157,8 @@ fn kill_cancels_a_dump_and_the_loss_of_its_terminal_does_not() {
 /// Hazard H-I19.
 #[test]
 fn a_dump_begins_again_after_the_loss_of_its_lock_or_its_worker() {
-    let (source, cluster) = (Source::new("max_prepared_transactions = 1"), Cluster::start(&[]));
+    let source = Source::new("max_prepared_transactions = 1");
+    let cluster = Cluster::start(&[]);
     source.sql(
         "CREATE FUNCTION await_release() RETURNS int LANGUAGE plpgsql AS $$BEGIN
              WHILE EXISTS (SELECT FROM pg_roles WHERE rolname = 'brake') LOOP
@@ -200,7 +203,8 @@ fn a_dump_begins_again_after_the_loss_of_its_lock_or_its_worker() {
 
 #[test]
 fn an_import_of_files_ends_if_its_project_is_deleted_before_its_election() {
-    let (source, cluster) = (Source::new(""), Cluster::start(&[]));
+    let source = Source::new("");
+    let cluster = Cluster::start(&[]);
     source.stop("fast");
     let pageserver = cluster.process("pageserver")["pid"].to_string();
     send_signal(&pageserver, SIGSTOP);

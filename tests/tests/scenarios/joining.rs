@@ -15,7 +15,8 @@ fn join(hosts: &Hosts, host: usize, options: &[&str]) -> Command {
 
 /// The same for the node `db-NUMBER`.
 fn join_as(hosts: &Hosts, host: usize, number: usize, options: &[&str]) -> Command {
-    let (address, settings) = (hosts.address(host), hosts.dir(host).with_extension("settings"));
+    let address = hosts.address(host);
+    let settings = hosts.dir(host).with_extension("settings");
     let lines = format!("monitoring_address = '{address}:7429'\npublic_host = 'db.test'");
     fs::write(&settings, lines).expect("a file");
 
@@ -43,7 +44,8 @@ fn boot(hosts: &mut Hosts, host: usize) {
 }
 
 async fn await_readiness(hosts: &Hosts, host: usize) {
-    let (client, url) = (reqwest::Client::builder().no_proxy(), hosts.address(host));
+    let client = reqwest::Client::builder().no_proxy();
+    let url = hosts.address(host);
     let request = client.build().expect("a client").get(format!("http://{url}:7429/readyz"));
     let asking = async {
         while !request
@@ -132,7 +134,8 @@ fn nodes_join_in_any_order_and_as_often_as_they_start() {
         assert!(hosts.end(2, libc::SIGTERM).success());
         hosts.varve(2, &["node", "drain", "db-1", "--until-restart"]);
         // It starts while the list of nodes cannot be read.
-        let (roster, away) = (tenant.join("roster"), hosts.dir(0).with_extension("roster"));
+        let away = hosts.dir(0).with_extension("roster");
+        let roster = tenant.join("roster");
         fs::rename(&roster, &away).unwrap();
         succeeds(join(&hosts, 2, &["--create", "--replace"]));
         boot(&mut hosts, 2);

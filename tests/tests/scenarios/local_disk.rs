@@ -204,7 +204,8 @@ fn neither_a_paused_replica_nor_an_idle_slot_keeps_wal_without_end() {
 
     // With less than 256 MiB free, the slot counts as filling the disk. The roles make room
     // meanwhile, so the ballast has to grow.
-    let (ballast, url) = (cluster.dir.with_file_name("ballast"), cluster.url("main"));
+    let ballast = cluster.dir.with_file_name("ballast");
+    let url = cluster.url("main");
     let mut len = 1;
     eventually("the slot is named", || {
         len +=
@@ -246,7 +247,8 @@ fn a_bulk_load_waits_for_a_slow_quorum_and_that_is_named() {
 
     std::thread::scope(|scope| {
         let loading = scope.spawn(|| query(&url, load));
-        let (mut is_named, mut is_slowed) = (false, false);
+        let mut is_named = false;
+        let mut is_slowed = false;
         while !(is_named && is_slowed) {
             assert!(!loading.is_finished(), "named: {is_named}, slowed down: {is_slowed}");
             signal(libc::SIGSTOP);

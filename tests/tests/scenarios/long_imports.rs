@@ -98,7 +98,8 @@ fn a_busy_standby_is_imported_although_each_party_is_killed_half_way() {
 /// Hazards H-I7 and H-I15.
 #[test]
 fn a_base_backup_outlasts_a_stalled_pageserver_and_history_begins_at_its_end() {
-    let (source, cluster) = (Source::new(KEEPS_WAL), Cluster::start(&[]));
+    let source = Source::new(KEEPS_WAL);
+    let cluster = Cluster::start(&[]);
     let pageserver = cluster.process("pageserver")["pid"].to_string();
     let arguments = ["import", &source.url(), "--project", "prod", "--follow", "--max-rate", "3MB"];
     let importing = cluster.command(&arguments).stderr(Stdio::piped()).spawn().unwrap();
@@ -118,7 +119,8 @@ fn a_base_backup_outlasts_a_stalled_pageserver_and_history_begins_at_its_end() {
 /// Hazards H-I15 and H-I16.
 #[test]
 fn a_half_copied_table_that_is_dropped_before_the_next_backup_is_freed() {
-    let (source, cluster) = (Source::new(KEEPS_WAL), Cluster::start(&["--history", "2s"]));
+    let source = Source::new(KEEPS_WAL);
+    let cluster = Cluster::start(&["--history", "2s"]);
     source.sql(NOISE);
     let arguments =
         ["import", &source.url(), "--project", "prod", "--follow", "--max-rate", "20MB"];
@@ -160,7 +162,8 @@ fn a_follower_moves_when_its_host_is_lost() {
             let lost = hosts.host_of("endpoint-prod%3Amain");
             hosts.kill(lost);
             source.sql(&format!("INSERT INTO t VALUES ({row})"));
-            let (other, branch) = (hosts.running()[0], format!("prod:b{row}"));
+            let other = hosts.running()[0];
+            let branch = format!("prod:b{row}");
             eventually("a new branch has all", || {
                 let made = hosts.output(other, &["branch", "create", &branch]);
                 let is_whole = made.status.success() && made.stderr.is_empty();
@@ -179,10 +182,12 @@ fn a_follower_moves_when_its_host_is_lost() {
 /// Hazards H-I4 and H-I9.
 #[test]
 fn a_promotion_under_load_happens_whole_or_not_at_all_wherever_it_is_killed() {
-    let (source, cluster) = (Source::new(KEEPS_WAL), Cluster::start(&[]));
+    let source = Source::new(KEEPS_WAL);
+    let cluster = Cluster::start(&[]);
     for (round, millis) in [0, 30, 60, 100, 150, 250, 500].into_iter().enumerate() {
         let project = format!("p{round}");
-        let (main, promote) = (format!("{project}:main"), ["promote", "--project", &project]);
+        let main = format!("{project}:main");
+        let promote = ["promote", "--project", &project];
         cluster.varve(&["import", &source.url(), "--project", &project, "--follow"]);
         source.sql("INSERT INTO t SELECT max(a) + 1 FROM t");
         let rows = source.sql(ROWS);
@@ -217,7 +222,8 @@ fn a_promotion_under_load_happens_whole_or_not_at_all_wherever_it_is_killed() {
 #[test]
 fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     let newer = std::env::var("VARVE_TEST_OTHER_POSTGRES").expect("./test sets it");
-    let (cluster, copy) = (Cluster::start(&[]), Source::without_data());
+    let cluster = Cluster::start(&[]);
+    let copy = Source::without_data();
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
     cluster.sql("main", "CREATE TABLE big AS SELECT generate_series(1, 3000000)");
 
@@ -244,7 +250,8 @@ fn an_export_or_an_upgrade_that_is_killed_leaves_nothing_that_looks_whole() {
     assert!(std::fs::read_dir(&data).unwrap().count() == 1 && Path::new(&notes).exists());
 
     let upgrade = ["upgrade", "main", "--to", "18", "--postgres-dir", &newer, "--name", "next"];
-    let (scratch, mut server) = (cluster.dir.join("upgrade-next"), String::new());
+    let scratch = cluster.dir.join("upgrade-next");
+    let mut server = String::new();
     let has_project = || cluster.varve(&["project", "list"]).contains("next");
     std::os::unix::fs::symlink(&data, &scratch).unwrap();
     assert!(cluster.refused(&upgrade).1.contains("is a link"));

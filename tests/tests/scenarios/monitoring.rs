@@ -130,7 +130,8 @@ fn start_nodes(hosts: &mut Hosts) {
     let key = serde_json::from_str::<Value>(&made).expect("JSON")["password_key"].take();
 
     for host in HOSTS {
-        let (name, address) = (format!("n{host}"), hosts.address(host));
+        let name = format!("n{host}");
+        let address = hosts.address(host);
         let add = ["node", "add", &name, "--object-store", &store, "--address", &address];
         let settings = hosts.varve(host, &add);
         let settings =
@@ -283,7 +284,8 @@ fn each_alert_fires_on_its_condition_and_names_only_real_problems() {
         assert!(status.expect("promtool runs").success(), "promtool {command}");
     }
 
-    let (rules, tests) = (read("varve.rules.yml"), read("varve.rules.test.yml"));
+    let rules = read("varve.rules.yml");
+    let tests = read("varve.rules.test.yml");
     let page = manual_page("metrics.md");
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().expect("a name");

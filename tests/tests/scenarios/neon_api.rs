@@ -57,7 +57,8 @@ fn create_project(api: &Web, name: &str) -> Value {
 fn each_route_refuses_the_key_and_the_ids_of_another_project() {
     let cluster = Cluster::start(&[]);
     let admin = cluster.api("/api/v2", &["admin", "--cluster"]);
-    let (shop, blog) = (create_project(&admin, "shop"), create_project(&admin, "blog"));
+    let shop = create_project(&admin, "shop");
+    let blog = create_project(&admin, "blog");
     let key = cluster.api("/api/v2", &["team", "--project", "shop"]);
     let status = |api: &Web, request: &str, body: &Value| {
         api.send(request, body.clone()).expect("an answer").0
@@ -108,7 +109,8 @@ fn roles_databases_and_schemas_are_managed_by_command() {
     let cluster = Cluster::start(&[]);
     cluster.varve(&["project", "create", "shop"]);
     let varve = |arguments: &[&str]| cluster.varve(&[arguments, &["--project", "shop"]].concat());
-    let (role, database) = ("a\"; DROP ROLE shop; --", "it's = ü");
+    let role = "a\"; DROP ROLE shop; --";
+    let database = "it's = ü";
 
     varve(&["role", "create", role]);
     varve(&["database", "create", database, "--owner", role]);
@@ -289,19 +291,21 @@ fn a_restore_from_a_branch_without_rows_can_be_undone() {
 
 /// Makes a branch through one node, and uses it through each.
 fn use_each_node(hosts: &Hosts) {
-    let (authority, key) =
-        (hosts.authority_file(), hosts.varve(1, &["api-key", "create", "admin", "--cluster"]));
+    let authority = hosts.authority_file();
+    let key = hosts.varve(1, &["api-key", "create", "admin", "--cluster"]);
     let api = |host, prefix| {
         let web = Web::with_tls(&hosts.address(host), 7431, &authority, prefix);
         web.with("Authorization", &format!("Bearer {key}"))
     };
     let made = create_project(&api(2, "/api/v2"), "shop");
-    let (main, owner) = (text(&made["branch"]["id"]), &made["connection_uris"][0]);
+    let main = text(&made["branch"]["id"]);
+    let owner = &made["connection_uris"][0];
     // The node in control must reach the endpoint on another one.
     hosts.move_work_off(1);
 
     for host in hosts.running() {
-        let (branches, name) = (api(host, "/api/v2/projects/shop/branches"), format!("n{host}"));
+        let branches = api(host, "/api/v2/projects/shop/branches");
+        let name = format!("n{host}");
         branches.call(&format!("POST /{main}/roles"), json!({ "role": { "name": name } }));
 
         let proxy = Web::with_tls(&hosts.address(host), 7430, &authority, "");
@@ -347,7 +351,8 @@ fn call_at_random(api: &Web, random: &mut StdRng) -> Option<Vec<Value>> {
     let (id, branches) = pick(&format!("{base}/branches"), "branches")?;
     let (other, _) = pick(&format!("{base}/branches"), "branches")?;
     let endpoint = pick(&format!("{base}/endpoints"), "endpoints").unwrap_or_default().0;
-    let (branch, name) = (format!("{base}/branches/{id}"), format!("n{}", random.random::<u32>()));
+    let branch = format!("{base}/branches/{id}");
+    let name = format!("n{}", random.random::<u32>());
 
     let (request, body) = match random.random_range(0..14) {
         0 if projects < 3 => ("POST /projects".into(), json!({ "project": {} })),
@@ -385,7 +390,8 @@ fn call_at_random(api: &Web, random: &mut StdRng) -> Option<Vec<Value>> {
 #[test]
 fn calls_end_and_leave_nothing_while_the_control_plane_is_killed() {
     let setting = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().expect(name));
-    let (kills, seed) = (setting("VARVE_KILLS", 12), setting("VARVE_SEED", 1));
+    let kills = setting("VARVE_KILLS", 12);
+    let seed = setting("VARVE_SEED", 1);
     let cluster = Cluster::start(&[]);
     let api = cluster.api("/api/v2", &["admin", "--cluster"]);
     create_project(&api, "shop");
@@ -413,7 +419,8 @@ fn calls_end_and_leave_nothing_while_the_control_plane_is_killed() {
     println!("{} operations, {} projects", operations.len(), projects.len());
     assert!(!operations.is_empty());
     for operation in &operations {
-        let (project, id) = (text(&operation["project_id"]), text(&operation["id"]));
+        let project = text(&operation["project_id"]);
+        let id = text(&operation["id"]);
         eventually(&format!("the end of {operation}"), || {
             !projects.iter().any(|live| live == project) || {
                 let answer = api.get(&format!("/projects/{project}/operations/{id}"));
@@ -459,7 +466,8 @@ fn nothing_is_left_after_deleting_all(cluster: &Cluster) {
         BTreeSet::from_iter(entries.filter_map(|one| Some(one["timeline_id"].as_str()?.to_owned())))
     };
     let leftovers = || {
-        let (status, space) = (api.get("/status"), api.get("/space"));
+        let status = api.get("/status");
+        let space = api.get("/space");
         let processes = status["processes"].as_array().expect("a list").iter();
         let computes = processes.filter(|one| one["role"] == "compute").map(|one| text(&one["id"]));
         let timelines = &seen(&status["timelines"]) | &timelines_with_layers(cluster);

@@ -238,7 +238,8 @@ fn a_session_ends_when_its_host_hangs_on_its_disk_and_a_successor_serves() {
         let way = hosts.create_project("shop", &[]);
         way.sql("CREATE TABLE t (v int)");
         let home = hosts.host_of("endpoint-shop%3Amain");
-        let (other, long) = (home % 3 + 1, "SELECT pg_sleep(600)");
+        let other = home % 3 + 1;
+        let long = "SELECT pg_sleep(600)";
         let mut psql = hosts.command(other, &["psql", "shop:main", "-c", long]);
         let mut psql = psql.spawn().expect("varve runs");
         let way = way.at(&hosts.address(other));
@@ -326,7 +327,8 @@ fn usage_is_counted_for_each_project_and_outlasts_a_restart() {
         [0, 1, 2].map(|index| list[index]["usage"][name].as_u64().unwrap_or_default())
     };
     eventually("its objects are measured", || figures("stored_bytes")[1] > 1 << 20);
-    let (wal, seconds) = (figures("wal_bytes"), figures("compute_seconds"));
+    let wal = figures("wal_bytes");
+    let seconds = figures("compute_seconds");
     assert!(wal[0] < 1 << 20 && wal[1] > 4 << 20 && wal[2] == 0, "{wal:?}");
     assert!(seconds[1] >= 2 && seconds[2] == 0, "{seconds:?}");
     assert!(cluster.metrics("control-plane").contains(r#"wal_bytes{project="shop"}"#));
@@ -366,7 +368,8 @@ async fn a_branch_can_be_used_as_soon_as_it_is_in_the_catalog() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS v");
     let api = cluster.json(&["status"])["api"].as_str().expect("an address").to_owned();
-    let (http, token) = (reqwest::Client::new(), cluster.varve(&["token"]));
+    let http = reqwest::Client::new();
+    let token = cluster.varve(&["token"]);
     let call = async |method, path: &str, body: Value| {
         let request = http.request(method, format!("{api}/v1/{path}")).bearer_auth(&token);
         let answer = request.json(&body).send().await.expect("an answer");
@@ -471,7 +474,8 @@ async fn a_start_with_many_branches_loses_none_and_repairs_them_later() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS v");
     let api = cluster.json(&["status"])["api"].as_str().expect("an address").to_owned();
-    let (http, token) = (reqwest::Client::new(), cluster.varve(&["token"]));
+    let http = reqwest::Client::new();
+    let token = cluster.varve(&["token"]);
     for number in 0..500 {
         let request = http.post(format!("{api}/v1/projects")).bearer_auth(&token);
         let answer = request.json(&json!({ "name": format!("p{number}") })).send().await;

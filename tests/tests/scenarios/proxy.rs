@@ -11,7 +11,8 @@ const SLEEPERS: &str = "SELECT count(*) FROM pg_stat_activity WHERE wait_event =
 
 /// A start-up packet for the endpoint and the role of `way`.
 fn startup_packet(way: &Way) -> Vec<u8> {
-    let (user, endpoint) = (way.login().0, way.endpoint());
+    let user = way.login().0;
+    let endpoint = way.endpoint();
     let body = format!("\0\x03\0\0user\0{user}\0options\0endpoint={endpoint}\0\0");
     [&(body.len() as u32 + 4).to_be_bytes(), body.as_bytes()].concat()
 }
@@ -40,7 +41,8 @@ fn a_client_reaches_the_endpoint_that_it_names_or_learns_why_not() {
     let dev = cluster.way("shop:dev");
     dev.sql("UPDATE t SET v = 'dev'");
 
-    let (unnamed, id) = (main.with("options="), dev.endpoint());
+    let unnamed = main.with("options=");
+    let id = dev.endpoint();
     assert_eq!(unnamed.with(&format!("dbname=postgres%40{id}")).sql("TABLE t"), "dev");
     unnamed.is_refused_with("names no endpoint");
     main.with(&format!("dbname=postgres%40{id}")).is_refused_with("names two endpoints");
@@ -150,7 +152,8 @@ async fn the_proxy_and_the_pooler_admit_only_whom_postgres_would() {
 #[test]
 fn certificates_of_each_kind_take_over_without_a_failed_login() {
     let cluster = Cluster::start(&[]);
-    let (way, first_authority) = (cluster.way("main"), cluster.authority_file());
+    let way = cluster.way("main");
+    let first_authority = cluster.authority_file();
     cluster.varve(&["ca", "--renew", "--yes"]);
     way.verifying(&first_authority).is_refused_with("certificate verify failed");
     way.verifying(&cluster.authority_file()).sql("SELECT");
@@ -188,7 +191,8 @@ fn certificates_of_each_kind_take_over_without_a_failed_login() {
 fn a_flood_on_one_project_leaves_the_others_alone() {
     let cluster = Cluster::start(&[]);
     cluster.varve(&["project", "create", "victim"]);
-    let (victim, other) = (cluster.way("victim:main"), cluster.way("main"));
+    let victim = cluster.way("victim:main");
+    let other = cluster.way("main");
     victim.sql("SELECT");
     harness::allow_many_files();
 

@@ -72,7 +72,8 @@ async fn each_kind_of_work_keeps_an_endpoint_awake() {
 async fn a_sleeper_is_woken_by_each_way_in_and_by_nothing_else() {
     let cluster = start();
     cluster.expect_errors(&["has reached its limit", "was stopped on purpose", "does not start"]);
-    let (own_port, shop) = (cluster.url("main"), cluster.way("shop:main"));
+    let own_port = cluster.url("main");
+    let shop = cluster.way("shop:main");
     shop.sql("CREATE TABLE t AS SELECT 1");
     let session = Cluster::connect(&own_port).await.expect("a connection");
     cluster.varve(&["endpoint", "set", "--sleep-after", "2s"]);

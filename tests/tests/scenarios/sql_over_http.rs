@@ -147,7 +147,8 @@ fn a_websocket_wakes_the_endpoint_and_carries_a_session() {
 #[test]
 fn a_commit_that_the_quorum_lacks_is_never_reported_as_done() {
     let cluster = Cluster::start(&[]);
-    let (way, direct) = (cluster.way("main"), cluster.url("main"));
+    let way = cluster.way("main");
+    let direct = cluster.url("main");
     query(&direct, "ALTER DATABASE postgres SET client_min_messages = error");
     let web = client(&way);
     rows(&web, "CREATE TABLE orders (id int PRIMARY KEY)");

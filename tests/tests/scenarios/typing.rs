@@ -23,7 +23,8 @@ fn at_terminal_with<'a>(
     arguments: &str,
     answer: impl Fn() -> &'a str,
 ) -> (i32, String) {
-    let (mut master, mut slave) = (0, 0);
+    let mut master = 0;
+    let mut slave = 0;
     // SAFETY: openpty fills in two new descriptors, which the files then own.
     let (mut master, slave) = unsafe {
         assert_eq!(

@@ -65,7 +65,8 @@ fn a_clean_stop_keeps_pages_and_unlogged_tables_and_nothing_else() {
     for sql in [TABLE, UNLOGGED, MORE_ROWS] {
         cluster.sql("main", sql);
     }
-    let (digest, local) = (cluster.sql("main", DIGEST), local_dir(&cluster));
+    let digest = cluster.sql("main", DIGEST);
+    let local = local_dir(&cluster);
 
     cluster.varve(&["down"]);
     assert!(!local.exists() || disk_bytes(&local) < 1 << 20, "no reserve and no WAL");
@@ -120,7 +121,8 @@ fn damaged_pages_are_fetched_and_one_damaged_file_empties_all_unlogged_tables() 
     for sql in [TABLE, UNLOGGED, MORE_ROWS] {
         cluster.sql("main", sql);
     }
-    let (digest, sealed) = (cluster.sql("main", DIGEST), cluster.seal_of_main());
+    let digest = cluster.sql("main", DIGEST);
+    let sealed = cluster.seal_of_main();
 
     cluster.varve(&["endpoint", "stop"]);
     damage(&sealed, "logged");
@@ -186,7 +188,8 @@ fn a_start_that_is_given_up_after_its_boot_record_keeps_the_unlogged_tables() {
     let cluster = Cluster::start(&[]);
     cluster.expect_errors(harness::AFTER_FAULTS);
     cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 1");
-    let (seal, pid) = (cluster.seal_of_main(), |id| cluster.process(id)["pid"].as_i64());
+    let seal = cluster.seal_of_main();
+    let pid = |id| cluster.process(id)["pid"].as_i64();
     let safekeepers = ["safekeeper-1", "safekeeper-2"].map(pid);
     let signal = |signal| {
         for pid in safekeepers {

@@ -81,7 +81,7 @@ impl Contents {
         let bytes = bytes_of_chunk(number);
         let is_read = |blocks: &Range<u64>| blocks.start < bytes.end && bytes.start < blocks.end;
         let is_busy = self.reading.iter().any(is_read) || self.fetching.intersects(bytes.clone());
-        self.chunks.get(&number).filter(|_| !is_busy)
+        if is_busy { None } else { self.chunks.get(&number) }
     }
 
     /// Whether the chunk has not been used since it was named.
@@ -127,7 +127,8 @@ impl Contents {
             return Evicted::default();
         }
 
-        let (mut evicted, mut has_changed) = (0, false);
+        let mut evicted = 0;
+        let mut has_changed = false;
         for (block, verdict) in verdicts {
             evicted |= chunk::locate(block).1;
             has_changed |= kept.0.remove(&block).is_some();

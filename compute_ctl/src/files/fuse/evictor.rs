@@ -98,7 +98,8 @@ impl Evictor {
     /// Evicts until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let cache = &self.store.cache;
-        let (mut surveyed, mut next_survey) = (None, Instant::now());
+        let mut surveyed = None;
+        let mut next_survey = Instant::now();
         loop {
             let interval = self.check_disk();
             let is_over = cache.bytes() > cache.limit();
@@ -152,7 +153,8 @@ impl Evictor {
     }
 
     async fn survey(&self) -> Chunks {
-        let (files, now) = (self.files.clone(), self.store.cache.now());
+        let files = self.files.clone();
+        let now = self.store.cache.now();
         let hottest = self.store.hottest.lock().clone();
         let surveying = spawn_blocking(move || {
             let uses = |(inode, file): File| {
@@ -299,7 +301,8 @@ impl Evictor {
 
         let waiting = async {
             let began = Instant::now();
-            let (mut seen, mut deadline) = (evicted(), began + delay);
+            let mut seen = evicted();
+            let mut deadline = began + delay;
             while evicted() < due {
                 if self.write_delay().is_none() || Instant::now() >= deadline {
                     // Later writes do not wait for what this one has not waited for.

@@ -146,7 +146,9 @@ impl Files {
             path.as_deref().and_then(pagefs::parse).map(|(file, segment)| Origin { file, segment });
         let file = MountedFile::new(store, origin, Contents::created(store.read_lsn()));
 
-        if let Some(Origin { file: tag, .. }) = origin.filter(|_| !file.is_slru()) {
+        if !file.is_slru()
+            && let Some(Origin { file: tag, .. }) = origin
+        {
             let find = |fork, segment| self.find(&self.sibling(path.as_deref()?, fork, segment)?);
             if tag.fork == Fork::Init {
                 (0..)
@@ -268,8 +270,8 @@ impl Files {
     pub fn working_set(&self, hottest: Hottest) -> WorkingSet {
         let mut chunks = Vec::new();
         for (_, file) in self.on_disk() {
-            if let Some(Origin { file: tag, segment }) =
-                file.origin().filter(|_| !file.is_unlogged())
+            if !file.is_unlogged()
+                && let Some(Origin { file: tag, segment }) = file.origin()
             {
                 chunks.extend(file.contents().in_use().map(|chunk| ((tag, segment), chunk)));
             }

@@ -410,7 +410,8 @@ impl Filesystem for PageFs {
         reply: ReplyEmpty,
     ) {
         let renamed = || {
-            let (name, new_name) = (text(name)?, text(new_name)?);
+            let name = text(name)?;
+            let new_name = text(new_name)?;
             let mut tree = self.files.write();
             if flags == RenameFlags::RENAME_NOREPLACE
                 && tree.lookup(new_parent.0, new_name).is_some()
@@ -513,13 +514,14 @@ impl Filesystem for PageFs {
             return reply.written(len);
         }
         let turn = self.backpressure.admit(len.into(), self.evictor.disk());
-        let delay = self.evictor.write_delay().filter(|_| has_grown);
+        let delay = if has_grown { self.evictor.write_delay() } else { None };
         if turn.is_none() && delay.is_none() {
             return reply.written(len);
         }
 
         let is_logged = self.file(inode).is_ok_and(|file| file.is_logged());
-        let (evictor, backpressure) = (self.evictor.clone(), self.backpressure.clone());
+        let evictor = self.evictor.clone();
+        let backpressure = self.backpressure.clone();
         self.runtime.spawn(async move {
             let room = delay.map(|delay| evictor.await_room(len.into(), is_logged, delay));
             let quorum = turn.map(|turn| backpressure.wait(turn, || evictor.disk()));

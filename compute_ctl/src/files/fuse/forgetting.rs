@@ -53,12 +53,14 @@ impl Forgetting {
         let on_disk = BTreeMap::from_iter(files.on_disk());
 
         let mut differences = Vec::new();
-        for (inode, file) in on_disk.iter().filter(|_| wanted.differences) {
-            let mut chunks = file.contents().forgettable();
-            chunks.retain(|chunk| {
-                drop_bytes(*inode, u64::from(chunk.number) * CHUNK_BYTES, CHUNK_BYTES)
-            });
-            differences.extend(chunks.into_iter().map(|chunk| (Arc::downgrade(file), chunk)));
+        if wanted.differences {
+            for (inode, file) in on_disk.iter() {
+                let mut chunks = file.contents().forgettable();
+                chunks.retain(|chunk| {
+                    drop_bytes(*inode, u64::from(chunk.number) * CHUNK_BYTES, CHUNK_BYTES)
+                });
+                differences.extend(chunks.into_iter().map(|chunk| (Arc::downgrade(file), chunk)));
+            }
         }
 
         let written = Vec::from_iter(wanted.written.into_iter().filter_map(|(inode, number)| {

@@ -132,7 +132,9 @@ mod tests {
     fn a_deleted_file_does_not_come_back_empty() {
         let dir = tempfile::tempdir().unwrap();
         let files = LocalFiles::new(dir.path().join("cache"), 1).unwrap();
-        let (closed, other, adopted) = (files.add(), files.add(), files.add());
+        let closed = files.add();
+        let other = files.add();
+        let adopted = files.add();
 
         files.open(&closed).unwrap();
         files.open(&other).unwrap();

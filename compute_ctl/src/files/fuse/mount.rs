@@ -125,7 +125,8 @@ fn mount_blocking(
 
     // Half for these files, half for everything else that this process opens.
     let open_max = usize::try_from(kernel::raise_open_files() / 2).unwrap_or(usize::MAX);
-    let (cache_dir, cache) = (options.cache_dir.clone(), options.cache.clone());
+    let cache_dir = options.cache_dir.clone();
+    let cache = options.cache.clone();
     let store = Store::new(cache_dir, cache, pages.clone(), directory.base_lsn, open_max);
     let store = Arc::new(store.map_err(system)?);
 
@@ -276,7 +277,8 @@ impl Mounted {
         logged: &Path,
         unlogged: &Path,
     ) -> io::Result<(Vec<LoggedFile>, Vec<UnloggedFile>)> {
-        let (logged, unlogged) = (logged.to_owned(), unlogged.to_owned());
+        let logged = logged.to_owned();
+        let unlogged = unlogged.to_owned();
         self.give_away(move |files| {
             Ok((sealing::link_logged(files, &logged)?, sealing::link_unlogged(files, &unlogged)?))
         })
@@ -343,8 +345,9 @@ impl Mounted {
         if !wanted.differences && wanted.written.is_empty() {
             return Ok(None);
         }
-        let (files, store, kernel) =
-            (self.files.clone(), self.store.clone(), self.session.notifier());
+        let files = self.files.clone();
+        let store = self.store.clone();
+        let kernel = self.session.notifier();
         let mountpoint = self.health.mountpoint().to_owned();
         let beginning = spawn_blocking(move || {
             // After this, dropping a page hardly ever has to wait for its write.
@@ -383,7 +386,8 @@ impl Mounted {
 
     /// Makes the kernel forget the attributes of all files. It keeps their pages.
     async fn expire_attributes(&self) {
-        let (files, kernel) = (self.files.clone(), self.session.notifier());
+        let files = self.files.clone();
+        let kernel = self.session.notifier();
         let expiring = spawn_blocking(move || {
             let inodes: Vec<_> = files.read().inodes().map(|(inode, _)| inode).collect();
             for inode in inodes {

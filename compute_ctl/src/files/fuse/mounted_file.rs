@@ -182,7 +182,8 @@ impl MountedFile {
     /// Changes the contents under their lock, and keeps count of the space.
     fn change<T>(&self, change: impl FnOnce(&mut Contents) -> T) -> T {
         let mut contents = self.contents();
-        let (disk_bytes, size) = (contents.disk_bytes(), contents.size());
+        let disk_bytes = contents.disk_bytes();
+        let size = contents.size();
         let result = change(&mut contents);
         self.store.cache.resize(disk_bytes, contents.disk_bytes());
         if self.relation().is_some() {
@@ -484,8 +485,8 @@ impl Reading {
         let contents = file.contents();
         self.read_checked(&Checks::default(), buffer)?;
         for (from, part) in contents.wanted(&blocks) {
-            let (at, len) =
-                ((part.start - self.blocks.start) as usize, (part.end - part.start) as usize);
+            let at = (part.start - self.blocks.start) as usize;
+            let len = (part.end - part.start) as usize;
             buffer[at..at + len].copy_from_slice(&pages[from as usize..][..len]);
         }
         Ok(self.answer(contents.size(), buffer))

@@ -77,7 +77,8 @@ impl Reader {
             match answer {
                 Ok(Some(bytes)) => reply.data(bytes),
                 Ok(None) => {
-                    let (health, cancellations) = (self.health.clone(), self.cancellations.clone());
+                    let health = self.health.clone();
+                    let cancellations = self.cancellations.clone();
                     let store = self.store.clone();
                     let miss = read_remote(health, cancellations, pid, reading, reply);
                     self.runtime.spawn(async move { store.count_wait(miss).await });
@@ -104,13 +105,17 @@ impl Reader {
         let Some(origin) = file.origin() else { return };
         let segment = (origin.file, origin.segment);
         let region = self.misses.lock().note(segment, range.start, self.store.cache.limit());
-        let Some(region) = region.filter(|_| self.store.cache.excess() == 0) else { return };
+        if self.store.cache.excess() != 0 {
+            return;
+        }
+        let Some(region) = region else { return };
 
         // This is warming, so that no query waits for it (hazard H-S33).
         let missing = file.contents().missing(region);
         for blocks in missing.chunks(REQUEST_BLOCKS as usize).map(<[_]>::to_vec) {
             let Ok(permit) = self.regions.clone().try_acquire_owned() else { return };
-            let (file, now) = (file.clone(), self.store.cache.now());
+            let file = file.clone();
+            let now = self.store.cache.now();
             self.runtime.spawn(async move {
                 let _permit = permit;
                 if let Err(error) = file.warm(&blocks, now).await {

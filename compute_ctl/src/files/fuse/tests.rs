@@ -130,7 +130,8 @@ impl<F: PageSource + Default + 'static> Setup<F> {
             ..DataDirectory::default()
         };
 
-        let (fake, cache) = (Arc::new(F::default()), options.cache.clone());
+        let fake = Arc::new(F::default());
+        let cache = options.cache.clone();
         let mounted = mount(options, directory, fake.clone()).await.unwrap();
         Setup { mounted, fake, cache, dir }
     }

@@ -310,8 +310,8 @@ impl CatalogFile {
         };
         unknown.restore(&mut content.cluster);
 
-        let (changed, changed_projects) =
-            (catalog.branches.take_changed(), catalog.projects.take_changed());
+        let changed = catalog.branches.take_changed();
+        let changed_projects = catalog.projects.take_changed();
         let mut replaceable =
             before.map(|before| before.replaceable_with(&catalog)).unwrap_or_default();
         let edits_max = EDITS_MIN.max(catalog.branches.len() as u64 / BRANCHES_PER_EDIT);

@@ -250,7 +250,8 @@ impl RosterStore {
             newest_key(&*self.bucket, known.tenant_id).await?.filter(|newest| *newest <= known_key);
         let is_continued =
             newest_key.is_some() && read(&*self.bucket, &known_key).await?.nonce == known.nonce;
-        let Some(newest_key) = newest_key.filter(|_| is_continued) else {
+        let newest_key = if is_continued { newest_key } else { None };
+        let Some(newest_key) = newest_key else {
             bail!(
                 "the object store lacks version {} of the list of nodes, which was there before: \
                  it is not mounted, or was restored from a copy. Bring the right one back",
@@ -265,11 +266,11 @@ impl RosterStore {
     }
 
     fn remember(&self, roster: Roster) {
-        if let Some(Err(error)) = self
-            .copy_file
-            .as_ref()
-            .filter(|_| roster.version != UNSTORED)
-            .map(|file| wire::durable_file::write(file, encode(&roster).as_bytes()))
+        if roster.version != UNSTORED
+            && let Some(Err(error)) = self
+                .copy_file
+                .as_ref()
+                .map(|file| wire::durable_file::write(file, encode(&roster).as_bytes()))
         {
             tracing::warn!("the list of nodes is not copied to this disk: {error:#}");
         }

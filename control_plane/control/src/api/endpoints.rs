@@ -162,7 +162,8 @@ pub async fn endpoint_connection(
     let kind = if query.replica { EndpointKind::Replica } else { EndpointKind::Primary };
     let catalog = state.catalog.get().await?;
     let endpoint = (catalog.live_branch(&name)?, kind);
-    let (login, called) = (roles::owner(&state, &catalog, endpoint.0).await, called.as_deref());
+    let login = roles::owner(&state, &catalog, endpoint.0).await;
+    let called = called.as_deref();
     Ok(Json(connection::describe_for(&state, &catalog, endpoint, query.pooled, called, login)))
 }
 

@@ -60,7 +60,8 @@ pub async fn get_import(
     State(state): Shared,
     Query(query): Query<ImportQuery>,
 ) -> Answer<ImportInfo> {
-    let (mut changes, deadline) = (state.catalog.subscribe(), Instant::now() + COPY_WAIT_MAX);
+    let mut changes = state.catalog.subscribe();
+    let deadline = Instant::now() + COPY_WAIT_MAX;
     loop {
         let info = progress::describe(&state, &*state.catalog.get().await?, &name)?;
         if !query.wait || info.state != ImportState::Copying || Instant::now() >= deadline {

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn each_kind_of_key_may_do_what_the_next_one_may_and_more() {
-        let (shop, ci) = (Some("shop"), Some("ci"));
+        let shop = Some("shop");
+        let ci = Some("ci");
         let keys = [(None, None), (shop, None), (shop, ci)].map(|(project, own_branches)| Rights {
             project: project.map(String::from),
             own_branches: own_branches.map(String::from),

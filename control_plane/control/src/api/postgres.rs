@@ -170,7 +170,8 @@ pub async fn diff(
 ) -> Answer<Diff> {
     let catalog = state.catalog.get().await?;
     let base = catalog.live_branch(&branch_name::full(branch.project(), &query.base))?;
-    let (base, own) = ((base, query.base_at.as_deref()), (&branch, query.at.as_deref()));
+    let base = (base, query.base_at.as_deref());
+    let own = (&branch, query.at.as_deref());
     let database = query.database.as_deref().unwrap_or(catalog.database_of(branch.project()));
     schemas::compare(&state, base, own, database).await.map(Json)
 }

@@ -221,10 +221,11 @@ mod tests {
     /// of the safekeepers is then ahead of the catalog as it was before.
     async fn fence_main(lost_generations: u32, has_rival: bool) -> (bool, u32) {
         let dir = tempfile::tempdir().unwrap();
-        let (bucket, first) =
-            (Arc::new(Folder::open(dir.path()).await.unwrap()), catalog::testing::catalog());
+        let bucket = Arc::new(Folder::open(dir.path()).await.unwrap());
+        let first = catalog::testing::catalog();
         let open = || CatalogStore::unread(bucket.clone(), first.tenant_id, None);
-        let (catalog, main) = (open(), first.branch(MAIN).unwrap());
+        let catalog = open();
+        let main = first.branch(MAIN).unwrap();
         catalog.create(first.clone()).await.unwrap();
 
         let promised = Cell::new(Generation(main.generation.0 + lost_generations));

@@ -125,7 +125,8 @@ async fn data_directory(
 ) -> Result<Vec<u8>, ApiError> {
     let password = main.password.clone();
     let password = password.ok_or_else(|| ApiError::internal("the project has no password"))?;
-    let (cluster, turn) = (state.cluster.clone(), state.process_lock("initdb").lock_owned().await);
+    let cluster = state.cluster.clone();
+    let turn = state.process_lock("initdb").lock_owned().await;
     let has_locale = project.origin.locale.is_some();
     let making = blocking::run(move || {
         let _turn = turn;

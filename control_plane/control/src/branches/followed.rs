@@ -54,7 +54,8 @@ pub async fn catch_up(
     };
     if let Some(Moment::Time(time)) = at {
         // A later commit proves that nothing before that time is missing.
-        let (id, pageserver) = (branch.timeline_id, state.pageserver_of(branch.timeline_id).await?);
+        let id = branch.timeline_id;
+        let pageserver = state.pageserver_of(branch.timeline_id).await?;
         if pageserver.lsn_at(id, time).await?
             == pageserver.lsn_at(id, jiff::Timestamp::now()).await?
         {

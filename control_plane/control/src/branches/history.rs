@@ -135,7 +135,8 @@ pub async fn branch_point(
     at: Option<Moment>,
 ) -> Result<(TimelineId, Boundary), ApiError> {
     if at.is_none() {
-        let (catalog, id) = (state.catalog.get().await?, source.timeline_id);
+        let catalog = state.catalog.get().await?;
+        let id = source.timeline_id;
         check_end_is_known(&catalog, source)?;
         state.renew(source);
         let end =
@@ -236,7 +237,8 @@ mod tests {
     #[test]
     fn times_without_history_are_refused() {
         let time = |text: &str| text.parse::<Timestamp>().unwrap();
-        let (beginning, now) = (time("2026-11-22T10:00:00Z"), time("2026-11-23T10:00:00Z"));
+        let beginning = time("2026-11-22T10:00:00Z");
+        let now = time("2026-11-23T10:00:00Z");
         assert!(
             check_time(beginning, beginning, now).is_ok()
                 && check_time(now, beginning, now).is_ok()

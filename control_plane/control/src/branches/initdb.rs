@@ -52,7 +52,8 @@ pub struct Refused;
 
 /// The data directory of a new cluster's first project.
 pub fn for_cluster(cluster: &Cluster, roster: &Roster) -> anyhow::Result<Vec<u8>> {
-    let (postgres_dir, major) = (&cluster.settings.postgres_dir, cluster.settings.postgres_version);
+    let postgres_dir = &cluster.settings.postgres_dir;
+    let major = cluster.settings.postgres_version;
     let scratch = Scratch::new(cluster, postgres_dir)?;
     let password_file = scratch.dir.join("password");
     write_private(&password_file, &roster.password_verifier)?;
@@ -72,7 +73,8 @@ pub fn for_project(
     project: &Project,
     verifier: &str,
 ) -> anyhow::Result<Vec<u8>> {
-    let (options, blank) = (project_options(postgres_dir, project), blank_verifier(verifier));
+    let options = project_options(postgres_dir, project);
+    let blank = blank_verifier(verifier);
     let sql = owner_sql(project, &blank);
     let copy = |sql: &str| copy_path(cluster, postgres_dir, &options, sql);
 
@@ -182,7 +184,8 @@ fn read_copy(path: &Path) -> Option<Vec<u8>> {
 /// the WAL in the page that follows the last record, and lengthens the file as it writes.
 fn cut_wal(data: &Path) -> anyhow::Result<()> {
     let control = ControlFile::decode(&fs::read(data.join("global/pg_control"))?)?;
-    let (lsn, size) = (control.check_point_lsn, control.segment_size());
+    let lsn = control.check_point_lsn;
+    let size = control.segment_size();
     let name = segment::file_name(control.check_point.timeline, lsn.segment_number(size), size);
     let page = pgformat::wal::PAGE_SIZE as u64;
     let used = (lsn.0 % u64::from(size)).next_multiple_of(page) + 2 * page;
@@ -241,7 +244,8 @@ fn set_verifier(
 /// Makes a project's owner and first database: one statement a line. Neither their names nor a
 /// verifier have quotes.
 fn owner_sql(project: &Project, verifier: &str) -> String {
-    let (origin, major) = (&project.origin, project.system.postgres_version);
+    let origin = &project.origin;
+    let major = project.system.postgres_version;
     let rights = if origin.owner_is_superuser {
         "SUPERUSER REPLICATION CREATEDB CREATEROLE"
     } else if major >= Major::V16 {

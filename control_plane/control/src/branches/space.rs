@@ -74,7 +74,8 @@ async fn await_reductions(
     state: &SharedState,
     shown: impl Fn(&Catalog) -> Result<Vec<&Branch>, ApiError>,
 ) -> Result<(), ApiError> {
-    let (mut changes, deadline) = (state.catalog.subscribe(), Instant::now() + REDUCTION_TIMEOUT);
+    let mut changes = state.catalog.subscribe();
+    let deadline = Instant::now() + REDUCTION_TIMEOUT;
     loop {
         let catalog = state.catalog.get().await?;
         // An incomplete child gets its storage in a moment. A draft may stay for long.

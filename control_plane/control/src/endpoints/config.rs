@@ -113,10 +113,11 @@ pub async fn set(
     });
     let running = concerned
         .filter(|branch| EndpointKind::ALL.iter().any(|kind| branch.placement(*kind).should_run));
-    let needs_restart = running
-        .filter(|_| previous != change.value)
-        .map(|branch| branch.short_name().into())
-        .collect();
+    let needs_restart = if previous == change.value {
+        vec![]
+    } else {
+        running.map(|branch| branch.short_name().into()).collect()
+    };
     Ok(ConfigChanged { previous, needs_restart })
 }
 
@@ -151,7 +152,8 @@ pub async fn check_all(
 /// Refuses a setting that endpoints would run without.
 async fn check(state: &SharedState, major: Major, name: &str, value: &str) -> Result<(), ApiError> {
     settings::change(&mut Settings::new(), name, Some(value)).map_err(invalid)?;
-    let (cluster, setting) = (state.cluster.clone(), (name.to_owned(), value.to_owned()));
+    let cluster = state.cluster.clone();
+    let setting = (name.to_owned(), value.to_owned());
     let objection = blocking::run(move || {
         let postgres_dir = postgres_for(&cluster.current_settings()?, major).ok();
         Ok(compute_ctl::check_setting(&setting.0, &setting.1, major, postgres_dir.as_deref()))

@@ -54,7 +54,8 @@ pub fn proxy_hosts(roster: &Roster) -> impl Iterator<Item = &String> {
 /// addresses names the one that was `called`.
 pub fn address(state: &SharedState, has_domain: bool, called: Option<&str>) -> (Vec<String>, u16) {
     let side = state.node.public_side.borrow().clone();
-    let (hosts, port) = match side.addresses.last().filter(|_| state.node.is_standalone()) {
+    let own = if state.node.is_standalone() { side.addresses.last() } else { None };
+    let (hosts, port) = match own {
         Some(own) if own.is_unspecified() => {
             (vec![called.map_or_else(host_name, String::from)], own.port)
         }
@@ -109,7 +110,8 @@ pub fn describe_for(
     let secret =
         password.as_deref().map(|text| format!(":{}", urlencode(text))).unwrap_or_default();
     let places = Vec::from_iter(hosts.iter().map(|host| with_port(host, port))).join(",");
-    let (role, path) = (urlencode(&user), urlencode(&database));
+    let role = urlencode(&user);
+    let path = urlencode(&database);
     Connection {
         connection_string: format!("postgresql://{role}{secret}@{places}/{path}?{options}"),
         is_stopped: !branch.placement(kind).should_run && !branch.is_startable_by_clients(kind),

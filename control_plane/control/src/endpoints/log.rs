@@ -59,7 +59,9 @@ pub async fn read(state: &SharedState, name: &str, query: LogQuery) -> Result<Lo
         return ask(state, other, name, query).await;
     }
 
-    let (cluster, id, node_id) = (state.cluster.clone(), kind.process_id(name), state.node.id());
+    let cluster = state.cluster.clone();
+    let id = kind.process_id(name);
+    let node_id = state.node.id();
     let process = state.processes.find(&id);
     let started_at = process.and_then(|process| process.record.started_at).map(SystemTime::from);
     blocking::run(move || {
@@ -83,7 +85,8 @@ async fn ask(
         ApiError::not_found(ErrorCode::NodeNotFound, message)
     })?;
 
-    let (project, branch) = (branch_name::project(name), branch_name::short(name));
+    let project = branch_name::project(name);
+    let branch = branch_name::short(name);
     let path = format!("/v1/projects/{project}/endpoints/{}/log", branch_name::encode(branch));
     let mut parameters = vec![("node_id", id.to_string()), ("replica", query.replica.to_string())];
     parameters.extend(query.lines.map(|lines| ("lines", lines.to_string())));
@@ -171,7 +174,8 @@ mod tests {
     #[test]
     fn a_link_among_the_logs_is_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let (secret, link) = (dir.path().join("secret"), dir.path().join("logs/link"));
+        let secret = dir.path().join("secret");
+        let link = dir.path().join("logs/link");
         fs::write(&secret, "key\n").and_then(|()| fs::create_dir(dir.path().join("logs"))).unwrap();
         std::os::unix::fs::symlink(&secret, &link).unwrap();
 

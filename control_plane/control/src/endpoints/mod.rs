@@ -120,7 +120,8 @@ pub fn is_running(state: &SharedState, branch: &Branch, kind: EndpointKind) -> b
 
 /// Where clients reach an endpoint's own port now, as libpq lists hosts.
 fn hosts_of(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Option<String> {
-    let (view, port) = (state.node.view(), branch.port_of(kind));
+    let view = state.node.view();
+    let port = branch.port_of(kind);
     if state.node.is_standalone() {
         let process = state.processes.find(&kind.process_id(&branch.name));
         let is_asleep = view.endpoint(branch, kind).is_some_and(|report| report.is_asleep);
@@ -133,9 +134,9 @@ fn hosts_of(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Option<
 
     // A load balancer cannot know the ports of the other endpoints.
     let public_host = state.node.public_side.borrow().public_host.clone();
-    let hosts = match public_host.filter(|_| port == catalog::addresses::POSTGRES_PORT) {
-        Some(host) => vec![with_port(&host, port)],
-        None => Vec::from_iter(proxy_hosts(&view.roster).map(|host| with_port(host, port))),
+    let hosts = match public_host {
+        Some(host) if port == catalog::addresses::POSTGRES_PORT => vec![with_port(&host, port)],
+        _ => Vec::from_iter(proxy_hosts(&view.roster).map(|host| with_port(host, port))),
     };
     view.is_serving(branch, kind).then(|| hosts.join(","))
 }
@@ -147,8 +148,10 @@ pub fn describe(
     branch: &Branch,
     kind: EndpointKind,
 ) -> Endpoint {
-    let (node, placement) = (&state.node, branch.placement(kind));
-    let (hosts, period) = (hosts_of(state, branch, kind), catalog.sleep_period(branch, kind));
+    let node = &state.node;
+    let placement = branch.placement(kind);
+    let hosts = hosts_of(state, branch, kind);
+    let period = catalog.sleep_period(branch, kind);
     let rests = period.is_some() && !placement.should_run && branch.is_startable_by_clients(kind);
     let endpoint_state = match node.view().endpoint(branch, kind) {
         Some(report) if report.is_asleep && !report.is_waking => EndpointState::Asleep,
@@ -157,19 +160,23 @@ pub fn describe(
         _ => EndpointState::Stopped,
     };
 
-    let connection_string = hosts.filter(|_| branch.has_ports()).map(|hosts| {
-        if catalog.service.domain.is_some() && branch.port_of(kind) == POSTGRES_PORT {
-            return connection::describe(state, catalog, (branch, kind), false, None)
-                .connection_string;
-        }
-        let password = node
-            .password_of(branch)
-            .map(|password| format!(":{}", urlencode(&password)))
-            .unwrap_or_default();
-        // libpq tries the next host only after a timeout.
-        let options = if node.is_standalone() { "" } else { "?connect_timeout=5" };
-        format!("postgresql://postgres{password}@{hosts}/postgres{options}")
-    });
+    let connection_string = if branch.has_ports() {
+        hosts.map(|hosts| {
+            if catalog.service.domain.is_some() && branch.port_of(kind) == POSTGRES_PORT {
+                return connection::describe(state, catalog, (branch, kind), false, None)
+                    .connection_string;
+            }
+            let password = node
+                .password_of(branch)
+                .map(|password| format!(":{}", urlencode(&password)))
+                .unwrap_or_default();
+            // libpq tries the next host only after a timeout.
+            let options = if node.is_standalone() { "" } else { "?connect_timeout=5" };
+            format!("postgresql://postgres{password}@{hosts}/postgres{options}")
+        })
+    } else {
+        None
+    };
 
     let is_stopped_by_hand = placement.node_id == Some(node.id())
         && state.processes.is_stopped_alone(&kind.process_id(&branch.name));
@@ -185,10 +192,11 @@ pub fn describe(
         connection_string,
         generation: branch.generation,
         should_run: placement.should_run && !is_stopped_by_hand && !branch.ephemeral,
-        node: placement
-            .node_id
-            .filter(|_| !node.is_standalone())
-            .map(|id| node.roster.get().name_of(id)),
+        node: if node.is_standalone() {
+            None
+        } else {
+            placement.node_id.map(|id| node.roster.get().name_of(id))
+        },
         node_is_down: placement.node_id.is_some_and(|id| !node.view().reports.contains_key(&id)),
     }
 }

@@ -175,7 +175,9 @@ async fn place_if_needed(
         let _ = timeout(ROSTER_TIMEOUT, roster.refresh()).await;
     }
     state.update_view().await;
-    let (view, placement, id) = (state.node.view(), branch.placement(kind), kind.process_id(name));
+    let view = state.node.view();
+    let placement = branch.placement(kind);
+    let id = kind.process_id(name);
 
     let has_died = |report: &EndpointReport| {
         placement.node_id == Some(view.own_id)
@@ -326,7 +328,8 @@ pub async fn stop(
     let should_run = how == Stop::ForNow;
     let release = || async {
         let before = state.catalog.get().await?.branch(name)?.clone();
-        let (placement, seen) = (before.placement(kind), SeenEndpoint::of(&before, kind));
+        let placement = before.placement(kind);
+        let seen = SeenEndpoint::of(&before, kind);
         if how == Stop::Removed && !placement.is_removed {
             state.catalog.update(|catalog| Ok(catalog.remove_endpoint(&seen)?)).await?;
         } else if how == Stop::OnPurpose && !placement.is_stopped {
@@ -355,8 +358,10 @@ async fn await_stopped(
     last_node: Option<NodeId>,
     needs_fence: bool,
 ) -> Result<(), ApiError> {
-    let (node, version) = (&state.node, state.catalog.get().await?.version);
-    let (mut changes, deadline) = (node.subscribe(), Instant::now() + TIMEOUT);
+    let node = &state.node;
+    let version = state.catalog.get().await?.version;
+    let mut changes = node.subscribe();
+    let deadline = Instant::now() + TIMEOUT;
 
     loop {
         changes.mark_unchanged();

@@ -61,8 +61,8 @@ pub async fn why_not(state: &SharedState, seconds: Option<u64>) -> Option<String
     seconds.filter(|seconds| *seconds > 0)?;
     let has_fuse = if state.node.is_standalone() {
         // Its entry in the roster does not say.
-        let (_turn, cluster) =
-            (state.process_lock("fuse").lock_owned().await, state.cluster.clone());
+        let _turn = state.process_lock("fuse").lock_owned().await;
+        let cluster = state.cluster.clone();
         blocking::run(move || joining::has_fuse(&cluster)).await.ok()?
     } else {
         state.node.roster.get().nodes.iter().any(|node| node.has_fuse)
@@ -115,7 +115,10 @@ pub async fn of_all(state: &SharedState, project: Option<&str>) -> Vec<SleepStat
     let Some(catalog) = &view.catalog else { return vec![] };
     let is_wanted = |name: &str| project.is_none_or(|wanted| branch_name::project(name) == wanted);
     let homes = view.wanted_endpoints().filter_map(|(branch, kind)| {
-        catalog.sleep_period(branch, kind).filter(|_| is_wanted(&branch.name))?;
+        if !is_wanted(&branch.name) {
+            return None;
+        }
+        catalog.sleep_period(branch, kind)?;
         branch.placement(kind).node_id.filter(|id| view.can_call(*id))
     });
 
@@ -143,7 +146,10 @@ pub async fn wake(state: &SharedState, seen: &Branch, kind: EndpointKind) -> Res
     let branch = catalog.same_branch(seen)?;
     let is_asleep = state.node.view().endpoint(branch, kind).is_some_and(|report| report.is_asleep);
     let may_sleep = is_asleep || catalog.sleep_period(branch, kind).is_some();
-    let Some(node_id) = branch.placement(kind).node_id.filter(|_| may_sleep) else { return Ok(()) };
+    if !may_sleep {
+        return Ok(());
+    }
+    let Some(node_id) = branch.placement(kind).node_id else { return Ok(()) };
 
     let id = catalog.endpoint_id(branch.branch_id, kind);
     let outcome = match api_of(state, node_id, WAKE_TIMEOUT) {

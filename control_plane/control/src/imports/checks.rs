@@ -33,7 +33,8 @@ pub fn check_needs(
     postgres_dir: Option<&Path>,
     accepts_collations: bool,
 ) -> Result<Vec<String>, String> {
-    let (mut obstacles, mut warnings) = (BTreeSet::new(), BTreeSet::new());
+    let mut obstacles = BTreeSet::new();
+    let mut warnings = BTreeSet::new();
     match postgres_dir {
         Some(dir) => obstacles.extend(missing_in(dir, needs)),
         None => {
@@ -72,7 +73,8 @@ pub fn check_needs(
     // Pages are compressed, mostly to less than half.
     let free = settings.object_folder().and_then(free_bytes);
     if let Some(free) = free.filter(|free| *free < needs.bytes / 2) {
-        let (needed, free) = (needs.bytes >> 20, free >> 20);
+        let needed = needs.bytes >> 20;
+        let free = free >> 20;
         obstacles.insert(format!(
             "the source has {needed} MiB, and the object store has {free} MiB free"
         ));

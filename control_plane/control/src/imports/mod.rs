@@ -229,7 +229,8 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     if upgraded.is_some() {
         state.require_level(FeatureLevel::KEPT_ROLES)?;
     }
-    let (catalog, name) = (state.catalog.get().await?, new.name);
+    let catalog = state.catalog.get().await?;
+    let name = new.name;
     let plain = NewProject {
         name: name.clone(),
         owner: Some(OWNER.into()),
@@ -237,8 +238,8 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
         ..NewProject::default()
     };
     let mut project = projects::plan_project(state, &catalog, plain)?;
-    let (timeline_id, (_, password)) =
-        (TimelineId(rand::random()), state.node.generate_password().map_err(internal)?);
+    let timeline_id = TimelineId(rand::random());
+    let (_, password) = state.node.generate_password().map_err(internal)?;
 
     let is_same = |(import, _): (&Import, _)| {
         let system_id = new.files.as_ref().map(|files| files.system_id);
@@ -384,7 +385,8 @@ async fn plan_for_server(
     let address = address_of(&server)?;
     let survey = Box::pin(survey::survey(&address)).await.map_err(refused)?;
     let postgres_dir = checks::check_major(state, survey.major).await?;
-    let (settings, needs) = (state.cluster.settings.clone(), survey.needs);
+    let settings = state.cluster.settings.clone();
+    let needs = survey.needs;
     let check = move || {
         Ok(checks::check_needs(
             &needs,
@@ -438,7 +440,9 @@ pub async fn record(
         branch.ok_or_else(|| refused(format!("timeline {id} is not imported")))
     };
     let _changing = state.locks.project(followed().await?.project()).await;
-    let (main, new_id, now) = (followed().await?, TimelineId(rand::random()), Timestamp::now());
+    let main = followed().await?;
+    let new_id = TimelineId(rand::random());
+    let now = Timestamp::now();
 
     match finding {
         Finding::Start(_) if state.catalog.get().await?.is_purged(main.project()) => {

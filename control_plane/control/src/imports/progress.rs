@@ -85,7 +85,13 @@ fn of_follower(
     });
     match why_not_run(import, main) {
         Some(reason) => Some(Progress { trouble: Some(reason), ..progress.unwrap_or_default() }),
-        None => progress.filter(|_| main.is_followed),
+        None => {
+            if main.is_followed {
+                progress
+            } else {
+                None
+            }
+        }
     }
 }
 
@@ -152,7 +158,8 @@ mod tests {
 
     #[test]
     fn the_failure_of_a_follower_that_is_being_replaced_is_not_that_of_the_import() {
-        let (mut catalog, id) = (catalog(), TimelineId([9; 16]));
+        let mut catalog = catalog();
+        let id = TimelineId([9; 16]);
         add_import(&mut catalog, "prod", id, true).unwrap();
         let shown = |node_id, generation| {
             let mut catalog = catalog.clone();
@@ -171,7 +178,8 @@ mod tests {
 
     #[test]
     fn a_follower_of_the_earlier_version_is_heard() {
-        let (mut catalog, id) = (catalog(), TimelineId([9; 16]));
+        let mut catalog = catalog();
+        let id = TimelineId([9; 16]);
         add_import(&mut catalog, "prod", id, true).unwrap();
         catalog.branches.change(id, |main| {
             (main.placement.node_id, main.placement.should_run) = (Some(NodeId(1)), true);

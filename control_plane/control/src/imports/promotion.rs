@@ -124,8 +124,8 @@ async fn switch(
     source: &Source,
 ) -> Result<(Boundary, Vec<String>), ApiError> {
     let main = fence::depose_computes(state, main).await?;
-    let (id, (_, end)) =
-        (TimelineId(rand::random()), history::branch_point(state, &main, None).await?);
+    let id = TimelineId(rand::random());
+    let (_, end) = history::branch_point(state, &main, None).await?;
     // Not earlier: if there is no quorum, the follower needs the WAL that the slot has kept.
     let advice = followed::drop_slot(state, source).await;
     let promote = |catalog: &mut Catalog| {

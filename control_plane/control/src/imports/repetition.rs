@@ -16,7 +16,8 @@ pub async fn repeat(
     (import, old): (&Import, &Source),
     server: &Server,
 ) -> Result<ImportInfo, ApiError> {
-    let (address, catalog) = (address_of(server)?, state.catalog.get().await?);
+    let address = address_of(server)?;
+    let catalog = state.catalog.get().await?;
     let system_id = catalog.system(name).system_id;
     let host = Box::pin(connection::choose(&address, system_id)).await.map_err(refused)?;
     if host.identity.system_id != system_id {
@@ -55,7 +56,8 @@ pub async fn repeat(
         warnings.push(format!("'{name}' was begun without --follow, and will not follow"));
     }
 
-    let (source, info) = (with_options(old, import, server), describe(state, &catalog, name)?);
+    let source = with_options(old, import, server);
+    let info = describe(state, &catalog, name)?;
     let is_sound = info.progress.as_ref().is_some_and(|progress| progress.trouble.is_none());
     if is_sound && source == *old && old_address.as_ref() == Some(&address) {
         return Ok(ImportInfo { warnings, ..info });

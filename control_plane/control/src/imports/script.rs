@@ -79,8 +79,8 @@ fn why_it_cannot_run(statement: &Statement) -> Option<String> {
             Flaw::Unclosed => format!("line {line} has a quote or a comment that does not end"),
         });
     }
-    let (line, words) =
-        (statement.line, Vec::from_iter(statement.words.iter().map(String::as_str)));
+    let line = statement.line;
+    let words = Vec::from_iter(statement.words.iter().map(String::as_str));
     let command = match words[..] {
         ["COPY", _, ..] if words.windows(2).any(|pair| pair == ["FROM", "STDIN"]) => {
             return Some(format!("line {line} copies from standard input: use INSERT"));

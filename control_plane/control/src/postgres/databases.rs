@@ -101,7 +101,8 @@ pub async fn create(
     branch: &Branch,
     new: &NewDatabase,
 ) -> Result<Database, ApiError> {
-    let (name, catalog) = (quoted_new(&new.name)?, state.catalog.get().await?);
+    let name = quoted_new(&new.name)?;
+    let catalog = state.catalog.get().await?;
     let owner = new.owner.as_deref().unwrap_or(catalog.owner_of(branch.project()));
     let owner = quoted(&roles::unprotected(state, branch, owner).await?.name)?;
     tasks::run(state, branch, &sql([format!("CREATE DATABASE {name} OWNER {owner}")])).await?;
@@ -115,7 +116,8 @@ pub async fn change(
     name: &str,
     change: &ChangeDatabase,
 ) -> Result<Database, ApiError> {
-    let (database, old) = (unprotected(state, branch, name).await?, quoted(name)?);
+    let database = unprotected(state, branch, name).await?;
+    let old = quoted(name)?;
     let mut changes = String::new();
     if let Some(owner) = &change.owner {
         let owner = quoted(&roles::unprotected(state, branch, owner).await?.name)?;

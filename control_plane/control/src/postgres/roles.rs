@@ -75,8 +75,8 @@ pub struct NewRole {
 /// All roles of a branch, oldest first.
 pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, ApiError> {
     let catalog = state.catalog.get().await?;
-    let (owner, project) =
-        (catalog.owner_of(branch.project()), catalog.projects.get(branch.project()));
+    let owner = catalog.owner_of(branch.project());
+    let project = catalog.projects.get(branch.project());
     let has_superuser = project.is_none_or(|project| project.origin.owner_is_superuser);
 
     let query = sql([LIST.replace("{exceeds_owner}", &compute_ctl::exceeds_owner(owner))]);
@@ -174,7 +174,8 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
     }
     tasks::run(state, branch, &sql([statement])).await?;
 
-    let (name, can_login) = (new.name.clone(), !new.no_login);
+    let name = new.name.clone();
+    let can_login = !new.no_login;
     Ok(Role { name, can_login, is_owner: false, protected: false, password, stored: None })
 }
 
@@ -246,7 +247,8 @@ pub async fn present_passwords(
         return Ok(Passwords::Unknown("it did not answer".into()));
     };
 
-    let (mut owner, mut others) = (None, BTreeMap::new());
+    let mut owner = None;
+    let mut others = BTreeMap::new();
     for Role { name, is_owner, stored, .. } in roles {
         let stored = stored.and_then(|stored| {
             Some(StoredPassword { verifier: in_plain_form(stored.verifier)?, ..stored })
@@ -280,7 +282,10 @@ pub fn password_of(
     branch: &Branch,
     role: &Role,
 ) -> Option<String> {
-    let present = &role.stored.as_ref().filter(|_| !role.protected)?.verifier;
+    if role.protected {
+        return None;
+    }
+    let present = &role.stored.as_ref()?.verifier;
     let first = match &branch.password {
         Some(own) => own.verifier.clone(),
         None => state.node.roster.get().password_verifier.clone(),

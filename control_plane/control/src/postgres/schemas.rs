@@ -122,7 +122,8 @@ pub async fn compare(
     database: &str,
 ) -> Result<Diff, ApiError> {
     let is_missing = |error: &ApiError| error.code == ErrorCode::DatabaseNotFound;
-    let (task, turn) = (dumping(database)?, await_turn(other).await);
+    let task = dumping(database)?;
+    let turn = await_turn(other).await;
     let dump = |version| Box::pin(one_value(state, version, task.clone()));
     let (old, new) = match tokio::join!(dump(base), dump(other)) {
         (Err(error), Ok(new)) if is_missing(&error) => (String::new(), new),

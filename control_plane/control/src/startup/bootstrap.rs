@@ -31,7 +31,8 @@ pub async fn create_unless_done(state: &SharedState, members: Vec<Member>) -> Re
     if state.node.roster.get().password_verifier.is_empty() {
         founding::store_password(state, &password::generate()).await.map_err(internal)?;
     }
-    let (cluster, roster) = (state.cluster.clone(), state.node.roster.get());
+    let cluster = state.cluster.clone();
+    let roster = state.node.roster.get();
     let tar = blocking::run(move || initdb::for_cluster(&cluster, &roster)).await?;
 
     let timeline_id = TimelineId(rand::random());

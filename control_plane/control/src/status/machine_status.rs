@@ -90,8 +90,8 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     findings.add_all(CONTROL_PLANE, state.problems.list());
     findings.add_all(CONTROL_PLANE, state.jobs.problems());
 
-    if let Some(catalog) =
-        state.catalog.get().await.ok().filter(|_| state.profile().listens_directly)
+    if state.profile().listens_directly
+        && let Some(catalog) = state.catalog.get().await.ok()
     {
         check_ports(&catalog, &processes, &mut findings);
     }

@@ -412,7 +412,8 @@ fn describe_timelines(
     pageservers: &BTreeMap<PageserverId, &PageserverStatus>,
 ) -> Vec<BranchStatus> {
     let timelines = branches.iter().map(|branch| {
-        let (id, number) = (branch.timeline_id, catalog.pageserver_of(branch));
+        let id = branch.timeline_id;
+        let number = catalog.pageserver_of(branch);
         let pageserver = pageservers.get(&number);
         let mut timeline = BranchStatus {
             pageserver_id: number,
@@ -552,7 +553,8 @@ fn check_damage(
                     .to_owned()
             };
             let message = format!("files of this branch are damaged here: {reason}. {advice}");
-            let (process, subject) = (safekeeper_id(member.node_id), timeline_id.to_string());
+            let process = safekeeper_id(member.node_id);
+            let subject = timeline_id.to_string();
             findings.add(&process, ProblemCode::Quarantined, &subject, message);
         }
     }
@@ -766,7 +768,8 @@ mod tests {
         );
 
         let status: ClusterStatus = serde_json::from_str(&status).unwrap();
-        let (main, dev) = (&status.timelines[0], &status.timelines[1]);
+        let main = &status.timelines[0];
+        let dev = &status.timelines[1];
         assert_eq!(
             (main.commit_lsn(), main.positions().map(|positions| positions.ingest_lsn)),
             (Some(Lsn(4)), Some(Lsn(4)))

@@ -70,7 +70,9 @@ impl Families {
                 described = name;
                 let family = self.0.entry(name.into()).or_default();
                 family.description.entry(word.into()).or_insert_with(|| format!("{line}\n"));
-            } else if let Some(at) = line.find(['{', ' ']).filter(|_| !line.starts_with('#')) {
+            } else if !line.starts_with('#')
+                && let Some(at) = line.find(['{', ' '])
+            {
                 let (name, rest) = line.split_at(at);
                 let sample = match rest.strip_prefix('{') {
                     Some(own) => format!("{name}{{{labels},{own}\n"),

@@ -169,7 +169,9 @@ fn check_health(
         );
     }
 
-    if let Some(catalog) = view.catalog.as_ref().filter(|_| health.lacks_postgres) {
+    if health.lacks_postgres
+        && let Some(catalog) = view.catalog.as_ref()
+    {
         let major = catalog.first.postgres_version;
         add(
             ProblemCode::PostgresMissing,

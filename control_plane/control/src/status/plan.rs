@@ -35,7 +35,8 @@ pub fn describe(node: &Node, findings: &mut Findings) -> PlanStatus {
         return PlanStatus::default();
     }
 
-    let (plan, mut status) = (node.plan(), PlanStatus::default());
+    let plan = node.plan();
+    let mut status = PlanStatus::default();
     for Planned { subject, what, why, .. } in plan.actions {
         status.actions.push(PlanEntry { subject, what, reason: why });
     }

@@ -476,7 +476,8 @@ impl Cluster {
         // Signing takes as long as a call. The same key gives the same token for a whole second.
         type Inputs = (Vec<u8>, TenantId, i64);
         static LAST: parking_lot::Mutex<Option<(Inputs, String)>> = parking_lot::Mutex::new(None);
-        let (key, tenant_id) = (std::fs::read(self.dir.join(KEY_FILE)), self.settings.tenant_id);
+        let key = std::fs::read(self.dir.join(KEY_FILE));
+        let tenant_id = self.settings.tenant_id;
         let inputs = (key.unwrap_or_default(), tenant_id, jiff::Timestamp::now().as_second());
         if let Some((_, token)) = LAST.lock().as_ref().filter(|(last, _)| *last == inputs) {
             return Ok(token.clone());
@@ -674,7 +675,8 @@ pub(crate) mod tests {
     fn a_port_that_another_process_has_chosen_for_a_role_is_not_free() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = cluster_with(dir.path(), &[]);
-        let (listen_pg, listen_http) = ("127.0.0.1:20001".into(), "127.0.0.1:20002".into());
+        let listen_pg = "127.0.0.1:20001".into();
+        let listen_http = "127.0.0.1:20002".into();
         cluster.set_safekeepers(&[Node { node_id: NodeId(1), listen_pg, listen_http }]).unwrap();
         std::fs::write(dir.path().join(PROXY_PORTS_FILE), "20004 20005\n").unwrap();
         let taken = [1, 20001, 20002, 20003, 20005].map(|port| cluster.has_port(port));

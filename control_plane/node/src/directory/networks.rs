@@ -56,9 +56,9 @@ impl FromStr for ListenAddress {
     fn from_str(text: &str) -> Result<ListenAddress, String> {
         let text = text.trim();
         let has_port = text.parse::<SocketAddr>().is_ok() || text.matches(':').count() == 1;
-        let (host, port) = match text.rsplit_once(':').filter(|_| has_port) {
-            Some((host, port)) => (host, port.parse().ok()),
-            None => (text, Some(PROXY_PORT)),
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) if has_port => (host, port.parse().ok()),
+            _ => (text, Some(PROXY_PORT)),
         };
         let port = port.filter(|port| (1..u16::MAX).contains(port));
         let port = port.ok_or_else(|| format!("'{text}' needs a port from 1 to 65534"))?;

@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn only_its_key_gives_the_password_back() {
-        let (key, password) = (PasswordKey::generate(), generate());
+        let key = PasswordKey::generate();
+        let password = generate();
         let mut roster = Roster::new(TenantId([1; 16]), String::new(), 60);
         key.store(&password, &mut roster).unwrap();
 

@@ -275,7 +275,9 @@ pub fn original_with_same_store(dir: &Path, settings: &Settings) -> Option<PathB
 /// Fails if `dir` is a copy that would write to the objects or the files of its original.
 pub fn check_not_shared(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
     if let Some(former) = original_with_same_store(dir, settings) {
-        let (dir, former, object_store) = (dir.display(), former.display(), &settings.object_store);
+        let dir = dir.display();
+        let former = former.display();
+        let object_store = &settings.object_store;
         bail!(
             "{dir} is a copy of the cluster in {former}, and both would write to {object_store}. \
              Give the copy objects of its own with 'varve store move --dir {dir} {dir}/objects'. \

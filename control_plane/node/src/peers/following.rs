@@ -126,7 +126,8 @@ async fn read_and_report(state: &SharedState, view: &View, what: Read) -> bool {
 }
 
 async fn read(state: &SharedState, what: Read) -> anyhow::Result<()> {
-    let (node, store) = (&state.node, &*state.bucket);
+    let node = &state.node;
+    let store = &*state.bucket;
     if node.entry.safekeepers.is_some() && what == Read::Everything {
         let reading = async { Ok(read_now(state).await.map(drop)?) };
         if node.is_standalone() {
@@ -186,7 +187,8 @@ pub async fn read_now(state: &SharedState) -> Result<bool, ApiError> {
 /// Puts the newest roster and catalog that this node has read or written into its view.
 pub async fn keep_viewing(state: Arc<SharedState>) {
     let node = &state.node;
-    let (mut rosters, mut catalogs) = (node.roster.subscribe(), state.catalog.subscribe());
+    let mut rosters = node.roster.subscribe();
+    let mut catalogs = state.catalog.subscribe();
     let mut last_number = None;
     loop {
         let roster = rosters.borrow_and_update().clone();

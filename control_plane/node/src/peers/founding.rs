@@ -87,7 +87,8 @@ impl Facts {
     fn record(&self, roster: &mut Roster) {
         roster.node_id_last =
             self.safekeepers.iter().copied().fold(roster.node_id_last, NodeId::max);
-        let (generation, oldest) = (roster.key_generation, roster.key_generation_min);
+        let generation = roster.key_generation;
+        let oldest = roster.key_generation_min;
         let Ok(entry) = roster.node_mut(FOUNDER) else { return };
 
         (entry.address, entry.port) = self.address.clone();
@@ -151,7 +152,8 @@ fn first_roster(cluster: &Cluster) -> Roster {
 /// Makes the node of `cluster`. It needs the object store only if other hosts may have joined, and
 /// it does not remember them.
 pub async fn found(cluster: Cluster) -> anyhow::Result<Joined> {
-    let (dir, settings) = (&cluster.dir, &cluster.settings);
+    let dir = &cluster.dir;
+    let settings = &cluster.settings;
     let bucket = bucket::open(&settings.object_store).await?;
     let had_key = dir.join(joining::NODE_KEY_FILE).exists();
     let relay = Relay::new(joining::open_identity(dir)?);
@@ -225,7 +227,7 @@ pub async fn register(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     // A directory that was made by hand has never seen the stored entry, and adopts it.
     let adopts = node.roster.get().version == UNSTORED;
     let record_own = |roster: &mut Roster| {
-        if let Some(entry) = roster.node_mut(FOUNDER).ok().filter(|_| adopts) {
+        if adopts && let Some(entry) = roster.node_mut(FOUNDER).ok() {
             entry.ticket_hash.clone_from(&node.entry.ticket_hash);
         }
         // A folder from before other hosts joined has no address, and must not erase the stored

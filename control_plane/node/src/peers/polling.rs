@@ -215,7 +215,8 @@ mod tests {
             reads(Situation { is_in_control, ..calm() }, DAY).into_iter().map(cost).sum::<u64>()
         };
 
-        let (mut numbers, mut unlisted) = (0, 0);
+        let mut numbers = 0;
+        let mut unlisted = 0;
         for _ in 0..DAY / REGISTRATION_INTERVAL.as_secs() {
             let lists =
                 must_list_registrations(Some(REGISTRATION_INTERVAL + TICK), unlisted, false);

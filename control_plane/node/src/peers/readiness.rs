@@ -23,7 +23,8 @@ const LONG_INTERVAL: Duration = Duration::from_secs(1);
 /// this tells the service manager and prints `ready`.
 pub async fn run(state: Arc<SharedState>) {
     let node = &state.node;
-    let (mut was_ready, mut said) = (false, None);
+    let mut was_ready = false;
+    let mut said = None;
     let mut job = state.jobs.add("check whether this node is ready", SHORT_INTERVAL);
     loop {
         let lack = check(&state).await.err();

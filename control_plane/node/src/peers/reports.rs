@@ -64,7 +64,8 @@ pub fn services(node: Arc<Node>, runtime: Handle) -> OwnServices {
 }
 
 async fn answer(node: &Node, asker: NodeId, mut connection: Connection) -> io::Result<()> {
-    let (mut sent, mut sent_key) = (Reports::new(), None);
+    let mut sent = Reports::new();
+    let mut sent_key = None;
     loop {
         timeout(2 * SILENCE_MAX, connection.read_u8()).await??;
         let news = |view: &View| Some(view.reports_for(asker)).filter(|reports| *reports != sent);
@@ -75,7 +76,7 @@ async fn answer(node: &Node, asker: NodeId, mut connection: Connection) -> io::R
         let mut line = serde_json::to_vec(&Heartbeat {
             clock: Timestamp::now().as_second(),
             changes: Changes::between(&sent, &reports),
-            password_key: key.filter(|_| key != sent_key).map(PasswordKey::to_hex),
+            password_key: if key == sent_key { None } else { key.map(PasswordKey::to_hex) },
         })?;
         line.push(b'\n');
         connection.write_all(&line).await?;
@@ -143,7 +144,9 @@ async fn follow(node: Arc<Node>, id: NodeId, peer: Peer) {
 
 impl Contact {
     fn note_failure(&mut self, error: &io::Error) {
-        let (node, id, now) = (&self.node, self.id, Instant::now());
+        let node = &self.node;
+        let id = self.id;
+        let now = Instant::now();
 
         // Its last report may come from a process that has exited since.
         if let Some(report) =
@@ -163,7 +166,8 @@ impl Contact {
             self.deadline = now + SILENCE_MAX;
 
             if !std::mem::replace(&mut self.is_unreachable, true) {
-                let (name, address) = (node.roster.get().name_of(id), &self.peer.address);
+                let name = node.roster.get().name_of(id);
+                let address = &self.peer.address;
                 log_elsewhere(format!("{name} does not answer at {address}: {error}"));
             }
         }
@@ -173,7 +177,8 @@ impl Contact {
     async fn ask(&mut self) -> io::Result<Infallible> {
         let calling = timeout_at(self.deadline, self.node.relay.call(&self.peer, HEARTBEATS));
         let mut connection = BufReader::new(calling.await??);
-        let (mut line, mut told) = (Vec::new(), Reports::new());
+        let mut line = Vec::new();
+        let mut told = Reports::new();
         loop {
             line.clear();
             let asking = async {

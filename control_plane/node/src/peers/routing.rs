@@ -58,7 +58,10 @@ fn routes(state: &SharedState, view: &View) -> Routes {
     let mut routes = Routes::default();
     let mut add = |service: String, node_id: NodeId, boot_id: u64, local: Option<Target>| {
         let remote = || {
-            view.roster.node(node_id).filter(|_| view.hears(node_id))?.peer().map(Target::Remote)
+            if !view.hears(node_id) {
+                return None;
+            }
+            view.roster.node(node_id)?.peer().map(Target::Remote)
         };
         let target = if node_id == view.own_id { local } else { remote() };
         routes.services.extend(target.map(|target| (service, Route { target, boot_id })));
@@ -187,7 +190,8 @@ fn inner_port(node: &Node, service: String) -> Port {
 
 /// The ports for roles and standbys that should be open.
 fn wanted_role_ports(state: &SharedState, view: &View) -> BTreeSet<Port> {
-    let (node, settings) = (&state.node, &state.cluster.settings);
+    let node = &state.node;
+    let settings = &state.cluster.settings;
     let is_direct = state.profile().listens_directly;
     let mut ports = BTreeSet::new();
 
@@ -199,7 +203,8 @@ fn wanted_role_ports(state: &SharedState, view: &View) -> BTreeSet<Port> {
         let is_here =
             view.node_of_pageserver(id) == Some(view.own_id) || view.own().pageserver(id).is_some();
         if !is_direct || !is_here {
-            let (route, name) = (state.storage.route_to_pageserver(id), pageserver_id(id));
+            let route = state.storage.route_to_pageserver(id);
+            let name = pageserver_id(id);
             ports.insert(role_port(&route.listen_pg, pg_service(&name), PAGESERVER_TIMEOUT));
             ports.insert(role_port(&route.listen_http, http_service(&name), PAGESERVER_TIMEOUT));
         }
@@ -217,7 +222,9 @@ fn wanted_role_ports(state: &SharedState, view: &View) -> BTreeSet<Port> {
         ports.extend([pg_service(&id), http_service(&id)].map(|service| inner_port(node, service)));
     }
 
-    if let Some(own) = state.own_safekeepers().first().filter(|_| !node.is_standalone()) {
+    if !node.is_standalone()
+        && let Some(own) = state.own_safekeepers().first()
+    {
         ports.insert(Port {
             address: with_port(&node.listen, node.entry.port + 1),
             service: pg_service(&safekeeper_id(own.node_id)),
@@ -239,7 +246,8 @@ fn wanted_client_ports(state: &SharedState, view: &View, history: &History, now:
             // The proxy has it.
             return;
         }
-        let (address, service) = (with_port(host, port), port_service(id));
+        let address = with_port(host, port);
+        let service = port_service(id);
         ports.push(Port {
             address,
             service,
@@ -256,7 +264,8 @@ fn wanted_client_ports(state: &SharedState, view: &View, history: &History, now:
     }
 
     for (branch, kind) in view.wanted_endpoints().filter(|(branch, kind)| accepts(branch, *kind)) {
-        let (id, port) = (kind.process_id(&branch.name), branch.port_of(kind));
+        let id = kind.process_id(&branch.name);
+        let port = branch.port_of(kind);
         if port == 0 {
             continue;
         }
@@ -309,11 +318,13 @@ impl Routing {
     /// Tells the node's roles which ports lead to the other safekeepers, now and whenever that
     /// changes. The future writes files, and so belongs on other threads than the relay's.
     pub fn publish_safekeepers(&self) -> anyhow::Result<impl Future<Output = ()> + use<>> {
-        let (state, mut relayed) = (self.state.clone(), self.relayed.subscribe());
+        let state = self.state.clone();
+        let mut relayed = self.relayed.subscribe();
         write_safekeepers(&state, &relayed.borrow_and_update().clone())?;
 
         Ok(async move {
-            let (node, mut checked_roster) = (&state.node, 0);
+            let node = &state.node;
+            let mut checked_roster = 0;
             let mut job = state
                 .jobs
                 .add("tell its roles about new nodes", 2 * RETRY_DELAY)
@@ -395,7 +406,8 @@ impl Routing {
         };
         let address = listener.address().to_owned();
 
-        let (relay, service) = (self.state.node.relay.clone(), port.service.clone());
+        let relay = self.state.node.relay.clone();
+        let service = port.service.clone();
         let task = match port.callers {
             Callers::Clients(_) => {
                 wire::task::spawn(relay.forward_clients(listener, service, port.time_limit))

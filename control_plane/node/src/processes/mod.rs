@@ -351,7 +351,10 @@ impl Processes {
     /// Adds the exit of a process to its failures, and returns them. An exit is added only once,
     /// and not at all if the process was asked to stop.
     pub fn note_failure(&self, record: &ProcessRecord, log: &Path) -> Vec<Failure> {
-        let Some(started_at) = record.started_at.filter(|_| record.exit_code != Some(0)) else {
+        if record.exit_code == Some(0) {
+            return vec![];
+        }
+        let Some(started_at) = record.started_at else {
             return vec![];
         };
         let mut failures = self.failures(&record.id);

@@ -108,8 +108,8 @@ mod tests {
     #[test]
     fn a_deleted_file_comes_back_as_it_was_last() {
         let scratch = tempfile::tempdir().unwrap();
-        let (directory, path) =
-            (scratch.path().join("pageserver"), scratch.path().join("pageserver/token"));
+        let directory = scratch.path().join("pageserver");
+        let path = scratch.path().join("pageserver/token");
         make_private_dir(&directory, None).unwrap();
         write_private(&path, "first").unwrap();
         let mut file = OwnFile::read(&path).unwrap();

@@ -70,7 +70,8 @@ fn read_given(
         let file = dir.join(file.context("tls_cert_file and tls_key_file are both needed")?);
         wire::text_file::read(&file).with_context(|| format!("cannot read {}", file.display()))
     };
-    let (chain, key) = (settings.tls_cert_file.as_deref(), settings.tls_key_file.as_deref());
+    let chain = settings.tls_cert_file.as_deref();
+    let key = settings.tls_key_file.as_deref();
     let certificate = Certificate { chain: read(chain)?, key: read(key)? };
 
     let soon = (Timestamp::now() + 7 * DAY).strftime("%Y%m%d%H%M%S").to_string();

@@ -164,7 +164,8 @@ mod tests {
     }
 
     fn open_gate() -> Gate {
-        let (timeline_id, kind) = (TimelineId([1; 16]), EndpointKind::Primary);
+        let timeline_id = TimelineId([1; 16]);
+        let kind = EndpointKind::Primary;
         let gate =
             Gate::new(SeenEndpoint { branch: "main".into(), timeline_id, kind, placed_at: 1 });
         gate.set(Admission::Open, Some(record()));

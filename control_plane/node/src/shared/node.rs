@@ -147,7 +147,8 @@ impl Node {
 
     /// Undoes [`Node::encrypt_address`].
     pub fn decrypt_address(&self, encrypted: &str) -> anyhow::Result<Address> {
-        let (key, tenant_id) = (*self.password_key.lock(), self.roster.get().tenant_id);
+        let key = *self.password_key.lock();
+        let tenant_id = self.roster.get().tenant_id;
         let json = key.and_then(|key| key.reveal(encrypted, tenant_id));
         let json = json.context(
             "this node lacks the key to the source's password: put the saved password.key into a \
@@ -168,7 +169,8 @@ impl Node {
 
     /// A new password, in plain text and as the catalog keeps it.
     pub fn generate_password(&self) -> anyhow::Result<(String, Password)> {
-        let (plain, key) = (password::generate(), *self.password_key.lock());
+        let plain = password::generate();
+        let key = *self.password_key.lock();
         let stored = password::protect(&plain, key, self.roster.get().tenant_id)?;
         Ok((plain, stored))
     }
@@ -188,7 +190,8 @@ impl Node {
     pub fn decide<T>(&self, decide: impl FnOnce(&View, &History, Now) -> T) -> T {
         // The view is taken under the lock, so that the history never sees an older one again.
         let mut history = self.history.lock();
-        let (view, now) = (self.view(), clock::now());
+        let view = self.view();
+        let now = clock::now();
         history.observe(&view, now);
         decide(&view, &history, now)
     }

@@ -268,7 +268,8 @@ impl PageserverClient {
 /// Whether `position` reaches `goal` without standing still.
 async fn advances_to<F: Future<Output = Option<Lsn>>>(goal: Lsn, position: impl Fn() -> F) -> bool {
     let began_at = Instant::now();
-    let (mut last, mut moved_at) = (None, began_at);
+    let mut last = None;
+    let mut moved_at = began_at;
     while began_at.elapsed() < CATCH_UP_TIMEOUT && moved_at.elapsed() < STALL_TIMEOUT {
         let Some(now) = position().await else { return false };
         if now >= goal {

@@ -280,10 +280,12 @@ impl Storage {
 
     async fn ask_for_reports(&self, selection: Option<&[TimelineId]>) -> Vec<SafekeeperReport> {
         let asked = self.safekeepers().into_iter().map(async |safekeeper| {
-            let (node_id, status) = (safekeeper.node.node_id, safekeeper.status().await);
+            let node_id = safekeeper.node.node_id;
+            let status = safekeeper.status().await;
             let listed =
                 if status.is_ok() { safekeeper.timelines(selection).await.ok() } else { None };
-            let (has_listed, timelines) = (listed.is_some(), listed.unwrap_or_default());
+            let has_listed = listed.is_some();
+            let timelines = listed.unwrap_or_default();
             let has_none = status.as_ref().is_ok_and(|status| status.timelines == 0);
             let is_empty = has_listed && has_none && timelines.is_empty();
             SafekeeperReport { node_id, status, timelines, is_empty, has_listed }
@@ -364,7 +366,8 @@ impl Storage {
 
     /// The last record boundary at or below `lsn`, read from whichever safekeeper has it.
     pub async fn boundary(&self, id: TimelineId, lsn: Lsn) -> Result<Boundary, ApiError> {
-        let (path, query) = (format!("/v1/timelines/{id}/boundary"), [("lsn", lsn.to_string())]);
+        let path = format!("/v1/timelines/{id}/boundary");
+        let query = [("lsn", lsn.to_string())];
         let ask = async |one: SafekeeperClient| one.api.get(&path, &query).await.map_err(relay);
         let mut safekeepers = self.safekeepers();
         safekeepers.sort_by_key(SafekeeperClient::is_silent);
@@ -377,10 +380,8 @@ impl Storage {
 
     /// Committed WAL that lies within one segment.
     pub async fn wal(&self, id: TimelineId, from: Lsn, to: Lsn) -> Result<Vec<u8>, ApiError> {
-        let (path, query) = (
-            format!("/v1/timelines/{id}/wal"),
-            [("from", from.to_string()), ("to", to.to_string())],
-        );
+        let path = format!("/v1/timelines/{id}/wal");
+        let query = [("from", from.to_string()), ("to", to.to_string())];
         let ask =
             async |one: SafekeeperClient| one.api.get_bytes(&path, &query).await.map_err(relay);
         first_success(self.safekeepers().into_iter().map(ask)).await.map_err(|mut errors| {
@@ -410,7 +411,8 @@ impl Storage {
         catalog: &Catalog,
         branch: &Branch,
     ) -> Result<(), ApiError> {
-        let (voters, pageserver) = (catalog.quorum.voters(), self.pageserver_of(catalog, branch));
+        let voters = catalog.quorum.voters();
+        let pageserver = self.pageserver_of(catalog, branch);
         let (pages, wal) = tokio::join!(
             pageserver.create_timeline(branch),
             self.create_on_safekeepers(catalog, branch, &voters)
@@ -476,7 +478,8 @@ impl Storage {
         branch: &Branch,
         applied: Applied,
     ) -> Result<TimelineState, ApiError> {
-        let (id, timeline) = (branch.timeline_id, new_timeline(catalog, branch));
+        let id = branch.timeline_id;
+        let timeline = new_timeline(catalog, branch);
         let body = LostTimeline { timeline, applied, replaces_lagging_copy };
         self.safekeeper(member.node_id)?
             .api

@@ -130,7 +130,8 @@ async fn round(
 /// are of no use any more are deleted.
 fn find_seals(endpoints: &Path, view: &View, caches: &Caches) -> BTreeMap<String, Seal> {
     let seal = |entry: fs::DirEntry| {
-        let (dir, timeline_id) = (entry.path(), entry.file_name().to_str()?.parse().ok()?);
+        let dir = entry.path();
+        let timeline_id = entry.file_name().to_str()?.parse().ok()?;
         let Some(branch) = duties::owner_of_seal(view.catalog.as_ref()?, view.own_id, timeline_id)
         else {
             let _ = fs::remove_dir_all(dir);

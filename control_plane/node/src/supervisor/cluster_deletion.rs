@@ -68,8 +68,8 @@ pub fn may_have_objects(cluster: &Cluster) -> bool {
 /// Deletes this cluster's objects. Other clusters may keep their objects in the same folder: theirs
 /// stay.
 fn delete_objects(cluster: &Cluster, folder: &Path) -> anyhow::Result<()> {
-    let (tenant, claim) =
-        (cluster.settings.tenant_id.to_string(), folder.join(roster_store::TENANT_KEY));
+    let tenant = cluster.settings.tenant_id.to_string();
+    let claim = folder.join(roster_store::TENANT_KEY);
     remove(&folder.join(&tenant))?;
     if std::fs::read_to_string(&claim).is_ok_and(|claimant| claimant == tenant) {
         remove(&claim)?;
@@ -163,11 +163,10 @@ mod tests {
     #[test]
     fn a_deletion_leaves_nothing_of_the_cluster_and_everything_else() {
         let scratch = tempfile::tempdir().unwrap();
-        let (dir, disk) = (scratch.path().join("cluster"), scratch.path().join("disk"));
-        let (ours, theirs) = (
-            format!("objects/{}/catalog/1", TenantId([1; 16])),
-            format!("objects/{}/catalog/1", TenantId([2; 16])),
-        );
+        let dir = scratch.path().join("cluster");
+        let disk = scratch.path().join("disk");
+        let ours = format!("objects/{}/catalog/1", TenantId([1; 16]));
+        let theirs = format!("objects/{}/catalog/1", TenantId([2; 16]));
         let own = [
             "run/cluster.stopped",
             "pageserver/data/x",

@@ -77,7 +77,8 @@ impl Launcher {
 
     /// Starts a compute unless one runs, and returns how that has ended.
     pub async fn start(&self) -> Event {
-        let (state, id) = (&*self.state, &self.id);
+        let state = &*self.state;
+        let id = &self.id;
         let earlier = state.processes.find(id);
         let was_running = earlier.as_ref().is_some_and(|process| process.running);
         if !was_running && state.processes.is_stopped_alone(id) {
@@ -192,7 +193,8 @@ impl Launcher {
 
     /// Returns once a compute for this placement accepts connections, with its commit LSN.
     async fn try_start(&self) -> Result<Lsn, ApiError> {
-        let (state, seen) = (&*self.state, &*self.gate.endpoint);
+        let state = &*self.state;
+        let seen = &*self.gate.endpoint;
         let mut branch = self.branch()?;
 
         // A compute that has been killed keeps its lock until its last thread is gone, so only an
@@ -258,7 +260,8 @@ impl Launcher {
     /// Spawns the process. That goes on if the caller is cancelled, so that a stop finds it.
     async fn launch(&self, branch: Branch) -> Result<(), ApiError> {
         let starting = self.state.process_lock(&self.id).lock_owned().await;
-        let (state, kind) = (self.state.clone(), self.gate.endpoint.kind);
+        let state = self.state.clone();
+        let kind = self.gate.endpoint.kind;
         let launching = wire::task::spawn(async move {
             let _starting = starting;
             computes::launch(&state, &branch, kind).await

@@ -174,9 +174,11 @@ async fn spawn_compute(
         is_cut_off: catalog.import_of(branch.project()).is_some() && !branch.may_connect_out,
         new_owner: new_owner(catalog, branch),
         script: script(catalog, branch, kind)?,
-        follow: follow(state, catalog, branch)
-            .filter(|_| kind == EndpointKind::Primary)
-            .transpose()?,
+        follow: if kind == EndpointKind::Primary {
+            follow(state, catalog, branch).transpose()?
+        } else {
+            None
+        },
         pgbouncer: pgbouncer::find().ok().map(|(program, _)| program),
         limits: compute_limits(catalog.system_of(branch).limits),
         settings: BTreeMap::new(),
@@ -193,7 +195,7 @@ async fn spawn_compute(
     }
     let has_buffers =
         config.settings.keys().any(|name| name.eq_ignore_ascii_case("shared_buffers"));
-    if let Some(memory) = config.limits.memory_bytes.filter(|_| !has_buffers) {
+    if !has_buffers && let Some(memory) = config.limits.memory_bytes {
         // Postgres's default of 128 MB would take all of a small limit.
         config.settings.insert("shared_buffers".into(), format!("{}MB", (memory >> 22).min(128)));
     }
@@ -203,7 +205,9 @@ async fn spawn_compute(
 /// The role that `initdb` has made. A further project has none but Varve's own (hazard H-V6).
 pub fn superuser(catalog: &Catalog, branch: &Branch) -> String {
     let source = catalog.import_of(branch.project()).and_then(|import| import.source.as_ref());
-    if let Some(source) = source.filter(|_| branch.is_followed) {
+    if branch.is_followed
+        && let Some(source) = source
+    {
         return source.superuser.clone();
     }
     match catalog.projects.get(branch.project()) {
@@ -241,7 +245,10 @@ fn new_owner(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassw
     let is_due = branch.preparation.is_under_way()
         && catalog.projects.get(branch.project())?.origin.has_import_owner()
         && catalog.begins_with_source(branch);
-    let verifier = branch.password.as_ref().filter(|_| is_due)?.verifier.clone();
+    if !is_due {
+        return None;
+    }
+    let verifier = branch.password.as_ref()?.verifier.clone();
     let role = catalog.owner_of(branch.project()).into();
     Some(compute_ctl::NewPassword { role, verifier, others: Default::default() })
 }
@@ -276,7 +283,10 @@ fn follow(
     catalog: &Catalog,
     branch: &Branch,
 ) -> Option<anyhow::Result<compute_ctl::Follow>> {
-    let project = catalog.projects.get(branch.project()).filter(|_| branch.is_followed)?;
+    if !branch.is_followed {
+        return None;
+    }
+    let project = catalog.projects.get(branch.project())?;
     let configure = || {
         let import = project.import.as_ref().context("the project was not imported")?;
         let source = import.source.as_ref().context("its import from files has not ended")?;
@@ -362,14 +372,17 @@ pub fn why_not_ready(status: compute::Status) -> Option<String> {
 
 /// Stops the compute `id` cleanly; committed data stays. Needs its lock.
 pub async fn stop(state: &SharedState, id: &str) -> Result<(), ApiError> {
-    let (processes, id) = (state.processes.clone(), id.to_owned());
+    let processes = state.processes.clone();
+    let id = id.to_owned();
     blocking::run(move || processes.stop(&id, STOP_TIMEOUT)).await
 }
 
 /// Drops the record of a compute that has stopped, after removing what it has left if it had to be
 /// killed. Needs its lock.
 pub async fn forget(state: &SharedState, id: &str) {
-    let (processes, cluster, id) = (state.processes.clone(), state.cluster.clone(), id.to_owned());
+    let processes = state.processes.clone();
+    let cluster = state.cluster.clone();
+    let id = id.to_owned();
     let forget = move || {
         let unclean = processes.find(&id).filter(|process| process.record.exit_code != Some(0));
         unclean.inspect(|process| clean_up_after(&cluster, process));
@@ -386,7 +399,9 @@ pub fn unlogged_loss(cluster: &Cluster, id: &str) -> Option<String> {
 /// Ends the compute `id` at once; committed data stays. The signal comes before any write, since
 /// the disk may hang.
 pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
-    let (processes, cluster, id) = (state.processes.clone(), state.cluster.clone(), id.to_owned());
+    let processes = state.processes.clone();
+    let cluster = state.cluster.clone();
+    let id = id.to_owned();
     let kill = move || {
         processes.stop(&id, Duration::ZERO)?;
         compute_ctl::clean_up_after(&local_dirs::of_compute(&cluster, &id)?)

@@ -14,7 +14,8 @@ use crate::shared::state::SharedState;
 
 /// Deletes the files of those endpoints of `name` that do not run.
 pub async fn delete(state: &SharedState, name: &str) -> Result<(), ApiError> {
-    let (cluster, processes) = (state.cluster.clone(), state.processes.clone());
+    let cluster = state.cluster.clone();
+    let processes = state.processes.clone();
     let ids = EndpointKind::ALL.map(|kind| kind.process_id(name));
     blocking::run(move || {
         for id in ids.iter().filter(|id| !processes.is_running(id)) {
@@ -56,7 +57,8 @@ pub async fn copy_notes(state: &SharedState, from: &str, to: &str) -> Result<(),
 /// As [`copy_notes`], with their logs and records.
 pub async fn copy_all(state: &SharedState, from: &str, to: &str) -> Result<(), ApiError> {
     delete_leftovers(state, to).await?;
-    let (cluster, processes) = (state.cluster.clone(), state.processes.clone());
+    let cluster = state.cluster.clone();
+    let processes = state.processes.clone();
     let ids = EndpointKind::ALL.map(|kind| (kind.process_id(from), kind.process_id(to)));
     blocking::run(move || {
         for (from, to) in &ids {

@@ -130,7 +130,8 @@ impl Hosted {
         effect: Option<Effect>,
         findings: &mpsc::UnboundedSender<Event>,
     ) -> Option<Event> {
-        let (state, seen) = (&*self.state, &*self.gate.endpoint);
+        let state = &*self.state;
+        let seen = &*self.gate.endpoint;
         let watched = async |work| {
             tokio::select! {
                 event = work => Some(event),
@@ -181,7 +182,8 @@ impl Hosted {
     }
 
     fn report(&self, report: &EndpointReport) {
-        let (problems, id) = (&self.state.problems, &self.id);
+        let problems = &self.state.problems;
+        let id = &self.id;
         match &report.failure {
             None => problems.clear(ProblemCode::StartFailed, id),
             Some(failure) if report.script == Some(ScriptState::Failed) => {
@@ -207,7 +209,8 @@ impl Hosted {
     }
 
     async fn suspend(&self) -> Event {
-        let (state, id) = (&*self.state, &self.id);
+        let state = &*self.state;
+        let id = &self.id;
         let _stopping = state.process_lock(id).lock_owned().await;
         if state.processes.is_running(id) {
             tracing::info!("{id} goes to sleep");
@@ -227,7 +230,8 @@ impl Hosted {
     }
 
     async fn stop(&self) {
-        let (state, id) = (&*self.state, &self.id);
+        let state = &*self.state;
+        let id = &self.id;
         state.node.gates.lock().remove(id);
 
         // Wait for a process that is being spawned.

@@ -132,7 +132,8 @@ async fn sweep(state: &SharedState, id: &str) -> anyhow::Result<()> {
     }
 
     state.processes.forget(id);
-    let (cluster, id) = (state.cluster.clone(), id.to_owned());
+    let cluster = state.cluster.clone();
+    let id = id.to_owned();
     blocking::run(move || local_dirs::delete_of_compute(&cluster, &id)).await?;
 
     if catalog.branch(&branch).is_err() {

@@ -48,7 +48,8 @@ pub async fn for_each<F: Future<Output = ()>>(
     state: &SharedState,
     work: impl Fn(PageserverId) -> F,
 ) {
-    let (mut known, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut known = BTreeSet::new();
+    let mut running = FuturesUnordered::new();
     loop {
         let find_new = |view: &View| view.pageservers().difference(&known).next().copied();
         let new = tokio::select! {
@@ -150,7 +151,8 @@ async fn supervise(
     mode: Option<PageserverMode>,
     last: &mut LastCheck,
 ) -> Result<Option<u64>, ApiError> {
-    let (node, role) = (&state.node, StorageRole::Pageserver(id, state.own_pageserver(id)));
+    let node = &state.node;
+    let role = StorageRole::Pageserver(id, state.own_pageserver(id));
     if mode.is_some() && last.mode.is_none() {
         // Supervision would do so too, a little later.
         storage_roles::start(state, &role).await.map_err(internal)?;
@@ -195,7 +197,8 @@ async fn supervise(
 }
 
 async fn restart(state: &SharedState, role: &StorageRole) -> Result<(), ApiError> {
-    let (processes, name) = (state.processes.clone(), role.id());
+    let processes = state.processes.clone();
+    let name = role.id();
     tracing::info!("{name} is being restarted");
     blocking::run(move || processes.stop(&name, STOP_TIMEOUT)).await?;
     storage_roles::start(state, role).await.map_err(internal)
@@ -204,10 +207,12 @@ async fn restart(state: &SharedState, role: &StorageRole) -> Result<(), ApiError
 /// Ends a pageserver that no longer belongs here. `successor` takes over its copies of layers. It
 /// stops cleanly only for as long as it has no successor, which it could fence.
 async fn give_up(state: &SharedState, id: PageserverId) -> Result<(), ApiError> {
-    let (processes, name) = (state.processes.clone(), pageserver_id(id));
+    let processes = state.processes.clone();
+    let name = pageserver_id(id);
     let _stopping = state.process_lock(&name).lock_owned().await;
     let stop = |timeout| {
-        let (processes, name) = (processes.clone(), name.clone());
+        let processes = processes.clone();
+        let name = name.clone();
         blocking::run(move || processes.stop(&name, timeout))
     };
 

@@ -44,14 +44,17 @@ struct Findings {
 /// Keeps the health in the node's report up to date. `main` runs the node's ordinary work.
 pub async fn run(state: Arc<SharedState>, main: Handle) {
     let findings = Arc::new(Mutex::new(Findings::default()));
-    let (probed, found) = (state.clone(), Arc::downgrade(&findings));
+    let probed = state.clone();
+    let found = Arc::downgrade(&findings);
     let thread = std::thread::Builder::new().name("probe".into());
     if let Err(error) = thread.spawn(move || keep_probing(&probed, &found)) {
         return tracing::error!(%error, "cannot probe this host");
     }
 
     let node = &state.node;
-    let (mut disk, mut work, mut clock_error) = (Silence::default(), Silence::default(), None);
+    let mut disk = Silence::default();
+    let mut work = Silence::default();
+    let mut clock_error = None;
     loop {
         let started_at = Instant::now();
         if work.unanswered.is_zero() {
@@ -116,7 +119,8 @@ pub async fn report_disks(state: Arc<SharedState>) {
 
 /// Runs the probes that use the disk, for as long as somebody wants their findings.
 fn keep_probing(state: &SharedState, findings: &Weak<Mutex<Findings>>) {
-    let (mut checked, mut majors) = (None, postgres::Majors::default());
+    let mut checked = None;
+    let mut majors = postgres::Majors::default();
     while let Some(findings) = findings.upgrade() {
         let written = write_probe(&state.processes.disk_probe());
         let has_no_room = written.as_ref().is_err_and(|error| {
@@ -217,13 +221,10 @@ fn check_postgres(
     state: &SharedState,
     checked: &mut Checked,
 ) -> Option<anyhow::Result<Option<BTreeSet<String>>>> {
-    let major = state
-        .node
-        .view()
-        .catalog
-        .filter(|_| state.node.entry.is(NodeRole::Compute))?
-        .first
-        .postgres_version;
+    if !state.node.entry.is(NodeRole::Compute) {
+        return None;
+    }
+    let major = state.node.view().catalog?.first.postgres_version;
     let settings = settings::read(&state.cluster.dir).ok()?;
 
     let changed_at = |dir: &Path| std::fs::metadata(dir.join("bin/postgres"))?.modified();

@@ -110,7 +110,8 @@ impl Watcher<'_> {
     ) -> Result<Option<Vec<String>>, CallError> {
         let path = format!("/v1/endpoints/{}", rule.endpoint_id);
         let proxy = self.state.processes.is_running(PROXY).then(|| self.api.at(PROXY_API));
-        let (knocked_at, asked_at) = (self.gate.used_at(), Instant::now());
+        let knocked_at = self.gate.used_at();
+        let asked_at = Instant::now();
         let usage: Usage = match &proxy {
             Some(proxy) => proxy.get(&path, &[]).await?,
             None => Usage::default(),

@@ -270,7 +270,8 @@ pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
     state.catalog.refresh().await?;
 
     if was_unreadable {
-        let (processes, ids) = (state.processes.clone(), running_pageservers(state));
+        let processes = state.processes.clone();
+        let ids = running_pageservers(state);
         blocking::run(move || ids.iter().try_for_each(|id| processes.stop(id, STOP_TIMEOUT)))
             .await?;
     }

@@ -43,7 +43,8 @@ pub async fn run(state: &SharedState, copies: &AllCopies) {
 }
 
 async fn follow(state: &SharedState, id: PageserverId, copies: &AllCopies) {
-    let (node, name) = (&state.node, pageserver_id(id));
+    let node = &state.node;
+    let name = pageserver_id(id);
     let dir = state.cluster.process_dir(&name).join("data").join(pageserver::LAYERS_DIR);
     let is_owner = |view: &View| view.node_of_pageserver(id) == Some(node.id());
 
@@ -103,7 +104,8 @@ fn wanted_timelines(
     id: PageserverId,
 ) -> Option<(Vec<TimelineId>, Vec<TimelineId>)> {
     state.node.decide(|view, history, now| {
-        let (placer, owner) = (Placer::new(view, history, now), view.node_of_pageserver(id)?);
+        let placer = Placer::new(view, history, now);
+        let owner = view.node_of_pageserver(id)?;
         let (next, _) = placer.choose_except(Subject::Pageserver(id), Some(owner))?;
         let branches = &view.catalog.as_ref()?.branches;
         let (asleep, awake): (Vec<_>, Vec<_>) =

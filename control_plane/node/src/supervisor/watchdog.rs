@@ -49,7 +49,9 @@ async fn keep_probing(
     kind: EndpointKind,
     findings: &UnboundedSender<Event>,
 ) -> Infallible {
-    let (mut silence, mut postmaster, mut probed_at) = (Silence::default(), None, Instant::now());
+    let mut silence = Silence::default();
+    let mut postmaster = None;
+    let mut probed_at = Instant::now();
 
     loop {
         sleep_until(probed_at + PROBE_INTERVAL).await;
@@ -84,7 +86,8 @@ async fn keep_probing(
         let may_wake = is_silent && state.node.is_standalone();
         let is_busy = silent.is_some_and(|(_, pid)| pid.is_some_and(wants_to_run));
         silence.note(elapsed, silent.is_none(), is_busy || may_wake);
-        match silent.filter(|_| silence.unanswered >= LATE) {
+        let found = if silence.unanswered >= LATE { silent } else { None };
+        match found {
             Some((what, _)) if silence.idle >= HUNG => {
                 tracing::error!("{id} hangs, and is killed: {what}");
                 // If it cannot be killed, the next probe tries again.
@@ -153,7 +156,10 @@ async fn keep_listing_extensions(
             .as_ref()
             .is_some_and(|(asked, at)| *asked == disputed && at.elapsed() < EXTENSIONS_INTERVAL);
         let record = state.node.serving.lock().get(id).cloned();
-        let Some(record) = record.filter(|_| !disputed.is_empty() && !is_known) else { continue };
+        if disputed.is_empty() || is_known {
+            continue;
+        }
+        let Some(record) = record else { continue };
 
         let api = ApiClient::new(&record.listen_http, &state.cluster, EXTENSIONS_INTERVAL);
         if let Ok(used) = api.get::<BTreeSet<String>>("/v1/extensions", &[]).await {

@@ -24,7 +24,10 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, plan: &mut 
     };
 
     for (id, step) in steps::due(catalog) {
-        let Some(branch) = catalog.branches.get(id).filter(|_| !view.is_in_operation(id)) else {
+        if view.is_in_operation(id) {
+            continue;
+        }
+        let Some(branch) = catalog.branches.get(id) else {
             continue;
         };
         let name = branch.name_for_users();

@@ -70,7 +70,8 @@ pub fn plan_endpoint(
     let is_closed = |catalog: &Arc<Catalog>| catalog.check_project(branch.project()).is_err();
     // A change of the quorum may run the primary of a deleted project for a moment.
     if view.catalog.as_ref().is_some_and(is_closed) && !view.is_in_operation(branch.timeline_id) {
-        let (id, stop) = (id_of(subject), CatalogChange::LetRest(SeenEndpoint::of(branch, kind)));
+        let id = id_of(subject);
+        let stop = CatalogChange::LetRest(SeenEndpoint::of(branch, kind));
         return plan.act(
             Action::Catalog(stop),
             &id,
@@ -87,12 +88,14 @@ pub fn plan_endpoint(
         } else if let Some(Err(error)) =
             view.catalog.as_ref().map(|catalog| catalog.check_no_recovery_due(branch))
         {
-            let (id, why_not) = (id_of(subject), error.to_string());
+            let id = id_of(subject);
+            let why_not = error.to_string();
             plan.wait(ObstacleKind::Quorum, &id, format!("start {id}"), why_not);
         } else if kind == EndpointKind::Primary || has_checkpoint(view, branch) {
             plan_move(placer, subject, plan);
         } else if !branch.placement.should_run && !branch.lacks_checkpoint() {
-            let (id, name) = (id_of(subject), &branch.name);
+            let id = id_of(subject);
+            let name = &branch.name;
             let why_not = format!(
                 "its primary has not ended its first start: run 'varve endpoint start {name}'"
             );
@@ -173,7 +176,8 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     let Some(origin) = placer.node_of(subject) else { return plan_start(placer, subject, plan) };
     let Some(reason) = placer.reason_to_leave(subject, origin) else { return };
 
-    let (view, id) = (placer.view, id_of(subject));
+    let view = placer.view;
+    let id = id_of(subject);
     let name = view.roster.name_of(origin);
     let why = reason.describe(&name);
     let is_better = |(target, objection): &(NodeId, Option<Objection>)| {
@@ -242,7 +246,8 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
 
 /// Places `subject`, which has no node, once its last process has stopped.
 fn plan_start(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
-    let (view, id) = (placer.view, id_of(subject));
+    let view = placer.view;
+    let id = id_of(subject);
     let has_process = |node_id: NodeId| match subject {
         Subject::Pageserver(id) => view.reports[&node_id].pageserver(id).is_some(),
         Subject::Endpoint(branch, kind) => view.may_have_process(node_id, branch, kind),
@@ -355,7 +360,8 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
         );
     };
 
-    let (id, name) = (id_of(subject), view.roster.name_of(origin));
+    let id = id_of(subject);
+    let name = view.roster.name_of(origin);
     let why = format!("{name} has more to run than another node");
     plan.act(
         assign(placer, subject, Some(origin), None),
@@ -465,7 +471,8 @@ mod tests {
         };
 
         let start_on = |id| {
-            let (id, to) = (PageserverId::FIRST, Some(NodeId(id)));
+            let to = Some(NodeId(id));
+            let id = PageserverId::FIRST;
             [Action::Roster(RosterChange::MovePageserver { id, from: None, to })]
         };
         assert_eq!(planned(&view), start_on(3));
@@ -481,12 +488,14 @@ mod tests {
 
     #[test]
     fn a_replica_waits_until_the_first_start_of_its_primary_is_complete() {
-        let (mut catalog, mut view) = (catalog(), views(3, &[]).remove(0));
+        let mut catalog = catalog();
+        let mut view = views(3, &[]).remove(0);
         let seen = SeenEndpoint::of(catalog.branch("dev").unwrap(), EndpointKind::Primary);
         let dev = catalog.place(&seen, NodeId(1), Generation(0)).unwrap();
         assert!(!has_checkpoint(&view, &dev));
 
-        let (placed_at, boot_id) = (dev.placement.placed_at, Some(1));
+        let placed_at = dev.placement.placed_at;
+        let boot_id = Some(1);
         let report = EndpointReport { placed_at, boot_id, ..EndpointReport::default() };
         view.own_mut().endpoints.insert("endpoint-dev".into(), report);
         assert!(has_checkpoint(&view, &dev));
@@ -495,7 +504,8 @@ mod tests {
     #[test]
     fn rebalancing_neither_awaits_nor_ends_a_branch_script() {
         let now = Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
-        let (mut catalog, mut view) = (catalog(), views(3, &[]).remove(0));
+        let mut catalog = catalog();
+        let mut view = views(3, &[]).remove(0);
         for (name, script) in [("main", None), ("dev", None), ("test", Some(ScriptState::Running))]
         {
             let seen = SeenEndpoint::of(catalog.branch(name).unwrap(), EndpointKind::Primary);
@@ -520,7 +530,8 @@ mod tests {
     #[test]
     fn a_drain_stops_only_as_many_endpoints_as_find_room() {
         let now = Now { clock: Timestamp::UNIX_EPOCH, uptime: Duration::ZERO };
-        let (mut catalog, mut view) = (catalog(), views(3, &[]).remove(0));
+        let mut catalog = catalog();
+        let mut view = views(3, &[]).remove(0);
         let seen = |catalog: &Catalog, name| {
             SeenEndpoint::of(catalog.branch(name).unwrap(), EndpointKind::Primary)
         };

@@ -131,7 +131,8 @@ pub struct Placer<'a> {
 impl<'a> Placer<'a> {
     /// Begins with the loads that the catalog and the roster give.
     pub fn new(view: &'a View, history: &'a History, now: Now) -> Placer<'a> {
-        let (mut loads, mut unplaced) = (BTreeMap::new(), BTreeMap::new());
+        let mut loads = BTreeMap::new();
+        let mut unplaced = BTreeMap::new();
         for (branch, kind) in view.wanted_endpoints() {
             let placement = branch.placement(kind);
             match placement.node_id {
@@ -223,7 +224,8 @@ impl<'a> Placer<'a> {
     /// The node for an endpoint that a command starts. That is the node on which it ran last, which
     /// has its pages and unlogged tables, unless something speaks against that node.
     pub fn choose_for_start(&self, branch: &Branch, kind: EndpointKind) -> Option<NodeId> {
-        let (subject, placement) = (Subject::Endpoint(branch, kind), branch.placement(kind));
+        let subject = Subject::Endpoint(branch, kind);
+        let placement = branch.placement(kind);
         let is_fine = |id: &NodeId| {
             self.candidates(subject).iter().any(|node| node.node_id == *id)
                 && self.objections(subject, *id).is_empty()
@@ -239,12 +241,13 @@ impl<'a> Placer<'a> {
         excluded: Option<NodeId>,
     ) -> Option<(NodeId, Option<Objection>)> {
         let present = self.node_of(subject);
-        let (mut standby, mut sibling) = (None, None);
+        let mut standby = None;
+        let mut sibling = None;
         if let Subject::Endpoint(branch, kind) = subject {
             let is_primary = kind == EndpointKind::Primary;
             sibling = if is_primary { branch.replica_placement } else { branch.placement }.node_id;
             let is_warm = branch.has_standby && self.view.is_serving(branch, EndpointKind::Replica);
-            standby = sibling.filter(|_| is_primary && is_warm);
+            standby = if is_primary && is_warm { sibling } else { None };
         }
 
         let pages_at = self.pageservers.get(&self.pageserver_of(subject)).copied();
@@ -321,8 +324,11 @@ impl<'a> Placer<'a> {
             Subject::Pageserver(_) => self.view.able(NodeRole::Pageserver).collect(),
             Subject::Endpoint(branch, kind) => {
                 let placement = branch.placement(kind);
-                let own =
-                    placement.node_id.or(placement.last_node_id.filter(|_| placement.should_run));
+                let own = placement.node_id.or(if placement.should_run {
+                    placement.last_node_id
+                } else {
+                    None
+                });
                 let is_exempt = self.is_exempt_from_capacity(branch, kind);
                 let has_room = |id| is_exempt || own == Some(id) || self.room(id) > 0;
                 self.hosts_for_endpoints().filter(|node| has_room(node.node_id)).collect()
@@ -439,7 +445,7 @@ impl<'a> Placer<'a> {
             return all;
         };
 
-        let endpoint = view.endpoint(branch, kind).filter(|_| is_present);
+        let endpoint = if is_present { view.endpoint(branch, kind) } else { None };
         let is_failing = endpoint.is_some_and(|endpoint| endpoint.is_failing);
         note(is_failing && view.has_pageserver(pageserver), Objection::Failing);
 
@@ -601,7 +607,8 @@ mod tests {
 
     #[test]
     fn a_branch_that_fails_everywhere_does_not_take_the_pageserver_from_the_others() {
-        let (mut seen, mut history) = (with_cut_link(2), History::default());
+        let mut seen = with_cut_link(2);
+        let mut history = History::default();
         report_of(&mut seen, 3).history_seconds = Some(60);
         report_of(&mut seen, 3).runs_pageserver = true;
         for id in [2, 3] {
@@ -634,7 +641,8 @@ mod tests {
 
     #[test]
     fn endpoints_wait_for_a_pageserver_that_is_on_its_way() {
-        let (mut seen, mut history) = (with_cut_link(1), History::default());
+        let mut seen = with_cut_link(1);
+        let mut history = History::default();
         for node in &mut Arc::make_mut(&mut seen.roster).nodes[1..] {
             node.roles.remove(&NodeRole::Control);
         }
@@ -648,7 +656,8 @@ mod tests {
 
     #[test]
     fn a_new_branch_avoids_a_node_without_the_extensions_of_its_parent() {
-        let (mut seen, mut history) = (with_cut_link(2), History::default());
+        let mut seen = with_cut_link(2);
+        let mut history = History::default();
         let extensions = BTreeSet::from(["hstore".to_owned()]);
         let dev = EndpointReport { extensions: extensions.clone(), ..EndpointReport::default() };
         report_of(&mut seen, 2).endpoints.insert("endpoint-dev".into(), dev);
@@ -666,7 +675,8 @@ mod tests {
     fn an_endpoint_goes_to_a_node_that_all_others_reach() {
         let mut seen = views(3, &[(1, 3)]).remove(0);
         Arc::make_mut(&mut seen.roster).pageserver = Some(NodeId(2));
-        let (test, history) = (catalog().branch("test").unwrap().clone(), History::default());
+        let test = catalog().branch("test").unwrap().clone();
+        let history = History::default();
         let chosen = Placer::new(&seen, &history, NOW)
             .choose(Subject::Endpoint(&test, EndpointKind::Primary));
         assert_eq!(chosen, Some((NodeId(2), None)));
@@ -674,7 +684,8 @@ mod tests {
 
     #[test]
     fn a_cold_endpoint_goes_to_the_pageserver_unless_another_node_has_less_to_run() {
-        let (mut seen, history) = (views(3, &[]).remove(0), History::default());
+        let mut seen = views(3, &[]).remove(0);
+        let history = History::default();
         Arc::make_mut(&mut seen.roster).pageserver = Some(NodeId(2));
         let test = catalog().branch("test").unwrap().clone();
         let subject = Subject::Endpoint(&test, EndpointKind::Primary);
@@ -695,7 +706,8 @@ mod tests {
     fn a_stopped_endpoint_starts_where_it_ran_last_unless_that_node_is_drained() {
         let mut main = catalog().branch("main").unwrap().clone();
         main.placement.last_node_id = Some(NodeId(2));
-        let (mut seen, history) = (with_cut_link(2), History::default());
+        let mut seen = with_cut_link(2);
+        let history = History::default();
         let chosen = |view: &View| {
             Placer::new(view, &history, NOW).choose_for_start(&main, EndpointKind::Primary)
         };

@@ -61,8 +61,11 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
             catalog.check_no_recovery_due(branch).err().map(|error| error.to_string())
         })
     };
-    let obstacle =
-        unknown_member(view, &wanted).or_else(unrecovered).filter(|_| drops_working_member);
+    let obstacle = if drops_working_member {
+        unknown_member(view, &wanted).or_else(unrecovered)
+    } else {
+        None
+    };
 
     let is_outdated = next != wanted
         && !view.roster.is_standalone()
@@ -80,7 +83,9 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     } else if quorum.successors.is_empty() && wanted.len() < SAFEKEEPERS_MIN {
         let why_not = format!("it needs {SAFEKEEPERS_MIN} members: add a node, or resume one");
         plan.wait(ObstacleKind::Quorum, "", what, why_not);
-    } else if let Some(why_not) = obstacle.filter(|_| quorum.successors.is_empty()) {
+    } else if quorum.successors.is_empty()
+        && let Some(why_not) = obstacle
+    {
         plan.wait(ObstacleKind::Quorum, "", what, why_not);
     } else if has_majority(&wanted) && quorum.successors.is_empty() {
         let action = Action::Catalog(CatalogChange::BeginQuorumChange(quorum.clone(), wanted));

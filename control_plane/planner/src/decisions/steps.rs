@@ -64,7 +64,8 @@ mod tests {
     #[test]
     fn a_deleted_parent_waits_for_its_children() {
         let mut catalog = catalog();
-        let (dev, test) = (TimelineId([2; 16]), TimelineId([3; 16]));
+        let dev = TimelineId([2; 16]);
+        let test = TimelineId([3; 16]);
         assert_eq!(due(&catalog), []);
 
         let mut after = |id, change: fn(&mut Branch)| {

@@ -37,7 +37,8 @@ pub fn decide(view: &View, history: &History, now: Now) -> Omissions {
     for (branch, kind) in view.wanted_endpoints().filter(|(branch, kind)| {
         branch.placement(*kind).node_id == Some(view.own_id) && !branch.has_ports()
     }) {
-        let (id, placed_at) = (kind.process_id(&branch.name), branch.placement(kind).placed_at);
+        let id = kind.process_id(&branch.name);
+        let placed_at = branch.placement(kind).placed_at;
         let has_entry = own.endpoints.get(&id).is_some_and(|entry| entry.placed_at == placed_at);
         if has_entry && wanted.contains_key(&id) {
             running.push((id, placed_at));

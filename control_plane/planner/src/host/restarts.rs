@@ -87,7 +87,8 @@ pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option
         awaits_decision(failure) || now.duration_since(failure.ended_at) < MEMORY
     };
     let recent: Vec<&Failure> = failures.iter().filter(is_reported).collect();
-    let (first, last) = (recent.first()?, recent.last()?);
+    let first = recent.first()?;
+    let last = recent.last()?;
 
     let reason = match last.exit_code {
         None => "it was killed".to_owned(),

@@ -300,7 +300,7 @@ impl Past {
             self.last_move = Some(Move { at: now, delay, origin: (origin, boot_id(origin)) });
         }
 
-        if let Some(id) = node_id.filter(|_| is_failing) {
+        if is_failing && let Some(id) = node_id {
             let goes_on = self.is_failing && self.node_id == node_id;
             let avoided_for = match self.failures.get(&id) {
                 Some(earlier) if goes_on => earlier.avoided_for,

@@ -153,7 +153,8 @@ impl Report {
         let mut brief = self.clone();
         let allowed = std::mem::take(&mut brief.omissions.allowed);
         brief.endpoints.retain(|id, endpoint| {
-            let (placed_at, boot_id) = (endpoint.placed_at, endpoint.boot_id);
+            let placed_at = endpoint.placed_at;
+            let boot_id = endpoint.boot_id;
             let has_no_news =
                 *endpoint == EndpointReport { placed_at, boot_id, ..Default::default() };
             !(boot_id.is_some() && has_no_news && allowed.contains(id))

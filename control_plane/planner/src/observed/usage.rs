@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn a_deleted_branch_takes_its_bytes_with_it_and_leaves_its_wal_counted() {
-        let (mut catalog, mut meter) = (catalog(), Meter::default());
+        let mut catalog = catalog();
+        let mut meter = Meter::default();
         add_project(&mut catalog, "shop", TimelineId([9; 16])).unwrap();
         for (name, written) in [("main", 50), ("main", 20), ("test", 7), ("shop:main", 1000)] {
             let branch = catalog.branch(name).unwrap();
@@ -179,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_timeline_is_measured_for_a_while_after_a_write_and_then_daily() {
-        let (catalog, mut meter) = (catalog(), Meter::default());
+        let catalog = catalog();
+        let mut meter = Meter::default();
         let main = catalog.branch("main").unwrap();
         meter.note_wal(&catalog, main, main.start_lsn, at(0));
 

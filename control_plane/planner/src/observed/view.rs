@@ -203,7 +203,8 @@ impl View {
     /// A node that cannot read the catalog goes by the newest quorum that it has heard of. It might
     /// be a majority of an older one, and would then go on serving beside its successors.
     fn is_majority(&self, holds: impl Fn(NodeId) -> bool) -> bool {
-        let (mut all, mut holding) = (0, 0);
+        let mut all = 0;
+        let mut holding = 0;
         let mut count = |node_id| {
             all += 1;
             holding += usize::from(holds(node_id));
@@ -395,7 +396,8 @@ impl View {
 
     /// Whether the node `id` may still have the process of an endpoint that was taken from it.
     pub fn may_have_process(&self, id: NodeId, branch: &Branch, kind: EndpointKind) -> bool {
-        let (report, placement) = (&self.reports[&id], branch.placement(kind));
+        let report = &self.reports[&id];
+        let placement = branch.placement(kind);
         let may_be_omitted = report.omissions.count > 0
             && placement.last_node_id == Some(id)
             && report.catalog_version < placement.placed_at;

@@ -243,7 +243,8 @@ fn dump_roles(session: &Session, mut dumper: Command, address: &Address) -> anyh
         }
         name => name.clone(),
     };
-    let (mut dumped, mut bytes) = (tempfile::tempfile()?, Vec::new());
+    let mut dumped = tempfile::tempfile()?;
+    let mut bytes = Vec::new();
     dumper.args(ROLES).args(["--database", &database]).stdout(dumped.try_clone()?);
     let mut child = interrupt::spawn_dependent(&mut dumper)?;
     let status = session.block_on(interrupt::wait_for_child(&mut child))?;
@@ -255,7 +256,9 @@ fn dump_roles(session: &Session, mut dumper: Command, address: &Address) -> anyh
     writeln!(file, "\\unset ON_ERROR_STOP\nSET client_min_messages = warning;")?;
     for line in String::from_utf8_lossy(&bytes).lines() {
         // From 16 on, only the first superuser may be named as a grantor without further rights.
-        match line.rsplit_once(" GRANTED BY ").filter(|_| line.starts_with("GRANT ")) {
+        let grant =
+            if line.starts_with("GRANT ") { line.rsplit_once(" GRANTED BY ") } else { None };
+        match grant {
             Some((grant, _)) => writeln!(file, "{grant};")?,
             None if line.starts_with("CREATE ROLE ") && line.ends_with(';') => {
                 writeln!(

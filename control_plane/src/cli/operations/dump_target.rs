@@ -51,8 +51,8 @@ impl<'a> Target<'a> {
         previous: Option<u32>,
     ) -> anyhow::Result<Target<'a>> {
         let branch = branch_name::full(project, MAIN);
-        let (path, restorer) =
-            (format!("{}/import", project_path(project)?), rand::random::<u32>());
+        let path = format!("{}/import", project_path(project)?);
+        let restorer = rand::random::<u32>();
         let holder = format!("{APPLICATION} {restorer}");
         let (mut command, route) = psql::for_template(session, &branch)?;
         command.args(["-v", "ON_ERROR_STOP=1"]).env("PGAPPNAME", &holder);
@@ -78,7 +78,8 @@ impl<'a> Target<'a> {
     /// for a control plane that is away.
     pub fn end(&self, database: &str) -> anyhow::Result<()> {
         let restored = Restored { database: database.into(), restorer: Some(self.restorer) };
-        let (path, mut has_warned) = (format!("{}/end", self.path), false);
+        let path = format!("{}/end", self.path);
+        let mut has_warned = false;
         self.session.wait(async {
             loop {
                 let error = match self.session.api.post(&path, &restored).await {

@@ -25,7 +25,8 @@ pub fn open(session: &Session, branch: &str, scope: Scope) -> anyhow::Result<(Co
     let storage: imports::Storage = session.wait(session.api.get(&path(branch)?, &[]))?;
     let route = Storage::new(cluster).route_to_pageserver(storage.pageserver);
 
-    let (dir, id) = (tempfile::tempdir()?, format!("command-{}", branch_name::encode(branch)));
+    let dir = tempfile::tempdir()?;
+    let id = format!("command-{}", branch_name::encode(branch));
     let token_file = dir.path().join("token");
     write_private(&token_file, &cluster.role_token(&id, scope, Some(storage.timeline_id))?)?;
     let config = Config {

@@ -218,7 +218,8 @@ mod tests {
         archive.create_slot(id, "a").await.unwrap();
 
         for round in 0..20 {
-            let (back, forwards) = (Lsn(100 * round + 80), Lsn(100 * round + 96));
+            let back = Lsn(100 * round + 80);
+            let forwards = Lsn(100 * round + 96);
             archive.move_slot(id, "a", back).await.unwrap();
             // A move that was cut short after its put.
             archive.replace_positions(id, "a", &[], forwards).await.unwrap();

@@ -207,7 +207,8 @@ impl StreamDecoder {
                     self.skip_padding(record)
                 }
                 State::Skip { until, ends_there } => {
-                    let (until, ends_there) = (*until, *ends_there);
+                    let until = *until;
+                    let ends_there = *ends_there;
                     self.skip(until);
                     if self.at == until {
                         self.state = if ends_there { State::Boundary } else { State::Seek };

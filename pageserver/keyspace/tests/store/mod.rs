@@ -170,7 +170,7 @@ impl Store {
             .versions
             .0
             .range(from..)
-            .map_while(|(key, _)| key.file().filter(|_| key.kind == KeyKind::Size));
+            .map_while(|(key, _)| if key.kind == KeyKind::Size { key.file() } else { None });
         files.filter(|file| self.blocks(*file).is_some()).collect()
     }
 
@@ -243,7 +243,8 @@ impl Store {
     /// Ingests a record as a pageserver does that knows no list of uncommitted files, and then
     /// starts again.
     pub fn apply_as_older_pageserver(&mut self, record: &Record) {
-        let (start, end) = (self.end, Lsn(self.end.0 + 64));
+        let start = self.end;
+        let end = Lsn(self.end.0 + 64);
         let mut out = Vec::new();
         let copies = self.ingest.apply(start, end, record, &self.versions, &mut out).unwrap();
         out.retain(|(key, ..)| {

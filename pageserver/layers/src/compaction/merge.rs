@@ -120,7 +120,8 @@ impl MergedRuns {
             };
 
             bytes += value.bytes().len() + KeyLsn::LEN;
-            match piece.last_mut().filter(|_| last == Some(key_lsn)) {
+            let found = if last == Some(key_lsn) { piece.last_mut() } else { None };
+            match found {
                 Some((_, _, same)) if value.is_whole() => *same = value,
                 Some(_) => {}
                 None => piece.push((key, key_lsn.lsn(), value)),

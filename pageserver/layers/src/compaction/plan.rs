@@ -353,7 +353,10 @@ impl Planner<'_> {
             });
         let merges: Vec<Merge> = too_deep.collect();
         // Partitions first: a cut adds a run to each of them.
-        to_cut.filter(|_| merges.is_empty()).map_or(merges, |runs| vec![self.cut(runs)])
+        match to_cut {
+            Some(runs) if merges.is_empty() => vec![self.cut(runs)],
+            _ => merges,
+        }
     }
 
     /// Cuts this many of the oldest shared runs, or as many as one merge may read.

@@ -41,7 +41,8 @@ impl Loss {
 
     /// Whether a version of any of these `keys` may be lost.
     pub fn touches(&self, keys: RangeInclusive<Key>) -> bool {
-        let (first, last) = (keys.start(), keys.end());
+        let first = keys.start();
+        let last = keys.end();
         self.overlaps(&(KeyLsn::new(first, Lsn::INVALID)..KeyLsn::new(last, Lsn::MAX)))
     }
 
@@ -82,7 +83,8 @@ impl Timeline {
         versions.sort_by_key(|(key, lsn, _)| (*key, *lsn));
         let mut versions = versions.into_iter().peekable();
 
-        let (mut writer, mut piece) = (RunWriter::new(self).for_one_file(), Vec::new());
+        let mut writer = RunWriter::new(self).for_one_file();
+        let mut piece = Vec::new();
         for part in format::salvage(&loss.file, &loss.meta) {
             match part {
                 Ok(block) => piece.extend(block.entries()?),

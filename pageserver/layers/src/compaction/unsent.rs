@@ -67,7 +67,9 @@ impl Timeline {
         let layers = writer.take_finished();
         self.change(|state| {
             let first = state.files.tree.shared.iter().position(|shared| *shared == inputs[0]);
-            if let Some(first) = first.filter(|_| is_wanted(&state.files)) {
+            if is_wanted(&state.files)
+                && let Some(first) = first
+            {
                 state.edit_tree(layers, |tree, output| {
                     Merge::Shared(first..first + inputs.len()).apply(tree, output, Lsn::INVALID)
                 });

@@ -29,7 +29,8 @@ impl Blocks {
 
     /// Fails if the first of the `wanted` blocks is damaged.
     pub fn new(stored: Bytes, wanted: &[BlockRef], after: KeyLsn) -> Result<Blocks, String> {
-        let (offset, later) = (wanted[0].range.start, wanted[1..].to_vec().into());
+        let offset = wanted[0].range.start;
+        let later = wanted[1..].to_vec().into();
         let blocks = Blocks { first: None, later, stored, offset, after };
         Ok(Blocks { first: Some(blocks.decode(&wanted[0])?), ..blocks })
     }

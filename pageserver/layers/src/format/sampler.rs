@@ -58,7 +58,8 @@ impl Sampler {
         let sample = |number: u64| {
             let stored = stored_bytes * (2 * number + 1) / (2 * SAMPLES);
             let block_end = self.borders.partition_point(|(_, border)| *border <= stored);
-            let (start, end) = (self.borders[block_end - 1], self.borders[block_end]);
+            let start = self.borders[block_end - 1];
+            let end = self.borders[block_end];
             let plain = start.0 + (end.0 - start.0) * (stored - start.1) / (end.1 - start.1);
             self.candidates[(plain / self.stride) as usize]
         };

@@ -212,7 +212,8 @@ impl Layer {
             for entry in
                 entries.take_while(|entry| block.key_lsn(*entry).key_bytes() != last.key_bytes())
             {
-                let (key_lsn, value) = (block.key_lsn(entry), block.value(entry));
+                let key_lsn = block.key_lsn(entry);
+                let value = block.value(entry);
                 if key_lsn.lsn() <= at && value.is_whole() {
                     let key = key_of(key_lsn)?;
                     found.pop_if(|(before, _)| *before == key);

@@ -146,7 +146,11 @@ impl ManifestSequence {
 
     /// The nonce of the manifest that is to be put, if we attach with it.
     pub fn attaching_nonce(&self) -> Option<u64> {
-        self.unresolved.as_ref().filter(|_| !self.is_ours).map(|(manifest, _)| manifest.stamp.nonce)
+        if self.is_ours {
+            None
+        } else {
+            self.unresolved.as_ref().map(|(manifest, _)| manifest.stamp.nonce)
+        }
     }
 
     /// Puts the prepared manifest. After an error its outcome is unknown, and the next call repeats
@@ -189,7 +193,8 @@ impl ManifestSequence {
     /// Deletes the manifests that the newest has made obsolete. A failure only leaves a few unused
     /// kilobytes behind.
     pub fn delete_obsolete(&self) -> impl Future<Output = ()> + use<> {
-        let (bucket, prefix) = (self.bucket.clone(), self.prefix.clone());
+        let bucket = self.bucket.clone();
+        let prefix = self.prefix.clone();
         let keys: Vec<String> =
             self.newest.obsolete().iter().map(|number| key(&prefix, *number)).collect();
         async move {

@@ -116,7 +116,7 @@ impl Timeline {
         while found.len() < limit {
             let wanted = limit - found.len();
             let step = self.newest_whole(from, to, at, wanted).await?;
-            let last = step.last().filter(|_| step.len() == wanted).map(|(key, _)| *key);
+            let last = if step.len() == wanted { step.last().map(|(key, _)| *key) } else { None };
 
             for (key, version) in step {
                 if !self.context.materialize.is_distrusted(&key) {

@@ -52,13 +52,15 @@ async fn each_of_1000_flipped_bytes_is_found_and_none_is_served() {
     let manifests = stored.keys().filter(|key| key.contains("/manifests/"));
     let keys: Vec<&String> = layers.iter().map(|layer| &layer.key).chain(manifests).collect();
 
-    let (mut random, mut refused) = (StdRng::seed_from_u64(1), 0);
+    let mut random = StdRng::seed_from_u64(1);
+    let mut refused = 0;
     for _ in 0..1000 {
         // A store of its own: requests of the round before may still arrive.
         let bucket = Arc::new(FaultyBucket::default());
         *bucket.objects.lock() = stored.clone();
         let key = keys[random.random_range(..keys.len())];
-        let (at, bits) = (random.random_range(..stored[key].len()), random.random_range(1..=255));
+        let at = random.random_range(..stored[key].len());
+        let bits = random.random_range(1..=255);
         flip(&bucket, key, at, bits);
         let dir = tempfile::tempdir().unwrap();
         let storage = open(dir.path(), &bucket).await;
@@ -103,7 +105,8 @@ async fn damage_that_a_read_has_met_is_reported_until_it_is_forgotten() {
 #[tokio::test(start_paused = true)]
 async fn an_intact_local_copy_repairs_a_damaged_or_missing_layer() {
     let (site, _timeline, layers) = filled().await;
-    let (layer, stored) = (&layers[0], site.bucket.objects.lock().clone());
+    let layer = &layers[0];
+    let stored = site.bucket.objects.lock().clone();
     let verdict = async || site.storage.scrubber().scrub(layer).await.unwrap().verdict;
     assert_eq!(verdict().await, Verdict::Intact);
 

@@ -94,7 +94,8 @@ impl Objects {
     }
 
     async fn of_cluster(&self) -> anyhow::Result<Items> {
-        let (context, mut items) = (&*self.context, Items::new());
+        let context = &*self.context;
+        let mut items = Items::new();
         let Some(CatalogChecks { folders, read }) = self.catalog else { return Ok(items) };
         for (folder, check) in folders {
             items.extend(self.keys(folder).await?.map(|key| (key, Item::Object(*check))));
@@ -112,7 +113,8 @@ impl Objects {
     }
 
     async fn of_timeline(&self, id: TimelineId) -> anyhow::Result<Items> {
-        let (context, mut items) = (&*self.context, Items::new());
+        let context = &*self.context;
+        let mut items = Items::new();
         let keys = self.keys(&manifests(id)).await?;
         items.extend(keys.map(|key| (key, Item::Object(check_manifest))));
         let keys = self.keys(&format!("slots/{id}")).await?;
@@ -137,8 +139,8 @@ impl Objects {
         }
         items.extend(layers.into_iter().map(|layer| (layer.key.clone(), Item::Layer(layer))));
         let attributes: Attributes = serde_json::from_value(attributes)?;
-        let (start_lsn, wal_segment_size) =
-            (attributes.first_lsn(start_lsn), attributes.wal_segment_size);
+        let start_lsn = attributes.first_lsn(start_lsn);
+        let wal_segment_size = attributes.wal_segment_size;
         let folder = self.prefix(&format!("wal/{id}/segments"));
         for segment in context.archive.expected_segments(id, start_lsn, wal_segment_size).await? {
             items.insert(format!("{folder}{}", segment.name()), Item::Segment(segment));

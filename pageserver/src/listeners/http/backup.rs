@@ -102,7 +102,8 @@ impl AsRef<[u8]> for Buffer {
 async fn receive(body: Body) -> Result<Bytes, ApiError> {
     // A sender gives up after a 400, and a connection that breaks is no reason for that.
     let broken = |error| ApiError::internal(format!("the parts have not arrived: {error}"));
-    let (mut pieces, mut whole) = (body.into_data_stream(), Buffer::take());
+    let mut pieces = body.into_data_stream();
+    let mut whole = Buffer::take();
     while let Some(piece) = pieces.try_next().await.map_err(broken)? {
         if whole.bytes.len() + piece.len() > BODY_BYTES_MAX {
             let message = format!("a body may have {} MiB at most", BODY_BYTES_MAX >> 20);

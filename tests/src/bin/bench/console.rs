@@ -17,14 +17,16 @@ const HEIGHT_OF_LAST_GAP: &str = "return document.querySelector('.gap:last-child
 
 /// From entering the address until the tree is on the screen.
 pub fn tree(bench: &Bench) {
-    let (cluster, count) = (Cluster::start(&[]), bench.size.samples / 2);
+    let cluster = Cluster::start(&[]);
+    let count = bench.size.samples / 2;
     let api = cluster.api("/v1", &["bench", "--cluster"]);
     for number in 1..count {
         let from = if number < 10 { "main".into() } else { format!("b{}", number / 10) };
         api.call("POST /branches?wait=true", json!({ "name": format!("b{number}"), "from": from }));
     }
 
-    let (browser, url) = (Browser::start(), cluster.varve(&["console", "--print"]));
+    let browser = Browser::start();
+    let url = cluster.varve(&["console", "--print"]);
     bench.state(format!("the console draws {count} branches"), "ms", Goal::AtMost(1000.0), |_| {
         browser.open("about:blank");
         let millis = bench.measure(|| {

@@ -46,7 +46,8 @@ pub fn wait_until_quiet() {
 /// they were idle, which the kernel measures; busy time is only sampled.
 pub fn busy_during(time: Duration) -> f64 {
     let unused = |ticks: &[u64]| ticks[IDLE] + ticks[WAITING_FOR_DISK] + ticks[STOLEN];
-    let ((cpus, before), start) = (ticks(), Instant::now());
+    let (cpus, before) = ticks();
+    let start = Instant::now();
     std::thread::sleep(time);
 
     let unused = TICK * unused(&ticks().1).saturating_sub(unused(&before)) as u32;

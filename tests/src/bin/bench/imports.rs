@@ -63,7 +63,8 @@ pub fn run(bench: &Bench, is_tiny: bool) {
         Work { name, unit: "s", peer: "pg_basebackup", goal: Goal::RatioAtMost(1.5) },
         |round| seconds_of_import(bench, &source, &cluster, &format!("copy-{round}")),
         |_| {
-            let (url, copy) = (source.admin(), source.path("copy"));
+            let url = source.admin();
+            let copy = source.path("copy");
             let back_up = || as_postgres("pg_basebackup", &["-d", &url, "-D", &copy, "-c", "fast"]);
             let seconds = seconds_of(bench, back_up);
             std::fs::remove_dir_all(copy).expect("a copy");
@@ -92,9 +93,11 @@ fn follow(bench: &Bench, source: &Source, cluster: &Cluster) {
 
     let run = |_| {
         bench.await_quiet();
-        let (before, seconds) = (times(), 5 * bench.size.seconds.saturating_sub(1));
+        let before = times();
+        let seconds = 5 * bench.size.seconds.saturating_sub(1);
         let load = || _ = bench.measure_at_once(|| pgbench::rate(&source.admin(), seconds, 4, &[]));
-        let (peak, after) = (peak_during(lag, load), times());
+        let peak = peak_during(lag, load);
+        let after = times();
         (peak, [0, 1].map(|index| milliseconds(after[index] - before[index])))
     };
     let runs = Vec::from_iter((0..bench.size.rounds).map(run));
@@ -121,7 +124,8 @@ pub fn into_slow_store(bench: &Bench, is_tiny: bool) {
 
 /// Prints the most memory that the pageserver and the follower have together, for each size.
 pub fn memory(is_tiny: bool) {
-    let (source, mut copies) = (loaded_source(if is_tiny { 1 } else { SCALE_OF_GB }), 1);
+    let source = loaded_source(if is_tiny { 1 } else { SCALE_OF_GB });
+    let mut copies = 1;
     for gigabytes in if is_tiny { vec![1] } else { vec![1, 10] } {
         for copy in std::mem::replace(&mut copies, gigabytes)..gigabytes {
             let sql = format!("CREATE DATABASE copy{copy} TEMPLATE app STRATEGY file_copy");

@@ -42,7 +42,8 @@ pub fn run(size: Size) {
     println!("{:<14}{:>14}{:>20}", "the hog takes", "TPC-B, 1/s", "cold count(*), ms");
     for (kind, sessions, sql) in HOGS {
         let mut hogs: Vec<Child> = (0..sessions).map(|_| hog(&cluster, sql)).collect();
-        let (mut rates, mut reads) = (Vec::new(), Vec::new());
+        let mut rates = Vec::new();
+        let mut reads = Vec::new();
         for _ in 0..size.rounds {
             // A session that its limit has ended comes back.
             for session in &mut hogs {

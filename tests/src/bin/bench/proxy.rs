@@ -17,7 +17,8 @@ use crate::{cpu, microseconds, milliseconds, pgbench};
 /// The CPU time of the proxy's process for a query, and what idle clients take of it.
 pub fn clients(bench: &Bench) {
     let Servers { cluster, stock, .. } = &Servers::start();
-    let (way, pgbouncer) = (cluster.way("main"), stock.start_pgbouncer());
+    let way = cluster.way("main");
+    let pgbouncer = stock.start_pgbouncer();
     let pid = cluster.json(&["status"])["proxies"][0]["pid"].as_u64().expect("a proxy") as u32;
     let script = cluster.dir.with_file_name("select.sql");
     std::fs::write(&script, "SELECT 1").expect("a script");
@@ -63,7 +64,8 @@ fn idle_clients(bench: &Bench, cluster: &Cluster, pid: u32) {
     bench.state(name, "KiB", Goal::AtMost(50.0), |_| each);
 
     bench.state("its CPU meanwhile".into(), "% of a core", Goal::AtMost(1.0), |_| {
-        let (before, length) = (cpu::time_of(pid), Duration::from_secs(bench.size.seconds.into()));
+        let before = cpu::time_of(pid);
+        let length = Duration::from_secs(bench.size.seconds.into());
         std::thread::sleep(length);
         100.0 * cpu::time_of(pid).saturating_sub(before).div_duration_f64(length)
     });
@@ -94,7 +96,8 @@ async fn connect_with_tls(way: &Way, connector: &TlsConnector) -> Client {
 /// A query over HTTP beside one on an open connection, both through the proxy and without TLS.
 pub fn queries_over_http(bench: &Bench) {
     let cluster = Cluster::start(&[]);
-    let (way, count) = (cluster.way("main"), 5 * bench.size.samples as u32);
+    let way = cluster.way("main");
+    let count = 5 * bench.size.samples as u32;
     let time = |ask: &dyn Fn() -> LocalBoxFuture<'static, ()>| {
         bench.measure(|| {
             // The proxy has closed its session during the wait for a quiet machine.
@@ -123,7 +126,8 @@ pub fn queries_over_http(bench: &Bench) {
         }
         .boxed_local()
     };
-    let (name, peer) = ("a query over HTTP".into(), "on an open connection");
+    let name = "a query over HTTP".into();
+    let peer = "on an open connection";
     bench.compare(
         Work { name, unit: "µs", peer, goal: Goal::RatioAtMost(4.0) },
         |_| time(&over_http),

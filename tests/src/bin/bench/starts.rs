@@ -77,7 +77,8 @@ pub fn requests(bench: &Bench) {
     const DELAY: Duration = Duration::from_millis(500);
     let store = SlowStore::start();
     let cluster = &store.cluster;
-    let (api, url) = (Api::of(cluster), cluster.url("main"));
+    let api = Api::of(cluster);
+    let url = cluster.url("main");
 
     let start = |is_cold, delay| {
         store.put_to_sleep();

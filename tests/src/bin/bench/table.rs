@@ -183,7 +183,8 @@ impl Bench {
 
     /// Prints all rows, in Markdown.
     pub fn print(&self) {
-        let (rows, own_tables) = (self.rows.borrow(), self.own_tables.borrow());
+        let rows = self.rows.borrow();
+        let own_tables = self.own_tables.borrow();
         if !rows.is_empty() || !own_tables.is_empty() {
             let rounds = self.size.rounds;
             println!("\nMedians of {rounds} alternating runs, with the lowest and the highest.");

@@ -51,10 +51,12 @@ pub fn insert(bench: &Bench, servers: &Servers) {
         harness::query(url, TABLE);
     }
 
-    let (seconds, script) = (bench.size.seconds, ["-f", &file.path().to_string_lossy()]);
+    let seconds = bench.size.seconds;
+    let script = ["-f", &file.path().to_string_lossy()];
     for (clients, ratio) in [(1, 0.6), (4, 0.75), (16, 0.8), (64, 0.9)] {
         let name = pgbench::with_clients("INSERT only", clients);
-        let (peer, goal) = ("stock, no standby", Goal::RatioAtLeast(ratio));
+        let peer = "stock, no standby";
+        let goal = Goal::RatioAtLeast(ratio);
         let run = |url| bench.measure(|| pgbench::rate(url, seconds, clients, &script));
         let work = Work { name, unit: "tps", peer, goal };
         bench.compare(work, |_| run(&servers.url), |_| run(&servers.stock.url));

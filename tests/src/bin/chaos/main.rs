@@ -59,7 +59,9 @@ async fn run(length: Duration, mut random: StdRng) {
     let _lines = network::put_between_roles(&cluster);
     let replica = cluster.start_replica();
 
-    let (mut rounds, mut faults, mut transactions) = (0, 0, 0);
+    let mut rounds = 0;
+    let mut faults = 0;
+    let mut transactions = 0;
     while started.elapsed() < length {
         let mut url = cluster.url("main");
         let ledger = Ledger::start(&url, 4).await;

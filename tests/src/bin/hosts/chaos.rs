@@ -141,7 +141,8 @@ pub async fn run(length: Duration, seed: u64, with_projects: bool, is_far: bool)
         worst: Duration::ZERO,
     };
 
-    let (mut faults, mut transactions) = (0, 0);
+    let mut faults = 0;
+    let mut transactions = 0;
     while started.elapsed() < length {
         let count = chaos.hosts.running().len();
         let ledger = crate::start_load(&chaos.hosts, count).await;
@@ -273,7 +274,8 @@ impl Chaos {
     /// Injects a fault on the first hosts of `order`, and undoes it.
     async fn inject(&mut self, fault: Fault, order: &[usize], ledger: &Ledger) {
         let (minority, majority) = order.split_at((order.len() - 1) / 2);
-        let (host, others) = (order[0], &order[1..]);
+        let host = order[0];
+        let others = &order[1..];
 
         match fault {
             Fault::KillMinority => {

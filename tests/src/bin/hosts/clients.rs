@@ -60,7 +60,8 @@ fn output_of(command: &mut Command) -> String {
 
 /// A command for each client, which adds one visit or dumps them all.
 fn clients(way: &Way, drivers: &Path, scratch: &Path) -> Vec<Command> {
-    let (java, script) = (scratch.join("Visit.java"), scratch.join("visit.sql"));
+    let java = scratch.join("Visit.java");
+    let script = scratch.join("visit.sql");
     let (user, password) = way.login();
     let (_, place) = way.0.split_once('@').expect("a password");
     let jdbc = format!("jdbc:postgresql://{place}&user={user}&password={password}");
@@ -87,7 +88,9 @@ fn clients(way: &Way, drivers: &Path, scratch: &Path) -> Vec<Command> {
 }
 
 fn start_pgbouncer(way: &Way, host: &str, authority: &Path) -> PgBouncer {
-    let ((user, password), port, id) = (way.login(), way.port(), way.endpoint());
+    let (user, password) = way.login();
+    let port = way.port();
+    let id = way.endpoint();
     let server =
         format!("host={host} port={port} dbname=postgres@{id} user={user} password={password}");
     let file = authority.display();

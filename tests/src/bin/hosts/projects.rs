@@ -59,7 +59,8 @@ impl Projects {
     pub fn create(hosts: &Hosts) -> Projects {
         let mut rows = BTreeMap::new();
         for major in MAJORS {
-            let (project, main) = (format!("pg{major}"), name(major, "main"));
+            let project = format!("pg{major}");
+            let main = name(major, "main");
             hosts.varve(1, &["project", "create", &project, "--postgres-version", major]);
             sql(hosts, 2, &main, "CREATE TABLE IF NOT EXISTS t (number int PRIMARY KEY, v text)");
             hosts.varve(3, &["branch", "create", &name(major, "dev")]);
@@ -75,7 +76,8 @@ impl Projects {
 
     fn write(&mut self, hosts: &Hosts, host: usize, branch: &str) {
         self.last_number += 1;
-        let (number, row) = (self.last_number, format!("{branch}/{}", self.last_number));
+        let number = self.last_number;
+        let row = format!("{branch}/{}", self.last_number);
         // After a lost answer, the update makes sure that the row is committed.
         let insert = format!(
             "INSERT INTO t VALUES ({number}, '{row}') \

@@ -94,7 +94,8 @@ impl Api {
         };
         for number in 0..MACHINES {
             // Neighbours share a zone, so that no order of the machines spreads pods by chance.
-            let (name, zone) = (format!("m{number}"), format!("z{}", number * ZONES / MACHINES));
+            let name = format!("m{number}");
+            let zone = format!("z{}", number * ZONES / MACHINES);
             let labels =
                 json!({ "kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone });
             let room = json!({ "cpu": "16", "memory": "64Gi", "pods": "100" });

@@ -74,7 +74,8 @@ impl Kubelet {
     pub fn run(&self) {
         std::thread::scope(|scope| {
             while !self.is_ending.load(Ordering::Relaxed) {
-                let (mut plugs, mut new) = (self.plugs.lock().expect("no panic"), Vec::new());
+                let mut plugs = self.plugs.lock().expect("no panic");
+                let mut new = Vec::new();
                 for object in self.api.list("/api/v1/pods") {
                     let is_known =
                         |plug: &Plug| plug.pod["metadata"]["uid"] == object["metadata"]["uid"];
@@ -118,21 +119,23 @@ impl Kubelet {
 
 impl Pod<'_> {
     fn new(kubelet: &Kubelet, object: Value, number: usize) -> Pod<'_> {
-        let (namespace, address) =
-            (text(&object["metadata"]["namespace"]), format!("10.74.0.{number}"));
+        let namespace = text(&object["metadata"]["namespace"]);
+        let address = format!("10.74.0.{number}");
         let network = Arc::new(Namespace::plug_in(&format!("cable{number}"), &address));
-        let (base, name) =
-            (format!("/api/v1/namespaces/{namespace}"), text(&object["metadata"]["name"]).into());
+        let base = format!("/api/v1/namespaces/{namespace}");
+        let name = text(&object["metadata"]["name"]).into();
         Pod { kubelet, object, base, name, address, network }
     }
 
     fn live(&self) {
-        let (spec, volumes) = (&self.object["spec"], self.make_volumes());
+        let spec = &self.object["spec"];
+        let volumes = self.make_volumes();
         let containers = |key: &str| {
             Vec::from_iter(items(&spec[key]).iter().map(|spec| self.container(spec, &volumes)))
         };
         self.report("Pending", false);
-        let (first, main) = (containers("initContainers"), containers("containers"));
+        let first = containers("initContainers");
+        let main = containers("containers");
         if spec["restartPolicy"] == "Never" {
             let ends = first.iter().chain(&main).all(|container| self.supervise(container));
             self.report(if ends { "Succeeded" } else { "Failed" }, false);
@@ -158,7 +161,8 @@ impl Pod<'_> {
 
     /// Runs a container once, and returns whether it has succeeded.
     fn supervise(&self, container: &Arc<Container>) -> bool {
-        let (mut child, mut probes) = (container.start(), Probes::new(container, &self.address));
+        let mut child = container.start();
+        let mut probes = Probes::new(container, &self.address);
         let mut is_ready = None;
         let status = loop {
             sleep(POLL_INTERVAL);
@@ -267,7 +271,8 @@ impl Pod<'_> {
     }
 
     fn make_volumes(&self) -> BTreeMap<String, PathBuf> {
-        let (api, spec) = (&self.kubelet.api, &self.object["spec"]);
+        let api = &self.kubelet.api;
+        let spec = &self.object["spec"];
         let make = |volume: &Value| {
             let name = text(&volume["name"]);
             let dir = match volume["persistentVolumeClaim"]["claimName"].as_str() {
@@ -322,7 +327,8 @@ impl Pod<'_> {
     }
 
     fn container(&self, spec: &Value, volumes: &BTreeMap<String, PathBuf>) -> Arc<Container> {
-        let (api, mut environment) = (&self.kubelet.api, BTreeMap::new());
+        let api = &self.kubelet.api;
+        let mut environment = BTreeMap::new();
         for source in items(&spec["envFrom"]) {
             environment.extend(self.secret(&source["secretRef"]["name"]));
         }

@@ -135,9 +135,11 @@ fn with_fuse(release: &Release, second: &Release) {
 
 /// Hazard H-V16.
 fn check_installation(release: &Release) {
-    let (api, mut zones) = (&release.kubelet.api, BTreeSet::new());
+    let api = &release.kubelet.api;
+    let mut zones = BTreeSet::new();
     for pod in release.pods() {
-        let (spec, name) = (&pod["spec"], text(&pod["metadata"]["name"]));
+        let spec = &pod["spec"];
+        let name = text(&pod["metadata"]["name"]);
         let is_compute = name.contains("compute");
         assert_eq!(spec["containers"][0]["securityContext"]["privileged"] == true, is_compute);
         assert!(
@@ -215,7 +217,8 @@ fn let_hang(release: &Release) {
 
 /// The `second` release has the same name and more pods. None of them gets into the cluster.
 fn keep_out(release: &Release, second: &Release) {
-    let (nodes, api) = (release.nodes(), &release.kubelet.api);
+    let nodes = release.nodes();
+    let api = &release.kubelet.api;
     second.install_at(release.namespace, "storage.replicas=4,compute.replicas=3");
     for pod in ["db-varve-storage-3", "db-varve-compute-2"] {
         await_that("the pod waits", || {

@@ -28,7 +28,8 @@ pub fn make_bridge() {
 
 /// Gives the ready addresses of all Services to `/etc/hosts` and to `backends`.
 pub fn publish(api: &Api, hosts_file: &Path, backends: &Backends) {
-    let (mut hosts, mut ready) = ("127.0.0.1 localhost\n".to_owned(), Vec::new());
+    let mut hosts = "127.0.0.1 localhost\n".to_owned();
+    let mut ready = Vec::new();
     for slice in api.list("/apis/discovery.k8s.io/v1/endpointslices") {
         let service = text(&slice["metadata"]["labels"]["kubernetes.io/service-name"]);
         let domain =
@@ -109,7 +110,8 @@ fn addresses_of(api: &Api, peer: &Value, namespace: &str, plugs: &[Plug]) -> Vec
 
 /// A policy's rules for incoming connections, in the words of `nft`.
 fn rules_of(api: &Api, policy: &Value, plugs: &[Plug]) -> String {
-    let (namespace, mut rules) = (text(&policy["metadata"]["namespace"]), String::new());
+    let namespace = text(&policy["metadata"]["namespace"]);
+    let mut rules = String::new();
     for rule in items(&policy["spec"]["ingress"]) {
         let peers = items(&rule["from"]);
         let sources = peers.iter().flat_map(|peer| addresses_of(api, peer, namespace, plugs));
@@ -142,7 +144,10 @@ pub fn apply_policies(api: &Api, plugs: &[Plug]) {
                 && matches(&policy["spec"]["podSelector"], &plug.pod)
         });
         let rules = Vec::from_iter(own.map(|(_, rules)| rules.as_str()));
-        let Some(network) = plug.network.upgrade().filter(|_| !rules.is_empty()) else { continue };
+        if rules.is_empty() {
+            continue;
+        }
+        let Some(network) = plug.network.upgrade() else { continue };
 
         let chain = format!(
             "type filter hook input priority 0; policy drop; iif lo accept; \

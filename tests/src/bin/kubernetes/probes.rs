@@ -49,7 +49,8 @@ impl Probes<'_> {
 
     /// Sends those that are due. The others begin when the startup probe has passed.
     pub fn poll(&mut self) -> Health {
-        let (container, address) = (self.container, self.address);
+        let container = self.container;
+        let address = self.address;
         let [startup, liveness, readiness] = &mut self.all;
         let vital = if startup.has_passed { liveness } else { &mut *startup };
         if !vital.holds(container, address) {

@@ -176,7 +176,8 @@ impl Release<'_> {
 
         let is_done = AtomicBool::new(false);
         let watch = || {
-            let (mut last, mut longest) = ((0, Instant::now()), Duration::ZERO);
+            let mut last = (0, Instant::now());
+            let mut longest = Duration::ZERO;
             while !is_done.load(Ordering::Relaxed) {
                 sleep(Duration::from_millis(20));
                 longest = longest.max(last.1.elapsed());
@@ -188,7 +189,8 @@ impl Release<'_> {
             longest
         };
         std::thread::scope(|scope| {
-            let (done, watching) = (Done(&is_done), scope.spawn(watch));
+            let done = Done(&is_done);
+            let watching = scope.spawn(watch);
             self.step(name, change);
             drop(done);
             watching.join().expect("no panic")

@@ -64,10 +64,12 @@ fn timed(cluster: &Cluster, step: &str, sql: &str) -> String {
 /// Returns how often the second session has committed.
 fn work_beside_commits(cluster: &Cluster, rows: u64) -> u64 {
     cluster.sql("main", "CREATE TABLE beside (i int)");
-    let (url, is_over) = (cluster.url("main"), AtomicBool::new(false));
+    let url = cluster.url("main");
+    let is_over = AtomicBool::new(false);
     let commit = async || {
         let client = Cluster::connect(&url).await.expect("a connection");
-        let (mut commits, mut longest) = (0, Duration::ZERO);
+        let mut commits = 0;
+        let mut longest = Duration::ZERO;
         while !is_over.load(Relaxed) {
             let start = Instant::now();
             client.batch_execute("INSERT INTO beside VALUES (1)").await.expect("a commit");

@@ -38,7 +38,8 @@ impl MountedFile {
         .await?;
         let index_of = move |block: BlockNumber| block as usize - start as usize / BLOCK_SIZE;
 
-        let (mut verdicts, mut logged) = (Vec::new(), Vec::new());
+        let mut verdicts = Vec::new();
+        let mut logged = Vec::new();
         let mut lsn = self.contents().evicted_lsn();
         let read_lsn = self.store.read_lsn();
         for block in comparison.blocks.iter().copied() {
@@ -98,7 +99,8 @@ impl MountedFile {
     /// The written blocks of a chunk whose WAL is committed, if it has any. Blocks on the disk.
     pub fn logged_blocks(&self, number: ChunkNumber) -> Option<Comparison> {
         let mut written = self.contents().begin_marking(number)?;
-        let (mut page, commit_lsn) = ([0; BLOCK_SIZE], self.store.read_lsn());
+        let mut page = [0; BLOCK_SIZE];
+        let commit_lsn = self.store.read_lsn();
         // Only a page's own LSN counts: a GiST build that fails never logs its pages.
         written.blocks.retain(|block| {
             self.read_local(u64::from(*block) * BLOCK_SIZE as u64, &mut page).is_ok()

@@ -170,7 +170,8 @@ async fn the_kernel_keeps_no_half_of_a_page_whose_difference_is_forgotten() {
     assert!(read_page(&setup, 500).await.unwrap() == written_page(500));
 
     let drop_second_half = |mount: &Path| {
-        let (file, half) = (open(&mount.join("base/5/20000")), std::num::NonZero::new(4096));
+        let file = open(&mount.join("base/5/20000"));
+        let half = std::num::NonZero::new(4096);
         fadvise(&file, 500 * BLOCK_SIZE as u64 + 4096, half, Advice::DontNeed).unwrap();
     };
     setup.blocking(drop_second_half).await;

@@ -88,7 +88,8 @@ mod tests {
         assert_eq!(mark(&catalog, &main, create), None);
 
         catalog.first.branch_script = Some(BranchScript { database: "d".into(), sql: "s".into() });
-        let (old, new) = (Some(dev.branch_id), Some(draft.branch_id));
+        let old = Some(dev.branch_id);
+        let new = Some(draft.branch_id);
         let mut masked = dev.clone();
         masked.preparation.masking.script_mark = old;
         assert_eq!(mark(&catalog, &main, create), new);

@@ -142,7 +142,8 @@ async fn delete_dev(store: &CatalogStore) -> Result<(), ApiError> {
 #[tokio::test]
 async fn a_change_that_fails_in_an_outage_does_not_happen_later() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, away) = (dir.path().join("objects"), dir.path().join("away"));
+    let path = dir.path().join("objects");
+    let away = dir.path().join("away");
     let store = open(&bucket::open(&path.display().to_string()).await.unwrap()).await;
     store.create(catalog()).await.unwrap();
 
@@ -248,7 +249,8 @@ async fn the_first_start_shuts_the_first_release_out_for_good() {
 #[tokio::test]
 async fn a_bucket_that_went_back_gets_no_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, memory) = (dir.path().join("objects"), dir.path().join("catalog.version"));
+    let path = dir.path().join("objects");
+    let memory = dir.path().join("catalog.version");
     let bucket = bucket::open(&path.display().to_string()).await.unwrap();
     let store = CatalogStore::open(bucket.clone(), TENANT, memory.clone()).await;
     store.create(catalog()).await.unwrap();
@@ -280,7 +282,8 @@ async fn a_bucket_that_went_back_gets_no_writes() {
 async fn changes_that_wait_share_a_put_and_a_refused_one_leaves_no_trace() {
     let dir = tempfile::tempdir().unwrap();
     let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
-    let (store, other) = (open(&bucket).await, open(&bucket).await);
+    let store = open(&bucket).await;
+    let other = open(&bucket).await;
     store.create(catalog()).await.unwrap();
     // The first put of the batch finds its number taken.
     other.refresh().await.unwrap();

@@ -144,7 +144,7 @@ pub async fn list(scope: InProject, Query(query): Query<ListQuery>) -> Answer {
     }
     let page = &all[..query.limit.unwrap_or(usize::MAX).min(all.len())];
 
-    let next = page.last().filter(|_| page.len() < all.len()).map(|(key, _)| key);
+    let next = if page.len() < all.len() { page.last().map(|(key, _)| key) } else { None };
     let pagination =
         without_nulls(json!({ "next": next, "sort_by": sort_by, "sort_order": order }));
     let noted = page.iter().filter(|(_, branch)| !branch.annotations.is_empty());
@@ -249,7 +249,8 @@ pub async fn change(
     scope: InProject,
     Json(ChangeRequest { branch: fields }): Json<ChangeRequest>,
 ) -> Answer {
-    let (mut branch, state) = (scope.branch()?, &scope.state);
+    let mut branch = scope.branch()?;
+    let state = &scope.state;
     let expiry = fields.expires_at.map(seconds_until).transpose()?;
     let protection = fields.protected.filter(|protected| *protected != branch.protected);
     if protection.is_some() {
@@ -286,10 +287,11 @@ pub async fn delete(scope: InProject) -> Answer {
 }
 
 pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> Answer {
-    let (branch, source) = (scope.branch()?, scope.branch_with(&request.source_branch_id)?);
+    let branch = scope.branch()?;
+    let source = scope.branch_with(&request.source_branch_id)?;
     let at = moment(request.source_lsn, request.source_timestamp)?;
-    let (keep_as, is_own_past) =
-        (request.preserve_under_name, source.branch_id == branch.branch_id);
+    let keep_as = request.preserve_under_name;
+    let is_own_past = source.branch_id == branch.branch_id;
     if is_own_past && at.is_none() {
         return Err(malformed("a restore from the branch itself needs an LSN or a timestamp"));
     }
@@ -311,7 +313,8 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
     let scope = scope.refreshed().await?;
     let mut described = objects::branch(&scope, &restored);
     // Clients find the preserved branch by this.
-    if let Some(kept) = scope.catalog.branches.get(branch.timeline_id).filter(|_| keep_as.is_some())
+    if keep_as.is_some()
+        && let Some(kept) = scope.catalog.branches.get(branch.timeline_id)
     {
         described["parent_id"] = ids::of_branch(&scope.catalog, kept.branch_id).into();
     }

@@ -55,7 +55,8 @@ pub async fn list(
     Query(range): Query<Range>,
     Query(pairs): Query<Vec<(String, String)>>,
 ) -> Answer {
-    let (catalog, times) = (&account.catalog, boundaries(&range, Timestamp::now())?);
+    let catalog = &account.catalog;
+    let times = boundaries(&range, Timestamp::now())?;
     let wanted = pairs.iter().filter(|(name, _)| name.trim_end_matches("[]") == "project_ids");
     let wanted =
         Vec::from_iter(wanted.flat_map(|(_, list)| list.split(',')).filter(|id| !id.is_empty()));
@@ -79,8 +80,8 @@ pub async fn list(
         });
         json!({ "project_id": ids::of_project(catalog, name), "periods": [period] })
     });
-    let (projects, pagination) =
-        (Vec::from_iter(projects), names.last().map(|last| json!({ "cursor": last })));
+    let projects = Vec::from_iter(projects);
+    let pagination = names.last().map(|last| json!({ "cursor": last }));
     Ok(Json(without_nulls(json!({ "projects": projects, "pagination": pagination }))))
 }
 
@@ -109,7 +110,8 @@ mod tests {
     fn frames_are_whole_and_end_with_the_one_that_has_begun() {
         let at = |text: &str| format!("2026-{text}Z").parse::<Timestamp>().unwrap();
         let of = |granularity: &str, from| {
-            let (granularity, to) = (granularity.into(), Timestamp::MAX);
+            let granularity = granularity.into();
+            let to = Timestamp::MAX;
             let range = Range { from: at(from), to, granularity, cursor: None, limit: None };
             boundaries(&range, at("03-01T01:10")).ok()
         };

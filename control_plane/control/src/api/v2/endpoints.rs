@@ -128,7 +128,9 @@ pub async fn surroundings(scope: &InProject, branch: &Branch) -> Result<Value, A
         [Action::CreateBranch].into_iter().chain(kinds.iter().copied().map(Action::Start));
     let operations = Vec::from_iter(actions.map(|action| done(scope, action, branch)));
 
-    let (mut all_roles, mut all_databases, mut uris) = (vec![], vec![], vec![]);
+    let mut all_roles = vec![];
+    let mut all_databases = vec![];
+    let mut uris = vec![];
     if let Some(kind) = kinds.first() {
         all_roles = postgres::roles::list(&scope.state, branch).await?;
         all_databases = databases::listed(scope, branch).await?;
@@ -184,7 +186,8 @@ pub async fn get(scope: InProject) -> Answer {
 pub async fn create(scope: InProject, Json(Request { endpoint }): Json<Request>) -> Created {
     let id =
         endpoint.branch_id.as_ref().ok_or_else(|| malformed("an endpoint needs a branch_id"))?;
-    let (branch, kind) = (scope.branch_with(id)?, endpoint.kind()?);
+    let branch = scope.branch_with(id)?;
+    let kind = endpoint.kind()?;
     scope.require_own(&branch)?;
     if has_endpoint(&branch, kind) {
         let message = "this branch has an endpoint of that type already, and can have only one";

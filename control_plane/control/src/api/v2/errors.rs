@@ -36,7 +36,8 @@ pub async fn shape(request: Request, next: Next) -> Response {
     if !request.uri().path().starts_with(PREFIX) {
         return next.run(request).await;
     }
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let (mut parts, mut body) = next.run(request).await.into_parts();
     // The node in control has been here already.
     if parts.headers.contains_key(request_id::HEADER) {

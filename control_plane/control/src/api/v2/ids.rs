@@ -17,9 +17,11 @@ pub fn is_own_id(name: &str) -> bool {
 
 /// A project's name, or else its number and something like its name. No name begins with a digit.
 pub fn of_project(catalog: &Catalog, name: &str) -> String {
-    match catalog.projects.get(name).filter(|_| !is_own_id(name)) {
-        Some(project) => format!("{}-{}", project.number, name.replace('_', "-")),
-        None => name.into(),
+    match catalog.projects.get(name) {
+        Some(project) if !is_own_id(name) => {
+            format!("{}-{}", project.number, name.replace('_', "-"))
+        }
+        _ => name.into(),
     }
 }
 

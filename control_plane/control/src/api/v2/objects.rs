@@ -72,11 +72,12 @@ fn shown_settings(account: &Account, settings: &impl serde::Serialize) -> Value 
 
 /// One project, both by itself and in a list.
 pub fn project(account: &Account, info: &ProjectInfo) -> Value {
-    let (catalog, usage) = (&account.catalog, info.usage.unwrap_or_default());
-    let (clients, settings) =
-        (catalog.clients_of(&info.name), &catalog.system(&info.name).settings);
-    let (created_at, size_limit) =
-        (time(info.created_at), info.limits.size_bytes.unwrap_or_default());
+    let catalog = &account.catalog;
+    let usage = info.usage.unwrap_or_default();
+    let clients = catalog.clients_of(&info.name);
+    let settings = &catalog.system(&info.name).settings;
+    let created_at = time(info.created_at);
+    let size_limit = info.limits.size_bytes.unwrap_or_default();
     let libraries =
         settings.get("shared_preload_libraries").into_iter().flat_map(|list| list.split(','));
     let sleep =
@@ -139,7 +140,8 @@ pub fn updated_at(branch: &Branch) -> Timestamp {
 
 /// One branch.
 pub fn branch(scope: &InProject, branch: &Branch) -> Value {
-    let (catalog, parent) = (&scope.catalog, scope.parent(branch));
+    let catalog = &scope.catalog;
+    let parent = scope.parent(branch);
     let is_default = scope.default_branch().is_ok_and(|own| own.branch_id == branch.branch_id);
     let usage = scope.state.meter.lock().as_ref().and_then(|meter| meter.of_branch(branch));
     let is_incomplete = branch.stage == Stage::Incomplete;
@@ -149,7 +151,7 @@ pub fn branch(scope: &InProject, branch: &Branch) -> Value {
         "name": branch.short_name(),
         "parent_id": parent.map(|parent| ids::of_branch(catalog, parent.branch_id)),
         "parent_lsn": parent.map(|_| branch.start_lsn),
-        "parent_timestamp": branch.branched_at.filter(|_| branch.restored_at.is_none()),
+        "parent_timestamp": if branch.restored_at.is_none() { branch.branched_at } else { None },
         "current_state": if is_incomplete { "init" } else { "ready" },
         "pending_state": is_incomplete.then_some("ready"),
         "default": is_default,
@@ -178,9 +180,11 @@ pub fn annotation(scope: &InProject, branch: &Branch) -> Value {
 
 /// One endpoint.
 pub fn endpoint(scope: &InProject, branch: &Branch, kind: EndpointKind) -> Value {
-    let (catalog, proxy, placement) = (&scope.catalog, Proxy::of(scope), branch.placement(kind));
-    let (id, activity) =
-        (catalog.endpoint_id(branch.branch_id, kind), activity(&scope.state, branch, kind));
+    let catalog = &scope.catalog;
+    let proxy = Proxy::of(scope);
+    let placement = branch.placement(kind);
+    let id = catalog.endpoint_id(branch.branch_id, kind);
+    let activity = activity(&scope.state, branch, kind);
     let current_state = match activity {
         Activity::Running => "active",
         Activity::Starting => "init",

@@ -82,7 +82,8 @@ impl Operation {
 
     fn with_id(scope: &InProject, id: &str) -> Result<Operation, ApiError> {
         let number = u128::from_str_radix(&id.replace('-', ""), 16).unwrap_or_default();
-        let (millisecond, action) = ((number >> 80) as i64, (number >> 72) as u8);
+        let millisecond = (number >> 80) as i64;
+        let action = (number >> 72) as u8;
         let operation =
             Operation { millisecond, action, branch_id: BranchId((number >> 40) as u32) };
         if usize::from(action) < ACTIONS.len() && operation.id(scope) == id {
@@ -96,7 +97,8 @@ impl Operation {
 
     /// Its status, and what keeps it from finishing.
     fn status(self, scope: &InProject, action: Action) -> (&'static str, Option<String>) {
-        let (catalog, view) = (&scope.catalog, scope.state.node.view());
+        let catalog = &scope.catalog;
+        let view = scope.state.node.view();
         let running = |code, branch: &Branch| {
             let mut problems = scope.state.problems.list().into_iter();
             let own =
@@ -125,7 +127,8 @@ impl Operation {
     }
 
     fn describe(self, scope: &InProject) -> Value {
-        let (catalog, (action, name)) = (&scope.catalog, ACTIONS[usize::from(self.action)]);
+        let catalog = &scope.catalog;
+        let (action, name) = ACTIONS[usize::from(self.action)];
         let (status, error) = self.status(scope, action);
         let created_at = time(Timestamp::from_millisecond(self.millisecond).unwrap_or_default());
         let endpoint_id = match action {

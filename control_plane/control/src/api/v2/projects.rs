@@ -101,7 +101,8 @@ async fn describe(account: &Account, name: &str) -> Result<Value, ApiError> {
 }
 
 pub async fn list(account: Account, Query(query): Query<ListQuery>) -> Answer {
-    let (catalog, search) = (&account.catalog, query.search.to_lowercase());
+    let catalog = &account.catalog;
+    let search = query.search.to_lowercase();
     let wants_deleted = query.recoverable.is_some_and(|flag| flag.eq_ignore_ascii_case("true"));
     let is_wanted = |name: &&str| {
         let shown = catalog.clients_of(name).display_name.as_deref().unwrap_or_default();
@@ -179,8 +180,8 @@ pub async fn create(account: Account, Json(Request { project: fields }): Json<Re
 
 /// Starts a new project, and returns the answer to its creation.
 async fn complete(account: Account, made: &ProjectInfo) -> Result<Value, ApiError> {
-    let (scope, main) =
-        (account.enter(made.name.clone()).await?, branch_name::full(&made.name, MAIN));
+    let scope = account.enter(made.name.clone()).await?;
+    let main = branch_name::full(&made.name, MAIN);
     projects::make_storage(&scope.state, &made.name).await?;
     crate::endpoints::start(&scope.state, &main, EndpointKind::Primary).await?;
 
@@ -201,7 +202,8 @@ async fn complete(account: Account, made: &ProjectInfo) -> Result<Value, ApiErro
 
 pub async fn change(scope: InProject, Json(Request { project: fields }): Json<Request>) -> Answer {
     fields.check_name()?;
-    let (state, name) = (&scope.state, &scope.project);
+    let state = &scope.state;
+    let name = &scope.project;
     let (limits, clients, settings) =
         fields.settings.translate(&fields.default_endpoint_settings)?;
 

@@ -56,7 +56,8 @@ pub async fn get(scope: InProject) -> Answer {
 }
 
 pub async fn create(scope: InProject, Json(Request { role }): Json<Request>) -> Created {
-    let (branch, new) = (scope.branch()?, NewRole { name: role.name, no_login: role.no_login });
+    let branch = scope.branch()?;
+    let new = NewRole { name: role.name, no_login: role.no_login };
     created(changed(&scope, &branch, &roles::create(&scope.state, &branch, &new).await?))
 }
 

@@ -25,8 +25,10 @@ pub struct SchemaQuery {
 }
 
 pub async fn get(scope: InProject, Query(query): Query<SchemaQuery>) -> Answer {
-    let (branch, at) = (scope.branch()?, moment(query.lsn, query.timestamp)?);
-    let (state, version) = (&scope.state, (&branch, at.as_deref()));
+    let branch = scope.branch()?;
+    let at = moment(query.lsn, query.timestamp)?;
+    let state = &scope.state;
+    let version = (&branch, at.as_deref());
     Ok(Json(match query.format.as_deref() {
         None | Some("sql") => {
             json!({ "sql": schemas::dump(state, version, &query.db_name).await? })
@@ -37,12 +39,14 @@ pub async fn get(scope: InProject, Query(query): Query<SchemaQuery>) -> Answer {
 }
 
 pub async fn compare(scope: InProject, Query(query): Query<SchemaQuery>) -> Answer {
-    let (branch, at) = (scope.branch()?, moment(query.lsn, query.timestamp)?);
+    let branch = scope.branch()?;
+    let at = moment(query.lsn, query.timestamp)?;
     let base = match &query.base_branch_id {
         Some(id) => scope.branch_with(id)?,
         None => scope.parent(&branch).unwrap_or(&branch).clone(),
     };
     let base_at = moment(query.base_lsn, query.base_timestamp)?;
-    let (base, own) = ((&base, base_at.as_deref()), (&branch, at.as_deref()));
+    let base = (&base, base_at.as_deref());
+    let own = (&branch, at.as_deref());
     Ok(Json(json!(schemas::compare(&scope.state, base, own, &query.db_name).await?)))
 }

@@ -76,7 +76,9 @@ impl Timeline {
         let mut lineage: Vec<Readers> = Vec::new();
         let mut on_the_way = vec![self.id()];
         let mut next = self.ancestor();
-        while let Some((timeline, point)) = next.filter(|_| lineage.len() < ANCESTORS_MAX) {
+        while lineage.len() < ANCESTORS_MAX
+            && let Some((timeline, point)) = next
+        {
             let state = timeline.state();
             let others =
                 state.pins.by_child().iter().filter(|(child, _)| !on_the_way.contains(child));

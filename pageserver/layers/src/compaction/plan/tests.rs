@@ -61,7 +61,9 @@ impl Simulation {
 
     /// The keys that `runs` have in `span`, and their true bytes there.
     fn content(&self, runs: &[Run], span: &Span) -> (Range<u64>, u64) {
-        let (mut start, mut end, mut bytes) = (KEYS, 0, 0);
+        let mut start = KEYS;
+        let mut end = 0;
+        let mut bytes = 0;
         for (slice, part) in runs.iter().flat_map(|run| crate::tree::slices_in(run, span.clone())) {
             let layer = &self.tree.layers[&slice.layer];
             bytes += layer.size * (key(part.end) - key(part.start))
