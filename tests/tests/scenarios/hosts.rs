@@ -197,6 +197,27 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
     });
 }
 
+/// Hazard H-N19.
+#[test]
+fn an_own_port_answers_no_query_while_the_primary_may_have_a_successor() {
+    in_own_network(async {
+        let hosts = Hosts::start_with_folder(3);
+        let home = hosts.host_of("endpoint-main");
+        let rest = others(&hosts, home);
+        for host in [home, rest[0]] {
+            let session = Cluster::connect(&hosts.url(host)).await.expect("a connection");
+            rest.iter().for_each(|host| hosts.signal_safekeeper(*host, libc::SIGSTOP));
+            // The lease of the login runs out meanwhile.
+            tokio::time::sleep(Duration::from_millis(600)).await;
+
+            let mut answer = std::pin::pin!(session.simple_query("SELECT 1"));
+            assert!(tokio::time::timeout(Duration::from_millis(500), &mut answer).await.is_err());
+            rest.iter().for_each(|host| hosts.signal_safekeeper(*host, libc::SIGCONT));
+            answer.await.expect("an answer");
+        }
+    });
+}
+
 /// Hazards H-N9, H-N10, H-N13 and H-N19.
 #[test]
 fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
