@@ -223,6 +223,17 @@ mod tests {
     }
 
     #[test]
+    fn a_recovered_branch_lacks_a_checkpoint_until_its_primary_has_run() {
+        let mut main = crate::testing::catalog().branch(MAIN).unwrap().clone();
+        main.quorum_term = types::Term::before(Generation(main.generation.0 + 1));
+        assert!(!main.lacks_checkpoint());
+        main.recovery = Some(crate::branch::Recovery::Resumed { lsn: main.start_lsn });
+        assert!(main.lacks_checkpoint());
+        main.take_generation(Generation(0));
+        assert!(!main.lacks_checkpoint());
+    }
+
+    #[test]
     fn the_port_of_a_deleted_branch_comes_again_only_after_all_others() {
         let mut catalog = catalog();
         let test = place(&mut catalog, "test");

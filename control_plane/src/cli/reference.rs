@@ -31,7 +31,9 @@ fn problems() -> Vec<String> {
     let mut sections = vec![wrap(
         "# Problems\n\n`varve status` and `varve doctor` name these problems. `varve status \
          --json` and `/v1/status` have them as `problem_details`, and metrics as `varve_problem`. \
-         \"The log\" is that of the process that is named.\n\nIf an outage of the object store or \
+         \"The log\" is that of the process that is named.\n\nIn JSON, a problem has the advice \
+         of these tables as its `hint`, and most errors of the API have such a field too. \
+         If an outage of the object store or \
          damaged data lies behind a problem or an error of the API, its JSON may also have a \
          `cause` with a `code`, a `message` and a `hint`. That code begins with `store-`, or is \
          `data-damaged`.",

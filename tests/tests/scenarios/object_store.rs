@@ -92,6 +92,7 @@ fn an_outage_is_one_problem_and_a_deletion_that_it_fails_does_not_happen() {
     assert_eq!(codes(&status, "problem_details"), ["store-away"], "{status:#}");
     assert_eq!(status["problems"].as_array().map(Vec::len), Some(1));
     assert_eq!(status["problem_details"][0]["cause"]["code"], "store-folder-gone");
+    assert_eq!(status["problem_details"][0]["hint"], status["problem_details"][0]["cause"]["hint"]);
 
     std::fs::rename(&away, &store).expect("a folder");
     eventually("the outage is over", || cluster.problems() == "[]");

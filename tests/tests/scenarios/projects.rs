@@ -186,6 +186,7 @@ fn a_branch_with_new_passwords_never_has_those_of_its_parent() {
     let first = cluster.url("ci");
     cluster.varve(&["role", "reset-password", "postgres", "--branch", "ci"]);
     let second = cluster.url("ci");
+    assert!(cluster.json(&["endpoint", "list"]).to_string().contains(&second));
     cluster.varve(&[
         "branch",
         "create",

@@ -613,6 +613,18 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn earlier_versions_are_kept_out_only_while_a_timeline_awaits_its_recovery() {
+        use crate::branch::Recovery::{BeganAgain, Due, LeftBehind};
+        let needs_new_format = |recovery| {
+            let mut catalog = catalog();
+            let id = catalog.branch(crate::MAIN).unwrap().timeline_id;
+            catalog.branches.change(id, |main| main.recovery = Some(recovery));
+            CatalogFile::write(None, catalog).0.format == FORMAT_WITH_RECOVERIES
+        };
+        assert_eq!([LeftBehind, Due, BeganAgain].map(needs_new_format), [true, true, false]);
+    }
+
+    #[test]
     fn newer_formats_and_damage_are_refused_by_name() {
         let written = String::from_utf8(CatalogFile::write(None, catalog()).1.into()).unwrap();
         for at in 0..written.len() {
