@@ -7,6 +7,7 @@ use catalog::DEFAULT_PROJECT;
 use clap::Args;
 use control::imports::promotion::{self, Promoted};
 use control::imports::{ImportInfo, ImportState, NewImport, Server};
+use control::operations::OperationInfo;
 use import::address::{self, Address};
 
 use crate::cli::import_progress::await_copy;
@@ -65,6 +66,12 @@ fn parse(url: &str) -> anyhow::Result<Address> {
     url.parse().map_err(anyhow::Error::msg)
 }
 
+fn name_if_running(operation: &OperationInfo) {
+    if operation.ended_at.is_none() {
+        warn(format_args!("the import goes on as operation {}", operation.id));
+    }
+}
+
 impl Import {
     /// Returns once the project can have branches.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
@@ -77,7 +84,7 @@ impl Import {
         let until = Until::of(self.no_wait);
         match self.source.as_ref().map(complete).as_deref() {
             Some(url) if self.dump => {
-                dump::import(&session, project, &self.server(url)?, until)?;
+                name_if_running(&dump::import(&session, project, &self.server(url)?, until)?);
             }
             Some(url) if address::is_url(url) => {
                 let new = NewImport {
@@ -101,7 +108,7 @@ impl Import {
                     path: std::path::absolute(path)?,
                     accept_collations: self.accept_collations,
                 };
-                watch::run(&session, project, &files, None, until)?;
+                name_if_running(&watch::run(&session, project, &files, None, until)?);
             }
             None => {}
         }

@@ -15,6 +15,7 @@ use std::thread::{self, JoinHandle};
 use anyhow::{Context as _, ensure};
 use catalog::roles::CONTROL_PLANE;
 use control::imports::{NewImport, Server, address_of};
+use control::operations::OperationInfo;
 use control::projects::ProjectState;
 use import::address::Address;
 use import::survey;
@@ -58,21 +59,21 @@ pub fn import(
     project: &str,
     source: &Server,
     until: Until,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<OperationInfo> {
     let run = |source_file, source| {
         super::watch::run(session, project, &ImportDump { source_file }, source, until)
     };
     let lacks_key = |error: &CallError| error.has_code(ErrorCode::PasswordUnknown);
     let cluster = match (run(None, Some(source.clone())), session.cluster()) {
         (Err(error), Ok(cluster)) if error.downcast_ref().is_some_and(lacks_key) => cluster,
-        (outcome, _) => return outcome.map(drop),
+        (outcome, _) => return outcome,
     };
 
     let file =
         cluster.process_dir(CONTROL_PLANE).join(format!("source-{:08x}", rand::random::<u32>()));
     std::fs::create_dir_all(cluster.process_dir(CONTROL_PLANE))?;
     write_private(&file, &serde_json::to_string(&address_of(source)?)?)?;
-    run(Some(file.clone()), None).map(drop).inspect_err(|error| {
+    run(Some(file.clone()), None).inspect_err(|error| {
         if error.downcast_ref().is_some_and(CallError::is_final) {
             let _ = std::fs::remove_file(&file);
         }
