@@ -9,9 +9,9 @@ use serde_json::Value;
 
 /// Projects that are made at the same time.
 const PARALLEL: usize = 4;
-/// The last pages and WAL of a project are stored within this time.
-const SETTLING_TIME: Duration = Duration::from_secs(90);
-const IDLE_TIME: Duration = Duration::from_secs(60);
+/// A pageserver keeps a timeline awake for ten minutes after its last reader has left.
+const SETTLING_TIME: Duration = Duration::from_secs(11 * 60);
+const IDLE_TIME: Duration = Duration::from_secs(180);
 /// The host to which the cluster is restored. It has no node.
 const SPARE: usize = 9;
 
@@ -36,7 +36,10 @@ pub async fn run(projects: usize) {
     hosts.far_store().set_distance(Distance::S3);
     hosts.far_store().take_counts();
     sleep(IDLE_TIME);
-    println!("{projects} projects, idle: {} requests a minute", hosts.far_store().take_counts().0);
+    println!(
+        "{projects} projects, idle: {} requests in 3 minutes",
+        hosts.far_store().take_counts().0
+    );
 
     // The background work of a restore comes to this project last.
     let last = format!("p{}", projects - 1);
