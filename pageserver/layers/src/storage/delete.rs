@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use tokio::time::timeout;
 use types::{Lsn, TimelineId};
 
@@ -21,6 +22,14 @@ use crate::timeline::Timeline;
 /// How long a deletion waits for uploads that are under way. A cancelled one may still arrive after
 /// the layers were listed, and then stays until the timeline's tombstones are removed.
 const UPLOADS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many other timelines' manifests are read at the same time.
+const READS_AT_ONCE: usize = 16;
+
+fn has_branch(id: TimelineId, child: TimelineId) -> StorageError {
+    StorageError::Conflict(format!(
+        "timeline {id} has branches, for example {child}: delete them first"
+    ))
+}
 
 impl Storage {
     /// Deletes a timeline. Refused while branches of it exist. After an error it can be repeated.
@@ -115,9 +124,14 @@ impl Storage {
         }
     }
 
-    /// Writes the last manifest of a timeline whose own are damaged. Its pins are unknown, so only
-    /// the caller can tell that it has no branches. Its pins on its ancestors become orphans.
+    /// Writes the last manifest of a timeline whose own are damaged. Its pins are unknown, so all
+    /// other timelines are asked whether they stand on it. Its pins on its ancestors become
+    /// orphans.
     async fn end_damaged(&self, id: TimelineId) -> Result<Content, StorageError> {
+        for others in self.timelines().await?.chunks(READS_AT_ONCE) {
+            try_join_all(others.iter().map(|other| self.check_independent(*other, id))).await?;
+        }
+
         let root = Content::empty(Origin::Root { lsn: Lsn::INVALID }, serde_json::Value::Null);
         let mut last = Content::deleted(root.head);
         last.head.pageserver = self.context.config.pageserver;
@@ -131,14 +145,31 @@ impl Storage {
         Ok(last)
     }
 
+    /// Fails if the manifest of `other` says that it needs the timeline `id`.
+    async fn check_independent(
+        &self,
+        other: TimelineId,
+        id: TimelineId,
+    ) -> Result<(), StorageError> {
+        let head = match self.newest_manifest(other).await {
+            Ok(Some(newest)) => newest.content.head,
+            Ok(None) | Err(StorageError::Corrupt(_)) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        match head.base {
+            Origin::Branch { ancestor, .. } if ancestor == id && !head.deleted => {
+                Err(has_branch(id, other))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Writes the last manifest of a timeline that cannot be opened, since an ancestor is lost or
     /// damaged. Returns what it says.
     async fn end_orphan(&self, id: TimelineId, newest: Manifest) -> Result<Content, StorageError> {
         for child in newest.content.pins.keys() {
             if !self.is_deleted(*child).await? {
-                return Err(StorageError::Conflict(format!(
-                    "timeline {id} has branches, for example {child}: delete them first"
-                )));
+                return Err(has_branch(id, *child));
             }
         }
 

@@ -124,6 +124,25 @@ async fn branches_hold_their_parent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_timeline_with_damaged_manifests_is_deleted_only_after_its_branches() {
+    let (site, parent) = Site::new().await;
+    parent.put(Lsn(9), vec![delta(0, 9)]).await.unwrap();
+    let origin = Origin::Branch { ancestor: id(1), lsn: Lsn(9) };
+    site.storage.create(id(2), origin, serde_json::Value::Null).await.unwrap();
+    let (dir, bucket) = site.die(parent);
+    for (key, bytes) in bucket.objects.lock().iter_mut() {
+        if key.contains(&format!("{}/manifests/", id(1))) {
+            *bytes = "damaged".into();
+        }
+    }
+
+    let storage = open(dir.path(), &bucket).await;
+    assert!(matches!(storage.delete(id(1)).await, Err(StorageError::Conflict(_))));
+    storage.delete(id(2)).await.unwrap();
+    storage.delete(id(1)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_a_crash_left_behind_is_removed() {
     let (site, timeline) = Site::new().await;
     timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
