@@ -97,7 +97,8 @@ impl World {
         let ids = || self.roster.nodes.iter().map(|node| node.node_id);
         let id = ids().choose(&mut self.random)?;
         let other = ids().choose(&mut self.random)?;
-        let (now, all): (Duration, Vec<NodeId>) = (self.now, ids().collect());
+        let now = self.now;
+        let all: Vec<NodeId> = ids().collect();
         let clock_error = *[-7200, 7200].choose(&mut self.random)?;
 
         let host = self.host(id);

@@ -165,7 +165,8 @@ impl MemoryLayer {
     pub fn pieces(&self, piece_bytes: usize) -> impl Iterator<Item = Vec<Entry>> {
         let mut keys = self.keys.iter();
         // The key at which the last piece ended, and what is left of its versions.
-        let (mut key, mut rest): (Key, &[Version]) = (Key::MIN, &[]);
+        let mut key = Key::MIN;
+        let mut rest: &[Version] = &[];
 
         std::iter::from_fn(move || {
             let mut piece = Vec::new();
