@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::http::HeaderMap;
+use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use futures::future::join_all;
 use serde::Deserialize;
@@ -97,10 +98,13 @@ pub async fn list_endpoints(
             endpoints.push(describe(branch, EndpointKind::Replica));
         }
     }
-    // Asking an endpoint for its password would keep it awake.
-    let complete = async |endpoint: Endpoint| match endpoint.sleep_after_seconds {
-        None => roles::with_present_password(&state, endpoint).await,
-        Some(_) => endpoint,
+    // Asking a primary for its password would wake it, or keep it awake.
+    let may_sleep = |branch: &Branch| catalog.sleep_period(branch, EndpointKind::Primary).is_some();
+    let complete = async |endpoint: Endpoint| {
+        if catalog.branches.named(&endpoint.branch).is_some_and(may_sleep) {
+            return endpoint;
+        }
+        roles::with_present_password(&state, endpoint).await
     };
     Ok(Json(join_all(endpoints.into_iter().map(complete)).await))
 }
