@@ -59,13 +59,13 @@ error_codes! {
     /// Another operation is in the way.
     OperationUnderWay = "operation_under_way" => "wait for the other operation, or cancel it",
     /// The import has not ended yet.
-    ImportUnfinished = "import_unfinished" => "'varve import --project NAME' tells more",
+    ImportUnfinished = "import_unfinished" => "'varve import --project PROJECT' tells more",
     /// The source may have commits that Varve lacks.
     SourceAhead = "source_ahead" => "stop the source cleanly, or give --force",
     /// That cannot be a domain.
     DomainInvalid = "domain_invalid",
     /// The endpoint was stopped on purpose, so no client starts it.
-    EndpointStopped = "endpoint_stopped" => "'varve endpoint start' starts it",
+    EndpointStopped = "endpoint_stopped" => "'varve endpoint start BRANCH' starts it",
     /// Postgres would not let this role into this database.
     LoginRefused = "login_refused",
     /// Postgres has refused a change of a role or a database.
@@ -73,15 +73,15 @@ error_codes! {
     /// A role or a database cannot have this name.
     NameInvalid = "name_invalid" => OTHER_NAME,
     /// There is no such role.
-    RoleNotFound = "role_not_found" => "'varve role list' shows all",
+    RoleNotFound = "role_not_found" => "'varve role list --branch BRANCH' shows all",
     /// The role has rights that only an administrator gives, or is the project's owner.
     RoleProtected = "role_protected",
     /// Varve has not generated the role's present password, or no node has the key to it.
     PasswordUnknown = "password_unknown",
     /// There is no such database.
-    DatabaseNotFound = "database_not_found" => "'varve database list' shows all",
+    DatabaseNotFound = "database_not_found" => "'varve database list --branch BRANCH' shows all",
     /// There is no such endpoint.
-    EndpointNotFound = "endpoint_not_found" => "'varve endpoint list' shows all",
+    EndpointNotFound = "endpoint_not_found" => "'varve endpoint list --project PROJECT' shows all",
     /// The branch has an endpoint of this kind already.
     EndpointExists = "endpoint_exists",
     /// The request asks for something that Neon has and Varve has not.
@@ -103,9 +103,10 @@ error_codes! {
     /// Only an ephemeral branch can be renewed.
     BranchNotEphemeral = "branch_not_ephemeral",
     /// There is no such branch.
-    BranchNotFound = "branch_not_found" => "'varve branch list' shows all",
+    BranchNotFound = "branch_not_found" => "'varve branch list --project PROJECT' shows all",
     /// The branch is protected against the loss of its data.
-    BranchProtected = "branch_protected" => "'varve branch set --protected=false' lifts that",
+    BranchProtected = "branch_protected"
+        => "'varve branch set BRANCH --protected=false' lifts that",
     /// The pageserver cannot answer yet.
     Busy = "busy" => AGAIN,
     /// Other control planes keep changing the catalog.
@@ -199,7 +200,7 @@ error_codes! {
     /// No node has the major of Postgres that is needed.
     PostgresMissing = "postgres_missing" => "install that major of PostgreSQL",
     /// The project is deleted, and can still be recovered.
-    ProjectDeleted = "project_deleted" => "'varve project recover' brings it back",
+    ProjectDeleted = "project_deleted" => "'varve project recover PROJECT' brings it back",
     /// A project has this name already, perhaps a deleted one.
     ProjectExists = "project_exists" => OTHER_NAME,
     /// A project cannot have this name or this setting.

@@ -59,7 +59,7 @@ problem_codes! {
     "Commits" {
         NoQuorum = "no-quorum":
             "commits wait for a majority of safekeepers",
-            "`varve up`; free space if their disks are full";
+            "start their nodes, or on one machine run `varve up`; free space on full disks";
         Waiting = "waiting":
             "an endpoint's start or its commits wait; the message says for what",
             "do what the message says";
@@ -96,7 +96,7 @@ problem_codes! {
             "read the end of its log, which comes with the message";
         ProcessStopped = "process-stopped":
             "a process was stopped with `varve down`",
-            "`varve up`";
+            "run `varve up`";
         ConfigurationInvalid = "configuration-invalid":
             "a configuration file has a mistake, so [its last good \
              version](configure.md#mistakes-in-the-files) is used",
@@ -115,7 +115,8 @@ problem_codes! {
             "a process is running but does not answer",
             "see its log. If it hangs, end it with `kill -9`, and it is started again";
         JobFailing = "job-failing":
-            "some background work of a node has failed for a minute, or hangs",
+            "some background work of a node has failed for a minute, or hangs. In \
+             `varve status --json`, `jobs` tells when each last looked for work",
             "remove the cause that the message names; the node keeps trying";
         TokensNotRenewed = "tokens-not-renewed":
             "the processes' tokens expire within days",
@@ -141,7 +142,7 @@ problem_codes! {
              only when the message says that the others can do without it";
         SafekeepersChanging = "safekeepers-changing":
             "adding, removing or replacing a safekeeper was interrupted",
-            "`varve up`";
+            "run `varve up`, or on several hosts start the nodes that are down";
         SafekeeperUnknown = "safekeeper-unknown":
             "the catalog does not know this safekeeper: the object store may be an old copy",
             "bring the right store back, or `varve safekeeper remove`";
@@ -232,7 +233,7 @@ problem_codes! {
         PageserverAway = "pageserver-away":
             "the pageserver is unreachable, so pages that are not on the endpoint's disk cannot \
              be read",
-            "`varve up`; see the pageserver's log";
+            "start what is down; see the pageserver's log";
         TimelineNotOpen = "timeline-not-open":
             "a branch cannot be opened; Varve keeps retrying",
             "fix the cause that the message names";
@@ -268,10 +269,10 @@ problem_codes! {
     "Branches and endpoints" {
         BranchIncomplete = "branch-incomplete":
             "a new branch's storage is not complete; Varve keeps retrying",
-            "`varve up`, or delete the branch";
+            "start what is down, or delete the branch";
         HistoryPending = "history-pending":
             "the pageserver does not have a branch's new retention period yet",
-            "`varve up`";
+            "run `varve up`, or on several hosts start the nodes that are down";
         BranchExpired = "branch-expired":
             "a branch is past its expiry time, and will be deleted",
             "check the clock; `varve branch set NAME --expires never` keeps it";
@@ -356,13 +357,13 @@ problem_codes! {
     "Nodes" {
         NodeMissing = "node-missing":
             "a node does not answer, or has never started",
-            "start it, or remove it";
+            "start it. If its host is lost, add a node in its place";
         NodeCutOff = "node-cut-off":
             "two running nodes cannot reach each other",
             "check the network, port 7432";
         NotReady = "not-ready":
             "the message says what the node lacks",
-            "do what the message says";
+            "give the node what it lacks before you take another host down";
         DiskHangs = "disk-hangs":
             "writes to a node's disk hang or fail; its work moves to other nodes",
             "check the disk; `dmesg`";
@@ -386,7 +387,7 @@ problem_codes! {
             "wait";
         NoControl = "no-control":
             "no node with the role `control` can reach both a majority and the object store",
-            "start one";
+            "start a node with that role, or mend its network";
         NoNode = "no-node":
             "an endpoint or the pageserver has to move, and cannot",
             "start or resume a node with that role; check the object store";

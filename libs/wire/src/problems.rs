@@ -40,9 +40,20 @@ impl Problem {
     /// A problem of this version.
     pub fn new(code: ProblemCode, subject: &str, message: impl Into<Message>) -> Problem {
         let Message { text, cause } = message.into();
-        let hint = Some(cause.as_ref().map_or(code.explanation().1, |cause| &cause.hint).into());
+        let general = || without_markdown(code.explanation().1);
+        let hint = Some(cause.as_ref().map_or_else(general, |cause| cause.hint.clone()));
         Problem { code: code.into(), subject: subject.into(), message: text, hint, cause }
     }
+}
+
+/// The advice of the manual as plain text. A link keeps its page, in parentheses.
+fn without_markdown(text: &str) -> String {
+    let mut plain = text.replace('`', "'");
+    while let Some((before, after)) = plain.split_once("](") {
+        let (start, words) = before.rsplit_once('[').unwrap_or(("", before));
+        plain = format!("{start}{words} (docs/{after}");
+    }
+    plain
 }
 
 /// The problems of one process. Clones share one list.

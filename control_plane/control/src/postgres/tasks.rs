@@ -143,7 +143,7 @@ pub async fn run<R: Request>(
 
 fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiError> {
     placement::check_startable(branch, kind).map_err(|error| ApiError {
-        message: format!("{error}: 'varve endpoint start' starts it"),
+        message: format!("{error}: 'varve endpoint start {}' starts it", branch.name),
         ..error
     })
 }

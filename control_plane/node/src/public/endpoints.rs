@@ -91,10 +91,11 @@ pub async fn locate(state: &SharedState, id: &str) -> Result<Location, Refusal> 
         None if placement.should_run && branch.awaits_recovery() => Home::None,
         None if placement.should_run => Home::Moving,
         None if branch.is_startable_by_clients(kind) => Home::None,
-        None if kind == EndpointKind::Replica => {
-            closed("the read replica is stopped", "'varve endpoint start --replica' starts it")
-        }
-        None => closed("the endpoint is stopped", "'varve endpoint start' starts it"),
+        None if kind == EndpointKind::Replica => closed(
+            "the read replica is stopped",
+            "'varve endpoint start BRANCH --replica' starts it",
+        ),
+        None => closed("the endpoint is stopped", "'varve endpoint start BRANCH' starts it"),
     };
 
     let secret = [&catalog.tenant_id.0[..], b"salt", branch.project().as_bytes()].concat();
