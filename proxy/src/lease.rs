@@ -18,7 +18,7 @@ use wire::safekeeper::LEASE_TIME;
 
 use crate::api_client::ApiClient;
 use crate::copy::{Observer, Wait};
-use crate::parsers::startup::is_cancel_packet;
+use crate::parsers::startup::is_special_request;
 
 /// The part of a lease that is used, in microseconds. Two clocks may run at different speeds.
 const USED_MICROS: u64 = LEASE_TIME.as_micros() as u64 * 9 / 10;
@@ -110,6 +110,6 @@ impl Lease {
 impl Observer for Arc<Lease> {
     fn on_request(&self, bytes: &[u8]) -> Option<Wait> {
         // A commit that waits for its quorum can still be cancelled.
-        if is_cancel_packet(bytes) { None } else { self.check(now()) }
+        if is_special_request(bytes) { None } else { self.check(now()) }
     }
 }

@@ -12,6 +12,7 @@ use wire::direct;
 use wire::proxy::Destination;
 use wire::socket::Transport;
 
+use crate::places::Place;
 use crate::shared::Proxy;
 use crate::socket::Socket;
 use crate::{copy, home, peers, sessions};
@@ -21,6 +22,7 @@ use crate::{copy, home, peers, sessions};
 pub async fn serve(proxy: Arc<Proxy>, node: Transport) -> io::Result<()> {
     let Transport::Unix(mut node) = node else { return Ok(()) };
     let Destination { endpoint, node_id } = direct::read_destination(&mut node).await?;
+    let place = Place::at_own_port(&proxy).map_err(io::Error::other)?;
     let opened = match node_id {
         Some(id) => Box::pin(peers::connect(&proxy, id, endpoint)).await.map(|to| (to, None)),
         None => Box::pin(home::connect(&proxy, &endpoint)).await.map(|(to, own)| (to, Some(own))),
@@ -31,6 +33,7 @@ pub async fn serve(proxy: Arc<Proxy>, node: Transport) -> io::Result<()> {
     // The node closes its connection when the endpoint has moved or its host is lost.
     let end = async move {
         let _ = node.read_u8().await;
+        drop(place);
         sessions::moved()
     };
     match lease {

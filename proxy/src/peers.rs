@@ -140,14 +140,7 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
             }
             return Ok(());
         }
-        Request::Connect(id) => {
-            let opened = Box::pin(home::connect(&proxy, &id)).await;
-            send(&mut caller, &opened.as_ref().map(drop)).await?;
-            if let Ok((mut server, lease)) = opened {
-                copy::carry(&mut caller, &mut *server, &lease, std::future::pending()).await;
-            }
-            return Ok(());
-        }
+        Request::Connect(id) => return carry_unchanged(&proxy, &mut caller, &id).await,
         Request::Login(login) => login,
     };
     let beginning = async {
@@ -167,5 +160,19 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
     proxy.guests.fetch_add(1, Ordering::Relaxed);
     copy::carry(&mut caller, &mut *backend.stream, &session, session.closed()).await;
     proxy.guests.fetch_sub(1, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Serves a client that has called the own port of the endpoint `id` on another node.
+async fn carry_unchanged(proxy: &Arc<Proxy>, caller: &mut impl Stream, id: &str) -> io::Result<()> {
+    let opening =
+        async { Ok::<_, Refusal>((Place::at_own_port(proxy)?, home::connect(proxy, id).await?)) };
+    let opened = Box::pin(opening).await;
+    send(caller, &opened.as_ref().map(drop)).await?;
+    if let Ok((_place, (mut server, lease))) = opened {
+        proxy.guests.fetch_add(1, Ordering::Relaxed);
+        copy::carry(caller, &mut *server, &lease, std::future::pending()).await;
+        proxy.guests.fetch_sub(1, Ordering::Relaxed);
+    }
     Ok(())
 }

@@ -71,6 +71,11 @@ pub struct Place {
 }
 
 impl Place {
+    /// For a client of an own port. Such clients share their places as a project does.
+    pub fn at_own_port(proxy: &Arc<Proxy>) -> Result<Place, Refusal> {
+        Place::take(proxy, "own ports")
+    }
+
     /// A project may take three times as many places as are free, so some stay for the others.
     pub fn take(proxy: &Arc<Proxy>, project: &str) -> Result<Place, Refusal> {
         let mut clients = proxy.clients.lock();

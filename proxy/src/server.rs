@@ -166,6 +166,7 @@ impl App {
         Status {
             listen: self.ports.lock().keys().cloned().collect(),
             has_certificate: current.tls.is_some(),
+            carries_own_ports: true,
             clients: all.saturating_sub(self.proxy.guests.load(Ordering::Relaxed)),
             problems: self.proxy.problems.list(),
         }

@@ -190,7 +190,11 @@ impl Relay {
             Target::Tcp(address) => Ok(Opened::Relayed(Box::new(connect_tcp(address).await?))),
             Target::Unix(path) if is_direct => Ok(Opened::Local(connect_unix(path).await?)),
             Target::Unix(path) => Ok(Opened::Relayed(Box::new(connect_unix(path).await?))),
-            Target::Proxy(path, to) => Ok(Opened::Proxy(direct::announce_client(path, to).await?)),
+            Target::Proxy(path, to) => {
+                timeout(HANDSHAKE_TIMEOUT, direct::announce_client(path, to))
+                    .await?
+                    .map(Opened::Proxy)
+            }
             Target::Remote(peer) => {
                 self.call_with(peer, service, is_direct.then_some(DIRECT_PROTOCOL)).await
             }

@@ -275,6 +275,9 @@ pub struct Status {
     pub listen: Vec<String>,
     /// Whether it offers TLS.
     pub has_certificate: bool,
+    /// Whether it is new enough to listen at [`PROXY_PORTS`].
+    #[serde(default)]
+    pub carries_own_ports: bool,
     /// Its clients.
     pub clients: u64,
     /// What needs attention.

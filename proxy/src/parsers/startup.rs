@@ -76,10 +76,11 @@ pub fn cancel_packet(key: CancelKey) -> Vec<u8> {
     [&16_u32.to_be_bytes()[..], &CANCEL.to_be_bytes(), &key].concat()
 }
 
-/// Whether `bytes` are one whole request to cancel a statement.
-pub fn is_cancel_packet(bytes: &[u8]) -> bool {
+/// Whether `bytes` are one whole request to cancel a statement, or to begin encryption.
+pub fn is_special_request(bytes: &[u8]) -> bool {
     let rest = bytes.strip_prefix(&(bytes.len() as u32).to_be_bytes());
-    rest.is_some_and(|rest| rest.starts_with(&CANCEL.to_be_bytes()))
+    let code = rest.and_then(|rest| rest.first_chunk()).map(|code| u32::from_be_bytes(*code));
+    matches!(code, Some(CANCEL | TLS | GSS_ENCRYPTION))
 }
 
 impl Startup {

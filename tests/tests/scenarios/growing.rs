@@ -242,6 +242,11 @@ fn one_machine_grows_into_three_hosts_under_load_and_then_leaves() {
         [2, 3].into_iter().for_each(|host| hosts.signal_safekeeper(host, libc::SIGCONT));
         reading.await.expect("an answer");
 
+        // The own ports do without a proxy that is stopped on purpose.
+        hosts.varve(1, &["down", "proxy"]);
+        hosts.commit_through(2).await;
+        hosts.varve(1, &["up"]);
+
         // Hazard H-N19: the first host's Postgres takes its clients without the relay.
         let status = hosts.status(1);
         let processes = status["processes"].as_array().expect("processes");

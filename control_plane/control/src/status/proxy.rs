@@ -45,7 +45,7 @@ pub(crate) async fn collect(state: &SharedState, findings: &mut Findings) -> Pro
 
     let is_new = |at| jiff::Timestamp::now().duration_since(at).abs() < START_TIME;
     match proxy_process::api(state).get::<Status>("/v1/status", &[]).await {
-        Ok(Status { listen, has_certificate, clients, problems }) => {
+        Ok(Status { listen, has_certificate, clients, problems, .. }) => {
             findings.add_all(PROXY, problems);
             proxy = ProxyStatus { listen, has_certificate, clients, ..proxy };
         }

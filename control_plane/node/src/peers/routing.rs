@@ -127,16 +127,20 @@ fn routes(state: &SharedState, view: &View) -> Routes {
 }
 
 /// Leads the clients of the endpoints' own ports to the proxy, which keeps them from a primary that
-/// has a successor. They go straight to Postgres where there can be none, and where the endpoint's
-/// node is too old.
+/// has a successor. They go straight to Postgres where there can be none, and where the proxy of
+/// either node cannot take them.
 fn add_port_routes(state: &SharedState, view: &View, routes: &mut Routes) {
     let Some(catalog) = &view.catalog else { return };
+    let lacks_proxy = |id: &NodeId| view.reports.get(id).is_some_and(|report| report.lacks_proxy);
     let socket = state.cluster.sockets().file(PROXY_PORTS).unwrap_or_default();
     for (branch, kind) in view.wanted_endpoints().filter(|(branch, _)| branch.has_ports()) {
         let id = kind.process_id(&branch.name);
         let home = branch.placement(kind).node_id.and_then(|id| view.roster.node(id));
         let Some((home, route)) = home.zip(routes.services.get(&pg_service(&id))) else { continue };
-        if state.node.is_standalone() || home.is_below(FeatureLevel::PROXIED_PORTS) {
+        if state.node.is_standalone()
+            || home.is_below(FeatureLevel::PROXIED_PORTS)
+            || [view.own_id, home.node_id].iter().any(lacks_proxy)
+        {
             routes.aliases.insert(port_service(&id), pg_service(&id));
             continue;
         }

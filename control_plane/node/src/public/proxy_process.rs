@@ -50,6 +50,14 @@ async fn watch(state: Arc<SharedState>) {
         job.pause().await;
         let running = state.processes.find(PROXY).filter(|process| process.running);
         let answer = api(&state).get::<Status>("/v1/status", &[]).await;
+        let lacks_proxy = match &answer {
+            Ok(status) => !status.carries_own_ports,
+            Err(_) => state.processes.is_stopped_alone(PROXY),
+        };
+        if state.node.subscribe().borrow().own().lacks_proxy != lacks_proxy {
+            state.node.report(|report| report.lacks_proxy = lacks_proxy);
+        }
+
         // A refusal is an answer too, for example while this node cannot read its signing key.
         let is_silent = matches!(answer, Err(CallError::Unreachable { .. }));
         let hangs = is_silent && running.is_some_and(|own| !wants_to_run(own.record.pid));

@@ -35,6 +35,9 @@ pub struct Report {
     pub voters: Option<Arc<Voters>>,
     /// The ports for endpoints that another program has on its host.
     pub taken_ports: BTreeSet<u16>,
+    /// Its proxy cannot carry the clients of those ports: it was stopped on purpose, or has
+    /// outlived the upgrade of its node.
+    pub lacks_proxy: bool,
     /// The nodes from which it has heard nothing for too long.
     #[serde(rename = "misses")]
     pub unreachable: BTreeSet<NodeId>,
