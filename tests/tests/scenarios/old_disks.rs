@@ -224,23 +224,30 @@ fn an_endpoint_that_outlives_the_quorum_is_started_again_by_the_recovery() {
 /// Hazard H-D90.
 #[test]
 fn a_branch_whose_branch_point_is_lost_does_not_read_its_parents_future() {
-    let cluster = lose_last_commits(|cluster| {
-        cluster.varve(&["branch", "create", "child"]);
-        cluster.varve(&["branch", "create", "grandchild", "--from", "child"]);
-        cluster.signal_all("", libc::SIGSTOP);
-        cluster.signal_all("", libc::SIGKILL);
-        eventually("all processes have ended", || cluster.processes_in("").is_empty());
-    });
+    // The pageserver begins to upload the pages at a branch point at once, and is seldom done in
+    // time. Then nothing is lost, and another cluster is needed.
+    let lose_branch_point = |_| {
+        let cluster = lose_last_commits(|cluster| {
+            cluster.varve(&["branch", "create", "child"]);
+            cluster.varve(&["branch", "create", "grandchild", "--from", "child"]);
+            cluster.signal_all("", libc::SIGSTOP);
+            cluster.signal_all("", libc::SIGKILL);
+            eventually("all processes have ended", || cluster.processes_in("").is_empty());
+        });
 
-    cluster.refused(&["up"]);
-    let recovered = cluster.json(&["safekeeper", "recover"]);
+        cluster.refused(&["up"]);
+        let recovered = cluster.json(&["safekeeper", "recover"]);
+        cluster.varve(&["up"]);
+        (cluster.sql("main", "SELECT max(v) FROM t") == "kept").then_some((cluster, recovered))
+    };
+    let (cluster, recovered) = (0..5).find_map(lose_branch_point).expect("a loss");
+
     let ends = [0, 1, 2].map(|index| recovered[index]["lsn"].as_str().expect("an LSN"));
     assert_eq!(ends, [ends[2]; 3], "each resumes where main does: {recovered}");
     assert_eq!(
         [0, 1, 2].map(|index| recovered[index]["begins_again"] == true),
         [true, true, false]
     );
-    cluster.varve(&["up"]);
     cluster.sql("main", "INSERT INTO t SELECT 'future' FROM generate_series(1, 5000)");
     for branch in ["child", "grandchild"] {
         assert_eq!(cluster.sql(branch, "SELECT min(v) FROM t"), "kept");

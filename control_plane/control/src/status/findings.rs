@@ -189,7 +189,7 @@ mod tests {
         }
         findings.add("pageserver", ProblemCode::Waiting, "", "it lags");
         findings.add("safekeeper-1", ProblemCode::Waiting, "", "it lags");
-        findings.add("pageserver", ProblemCode::Waiting, "abc", "'main' is stuck");
+        findings.add("pageserver", ProblemCode::Waiting, "abc", "it is stuck");
         findings.add("endpoint-main", ProblemCode::Waiting, "", "waiting for a quorum");
         findings.add("endpoint-main", ProblemCode::NoQuorum, "", "commits wait");
         let words = findings.in_words(&[("abc".to_owned(), "main")].into());
@@ -198,7 +198,7 @@ mod tests {
             [
                 "safekeeper-1, safekeeper-2 ('main'): no room",
                 "each of pageserver, safekeeper-1 lags",
-                "pageserver: 'main' is stuck",
+                "pageserver ('main'): it is stuck",
                 "endpoint-main: commits wait"
             ]
         );
