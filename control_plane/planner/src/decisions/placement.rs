@@ -407,10 +407,10 @@ impl<'a> Placer<'a> {
             }
             // An endpoint of another major has this objection only once it does not serve.
             Objection::NoPostgres if !self.view.reports[&id].health.lacks_postgres => true,
-            Objection::Hangs
-            | Objection::DiskFull
-            | Objection::NoPostgres
-            | Objection::WrongClock => self.has_lasted(Condition::Unhealthy(id), TROUBLE_GRACE),
+            Objection::Hangs => self.has_lasted(Condition::Hangs(id), TROUBLE_GRACE),
+            Objection::DiskFull | Objection::NoPostgres | Objection::WrongClock => {
+                self.has_lasted(Condition::Unhealthy(id), TROUBLE_GRACE)
+            }
             _ => true,
         };
         self.objections(subject, id).into_iter().filter(is_certain).max()

@@ -136,6 +136,16 @@ fn next_members(
     works: impl Fn(&&Member) -> bool,
 ) -> Vec<Member> {
     let mut next = wanted_members(roster, members, disks);
+    if next.len() < SAFEKEEPERS_MIN {
+        // A removal that has to wait for another node must not keep a new disk out.
+        let mut staying = roster.clone();
+        staying.nodes.iter_mut().for_each(|node| node.state = NodeState::Active);
+        let mut renewed = wanted_members(&staying, members, disks);
+        renewed.retain(|new| members.iter().any(|old| old.node_id == new.node_id));
+        if renewed.len() == members.len() && renewed != members {
+            return renewed;
+        }
+    }
     let leaving = members.iter().filter(|member| !next.contains(member));
     let (working, gone): (Vec<&Member>, Vec<&Member>) = leaving.partition(works);
     if !gone.is_empty() {
@@ -299,6 +309,16 @@ mod tests {
             wanted_members(&roster, &members, &disks),
             [member(1, 1), member(2, 2), member(4, 1), member(5, 1)]
         );
+    }
+
+    #[test]
+    fn a_new_disk_is_admitted_while_a_removal_waits_for_another_node() {
+        let mut roster = roster_of(3);
+        roster.nodes[2].state = NodeState::Leaving;
+        let members = [member(1, 1), member(2, 1), member(3, 1)];
+        let disks = [member(1, 1), member(2, 1), member(3, 2)];
+        assert_eq!(next_members(&roster, &members, &disks, |one| disks.contains(one)), disks);
+        assert_eq!(next_members(&roster, &disks, &disks, |_| true), disks[..2]);
     }
 
     #[test]

@@ -56,6 +56,8 @@ pub enum Condition {
     PageserverIsDrained(NodeId),
     /// The probes of that node have found something.
     Unhealthy(NodeId),
+    /// They have found that it hangs. An older finding must not shorten the wait for this one.
+    Hangs(NodeId),
     /// That node cannot commit, and another one could.
     WithoutQuorum(NodeId),
     /// That node cannot reach the object store, and another one can.
@@ -217,8 +219,8 @@ impl History {
     /// or its reports may be about to come by another way.
     pub fn has_new_trouble(&self, time: Duration, now: Now) -> bool {
         let is_trouble = |condition: &Condition| {
-            use Condition::{Unhealthy, Unheard, WithoutStore};
-            matches!(condition, Unhealthy(_) | Unheard(_) | WithoutStore(_))
+            use Condition::{Hangs, Unhealthy, Unheard, WithoutStore};
+            matches!(condition, Hangs(_) | Unhealthy(_) | Unheard(_) | WithoutStore(_))
         };
         let mut troubles = self.since.keys().filter(|condition| is_trouble(condition));
         troubles.any(|condition| !self.has_lasted(*condition, time, now))
@@ -335,6 +337,7 @@ fn conditions(view: &View) -> Vec<Condition> {
             note(view.is_cut(*id, *owner), Condition::CutFromPageserver(*id, *pageserver));
         }
         note(report.health != Default::default(), Condition::Unhealthy(*id));
+        note(report.health.hangs(), Condition::Hangs(*id));
         note(report.catalog_version < newest, Condition::Behind(*id, report.catalog_version));
         note(
             !report.reaches_store && view.able(NodeRole::Pageserver).next().is_some(),
