@@ -10,6 +10,7 @@ use catalog::branch::{Branch, Recovery, Stage};
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use catalog::roster::{NodeRole, NodeState};
+use consensus::Member;
 use planner::actions::{Action, CatalogChange, ObstacleKind, Planned, RosterChange, Start};
 use planner::decisions::moves::FLUSH_TIMEOUT;
 use planner::decisions::placement::{Placer, Subject};
@@ -36,7 +37,8 @@ pub const SEARCH_TIME: Duration = Duration::from_secs(60);
 const SLOW_REQUESTS: u32 = 16;
 /// See [`Invariant::DeposedPrimariesEnd`].
 const STALE_READS_MAX: Duration = Duration::from_secs(15);
-/// Trouble is a reason for a move for this long after it has ended.
+/// Trouble is a reason for a move for this long after it has ended, and with a slow store until
+/// the nodes can have read that.
 const TROUBLE_MEMORY: Duration = Duration::from_secs(6);
 
 fn is_sound(host: &Host) -> bool {
@@ -211,7 +213,8 @@ impl World {
     }
 
     fn is_past(&self, trouble: Option<Duration>) -> bool {
-        trouble.is_none_or(|at| self.now - at > TROUBLE_MEMORY)
+        trouble
+            .is_none_or(|at| self.now - at > TROUBLE_MEMORY + self.store_delay * SLOW_REQUESTS / 2)
     }
 
     fn is_healthy(&self, id: NodeId) -> bool {
@@ -402,11 +405,15 @@ impl World {
                 }
             }
 
-            let members = &catalog.quorum.members;
-            let voting = members.iter().filter(|member| {
+            let votes = |member: Member| {
                 group.contains(&self.roster.node_of_safekeeper(member.node_id))
-                    && self.member_works(**member, *first)
-            });
+                    && self.member_works(member, *first)
+            };
+            // A change of the quorum is taken back only if the node in control cannot finish it.
+            let members = &catalog.quorum.members;
+            let has_votes = catalog.quorum.has_majority(votes)
+                || (2 * members.iter().filter(|member| votes(**member)).count() > members.len()
+                    && !self.controllers().iter().any(|id| self.has_quorum(*id)));
             let has_role = |role| {
                 let is_able =
                     |id: &&NodeId| role != NodeRole::Compute || can_compute(&self.hosts[id]);
@@ -418,7 +425,7 @@ impl World {
             let is_whole = [NodeRole::Compute, NodeRole::Pageserver, NodeRole::Control]
                 .into_iter()
                 .all(has_role);
-            (2 * voting.count() > members.len() && is_whole).then(|| group.clone())
+            (has_votes && is_whole).then(|| group.clone())
         })
     }
 
@@ -458,7 +465,13 @@ impl World {
             return is_over;
         };
 
-        let is_full = |host: &NodeId| self.capacity.is_some_and(|max| load(&catalog, *host) >= max);
+        // An endpoint that waits for its recovery keeps its place.
+        let is_full = |host: &NodeId| {
+            let placements =
+                wanted_endpoints(&catalog).map(|(branch, kind)| branch.placement(kind));
+            let taken = placements.filter(|own| own.node_id.or(own.last_node_id) == Some(*host));
+            self.capacity.is_some_and(|max| taken.count() >= max)
+        };
         let is_able = |id: &&NodeId| is_sound(&self.hosts[id]) && can_compute(&self.hosts[id]);
         if self.hosts.keys().filter(is_able).chain(&group).any(is_full) {
             self.ledger.served_at = self.now;
@@ -634,7 +647,7 @@ impl World {
                 let newest = catalog
                     .branches
                     .live(known.branch_id)
-                    .filter(|own| !own.awaits_recovery())
+                    .filter(|own| !own.awaits_recovery() && !self.waits_for_storage(catalog, own))
                     .map(|branch| branch.placement(*kind));
                 let leads_there =
                     known.placement(*kind).node_id.is_some_and(|host| self.is_linked(id, host))

@@ -1,5 +1,5 @@
-//! `VARVE_SEEDS` says how many worlds are simulated; `VARVE_SEED` replays one, and prints what
-//! happens in it.
+//! `VARVE_SEEDS` says how many worlds are simulated, and `VARVE_FIRST_SEED` skips the first of
+//! them. `VARVE_SEED` replays one, and prints what happens in it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ fn number(variable: &str) -> Option<u64> {
 
 /// The seeds below `count` whose worlds break an invariant.
 fn failing_seeds(count: u64) -> BTreeMap<Invariant, Vec<u64>> {
-    let next = AtomicU64::new(0);
+    let next = AtomicU64::new(number("VARVE_FIRST_SEED").unwrap_or(0));
     let search = || {
         let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
             .take_while(|seed| *seed < count);
