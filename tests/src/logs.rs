@@ -18,6 +18,7 @@ pub const AFTER_FAULTS: &[&str] = &[
     "does not start",
     " is exiting",
     "Transport endpoint is not connected",
+    "Software caused connection abort",
     "a page could not be read",
     "WAL is not archived",
     "its storage cannot be completed",

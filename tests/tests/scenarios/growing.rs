@@ -237,6 +237,8 @@ fn one_machine_grows_into_three_hosts_under_load_and_then_leaves() {
 
         // A session of the proxy from before needs a lease now.
         [2, 3].into_iter().for_each(|host| hosts.signal_safekeeper(host, libc::SIGSTOP));
+        // The other clients have just renewed the lease.
+        tokio::time::sleep(Duration::from_millis(600)).await;
         let mut reading = std::pin::pin!(proxied.batch_execute("SELECT 1"));
         assert!(tokio::time::timeout(Duration::from_secs(1), &mut reading).await.is_err());
         [2, 3].into_iter().for_each(|host| hosts.signal_safekeeper(host, libc::SIGCONT));
