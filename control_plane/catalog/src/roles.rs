@@ -106,7 +106,7 @@ impl EndpointKind {
 
     /// The id of the process that is this endpoint of a branch. It is safe as the name of a file.
     pub fn process_id(self, branch: &str) -> String {
-        format!("{}{}", self.prefix(), branch_name::encode(branch))
+        [self.prefix(), &branch_name::encode(branch)].concat()
     }
 
     /// The inverse of [`EndpointKind::process_id`]: which endpoint of which branch the process `id`

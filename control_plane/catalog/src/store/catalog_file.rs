@@ -156,10 +156,15 @@ impl Object {
             return Err(damaged("its checksum does not match"));
         }
 
-        let content: Content = match parse::<Head>(bytes)?.format {
+        let content = parse::<Content>(bytes);
+        let format = match &content {
+            Ok(content) => Some(content.format),
+            Err(_) => parse::<Head>(bytes)?.format,
+        };
+        let content = match format {
             Some(newer) if newer > FORMAT => return Err(CatalogFileError::Newer(newer)),
             Some(_) if checked.is_none() => return Err(damaged("it has no checksum")),
-            Some(FORMAT_FOR_17..=FORMAT) => parse(bytes)?,
+            Some(FORMAT_FOR_17..=FORMAT) => content?,
             _ => from_format_1(parse(bytes)?)?,
         };
         let cluster = Catalog::deserialize(&content.cluster).map_err(damaged)?;

@@ -281,10 +281,11 @@ impl CatalogStore {
         let mut versions = last.builds_on();
         let mut file = None;
         if let Some(known) = known.filter(|known| versions.contains(&known.catalog.version))
-            && self
-                .read_object(key(self.tenant_id, known.catalog.version))
-                .await?
-                .is_last_of(&known)
+            && (last.follows(&known)
+                || self
+                    .read_object(key(self.tenant_id, known.catalog.version))
+                    .await?
+                    .is_last_of(&known))
         {
             versions.start = known.catalog.version + 1;
             file = Some(CatalogFile::clone(&known));

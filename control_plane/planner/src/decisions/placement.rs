@@ -398,7 +398,8 @@ impl<'a> Placer<'a> {
             Objection::NoStore => self.has_lasted(Condition::HasController, FOLLOW_TIMEOUT),
             // The nodes that reach the pageserver may be unable only for a moment.
             Objection::CutOff if matches!(subject, Subject::Pageserver(_)) => {
-                !self.history.has_new_trouble(TROUBLE_GRACE, self.now)
+                let grace = self.view.own().allowing_for_store(TROUBLE_GRACE);
+                !self.history.has_new_trouble(grace, self.now)
             }
             // Right after an outage, nodes still report the pageserver's as unreachable.
             Objection::CutOff => {

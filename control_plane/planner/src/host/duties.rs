@@ -100,7 +100,7 @@ pub fn pageserver_mode(view: &View, id: PageserverId) -> Option<PageserverMode> 
 /// The value of [`Report::is_cut_from_pageserver`].
 pub fn is_cut_from_pageserver(view: &View, history: &History, now: Now) -> bool {
     let is_cut = |owner| history.has_lasted(Condition::OnlyOthersHear(owner), CUT_MIN, now);
-    view.nodes_with_pageservers().into_iter().any(is_cut)
+    view.has_cuts() && view.nodes_with_pageservers().into_iter().any(is_cut)
 }
 
 /// Whether this node should take the clients of an endpoint, if only to hold them while it moves. A

@@ -4,6 +4,7 @@
 //! that serve, and to list those that sleep or do not serve. The first project's endpoints are
 //! always listed: every node opens ports for them.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ pub fn decide(view: &View, history: &History, now: Now) -> Omissions {
     // A node that lacks a placement must hear of it, in case it runs the one before.
     let versions = view.reports.values().map(|report| report.catalog_version);
     let mut limit = versions.min().unwrap_or_default();
-    let wanted = duties::endpoints(view, history, now).unwrap_or_default();
+    let wanted = LazyCell::new(|| duties::endpoints(view, history, now).unwrap_or_default());
     let mut running = Vec::new();
     for (branch, kind) in view.wanted_endpoints().filter(|(branch, kind)| {
         branch.placement(*kind).node_id == Some(view.own_id) && !branch.has_ports()
