@@ -25,6 +25,13 @@ const UPLOADS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many other timelines' manifests are read at the same time.
 const READS_AT_ONCE: usize = 16;
 
+/// A timeline that has a pin at `lsn` for a damaged one.
+struct Holder {
+    id: TimelineId,
+    ancestor: Option<TimelineId>,
+    lsn: Lsn,
+}
+
 fn has_branch(id: TimelineId, child: TimelineId) -> StorageError {
     StorageError::Conflict(format!(
         "timeline {id} has branches, for example {child}: delete them first"
@@ -125,15 +132,20 @@ impl Storage {
     }
 
     /// Writes the last manifest of a timeline whose own are damaged. Its pins are unknown, so all
-    /// other timelines are asked whether they stand on it. Its pins on its ancestors become
-    /// orphans.
+    /// other timelines are asked whether they stand on it. Their pins also tell its ancestor.
     async fn end_damaged(&self, id: TimelineId) -> Result<Content, StorageError> {
+        let mut holders = Vec::new();
         for others in self.timelines().await?.chunks(READS_AT_ONCE) {
-            try_join_all(others.iter().map(|other| self.check_independent(*other, id))).await?;
+            let found = try_join_all(others.iter().map(|other| self.find_pin(*other, id))).await?;
+            holders.extend(found.into_iter().flatten());
         }
 
-        let root = Content::empty(Origin::Root { lsn: Lsn::INVALID }, serde_json::Value::Null);
-        let mut last = Content::deleted(root.head);
+        let is_nearest = |one: &&Holder| holders.iter().all(|other| other.ancestor != Some(one.id));
+        let origin = match holders.iter().find(is_nearest) {
+            Some(nearest) => Origin::Branch { ancestor: nearest.id, lsn: nearest.lsn },
+            None => Origin::Root { lsn: Lsn::INVALID },
+        };
+        let mut last = Content::deleted(Content::empty(origin, serde_json::Value::Null).head);
         last.head.pageserver = self.context.config.pageserver;
         if !sequence::end_damaged(&*self.context.bucket, &self.context.prefix(id), last.clone())
             .await?
@@ -145,23 +157,23 @@ impl Storage {
         Ok(last)
     }
 
-    /// Fails if the manifest of `other` says that it needs the timeline `id`.
-    async fn check_independent(
+    /// The pin that `other` has for the timeline `id`. Fails if `other` needs that timeline.
+    async fn find_pin(
         &self,
         other: TimelineId,
         id: TimelineId,
-    ) -> Result<(), StorageError> {
-        let head = match self.newest_manifest(other).await {
-            Ok(Some(newest)) => newest.content.head,
-            Ok(None) | Err(StorageError::Corrupt(_)) => return Ok(()),
+    ) -> Result<Option<Holder>, StorageError> {
+        let content = match self.newest_manifest(other).await {
+            Ok(Some(newest)) if !newest.content.head.deleted => newest.content,
+            Ok(_) | Err(StorageError::Corrupt(_)) => return Ok(None),
             Err(error) => return Err(error),
         };
-        match head.base {
-            Origin::Branch { ancestor, .. } if ancestor == id && !head.deleted => {
-                Err(has_branch(id, other))
-            }
-            _ => Ok(()),
-        }
+        let ancestor = match content.head.base {
+            Origin::Branch { ancestor, .. } if ancestor == id => return Err(has_branch(id, other)),
+            Origin::Branch { ancestor, .. } => Some(ancestor),
+            Origin::Root { .. } => None,
+        };
+        Ok(content.pins.get(&id).map(|lsn| Holder { id: other, ancestor, lsn: *lsn }))
     }
 
     /// Writes the last manifest of a timeline that cannot be opened, since an ancestor is lost or

@@ -143,6 +143,24 @@ async fn a_timeline_with_damaged_manifests_is_deleted_only_after_its_branches() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_branch_with_damaged_manifests_leaves_no_pin() {
+    let (site, parent) = Site::new().await;
+    parent.put(Lsn(9), vec![delta(0, 9)]).await.unwrap();
+    let origin = Origin::Branch { ancestor: id(1), lsn: Lsn(9) };
+    site.storage.create(id(2), origin, serde_json::Value::Null).await.unwrap();
+    let (dir, bucket) = site.die(parent);
+    for (key, bytes) in bucket.objects.lock().iter_mut() {
+        if key.contains(&format!("{}/manifests/", id(2))) {
+            *bytes = "damaged".into();
+        }
+    }
+
+    let storage = open(dir.path(), &bucket).await;
+    storage.delete(id(2)).await.unwrap();
+    assert!(storage.open_timeline(id(1)).await.unwrap().pins().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_a_crash_left_behind_is_removed() {
     let (site, timeline) = Site::new().await;
     timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
