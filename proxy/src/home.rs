@@ -144,7 +144,10 @@ pub async fn connect(proxy: &Proxy, id: &str) -> Result<(Box<dyn Stream>, Arc<Le
     match wake(proxy, id, Wake::ForLogin).await? {
         // On a socket file, Postgres would not ask every role for a password (hazard H-V6).
         Some((Awake { postgres: address @ PostgresAddress::Tcp(_), .. }, endpoint)) => {
-            Ok((backend::connect(&address).await?, endpoint.lease.clone()))
+            let stream = backend::connect(&address).await?;
+            // Otherwise another endpoint may have got its address meanwhile (hazard H-V5).
+            endpoint.lease.check_running().await?;
+            Ok((stream, endpoint.lease.clone()))
         }
         _ => Err(Refusal::new(Refusal::REJECTED, "the endpoint has no port")),
     }

@@ -77,6 +77,11 @@ impl Lease {
         None
     }
 
+    /// Succeeds if the compute runs.
+    pub async fn check_running(&self) -> Result<(), Refusal> {
+        self.compute.post::<bool>("/v1/lease", &LeaseRequest { asks_quorum: false }).await.map(drop)
+    }
+
     /// Succeeds if the compute runs, and has no successor now.
     pub async fn renew(&self) -> Result<(), Refusal> {
         let asked_at = now();
