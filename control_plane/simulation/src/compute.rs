@@ -8,7 +8,7 @@ use catalog::branch::Branch;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
 use planner::host::duties;
-use planner::host::endpoint::{Admission, Effect, EndpointState, Event, Exit, Found, Wait};
+use planner::host::endpoint::{Admission, Effect, EndpointState, Event, Exit, Found, Phase, Wait};
 use planner::observed::report::EndpointReport;
 use rand::Rng as _;
 use types::{Generation, Lsn, NodeId};
@@ -86,6 +86,12 @@ impl World {
             self.ledger.slept_at.insert((timeline_id, kind), self.now);
         }
         let effect = compute.state.step(event, &self.node(id)?.view, self.now);
+        let key = (timeline_id, kind, placed_at);
+        if matches!(compute.state.phase(), Phase::Due | Phase::Starting(_)) {
+            for node in self.hosts.values_mut().flat_map(|host| &mut host.node) {
+                node.sleepers.remove(&key);
+            }
+        }
         compute.report = self.with_flaws(id, compute.state.report());
         if compute.effect.replace(effect?) == effect {
             return None;
@@ -94,13 +100,10 @@ impl World {
         self.is_busy = true;
 
         let seen = compute.state.seen();
-        let key = (timeline_id, kind, placed_at);
         match effect? {
             Effect::Start => {
                 self.host(id).marks.insert(key, Found::Awake);
-                for node in self.hosts.values_mut().flat_map(|host| &mut host.node) {
-                    node.sleepers.remove(&key);
-                }
+
                 if self.has(Flaw::HostsWriteCatalog) {
                     let _ = finish(self.node(id)?.catalog.update(|_| Ok(())));
                 }

@@ -210,6 +210,9 @@ impl World {
                 self.fence(id, catalog?.same_endpoint(seen).ok()?).map(drop)
             }
             StorageWork::WriteCheckpoint(name) => {
+                // As in a node, this start may exceed the capacity.
+                let timeline_id = catalog?.live_branch(name).ok()?.timeline_id;
+                self.node_mut(id)?.view.own_mut().operations.insert(timeline_id);
                 self.start_endpoint(id, name, EndpointKind::Primary)
             }
             StorageWork::Branch(timeline_id, step) => self.take_step(id, *timeline_id, *step),

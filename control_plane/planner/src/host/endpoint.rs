@@ -311,7 +311,8 @@ impl EndpointState {
             (Serving(progress), Event::Probed(wait)) => {
                 // A move ends all sessions. Where the reports explain the wait, the planner knows
                 // better whether that would help.
-                let wait = if view.can_commit(view.own_id) { wait } else { Wait::Nothing };
+                let is_explained = !view.can_commit(view.own_id) && view.knows_newest_quorum();
+                let wait = if is_explained { Wait::Nothing } else { wait };
                 self.phase = Serving(progress.after(wait, view, now));
             }
             (Serving(_), Event::Uses(extensions)) => self.extensions = extensions,

@@ -224,6 +224,12 @@ impl View {
         2 * holding > all
     }
 
+    /// Whether no node has reported a later quorum than this node has read.
+    pub fn knows_newest_quorum(&self) -> bool {
+        let generation = |voters: &Option<Arc<Voters>>| voters.as_ref().map(|own| own.generation);
+        generation(&self.own().voters) >= generation(&self.newest_voters)
+    }
+
     /// Whether this node and a majority can reach each other.
     pub fn has_majority(&self) -> bool {
         self.own().has_majority && !self.is_lost(self.own_id)
