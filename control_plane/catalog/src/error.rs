@@ -55,6 +55,19 @@ pub enum CatalogError {
     /// No operation has this id.
     #[error("there is no operation '{0}': 'varve operation list' shows all")]
     NoOperation(String),
+    /// An operation is making this project or directory.
+    #[error(
+        "another operation ({kind}) is working on '{subject}': run 'varve operation wait {id}' or \
+         'varve operation cancel {id}'"
+    )]
+    InOperation {
+        /// The id of the operation.
+        id: String,
+        /// What it does.
+        kind: String,
+        /// What it makes.
+        subject: String,
+    },
     /// Every port belongs to an endpoint.
     #[error("all ports for endpoints belong to branches: delete some")]
     NoPort,
@@ -185,6 +198,7 @@ impl CatalogError {
                 conflict(Code::QuorumLost)
             }
             Error::NoOperation(_) => (StatusCode::NOT_FOUND, Code::OperationNotFound),
+            Error::InOperation { .. } => conflict(Code::OperationUnderWay),
             Error::NoPort => conflict(Code::NoPort),
             Error::HasChildren { .. } => conflict(Code::BranchHasChildren),
             Error::Protected(_) | Error::ProtectedInProject(_) => conflict(Code::BranchProtected),

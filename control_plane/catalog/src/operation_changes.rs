@@ -21,6 +21,16 @@ impl Catalog {
         self.operations.iter().filter(|operation| operation.is_active())
     }
 
+    /// Fails while an operation is making the project or the directory `subject`.
+    pub fn check_no_operation_on(&self, subject: &str) -> Result<(), CatalogError> {
+        match self.active_operations().find(|one| one.subject == subject).cloned() {
+            Some(Operation { id, kind, subject, .. }) => {
+                Err(CatalogError::InOperation { id, kind, subject })
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Adds an operation, and forgets old ones.
     pub fn add_operation(&mut self, new: Operation) {
         let ended = self.operations.len() - self.active_operations().count();

@@ -15,7 +15,7 @@ use serde_json::Value;
 use wire::http::{ApiError, ErrorCode};
 
 use crate::endpoints::sleep::api_of;
-use crate::imports::{Server, address_of};
+use crate::imports::{Server, address_of, server_copy};
 
 /// Each version of the catalog has all operations.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -152,28 +152,52 @@ pub async fn begin(
         (one.state, one.kind.clone(), one.parameters.clone(), source_of(state, one))
     };
     let add = |catalog: &mut Catalog| {
-        let busy = |message| Err(ApiError::conflict(ErrorCode::OperationUnderWay, message));
         let is_elsewhere =
             |one: &Operation| one.has_local_files && node_id.is_some() && one.node_id != node_id;
-        if let Some(other) =
-            catalog.active_operations().find(|one| one.subject == operation.subject)
-        {
-            if request(other) == request(&operation) && !is_elsewhere(other) {
-                return Ok(describe(state, other));
-            }
-            let Operation { id, kind, subject, .. } = other;
-            return busy(format!(
-                "another operation ({kind}) is working on '{subject}': run 'varve operation wait \
-                 {id}' or 'varve operation cancel {id}'"
-            ));
+        let is_same = |one: &&Operation| {
+            one.subject == operation.subject
+                && request(one) == request(&operation)
+                && !is_elsewhere(one)
+        };
+        if let Some(same) = catalog.active_operations().find(is_same) {
+            return Ok(describe(state, same));
         }
+        catalog.check_no_operation_on(&operation.subject)?;
         if catalog.active_operations().count() >= ACTIVE_MAX {
-            return busy(format!("{ACTIVE_MAX} operations are running: wait until one has ended"));
+            let message = format!("{ACTIVE_MAX} operations are running: wait until one has ended");
+            return Err(ApiError::conflict(ErrorCode::OperationUnderWay, message));
         }
         catalog.add_operation(operation.clone());
         Ok(describe(state, &operation))
     };
     state.catalog.update(add).await
+}
+
+/// The operations that are running, and the last ones that have ended.
+pub async fn list(state: &SharedState) -> Result<Vec<OperationInfo>, ApiError> {
+    let catalog = state.catalog.get().await?;
+    let mut all = catalog.operations.clone();
+    all.extend(server_copy::unfinished(state, &catalog));
+    all.sort_by_key(|one| one.created_at);
+    Ok(all.iter().map(|one| describe(state, one)).collect())
+}
+
+/// The operation `id`.
+pub async fn get(state: &SharedState, id: &str) -> Result<OperationInfo, ApiError> {
+    let catalog = state.catalog.get().await?;
+    match server_copy::find(state, &catalog, id) {
+        Some(copy) => Ok(describe(state, &copy)),
+        None => Ok(describe(state, catalog.operation(id)?)),
+    }
+}
+
+/// Asks the operation `id` to end.
+pub async fn cancel(state: &SharedState, id: &str) -> Result<OperationInfo, ApiError> {
+    let operation = match server_copy::find(state, &*state.catalog.get().await?, id) {
+        Some(copy) => server_copy::cancel(state, copy).await?,
+        None => step(state, id, Event::Cancelled).await?.operation,
+    };
+    Ok(describe(state, &operation))
 }
 
 /// Passes an event to the operation `id`, and returns it as it is then.
@@ -192,8 +216,11 @@ pub async fn assignment(state: &SharedState, id: &str) -> Result<Assignment, Api
 
 /// Asks the node of the operation `id` what its workers have told.
 pub async fn output(state: &SharedState, id: &str, from: u64) -> Result<Output, ApiError> {
-    let node_id =
-        state.catalog.get().await?.operation(id)?.node_id.filter(|own| *own != state.node.id());
+    let catalog = state.catalog.get().await?;
+    if let Some(copy) = server_copy::find(state, &catalog, id) {
+        return Ok(server_copy::output(state, &catalog, &copy));
+    }
+    let node_id = catalog.operation(id)?.node_id.filter(|own| *own != state.node.id());
     let Some(node_id) = node_id else { return output_here(state, id, from).await };
     let path = format!("/v1/machine/operations/{id}/output?from={from}");
     let asking = async { api_of(state, node_id, TIMEOUT)?.get(&path, &[]).await.ok() };

@@ -277,6 +277,7 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
             timeline_id,
             stored.clone(),
         )?;
+        catalog.check_no_operation_on(name)?;
         catalog.branches.change(timeline_id, |main| main.annotations.clone_from(&annotations));
         Ok(())
     };
@@ -490,9 +491,20 @@ pub async fn change(
 /// Closes a project, and returns once its endpoints have stopped. Its data stays for a week, unless
 /// it is to go `now`. Deleting a deleted project again does not change that time.
 pub async fn delete(state: &SharedState, name: &str, now: bool) -> Result<ProjectInfo, ApiError> {
+    delete_if(state, name, now, |_| Ok(())).await
+}
+
+/// The same, if the catalog that is changed passes `check`.
+pub(crate) async fn delete_if(
+    state: &SharedState,
+    name: &str,
+    now: bool,
+    check: impl Fn(&Catalog) -> Result<(), CatalogError> + Sync,
+) -> Result<ProjectInfo, ApiError> {
     let changing = state.locks.project(name).await;
     let source = state.catalog.get().await?.import_of(name).and_then(|own| own.source.clone());
     let close = |catalog: &mut Catalog, purges: bool| {
+        check(catalog)?;
         if catalog.projects.get(name).is_none_or(|project| project.deleted_at.is_none()) {
             catalog.delete_project(name, Timestamp::now(), from_now(RECOVERY_SECONDS))?;
         }

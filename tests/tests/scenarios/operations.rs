@@ -110,3 +110,48 @@ fn a_dump_goes_on_elsewhere_when_its_host_is_lost() {
     hosts.varve(1, &["operation", "wait", before["id"].as_str().unwrap()]);
     assert_eq!(hosts.varve(1, &["psql", "prod:main", "--", "-XAtc", ROWS]), "1");
 }
+
+#[test]
+fn the_copy_of_a_server_can_be_cancelled_until_it_has_succeeded() {
+    let source = Source::new("max_slot_wal_keep_size = 1GB");
+    let cluster = Cluster::start(&[]);
+    let slots = "SELECT count(*) FROM pg_replication_slots";
+    let begin = |rate| {
+        let options = ["--project", "prod", "--follow", "--no-wait", "--max-rate", rate];
+        cluster.varve(&[&["import", &source.url()][..], &options].concat());
+        cluster.json(&["operation", "list"])[0]["id"].as_str().unwrap().to_owned()
+    };
+
+    let slow = begin("100kB");
+    source.await_answer(slots, "1");
+    assert_eq!(cluster.json(&["operation", "cancel", &slow])["state"], "cancelled");
+    source.await_answer(slots, "0");
+    eventually("its name is free", || cluster.json(&["operation", "list"]) == json!([]));
+
+    let fast = begin("8MB");
+    assert!(cluster.refused(&["operation", "cancel", &slow]).1.contains("no operation"));
+    assert_eq!(cluster.json(&["operation", "wait", &fast])["state"], "done");
+    assert_eq!(cluster.json(&["operation", "cancel", &fast])["state"], "done");
+    assert_eq!(cluster.sql("prod:main", ROWS), "1");
+}
+
+#[test]
+fn an_upgrade_has_the_name_of_its_project_until_it_is_cancelled() {
+    let newer = std::env::var("VARVE_TEST_OTHER_POSTGRES").expect("./test sets it");
+    let cluster = Cluster::start(&[]);
+    let begun = cluster.json(&[
+        "upgrade",
+        "main",
+        "--to",
+        "18",
+        "--postgres-dir",
+        &newer,
+        "--name",
+        "next",
+        "--no-wait",
+    ]);
+
+    assert!(cluster.refused(&["project", "create", "next"]).1.contains("another operation"));
+    cluster.varve(&["operation", "cancel", begun["id"].as_str().unwrap()]);
+    cluster.varve(&["project", "create", "next"]);
+}

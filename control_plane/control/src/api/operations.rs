@@ -7,8 +7,8 @@ use node::supervisor::workers::Output;
 use wire::http::{Admin, ErrorBody, Json, Path, Query};
 
 use super::permissions::Rights;
-use super::{Answer, Shared};
-use crate::operations::{self, Assignment, NewOperation, OperationInfo, describe};
+use super::{Answer, Shared, to_the_end};
+use crate::operations::{self, Assignment, NewOperation, OperationInfo};
 
 /// Which part of an operation's output is wanted.
 #[derive(serde::Deserialize, utoipa::IntoParams)]
@@ -22,9 +22,7 @@ pub struct OutputQuery {
 /// The operations that are running, and the last ones that have ended.
 #[utoipa::path(get, path = "/v1/operations", responses((status = 200, body = Vec<OperationInfo>)))]
 pub async fn list_operations(_: Admin, State(state): Shared) -> Answer<Vec<OperationInfo>> {
-    Ok(Json(
-        state.catalog.get().await?.operations.iter().map(|one| describe(&state, one)).collect(),
-    ))
+    operations::list(&state).await.map(Json)
 }
 
 /// Begins an operation. If the same one is running already, answers with that.
@@ -55,7 +53,7 @@ pub async fn get_operation(
     State(state): Shared,
     Path(id): Path<String>,
 ) -> Answer<OperationInfo> {
-    Ok(Json(describe(&state, state.catalog.get().await?.operation(&id)?)))
+    operations::get(&state, &id).await.map(Json)
 }
 
 /// Asks an operation to end. It cleans up first.
@@ -70,7 +68,7 @@ pub async fn cancel_operation(
     State(state): Shared,
     Path(id): Path<String>,
 ) -> Answer<OperationInfo> {
-    Ok(Json(describe(&state, &operations::step(&state, &id, Event::Cancelled).await?.operation)))
+    to_the_end(async move { operations::cancel(&state, &id).await }).await.map(Json)
 }
 
 /// The messages and the progress of an operation.

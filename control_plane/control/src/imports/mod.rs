@@ -10,6 +10,7 @@ pub mod progress;
 pub mod promotion;
 mod repetition;
 pub mod script;
+pub mod server_copy;
 
 use std::collections::BTreeMap;
 
@@ -299,6 +300,10 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
             timeline_id,
             password.clone(),
         )?;
+        // Files and dumps are imported by the very operation that has the name.
+        if catalog.import_of(&name).is_some_and(|import| import.source.is_some()) {
+            catalog.check_no_operation_on(&name)?;
+        }
         if let Some(old) = &upgraded {
             let old = catalog.live_branch(old)?.clone();
             catalog.succeed(&name, &old)?;

@@ -25,7 +25,7 @@ use types::NodeId;
 
 use self::watch::{Until, path_of};
 use self::worker::Worker;
-use crate::cli::{Options, Session, moment, print, print_json, print_table, word};
+use crate::cli::{Options, Session, moment, print, print_json, print_table, warn, word};
 
 /// Subcommands of `varve operation`.
 #[derive(Subcommand)]
@@ -84,6 +84,8 @@ impl Operation {
         if options.json {
             print_json(&last)?;
         }
+        let warnings = last.result["warnings"].as_array().into_iter().flatten();
+        warnings.filter_map(|warning| warning.as_str()).for_each(warn);
         if !cancels {
             watch::check_success(&last)?;
         }
