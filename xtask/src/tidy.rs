@@ -162,5 +162,8 @@ mod tests {
             1
         );
         assert_eq!(check_file("a.rs", &format!("//! Leftover.\n// {}: later\n", "FIXME")).len(), 1);
+        for line in ["let (a, b) = (1, 2);", concat!("a.filter(", "|_| b)")] {
+            assert_eq!(check_file("a.rs", &format!("//! Idiom.\n{line}\n")).len(), 1);
+        }
     }
 }

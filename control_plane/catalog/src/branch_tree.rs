@@ -93,6 +93,11 @@ impl BranchTree {
         }
     }
 
+    /// What [`BranchTree::take_changed`] would return.
+    pub fn changed(&self) -> impl Iterator<Item = TimelineId> {
+        self.changed.iter().copied()
+    }
+
     /// The timelines whose branches were put or removed since the last call.
     pub fn take_changed(&mut self) -> BTreeSet<TimelineId> {
         std::mem::take(&mut self.changed)

@@ -20,6 +20,7 @@ pub mod branch_tree;
 mod catalog;
 pub mod endpoint_id;
 mod import_changes;
+mod invariants;
 mod operation_changes;
 pub mod placement;
 mod project_changes;

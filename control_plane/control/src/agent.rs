@@ -34,7 +34,7 @@ use node::supervisor::{
 use planner::observed::view::View;
 use safekeeper::{Registration, Verdict};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::safekeepers::copies;
@@ -113,7 +113,7 @@ async fn run(joined: Joined, shutdown: CancellationToken) -> anyhow::Result<()> 
     // again.
     tokio::select! {
         ended = serving => ended.map(drop),
-        overtaken = keep_renewing_registration(&node, numbers) => overtaken,
+        overtaken = keep_renewing_registration(&state, numbers) => overtaken,
         ended = tasks.join_next() => Err(anyhow!("background work failed: {ended:?}")),
     }
 }
@@ -205,7 +205,7 @@ fn forget_processes(processes: &Processes) -> anyhow::Result<()> {
 /// Renews the node's registration every [`REGISTRATION_INTERVAL`]. Returns when a copy of this node
 /// has taken a start number (hazard H-N2).
 async fn keep_renewing_registration(
-    node: &Node,
+    state: &SharedState,
     numbers: Option<(Registration, Verdict)>,
 ) -> anyhow::Result<()> {
     let Some((numbers, verdict)) = numbers else { return std::future::pending().await };
@@ -214,6 +214,8 @@ async fn keep_renewing_registration(
     // a machine was suspended.
     let mut last: Option<(Instant, SystemTime)> = None;
     let mut unlisted = 0;
+    let node = &state.node;
+    let mut job = state.jobs.add("renew this node's registration", SHORT_INTERVAL);
 
     loop {
         let started = (Instant::now(), SystemTime::now());
@@ -239,14 +241,15 @@ async fn keep_renewing_registration(
             }
             Some(Verdict::Unknown(_)) | None => {
                 last = None;
-                sleep(SHORT_INTERVAL).await;
+                job.period = SHORT_INTERVAL;
             }
             Some(Verdict::Newest | Verdict::StoreOutdated(_)) => {
                 (is_registered, last) = (true, Some(started));
                 unlisted = if lists { 0 } else { unlisted + 1 };
-                sleep_until(started.0 + REGISTRATION_INTERVAL).await;
+                job.period = REGISTRATION_INTERVAL.saturating_sub(started.0.elapsed());
             }
         }
+        job.pause().await;
     }
 }
 

@@ -296,6 +296,7 @@ fn a_damaged_project_holds_up_no_other_after_a_restore() {
     // The replica comes first, so no primary has written a checkpoint since the recovery.
     cluster.varve(&["endpoint", "start", "sound:main", "--replica"]);
     assert_eq!(cluster.sql("sound:main", "TABLE t"), "7");
+    eventually("its child is named", || cluster.problems().contains("holds up 'hopeless:child'"));
     cluster.varve(&["project", "delete", "hopeless", "--now"]);
     eventually("its name is free", || {
         cluster.output(&["project", "create", "hopeless"]).status.success()

@@ -67,8 +67,8 @@ use wire::http::{ApiError, ErrorCode};
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
-use crate::message_of;
 use crate::store::catalog_file::{CatalogFile, CatalogFileError, Object};
+use crate::{invariants, message_of};
 
 /// How often a change is retried because other writers were faster, before its caller gets an
 /// error.
@@ -81,7 +81,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOW_PUT: Duration = Duration::from_secs(5);
 
 /// Why there is no catalog before the first attempt to read it.
-pub const UNREAD: &str = "the catalog has not been read yet";
+const UNREAD: &str = "the catalog has not been read yet";
 
 type Change<'a> = &'a mut (dyn FnMut(&mut Catalog) -> Result<(), ApiError> + Send);
 
@@ -93,8 +93,8 @@ pub struct CatalogStore {
     /// behind. Without a file, only what this process has read counts as seen.
     version_file: Option<PathBuf>,
     /// The newest catalog that was read or written, `None` before the cluster has data, or why it
-    /// cannot be read.
-    current: RwLock<Result<Option<Arc<CatalogFile>>, Message>>,
+    /// cannot be read. There is no reason before the first attempt.
+    current: RwLock<Result<Option<Arc<CatalogFile>>, Option<Message>>>,
     /// What readers get for as long as the catalog has never been read.
     fallback: parking_lot::Mutex<Option<Arc<Catalog>>>,
     /// Signals each change of `current`.
@@ -162,7 +162,7 @@ impl CatalogStore {
         tenant_id: TenantId,
         version_file: impl Into<Option<PathBuf>>,
     ) -> CatalogStore {
-        let current = RwLock::new(Err(UNREAD.into()));
+        let current = RwLock::new(Err(None));
         CatalogStore {
             bucket,
             tenant_id,
@@ -315,7 +315,7 @@ impl CatalogStore {
         if let Err(error) = &outcome
             && let Err(trouble) = &mut *self.current.write().await
         {
-            *trouble = error.to_message();
+            *trouble = Some(error.to_message());
         }
         outcome
     }
@@ -373,12 +373,9 @@ impl CatalogStore {
     }
 
     async fn file(&self) -> Result<Arc<CatalogFile>, ApiError> {
-        let current = self
-            .current
-            .read()
-            .await
-            .clone()
-            .map_err(|reason| ApiError::unavailable(ErrorCode::ObjectStore, reason))?;
+        let current = self.current.read().await.clone().map_err(|reason| {
+            ApiError::unavailable(ErrorCode::ObjectStore, reason.unwrap_or_else(|| UNREAD.into()))
+        })?;
         current.ok_or_else(|| {
             ApiError::unavailable(
                 ErrorCode::NotInitialised,
@@ -390,7 +387,12 @@ impl CatalogStore {
 
     /// Why there is no catalog, if it cannot be read.
     pub async fn trouble(&self) -> Option<Message> {
-        self.current.read().await.as_ref().err().cloned()
+        Some(self.current.read().await.clone().err()?.unwrap_or_else(|| UNREAD.into()))
+    }
+
+    /// Whether there have been attempts to read the catalog, and all have failed.
+    pub async fn is_unreadable(&self) -> bool {
+        matches!(&*self.current.read().await, Err(Some(_)))
     }
 
     /// The catalog as of now; an error before the cluster has data.
@@ -455,7 +457,11 @@ impl CatalogStore {
             })?;
 
             let mut next = batch.after.lock().clone();
-            let result = change(&mut next);
+            let result = change(&mut next).and_then(|()| {
+                invariants::check(&batch.after.lock(), &next).map_err(|breach| {
+                    ApiError::internal(format!("the change was not made, since {breach}"))
+                })
+            });
             match result {
                 Ok(()) => *batch.after.lock() = next,
                 Err(_) if Arc::strong_count(&batch) == 1 => return result,

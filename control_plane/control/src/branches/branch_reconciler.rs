@@ -231,7 +231,12 @@ async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), 
     };
 
     let name = branch.name_for_users();
-    let (code, meaning) = problem_of(step, name);
+    let (code, mut meaning) = problem_of(step, name);
+    if step == Step::Recover
+        && let names @ [_, ..] = &catalog.branches.descendant_names(id)[..]
+    {
+        meaning += &format!(", which also holds up '{}'", names.join("', '"));
+    }
     // The timeline that an import has filled loses nothing by its reduction.
     if step == Step::Delete || (step == Step::Reduce && !branch.is_followed) {
         state.problems.set(code, name, format!("{meaning}, and is being deleted"));

@@ -108,8 +108,6 @@ impl Findings {
 
     /// The problems for people: with names of branches instead of timeline ids, and once for all
     /// processes that say the same. `branches` has the names by timeline id.
-    ///
-    /// A message that begins with "it" refers to the process, whose name replaces that word.
     pub fn in_words(&self, branches: &BTreeMap<String, &str>) -> Vec<String> {
         let mut texts: Vec<(String, Vec<&str>)> = Vec::new();
         let mut indexes = BTreeMap::new();
@@ -118,12 +116,8 @@ impl Findings {
         {
             let message = &problem.message;
             let text = match branches.get(&problem.subject) {
-                Some(branch) => {
-                    format!(" ('{branch}'): {message}")
-                }
-                _ => message
-                    .strip_prefix("it ")
-                    .map_or_else(|| format!(": {message}"), |predicate| format!(" {predicate}")),
+                Some(branch) => format!(" ('{branch}'): {message}"),
+                None => format!(": {message}"),
             };
 
             let index = *indexes.entry(text.clone()).or_insert(texts.len());
@@ -134,16 +128,7 @@ impl Findings {
             }
         }
 
-        let sentence = |(text, processes): (String, Vec<&str>)| {
-            let needs_singular =
-                processes.len() > 1 && text.starts_with(' ') && !text.starts_with(" (");
-            format!(
-                "{}{}{text}",
-                if needs_singular { "each of " } else { "" },
-                processes.join(", ")
-            )
-        };
-        texts.into_iter().map(sentence).collect()
+        texts.into_iter().map(|(text, processes)| processes.join(", ") + &text).collect()
     }
 
     /// Whether `found` says what another problem says too. An endpoint without a quorum reports
@@ -197,7 +182,7 @@ mod tests {
             words,
             [
                 "safekeeper-1, safekeeper-2 ('main'): no room",
-                "each of pageserver, safekeeper-1 lags",
+                "pageserver, safekeeper-1: it lags",
                 "pageserver ('main'): it is stuck",
                 "endpoint-main: commits wait"
             ]

@@ -13,7 +13,7 @@ use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
 use crate::peers::founding;
-use crate::peers::polling::{Polls, Read, SHORT_INTERVAL, Situation};
+use crate::peers::polling::{Polls, Read, Situation};
 use crate::shared::state::SharedState;
 use crate::supervisor::{storage_roles, tokens};
 
@@ -190,6 +190,8 @@ pub async fn keep_viewing(state: Arc<SharedState>) {
     let mut rosters = node.roster.subscribe();
     let mut catalogs = state.catalog.subscribe();
     let mut last_number = None;
+    let name = "tell its roles about new and retired keys";
+    let mut job = state.jobs.add(name, Duration::MAX).failing_as(ProblemCode::KeysOutdated);
     loop {
         let roster = rosters.borrow_and_update().clone();
         catalogs.mark_unchanged();
@@ -197,18 +199,9 @@ pub async fn keep_viewing(state: Arc<SharedState>) {
         let accepted = tokens::accept_keys(&state.cluster, &roster.token_keys());
         state.update_view().await;
 
-        if let Err(error) = accepted {
-            node.problems.set(
-                ProblemCode::KeysOutdated,
-                "",
-                format!("its roles cannot be told about new and retired keys: {error:#}"),
-            );
-            sleep(SHORT_INTERVAL).await;
-            continue;
+        if accepted.is_ok() {
+            node.report(|report| report.roster_version = roster.version);
         }
-
-        node.problems.clear(ProblemCode::KeysOutdated, "");
-        node.report(|report| report.roster_version = roster.version);
         let number = node.view().catalog.map(|catalog| catalog.pg_timeline_id_last);
         let has_grown = std::mem::replace(&mut last_number, number) != number;
         let next_catalog = async {
@@ -217,6 +210,9 @@ pub async fn keep_viewing(state: Arc<SharedState>) {
             }
             catalogs.changed().await
         };
-        tokio::select! { _ = rosters.changed() => {}, _ = next_catalog => {} }
+        let news = async {
+            tokio::select! { _ = rosters.changed() => {}, _ = next_catalog => {} }
+        };
+        job.round_until(async { accepted }, news).await;
     }
 }

@@ -43,12 +43,12 @@ struct Record {
 
 /// The jobs that a node has now.
 #[derive(Default)]
-pub struct Jobs(Mutex<BTreeMap<&'static str, Record>>);
+pub struct Jobs(Mutex<BTreeMap<String, Record>>);
 
 /// Runs the rounds of one job. The job is listed until this is dropped.
 pub struct Job<'a> {
     jobs: &'a Jobs,
-    name: &'static str,
+    name: String,
     /// The pause after a round that has succeeded.
     pub period: Duration,
     backoff: Backoff,
@@ -56,7 +56,7 @@ pub struct Job<'a> {
 
 impl Jobs {
     /// Adds a job. Its `name` completes the sentence "Varve cannot …".
-    pub fn add(&self, name: &'static str, period: Duration) -> Job<'_> {
+    pub fn add(&self, name: &str, period: Duration) -> Job<'_> {
         let record = Record {
             code: None,
             began_at: Instant::now(),
@@ -64,15 +64,15 @@ impl Jobs {
             is_running: true,
             failure: None,
         };
-        self.0.lock().insert(name, record);
-        Job { jobs: self, name, period, backoff: BACKOFF }
+        self.0.lock().insert(name.into(), record);
+        Job { jobs: self, name: name.into(), period, backoff: BACKOFF }
     }
 
     /// All jobs, for the status of the node with this name.
     pub fn list(&self, node: &str) -> Vec<JobStatus> {
-        let describe = |(name, record): (&&str, &Record)| JobStatus {
+        let describe = |(name, record): (&String, &Record)| JobStatus {
             node: node.into(),
-            name: (*name).into(),
+            name: name.clone(),
             is_running: record.is_running,
             age_seconds: record.began_at.elapsed().as_secs(),
             error: record.failure.as_ref().map(|(error, _)| error.to_string()),
@@ -82,7 +82,7 @@ impl Jobs {
 
     /// The jobs that fail or hang.
     pub fn problems(&self) -> Vec<Problem> {
-        let check = |(name, record): (&&str, &Record)| {
+        let check = |(name, record): (&String, &Record)| {
             let message = match &record.failure {
                 _ if record.is_running && record.began_at.elapsed() > ROUND_MAX => format!(
                     "an attempt to {name} has taken {} s so far",
@@ -95,7 +95,7 @@ impl Jobs {
                 _ => return None,
             };
             let (code, subject) =
-                record.code.map_or((ProblemCode::JobFailing, *name), |code| (code, ""));
+                record.code.map_or((ProblemCode::JobFailing, name.as_str()), |code| (code, ""));
             Some(Problem::new(code, subject, message))
         };
         self.0.lock().iter().filter_map(check).collect()
@@ -168,13 +168,13 @@ impl Job<'_> {
     }
 
     fn change(&self, change: impl FnOnce(&mut Record)) {
-        self.jobs.0.lock().get_mut(self.name).map(change);
+        self.jobs.0.lock().get_mut(&self.name).map(change);
     }
 }
 
 impl Drop for Job<'_> {
     fn drop(&mut self) {
-        self.jobs.0.lock().remove(self.name);
+        self.jobs.0.lock().remove(&self.name);
     }
 }
 

@@ -17,7 +17,7 @@ use planner::host::duties::{self, PageserverMode};
 use planner::host::health::Silence;
 use planner::observed::report::PageserverReport;
 use planner::observed::view::View;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use types::PageserverId;
 use wire::http::ApiError;
 use wire::pageserver::{State, TimelineStatus};
@@ -111,6 +111,7 @@ async fn follow_roster(state: &SharedState, id: PageserverId) {
     let mut silence = Silence::default();
     let mut checked_at = Instant::now();
     let mut last = LastCheck::default();
+    let mut job = state.jobs.add(&format!("supervise {}", pageserver_id(id)), POLL_INTERVAL);
 
     loop {
         let before = duty(&node.view());
@@ -138,8 +139,8 @@ async fn follow_roster(state: &SharedState, id: PageserverId) {
         node.report(|own| own.set_pageserver(id, is_ours.then_some(report)));
 
         let is_starting = !silence.unanswered.is_zero() && silence.unanswered < SILENCE_MAX;
-        let interval = if is_starting { START_POLL_INTERVAL } else { POLL_INTERVAL };
-        let _ = timeout(interval, node.until(|view| (duty(view) != before).then_some(()))).await;
+        job.period = if is_starting { START_POLL_INTERVAL } else { POLL_INTERVAL };
+        job.pause_until(node.until(|view| (duty(view) != before).then_some(()))).await;
     }
 }
 

@@ -93,6 +93,7 @@ pub async fn run(state: Arc<SharedState>, main: Handle) {
 /// silent for long.
 pub async fn report_disks(state: Arc<SharedState>) {
     let mut known: BTreeMap<NodeId, (Option<Member>, Silence)> = BTreeMap::new();
+    let mut job = state.jobs.add("report the safekeepers' disks", PROBE_INTERVAL);
     loop {
         let own = state.own_safekeepers();
         known.retain(|id, _| own.iter().any(|own| own.node_id == *id));
@@ -113,7 +114,7 @@ pub async fn report_disks(state: Arc<SharedState>) {
         let heard = known.values().filter(|(_, silence)| silence.unanswered < LATE);
         let disks: Option<Vec<Member>> = heard.map(|(member, _)| *member).collect();
         state.node.report(|report| report.disks = disks);
-        sleep(PROBE_INTERVAL).await;
+        job.pause().await;
     }
 }
 

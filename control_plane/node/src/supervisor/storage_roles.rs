@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use catalog::roles::{Role, pageserver_id, safekeeper_id};
-use catalog::store::catalog_store::UNREAD;
 use futures::future::join_all;
 use jiff::Timestamp;
 use planner::host::duties::{self, PageserverMode};
@@ -265,8 +264,7 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
 /// and the pageservers found none of their timelines there. Then they are stopped, so that they
 /// start afresh, and the result is `true`.
 pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
-    let was_unreadable =
-        state.catalog.trouble().await.is_some_and(|trouble| trouble.text != UNREAD);
+    let was_unreadable = state.catalog.is_unreadable().await;
     state.catalog.refresh().await?;
 
     if was_unreadable {

@@ -12,7 +12,7 @@ use pageserver::mirror;
 use parking_lot::Mutex;
 use planner::decisions::placement::{Placer, Subject};
 use planner::observed::view::View;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use types::{PageserverId, TimelineId};
 
 use crate::shared::state::SharedState;
@@ -61,8 +61,9 @@ async fn follow(state: &SharedState, id: PageserverId, copies: &AllCopies) {
 async fn keep_copying(state: &SharedState, id: PageserverId, dir: &Path, copies: &AllCopies) {
     let name = pageserver_id(id);
     let mut updated: Option<(Instant, Vec<TimelineId>)> = None;
+    let mut job = state.jobs.add(&format!("copy layers ahead for {name}"), POLL_INTERVAL);
     loop {
-        sleep(POLL_INTERVAL).await;
+        job.pause().await;
         if state.processes.is_running(&name) {
             continue;
         }
