@@ -113,7 +113,10 @@ impl Configuration {
     /// Whether the members for which `is_present` holds are a majority. While the members change,
     /// they must be a majority of both lists.
     pub fn has_majority(&self, is_present: impl Fn(Member) -> bool) -> bool {
-        self.reached_by_majority(|member| is_present(member).then_some(())).is_some()
+        let is_majority = |members: &[Member]| {
+            2 * members.iter().filter(|member| is_present(**member)).count() > members.len()
+        };
+        is_majority(&self.members) && (self.successors.is_empty() || is_majority(&self.successors))
     }
 
     /// The highest value that a majority has reached. While the members change, that must be a

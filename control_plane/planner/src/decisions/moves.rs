@@ -330,7 +330,7 @@ fn plan_rebalancing(placer: &Placer<'_>, plan: &mut Plan) {
         // A script may take hours, and a replica may wait for a primary that nobody starts.
         let is_held = view.script_state(branch).is_some()
             || (branch.is_in_first_start() && !branch.placement.should_run);
-        let lacks_room = branch.placement(kind).node_id.is_none()
+        let lacks_room = branch.placement(kind).node_id.is_none_or(|id| !view.is_able(id))
             && placer.lack_of_room(Subject::Endpoint(branch, kind)).is_some();
         !is_held
             && !lacks_room

@@ -11,7 +11,9 @@ use catalog::roster::{NodeEntry, NodeState, Roster, SAFEKEEPERS_MIN};
 use consensus::{Member, NotYet};
 use types::{NodeId, PageserverId, TimelineId};
 
-use crate::actions::{Action, CatalogChange, ObstacleKind, Plan, RosterChange, StorageWork};
+use crate::actions::{
+    Action, CatalogChange, ObstacleKind, Plan, Planned, RosterChange, StorageWork,
+};
 use crate::observed::deadlines::Now;
 use crate::observed::history::{Condition, History};
 use crate::observed::storage::StorageReport;
@@ -261,7 +263,13 @@ fn plan_leavers(view: &View, catalog: &Catalog, plan: &mut Plan) {
     for node in view.roster.nodes.iter().filter(|node| node.state == NodeState::Leaving) {
         let id = node.node_id;
         let votes = |member: &Member| node.safekeeper_ids().contains(&member.node_id);
+        let gets_work = |planned: &Planned| match planned.action {
+            Action::Catalog(CatalogChange::Place(_, to, ..)) => to == id,
+            Action::Roster(RosterChange::MovePageserver { to, .. }) => to == Some(id),
+            _ => false,
+        };
         let is_needed = catalog.quorum.members.iter().any(votes)
+            || plan.actions.iter().any(gets_work)
             || view.roster.pageservers_on(id).next().is_some()
             || view
                 .wanted_endpoints()

@@ -121,19 +121,20 @@ impl History {
     /// Takes in the present view. Call this after each change of the view, and several times a
     /// second.
     pub fn observe(&mut self, view: &View, now: Now) {
-        let has_changed = !self.last.as_ref().is_some_and(|last| last.is_of(view));
-        if has_changed {
+        if !self.last.as_ref().is_some_and(|last| last.is_of(view)) {
             self.last = Some(view.snapshot());
             self.boot_ids.extend(view.reports.iter().map(|(id, report)| (*id, report.boot_id)));
 
             let since = |condition| self.since.get(&condition).copied().unwrap_or(now.uptime);
             self.since = conditions(view).into_iter().map(|holds| (holds, since(holds))).collect();
+            self.observe_work(view, now.uptime);
+        } else {
+            // Time alone changes only what is remembered of moves and failures.
+            for past in self.work.values_mut().filter(|past| past.has_memories()) {
+                past.observe(past.node_id, past.is_failing, &self.boot_ids, now.uptime);
+            }
         }
 
-        // Time alone changes only what is remembered of moves and failures.
-        if has_changed || self.work.values().any(Past::has_memories) {
-            self.observe_work(view, now.uptime);
-        }
         if now.uptime >= self.polled_at + deadlines::POLL_INTERVAL {
             self.polled_at = now.uptime;
             self.poll_deadlines(view, now);
