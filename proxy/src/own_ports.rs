@@ -6,28 +6,46 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
 use wire::direct;
-use wire::proxy::Destination;
+use wire::frame::STARTUP_LEN_MAX;
+use wire::proxy::{Destination, Refusal};
 use wire::socket::Transport;
 
-use crate::places::Place;
+use crate::parsers::startup::Packet;
+use crate::places::{CROSSING_SESSION_FILES, OWN_PORTS, Place, SESSION_FILES, TOO_MANY};
 use crate::shared::Proxy;
 use crate::socket::Socket;
-use crate::{copy, home, peers, sessions};
+use crate::{copy, home, messages, peers, sessions};
+
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves the client that the `node` announces. After an error the node still has that client, and
 /// tries again.
 pub async fn serve(proxy: Arc<Proxy>, node: Transport) -> io::Result<()> {
     let Transport::Unix(mut node) = node else { return Ok(()) };
     let Destination { endpoint, node_id } = direct::read_destination(&mut node).await?;
-    let place = Place::at_own_port(&proxy).map_err(io::Error::other)?;
-    let opened = match node_id {
-        Some(id) => Box::pin(peers::connect(&proxy, id, endpoint)).await.map(|to| (to, None)),
-        None => Box::pin(home::connect(&proxy, &endpoint)).await.map(|(to, own)| (to, Some(own))),
+    // The connection to the node takes one more file.
+    let take_place = |files| Place::take(&proxy, OWN_PORTS, files + 1);
+    let opening = async {
+        if let Some(id) = node_id {
+            let place = take_place(CROSSING_SESSION_FILES)?;
+            return Ok((place, peers::connect(&proxy, id, endpoint).await?, None));
+        }
+        let place = take_place(SESSION_FILES)?;
+        let (server, lease) = home::connect(&proxy, &endpoint).await?;
+        Ok::<_, Refusal>((place, server, Some(lease)))
     };
-    let (mut server, lease) = opened.map_err(io::Error::other)?;
+    let (place, mut server, lease) = match Box::pin(opening).await {
+        Err(refusal) if refusal.code == TOO_MANY => {
+            let client = Socket::new(direct::take_client(&mut node).await?)?;
+            return Box::pin(timeout(REFUSAL_TIMEOUT, refuse(client, &refusal))).await?;
+        }
+        opened => opened.map_err(io::Error::other)?,
+    };
     let mut client = Socket::new(direct::take_client(&mut node).await?)?;
 
     // The node closes its connection when the endpoint has moved or its host is lost.
@@ -43,4 +61,14 @@ pub async fn serve(proxy: Arc<Proxy>, node: Transport) -> io::Result<()> {
         None => copy::carry(&mut client, &mut *server, &(), end).await,
     }
     Ok(())
+}
+
+/// Declines encryption first, because libpq shows no error that comes in place of that answer.
+async fn refuse(mut client: Socket, refusal: &Refusal) -> io::Result<()> {
+    while let Ok(Packet::Tls | Packet::GssEncryption) =
+        Packet::parse(&messages::read_body(&mut client, STARTUP_LEN_MAX).await?)
+    {
+        messages::send(&mut client, b"N").await?;
+    }
+    messages::send(&mut client, &messages::fatal(refusal)).await
 }

@@ -22,7 +22,7 @@ use wire::proxy::{Refusal, route_to};
 
 use crate::home::{self, Found, Login, Lookup, Watch};
 use crate::parsers::startup::CancelKey;
-use crate::places::Place;
+use crate::places::{CROSSING_SESSION_FILES, OWN_PORTS, Place};
 use crate::shared::Proxy;
 use crate::{copy, messages, sessions};
 
@@ -145,7 +145,7 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
     };
     let beginning = async {
         Ok::<_, Refusal>((
-            Place::take(&proxy, &login.project)?,
+            Place::take(&proxy, &login.project, CROSSING_SESSION_FILES)?,
             home::log_in(&proxy, &login).await?,
         ))
     };
@@ -165,8 +165,12 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
 
 /// Serves a client that has called the own port of the endpoint `id` on another node.
 async fn carry_unchanged(proxy: &Arc<Proxy>, caller: &mut impl Stream, id: &str) -> io::Result<()> {
-    let opening =
-        async { Ok::<_, Refusal>((Place::at_own_port(proxy)?, home::connect(proxy, id).await?)) };
+    let opening = async {
+        Ok::<_, Refusal>((
+            Place::take(proxy, OWN_PORTS, CROSSING_SESSION_FILES)?,
+            home::connect(proxy, id).await?,
+        ))
+    };
     let opened = Box::pin(opening).await;
     send(caller, &opened.as_ref().map(drop)).await?;
     if let Ok((_place, (mut server, lease))) = opened {

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use wire::proxy::Refusal;
 
 use crate::limits::Group;
-use crate::shared::Proxy;
+use crate::shared::{Proxy, Share};
 
 /// `too_many_connections`
 pub const TOO_MANY: &str = "53300";
@@ -64,39 +64,51 @@ impl Drop for Waiting<'_> {
     }
 }
 
+/// The file descriptors of a session: the client's and the server's.
+pub const SESSION_FILES: u64 = 2;
+/// If one of the two is another proxy, its `RouteGuard` has two more.
+pub const CROSSING_SESSION_FILES: u64 = SESSION_FILES + 2;
+/// The clients of all own ports share their places as one project does.
+pub const OWN_PORTS: &str = "own ports";
+
 /// A session of a project, until this is dropped.
 pub struct Place {
     proxy: Arc<Proxy>,
     project: String,
+    files: u64,
 }
 
 impl Place {
-    /// For a client of an own port. Such clients share their places as a project does.
-    pub fn at_own_port(proxy: &Arc<Proxy>) -> Result<Place, Refusal> {
-        Place::take(proxy, "own ports")
-    }
-
-    /// A project may take three times as many places as are free, so some stay for the others.
-    pub fn take(proxy: &Arc<Proxy>, project: &str) -> Result<Place, Refusal> {
-        let mut clients = proxy.clients.lock();
-        let free = proxy.clients_max.saturating_sub(clients.values().sum());
-        let own = clients.get(project).copied().unwrap_or_default();
-        if own / 3 >= free {
-            let message =
-                format!("this proxy takes no more than {own} clients of this project now");
-            return Err(Refusal::new(TOO_MANY, message));
+    /// A project may take three times as many `files` as are free, so some stay for the others.
+    pub fn take(proxy: &Arc<Proxy>, project: &str, files: u64) -> Result<Place, Refusal> {
+        let mut shares = proxy.clients.lock();
+        let free =
+            proxy.client_files_max.saturating_sub(shares.values().map(|one| one.files).sum());
+        let own = shares.get(project).copied().unwrap_or_default();
+        if own.files / 3 >= free {
+            let message = format!(
+                "this proxy takes no more than {} clients of this project now",
+                own.clients
+            );
+            return Err(
+                Refusal::new(TOO_MANY, message).with_hint("Raise its node's limit on open files")
+            );
         }
 
-        clients.insert(project.to_owned(), own + 1);
-        Ok(Place { proxy: proxy.clone(), project: project.to_owned() })
+        shares.insert(
+            project.to_owned(),
+            Share { clients: own.clients + 1, files: own.files + files },
+        );
+        Ok(Place { proxy: proxy.clone(), project: project.to_owned(), files })
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut clients = self.proxy.clients.lock();
-        if let Some(others) = clients.remove(&self.project).filter(|count| *count > 1) {
-            clients.insert(self.project.clone(), others - 1);
+        let mut shares = self.proxy.clients.lock();
+        if let Some(own) = shares.remove(&self.project).filter(|own| own.clients > 1) {
+            let rest = Share { clients: own.clients - 1, files: own.files - self.files };
+            shares.insert(self.project.clone(), rest);
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::limits::WAKE_INTERVAL;
 use crate::parsers::scram::Verifier;
 use crate::parsers::startup::{CancelKey, Startup};
 use crate::peers;
-use crate::places::Place;
+use crate::places::{CROSSING_SESSION_FILES, Place, SESSION_FILES};
 use crate::sessions::{self, Session};
 use crate::shared::Proxy;
 
@@ -184,21 +184,28 @@ pub async fn find_verifier(
 
 /// Begins the session of a client that has proved its password. The log calls it `client`.
 pub async fn begin(proxy: &Arc<Proxy>, login: &Login, client: &str) -> Result<Begun, Refusal> {
-    let place = Place::take(proxy, &login.project)?;
     let open = || async {
         if let (Way::Node(node_id), _) = find_way(proxy, &login.endpoint, true).await? {
+            let place = Place::take(proxy, &login.project, CROSSING_SESSION_FILES)?;
             let (pid, stream) = peers::log_in(proxy, node_id, login).await?;
-            return Ok((pid, Vec::new(), stream, None));
+            return Ok((pid, Begun { server: stream, greeting: Vec::new(), session: None, place }));
         }
+        let place = Place::take(proxy, &login.project, SESSION_FILES)?;
         let (backend, session) = home::log_in(proxy, login).await?;
-        Ok((sessions::pid_in(backend.cancel_key), backend.greeting, backend.stream, Some(session)))
+        let begun = Begun {
+            server: backend.stream,
+            greeting: backend.greeting,
+            session: Some(session),
+            place,
+        };
+        Ok((sessions::pid_in(backend.cancel_key), begun))
     };
-    let (pid, greeting, server, session) = hold(open).await?;
+    let (pid, begun) = hold(open).await?;
 
     proxy.wakes.lock().forgive(login.address, &login.endpoint);
     proxy.counters.logins.fetch_add(1, Ordering::Relaxed);
     proxy.log.write(&format!("connected {client} project={} pid={pid}", login.project));
-    Ok(Begun { server, greeting, session, place })
+    Ok(begun)
 }
 
 /// [`home::watch`], wherever the endpoint is.

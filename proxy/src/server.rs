@@ -162,7 +162,7 @@ impl App {
 
     fn status(&self) -> Status {
         let current = self.proxy.current();
-        let all: u64 = self.proxy.clients.lock().values().sum();
+        let all: u64 = self.proxy.clients.lock().values().map(|share| share.clients).sum();
         Status {
             listen: self.ports.lock().keys().cloned().collect(),
             has_certificate: current.tls.is_some(),

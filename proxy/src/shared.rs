@@ -66,12 +66,11 @@ pub struct Proxy {
     /// Its own clients that have not logged in yet.
     pub logins: Mutex<Logins>,
     /// Those that have, and the guests, by project.
-    pub clients: Mutex<HashMap<String, u64>>,
+    pub clients: Mutex<HashMap<String, Share>>,
     /// Sessions that other proxies have brought.
     pub guests: AtomicU64,
-    /// The most clients and guests that it takes in all. Each has two file descriptors, and a fifth
-    /// of those stays for logins.
-    pub clients_max: u64,
+    /// How many file descriptors all sessions may have.
+    pub client_files_max: u64,
     /// Wakes without a login.
     pub wakes: Mutex<Wakes>,
     /// Limits the cancel requests that are under way to each other proxy.
@@ -110,7 +109,7 @@ impl Proxy {
             logins: Mutex::new(Logins::new(files)),
             clients: Mutex::default(),
             guests: AtomicU64::new(0),
-            clients_max: files / 5 * 2,
+            client_files_max: files / 5 * 4,
             wakes: Mutex::default(),
             cancel_turns: Mutex::default(),
             passwords: Passwords::default(),
@@ -125,4 +124,11 @@ impl Proxy {
     pub fn current(&self) -> Arc<Current> {
         self.current.lock().clone()
     }
+}
+
+/// What the sessions of one project take.
+#[derive(Clone, Copy, Default)]
+pub struct Share {
+    pub clients: u64,
+    pub files: u64,
 }

@@ -469,6 +469,16 @@ impl Hosts {
         self.boot_with(host, self.program.clone());
     }
 
+    /// The same, with a limit on the open files of each process.
+    pub fn boot_with_open_files(&mut self, host: usize, limit: u32) {
+        let script = self.dir(host).with_extension("sh");
+        let text =
+            format!("#!/bin/sh\nulimit -n {limit}\nexec '{}' \"$@\"\n", self.program.display());
+        std::fs::write(&script, text).expect("a file");
+        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("a mode");
+        self.boot_with(host, script);
+    }
+
     /// The same, with another build of Varve.
     pub fn boot_with(&mut self, host: usize, program: PathBuf) {
         self.boot_in(host, program, &[]);

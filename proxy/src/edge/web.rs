@@ -24,7 +24,7 @@ use super::handshake::Client;
 use super::{CLIENT_TIMEOUT, Stop};
 use crate::parsers::endpoint_name;
 use crate::parsers::startup::violation;
-use crate::places::{Place, Waiting};
+use crate::places::{Place, SESSION_FILES, Waiting};
 use crate::reach::Origin;
 use crate::shared::Proxy;
 use crate::sql::{self, Failure, Pools};
@@ -107,7 +107,7 @@ impl Connection<'_> {
     /// The client has shown a password of `project`.
     fn admit(&self, project: &str) -> Result<(), Refusal> {
         if self.place.get().is_none() {
-            let _ = self.place.set(Place::take(self.proxy, project)?);
+            let _ = self.place.set(Place::take(self.proxy, project, SESSION_FILES)?);
             self.waiting.leave();
         }
         Ok(())

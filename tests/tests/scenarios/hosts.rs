@@ -218,6 +218,27 @@ fn an_own_port_answers_no_query_while_the_primary_may_have_a_successor() {
     });
 }
 
+/// Hazard H-V11.
+#[test]
+fn an_own_port_refuses_clients_before_its_proxy_runs_out_of_files() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_with_folder(3);
+        let edge = others(&hosts, hosts.host_of("endpoint-main"))[0];
+        hosts.kill(edge);
+        hosts.boot_with_open_files(edge, 256);
+        hosts.commit_through(edge).await;
+
+        let mut sessions = Vec::new();
+        while let Ok(session) = Cluster::connect(&hosts.url(edge)).await {
+            sessions.push(session);
+        }
+        let psql = harness::postgres_dir().join("bin/psql");
+        let refused = std::process::Command::new(psql).arg(hosts.url(edge)).output().unwrap();
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("takes no more"), "{refused:?}");
+        await_no_problems(&hosts);
+    });
+}
+
 /// Hazards H-N9, H-N10, H-N13 and H-N19.
 #[test]
 fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
