@@ -72,7 +72,7 @@ enum Command {
     Export(cli::operations::export::Export),
     /// Make a new project from a branch, on a later major of Postgres.
     Upgrade(cli::operations::upgrade::Upgrade),
-    /// List, wait for and cancel upgrades, exports, and imports of files and dumps.
+    /// List, wait for and cancel imports, exports and upgrades.
     #[command(subcommand)]
     Operation(cli::operations::Operation),
     /// Make, list, restore and delete branches.

@@ -90,7 +90,7 @@ pub struct Assignment {
 }
 
 /// An operation as the API shows it.
-pub fn describe(state: &SharedState, operation: &Operation) -> OperationInfo {
+fn describe(state: &SharedState, operation: &Operation) -> OperationInfo {
     let Operation { id, kind, subject, steps, result, failure, .. } = operation.clone();
     let node_id = if state.node.is_standalone() { None } else { operation.node_id };
     OperationInfo {
@@ -174,12 +174,11 @@ pub async fn begin(
 }
 
 /// The operations that are running, and the last ones that have ended.
-pub async fn list(state: &SharedState) -> Result<Vec<OperationInfo>, ApiError> {
-    let catalog = state.catalog.get().await?;
+pub fn list(state: &SharedState, catalog: &Catalog) -> Vec<OperationInfo> {
     let mut all = catalog.operations.clone();
-    all.extend(server_copy::unfinished(state, &catalog));
+    all.extend(server_copy::unfinished(state, catalog));
     all.sort_by_key(|one| one.created_at);
-    Ok(all.iter().map(|one| describe(state, one)).collect())
+    all.iter().map(|one| describe(state, one)).collect()
 }
 
 /// The operation `id`.

@@ -491,20 +491,21 @@ pub async fn change(
 /// Closes a project, and returns once its endpoints have stopped. Its data stays for a week, unless
 /// it is to go `now`. Deleting a deleted project again does not change that time.
 pub async fn delete(state: &SharedState, name: &str, now: bool) -> Result<ProjectInfo, ApiError> {
-    delete_if(state, name, now, |_| Ok(())).await
+    delete_with(state, name, now, |_, _| Ok(())).await
 }
 
-/// The same, if the catalog that is changed passes `check`.
-pub(crate) async fn delete_if(
+/// The same. Each change of the catalog begins with `also`, which gets the warnings so far and may
+/// refuse it.
+pub(crate) async fn delete_with(
     state: &SharedState,
     name: &str,
     now: bool,
-    check: impl Fn(&Catalog) -> Result<(), CatalogError> + Sync,
+    also: impl Fn(&mut Catalog, &[String]) -> Result<(), CatalogError> + Sync,
 ) -> Result<ProjectInfo, ApiError> {
     let changing = state.locks.project(name).await;
     let source = state.catalog.get().await?.import_of(name).and_then(|own| own.source.clone());
-    let close = |catalog: &mut Catalog, purges: bool| {
-        check(catalog)?;
+    let close = |catalog: &mut Catalog, purges: bool, warnings: &[String]| {
+        also(catalog, warnings)?;
         if catalog.projects.get(name).is_none_or(|project| project.deleted_at.is_none()) {
             catalog.delete_project(name, Timestamp::now(), from_now(RECOVERY_SECONDS))?;
         }
@@ -515,7 +516,8 @@ pub(crate) async fn delete_if(
     };
     // A purge forgets the source, so it waits until the slot there is dropped.
     let purges = now && source.is_none();
-    let (mut deleted, catalog) = state.catalog.update(|catalog| close(catalog, purges)).await?;
+    let (mut deleted, catalog) =
+        state.catalog.update(|catalog| close(catalog, purges, &[])).await?;
     catalog.main_of(name).inspect(|main| expiry::note(state, main));
 
     for branch in catalog.live_branches_of(name) {
@@ -526,7 +528,7 @@ pub(crate) async fn delete_if(
     if let Some(source) = source {
         let mut warnings = followed::drop_slot(state, &source).await;
         if now {
-            deleted = state.catalog.update(|catalog| close(catalog, true)).await?.0;
+            deleted = state.catalog.update(|catalog| close(catalog, true, &warnings)).await?.0;
         } else {
             let lost = "the source keeps no more WAL for it, so a recovery may not go on following";
             warnings.push(lost.into());

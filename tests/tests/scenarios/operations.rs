@@ -119,17 +119,17 @@ fn the_copy_of_a_server_can_be_cancelled_until_it_has_succeeded() {
     let begin = |rate| {
         let options = ["--project", "prod", "--follow", "--no-wait", "--max-rate", rate];
         cluster.varve(&[&["import", &source.url()][..], &options].concat());
-        cluster.json(&["operation", "list"])[0]["id"].as_str().unwrap().to_owned()
+        cluster.json(&["status"])["operations"][0]["id"].as_str().unwrap().to_owned()
     };
 
     let slow = begin("100kB");
     source.await_answer(slots, "1");
     assert_eq!(cluster.json(&["operation", "cancel", &slow])["state"], "cancelled");
     source.await_answer(slots, "0");
-    eventually("its name is free", || cluster.json(&["operation", "list"]) == json!([]));
+    eventually("its name is free", || !cluster.varve(&["project", "list"]).contains("prod"));
 
     let fast = begin("8MB");
-    assert!(cluster.refused(&["operation", "cancel", &slow]).1.contains("no operation"));
+    assert_eq!(cluster.json(&["operation", "cancel", &slow])["state"], "cancelled");
     assert_eq!(cluster.json(&["operation", "wait", &fast])["state"], "done");
     assert_eq!(cluster.json(&["operation", "cancel", &fast])["state"], "done");
     assert_eq!(cluster.sql("prod:main", ROWS), "1");

@@ -22,7 +22,7 @@ pub struct OutputQuery {
 /// The operations that are running, and the last ones that have ended.
 #[utoipa::path(get, path = "/v1/operations", responses((status = 200, body = Vec<OperationInfo>)))]
 pub async fn list_operations(_: Admin, State(state): Shared) -> Answer<Vec<OperationInfo>> {
-    operations::list(&state).await.map(Json)
+    Ok(Json(operations::list(&state, &*state.catalog.get().await?)))
 }
 
 /// Begins an operation. If the same one is running already, answers with that.

@@ -135,7 +135,12 @@ pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
     let advice = match state.node.address_of(source) {
         _ if !source.has_lasting_slot => Vec::new(),
         Ok(address) => slot::drop_everywhere(&address, &source.slot).await,
-        Err(_) => vec![slot::how_to_drop(&source.name, &source.slot)],
+        Err(_) => vec![
+            slot::how_to_drop(&source.name, &source.slot),
+            "if this cluster was restored, the original one has a slot with another name there: \
+             pg_replication_slots lists it"
+                .into(),
+        ],
     };
     // The answer is lost if the control plane dies.
     advice.iter().for_each(|advice| tracing::warn!("{advice}"));

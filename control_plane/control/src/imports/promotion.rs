@@ -235,7 +235,7 @@ pub async fn leave_sources(state: &SharedState) -> Result<Vec<String>, ApiError>
         );
         let slot = source.has_lasting_slot.then(|| {
             let how = slot::how_to_drop(&source.name, &source.slot);
-            format!("once it does, and if the original cluster is gone: {how}")
+            format!("once it does or is deleted, and if the original cluster is gone: {how}")
         });
         [start].into_iter().chain(slot)
     };

@@ -1,13 +1,13 @@
 //! Shows the copy of a running server as an operation. Its follower does the work, and its steps
-//! are those of the project's import, so nothing is stored for this.
+//! are those of the project's import, so only a cancellation is stored as an operation.
 
-use catalog::operation::{Event, Failure, Operation, OperationState};
+use catalog::operation::{Failure, Operation, OperationState};
 use catalog::project::Project;
 use catalog::{Catalog, CatalogError};
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use node::supervisor::workers::Output;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::import::Progress;
 
 use super::progress;
@@ -29,6 +29,9 @@ fn progress_of(state: &SharedState, catalog: &Catalog, project: &str) -> Progres
 }
 
 fn describe(state: &SharedState, catalog: &Catalog, project: &Project) -> Option<Operation> {
+    if catalog.operation(&id_of(project)).is_ok() && project.deleted_at.is_some() {
+        return None;
+    }
     let consistent = project.import.as_ref()?.consistent;
     let Progress { has_failed, trouble, .. } = progress_of(state, catalog, &project.name);
     let (state, ended_at) = match consistent {
@@ -77,21 +80,34 @@ pub fn output(state: &SharedState, catalog: &Catalog, copy: &Operation) -> Outpu
     Output { text: String::new(), next: 0, done_bytes: copied_bytes, total_bytes }
 }
 
-/// Deletes the project of a copy that has not succeeded, which also frees the source's WAL.
-pub async fn cancel(state: &SharedState, mut copy: Operation) -> Result<Operation, ApiError> {
+/// Deletes the project of a copy that has not succeeded, which also frees the source's WAL. A crash
+/// in between leaves a deleted project, as it does in `varve project delete --now`.
+pub async fn cancel(state: &SharedState, copy: Operation) -> Result<Operation, ApiError> {
+    if matches!(copy.state, OperationState::Done | OperationState::Cancelled) {
+        return Ok(copy);
+    }
     let check = |catalog: &Catalog| match catalog.projects.get(&copy.subject) {
         Some(project) if id_of(project) == copy.id && is_copying(project) => Ok(()),
         _ => Err(CatalogError::NoOperation(copy.id.clone())),
     };
-    match projects::delete_if(state, &copy.subject, true, check).await {
-        Ok(deleted) => {
-            copy.step(Event::Cancelled, Timestamp::now());
-            copy.step(Event::CleanedUp(copy.worker), Timestamp::now());
-            Ok(Operation { result: serde_json::json!({ "warnings": deleted.warnings }), ..copy })
-        }
-        Err(error) => {
-            let present = find(state, &*state.catalog.get().await?, &copy.id);
-            present.filter(|copy| copy.state == OperationState::Done).ok_or(error)
-        }
+    let record = |catalog: &mut Catalog, warnings: &[String]| {
+        check(catalog)?;
+        catalog.operations.retain(|other| other.id != copy.id);
+        catalog.add_operation(Operation {
+            state: OperationState::Cancelled,
+            ended_at: Some(Timestamp::now()),
+            failure: None,
+            result: serde_json::json!({ "warnings": warnings }),
+            ..copy.clone()
+        });
+        Ok(())
+    };
+
+    match projects::delete_with(state, &copy.subject, true, record).await {
+        // The copy has ended meanwhile.
+        Err(error) if error.code == ErrorCode::OperationNotFound => {}
+        outcome => drop(outcome?),
     }
+    let catalog = state.catalog.get().await?;
+    find(state, &catalog, &copy.id).map_or_else(|| Ok(catalog.operation(&copy.id)?.clone()), Ok)
 }

@@ -307,7 +307,7 @@ async fn collect_with(
         _ => None,
     };
     let imports = catalog.iter().flat_map(|own| progress::under_way(state, own, project)).collect();
-    let active = catalog.iter().flat_map(|own| own.active_operations());
+    let operations = catalog.iter().flat_map(|own| operations::list(state, own));
     let (shown, outage_details) = store_outage::merge(findings.0);
     let findings = Findings(shown);
     let branches = timelines
@@ -330,7 +330,7 @@ async fn collect_with(
         sleep,
         jobs,
         imports,
-        operations: active.map(|one| operations::describe(state, one)).collect(),
+        operations: operations.filter(|one| one.ended_at.is_none()).collect(),
         timelines,
     })
 }

@@ -98,6 +98,7 @@ pub fn state_in_words(info: &OperationInfo) -> String {
         (OperationState::Failed, _) if let Some(failure) = &info.failure => {
             format!("failed: {:.80}", failure.message.lines().next().unwrap_or_default())
         }
+        (OperationState::CleaningUp, _) => "cleaning up".into(),
         (state, _) => word(state),
     }
 }

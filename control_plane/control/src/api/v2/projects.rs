@@ -163,7 +163,9 @@ pub async fn create(account: Account, Json(Request { project: fields }): Json<Re
     };
     let state = account.state.clone();
     let made = match projects::create(&state, new.clone()).await {
-        Err(error) if error.code == ErrorCode::ProjectExists => {
+        Err(error)
+            if matches!(error.code, ErrorCode::ProjectExists | ErrorCode::OperationUnderWay) =>
+        {
             new.name += &format!("-{:06x}", rand::random::<u32>() >> 8);
             projects::create(&state, new).await?
         }
