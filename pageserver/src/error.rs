@@ -75,9 +75,9 @@ impl From<StorageError> for ReadError {
             | StorageError::Fenced { .. }
             | StorageError::Unavailable(_) => Reason::Busy,
             StorageError::Corrupt(_) => {
-                return ReadError::unreadable(
-                    error.explain(format!("{error}; 'varve scrub' may repair it")),
-                );
+                return ReadError::unreadable(error.explain(format!(
+                    "{error}; put it back from a backup, unless 'varve scrub' repairs it"
+                )));
             }
             StorageError::Conflict(_) | StorageError::Invalid(_) => Reason::Invalid,
             StorageError::Foreign { .. } => Reason::Invalid,

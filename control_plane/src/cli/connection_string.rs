@@ -83,7 +83,11 @@ pub fn through_proxy(
 
 fn of_own_port(session: &Session, branch: &str, kind: EndpointKind) -> anyhow::Result<String> {
     let url = endpoint::start(session, branch, kind)?.connection_string;
-    let url = url.context("the endpoint has no address")?;
+    with_right_password(session, branch, url.context("the endpoint has no address")?)
+}
+
+/// The `url` of a branch's own port, without a password that Postgres refuses.
+pub fn with_right_password(session: &Session, branch: &str, url: String) -> anyhow::Result<String> {
     let has_password = !url.starts_with("postgresql://postgres@");
     if has_password && !session.block_on(is_password_wrong(&url)) {
         return Ok(url);
@@ -98,7 +102,8 @@ fn of_own_port(session: &Session, branch: &str, kind: EndpointKind) -> anyhow::R
     }
     if has_password {
         warn(
-            "the password that Varve generated has been changed: put the new one after 'postgres:'",
+            "the password that Varve generated does not fit: put the right one after 'postgres:', \
+             or run 'varve role reset-password postgres'",
         );
         return Ok(without_password(&url));
     }

@@ -216,7 +216,7 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
         return report("processes", Outcome::Trouble(format!("the cluster is stopped: {advice}")));
     }
     report("management API", Outcome::Trouble(format!("{error:#}")));
-    for process in processes.list() {
+    for process in processes.list().iter().filter(|one| !processes.is_stopped(&one.record.id)) {
         let failures = processes.failures(&process.record.id);
         if let Some(problem) = restarts::problem(process.running, &failures, jiff::Timestamp::now())
         {

@@ -175,6 +175,9 @@ pub enum NotRunning {
     /// On one machine.
     #[error("the cluster in {0} is not running: start it with 'varve up'")]
     Cluster(String),
+    /// On one machine, whose other processes run.
+    #[error("the control plane in {0} is not running: start it with 'varve up'")]
+    ControlPlane(String),
     /// On one of several hosts.
     #[error(
         "the node '{0}' is not running: start it with 'varve node --config FILE', or use another \
@@ -237,10 +240,13 @@ impl Session {
             let is_watched = processes.list().iter().any(|process| process.running);
             if is_late || processes.is_stopped(CONTROL_PLANE) || !is_watched {
                 // 'varve up' tells why it does not start.
-                let node = session.cluster()?.settings.node.clone().map(NotRunning::Node);
-                return Err(node
-                    .unwrap_or_else(|| NotRunning::Cluster(options.dir.display().to_string()))
-                    .into());
+                let dir = options.dir.display().to_string();
+                return Err(match session.cluster()?.settings.node.clone() {
+                    Some(name) => NotRunning::Node(name),
+                    None if is_watched => NotRunning::ControlPlane(dir),
+                    None => NotRunning::Cluster(dir),
+                }
+                .into());
             }
 
             std::thread::sleep(Duration::from_millis(20));

@@ -97,7 +97,8 @@ pub fn run(
     let cluster = Cluster::adopt_edits(&options.dir)?;
     ensure!(
         marker.exists() && cluster.settings.object_store == url,
-        "there is a cluster in {} already: name another --dir to restore into",
+        "there is a cluster in {} already: 'varve up' starts it. To restore another one, name \
+         another --dir",
         options.dir.display()
     );
 
@@ -256,6 +257,11 @@ pub struct Restored {
 }
 
 impl Restored {
+    /// Whether the first project's `main` is back.
+    pub fn has_main(&self) -> bool {
+        self.branches.iter().any(|restored| restored.branch == MAIN)
+    }
+
     /// Waits for all projects but the first.
     pub fn await_others(&mut self, options: &Options) -> anyhow::Result<()> {
         let session = Session::connect(options)?;

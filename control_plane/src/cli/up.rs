@@ -29,6 +29,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use types::{Major, TenantId};
 use wire::problems::ProblemCode;
 
+use crate::cli::connection_string::with_right_password;
 use crate::cli::down::Down;
 use crate::cli::restore::{self, RestoredBranch};
 use crate::cli::{Options, Session, confirm, doctor, duration, print, print_json, waiting, warn};
@@ -114,6 +115,18 @@ pub struct Ready {
     restored: Option<Vec<RestoredBranch>>,
 }
 
+impl Ready {
+    fn of(cluster: &Cluster, connection_string: Option<String>) -> Ready {
+        Ready {
+            api: cluster.api_url(),
+            connection_string,
+            dir: cluster.dir.clone(),
+            listen: cluster.settings.listen.clone(),
+            restored: None,
+        }
+    }
+}
+
 impl Up {
     /// Starts the cluster, and with `--foreground` also stops it.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
@@ -147,16 +160,20 @@ impl Up {
             options.dir.display()
         );
 
-        let mut ready = self.start(options)?;
-        let Some(mut restored) = restored else { return self.print_ready(ready, options) };
+        let ready = self.start(options);
+        let Some(mut restored) = restored else { return self.print_ready(ready?, options) };
+        let ready = match ready {
+            // The damage of `main` has been named, and holds up no other project.
+            Err(_) if !restored.has_main() => Ready::of(&Cluster::open(&options.dir)?, None),
+            ready => ready?,
+        };
         if !self.no_wait {
             restored.await_others(options)?;
         }
         if !options.json {
             restore::print_branches(&restored.branches)?;
         }
-        ready.restored = Some(restored.branches);
-        self.print_ready(ready, options)?;
+        self.print_ready(Ready { restored: Some(restored.branches), ..ready }, options)?;
         ensure!(
             restored.failures == 0 || self.foreground,
             "the cluster serves, but not all branches are back: 'varve status' names the others"
@@ -252,14 +269,13 @@ impl Up {
         spinner.finish_and_clear();
         let _ = std::fs::remove_file(options.dir.join(MOVING_FILE));
 
-        let Cluster { dir, .. } = session.cluster()?.clone();
-        Ok(Ready {
-            api: session.cluster()?.api_url(),
-            connection_string: main.connection_string,
-            dir,
-            listen: session.cluster()?.settings.listen.clone(),
-            restored: None,
-        })
+        let url = match main.connection_string {
+            Some(url) if !is_new && !self.foreground => {
+                Some(with_right_password(&session, MAIN, url)?)
+            }
+            url => url,
+        };
+        Ok(Ready::of(session.cluster()?, url))
     }
 
     /// Puts `--listen` into the settings, where the node finds it.

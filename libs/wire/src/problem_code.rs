@@ -268,8 +268,8 @@ problem_codes! {
 
     "Branches and endpoints" {
         BranchIncomplete = "branch-incomplete":
-            "a new branch's storage is not complete; Varve keeps retrying",
-            "start what is down, or delete the branch";
+            "a branch's storage is not complete, or not recovered; Varve keeps retrying",
+            "start what is down, put back what is damaged, or delete the branch";
         HistoryPending = "history-pending":
             "the pageserver does not have a branch's new retention period yet",
             "run `varve up`, or on several hosts start the nodes that are down";

@@ -66,7 +66,7 @@ impl HasCause for StorageError {
             StorageError::Corrupt(what) => Some(Box::new(Cause {
                 code: DAMAGED.into(),
                 message: what.clone(),
-                hint: "'varve scrub' may repair it".into(),
+                hint: "put it back from a backup, unless 'varve scrub' repairs it".into(),
             })),
             _ => None,
         }

@@ -1,7 +1,7 @@
 //! Safekeepers whose disks returned to an earlier state
 //! (`docs/internals/rfcs/0005-registration.md`), also while the object store is unreachable.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use harness::{Cluster, Ledger, eventually};
 
@@ -255,6 +255,63 @@ fn a_branch_whose_branch_point_is_lost_does_not_read_its_parents_future() {
     eventually("the lost timelines are deleted", || cluster.problems() == "[]");
 }
 
+/// Copies a cluster's store, and damages the newest manifests of the timelines `ids` there. Returns
+/// their files with their intact bytes.
+fn copy_with_damage<const N: usize>(
+    lost: Cluster,
+    store: &Path,
+    ids: [serde_json::Value; N],
+) -> [(PathBuf, Vec<u8>); N] {
+    lost.varve(&["down"]);
+    copy(&lost.dir.join("objects"), store);
+    drop(lost);
+    let tenant = std::fs::read_dir(store)
+        .expect("a store")
+        .flatten()
+        .find(|one| one.path().join("wal").exists());
+    let timelines = tenant.expect("a tenant").path().join("timelines");
+    ids.map(|id| {
+        let all = std::fs::read_dir(timelines.join(id.as_str().expect("an id")).join("manifests"));
+        let newest =
+            all.expect("a folder").flatten().map(|one| one.path()).min().expect("a manifest");
+        let intact = std::fs::read(&newest).expect("its bytes");
+        std::fs::write(&newest, "damaged").expect("a write");
+        (newest, intact)
+    })
+}
+
+#[test]
+fn a_restore_serves_the_other_projects_if_the_first_is_damaged() {
+    let lost = Cluster::start(&[]);
+    lost.varve(&["project", "create", "sound"]);
+    lost.sql("sound:main", "CREATE TABLE t AS SELECT 7");
+    let id = lost.json(&["branch", "list"])[0]["timeline_id"].clone();
+    let scratch = tempfile::tempdir().unwrap();
+    let store = scratch.path().join("store");
+    let [(manifest, intact)] = copy_with_damage(lost, &store, [id]);
+
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["down", "--delete"]);
+    cluster.expect_errors(&["damaged"]);
+    let postgres = harness::postgres_dir().display().to_string();
+    let restore = [
+        "up",
+        "--postgres-dir",
+        &postgres,
+        "--object-store",
+        store.to_str().unwrap(),
+        "--restore",
+        "--force",
+    ];
+    let said = cluster.refused(&restore).1;
+    assert!(said.contains("the cluster serves"), "{said}");
+    assert_eq!(cluster.sql("sound:main", "TABLE t"), "7");
+
+    std::fs::write(&manifest, intact).unwrap();
+    eventually("it is recovered by itself", || cluster.problems() == "[]");
+    assert!(cluster.varve(&["up"]).contains("postgres:@"), "it has kept its old password");
+}
+
 #[test]
 fn a_damaged_project_holds_up_no_other_after_a_restore() {
     let lost = Cluster::start(&[]);
@@ -269,21 +326,9 @@ fn a_damaged_project_holds_up_no_other_after_a_restore() {
         lost.varve(&["branch", "create", branch, "--from", parent, "--project", "hopeless"]);
         lost.sql(&format!("hopeless:{branch}"), "DELETE FROM t");
     }
-    lost.varve(&["down"]);
     let scratch = tempfile::tempdir().unwrap();
     let store = scratch.path().join("store");
-    copy(&lost.dir.join("objects"), &store);
-    drop(lost);
-    let tenant =
-        std::fs::read_dir(&store).unwrap().flatten().find(|one| one.path().join("wal").exists());
-    let timelines = tenant.unwrap().path().join("timelines");
-    let [(manifest, intact), _] = ids.map(|id| {
-        let all = std::fs::read_dir(timelines.join(id.as_str().unwrap()).join("manifests"));
-        let newest = all.unwrap().flatten().map(|one| one.path()).min().unwrap();
-        let intact = std::fs::read(&newest).unwrap();
-        std::fs::write(&newest, "damaged").unwrap();
-        (newest, intact)
-    });
+    let [(manifest, intact), _] = copy_with_damage(lost, &store, ids);
 
     let cluster = Cluster::start(&[
         "--object-store",

@@ -12,7 +12,7 @@ use pageserver::mirror;
 use parking_lot::Mutex;
 use planner::decisions::placement::{Placer, Subject};
 use planner::observed::view::View;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use types::{PageserverId, TimelineId};
 
 use crate::shared::state::SharedState;
@@ -22,6 +22,8 @@ use crate::supervisor::pages;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between readings of the manifests. The pageserver uploads about as often.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
+/// A longer round would count as one that hangs.
+const ROUND_MAX: Duration = Duration::from_secs(300);
 
 /// The copies for a pageserver that runs elsewhere, as a part of this node's budget.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,9 +63,14 @@ async fn follow(state: &SharedState, id: PageserverId, copies: &AllCopies) {
 async fn keep_copying(state: &SharedState, id: PageserverId, dir: &Path, copies: &AllCopies) {
     let name = pageserver_id(id);
     let mut updated: Option<(Instant, Vec<TimelineId>)> = None;
-    let mut job = state.jobs.add(&format!("copy layers ahead for {name}"), POLL_INTERVAL);
+    // Its failures are listed, but are no problem: nothing requires the copies.
+    let mut job = state
+        .jobs
+        .add(&format!("copy layers ahead for {name}"), POLL_INTERVAL)
+        .tolerating(Duration::MAX);
+    let mut outcome = Ok(());
     loop {
-        job.pause().await;
+        job.round(std::future::ready(outcome.clone())).await;
         if state.processes.is_running(&name) {
             continue;
         }
@@ -77,7 +84,10 @@ async fn keep_copying(state: &SharedState, id: PageserverId, dir: &Path, copies:
             (copies.bytes, copies.is_next) = (bytes, wanted.is_some());
         }
 
-        let (Some((timelines, sleepers)), Some(share)) = (wanted, share) else { continue };
+        let (Some((timelines, sleepers)), Some(share)) = (wanted, share) else {
+            outcome = Ok(());
+            continue;
+        };
         let view = state.node.view();
         let is_leaving = |owner| view.has_pageserver_to_drain(owner);
         let is_fresh = |(at, known): &(Instant, Vec<_>)| {
@@ -89,11 +99,9 @@ async fn keep_copying(state: &SharedState, id: PageserverId, dir: &Path, copies:
             continue;
         }
         let tenant_id = state.cluster.settings.tenant_id;
-        if let Err(error) =
-            mirror::update(&state.bucket, tenant_id, &timelines, &sleepers, dir, share).await
-        {
-            tracing::debug!(%error, "layers were not copied ahead");
-        }
+        // What was copied stays, and the next round goes on from there.
+        let copying = mirror::update(&state.bucket, tenant_id, &timelines, &sleepers, dir, share);
+        outcome = timeout(ROUND_MAX, copying).await.unwrap_or(Ok(()));
         updated = Some((Instant::now(), timelines));
     }
 }
