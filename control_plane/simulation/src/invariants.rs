@@ -547,7 +547,7 @@ impl World {
     }
 
     /// Whether an endpoint does without its extension, because it has lately failed on each host of
-    /// `group` that has it. Those get their next chance only after a backoff.
+    /// `group` that has it and reaches its pages. Those get their next chance only after a backoff.
     fn waits_for_extension(&self, branch: &Branch, kind: EndpointKind, group: &[NodeId]) -> bool {
         let work = Subject::Endpoint(branch, kind).work();
         let is_avoided = |id: &NodeId| {
@@ -561,7 +561,10 @@ impl World {
             can_compute(&self.hosts[id])
                 && self.roster.node(**id).is_some_and(|node| node.is(NodeRole::Compute))
         };
-        self.is_running(branch, kind) && group.iter().filter(could_serve).all(is_avoided)
+        let hosts = || group.iter().filter(could_serve);
+        self.is_running(branch, kind)
+            && hosts().any(is_avoided)
+            && hosts().all(|id| is_avoided(id) || !self.has_pages(*id, branch))
     }
 
     /// The nodes that believe that they are in control, and can act on that.

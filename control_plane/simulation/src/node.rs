@@ -67,6 +67,8 @@ impl World {
             sleepers: BTreeSet::new(),
             read_ends_at: None,
         });
+        // A new process of a node tries each of its placements once more.
+        self.ledger.fenced_starts.clear();
     }
 
     /// Lets a node ask all others for their reports.

@@ -59,6 +59,15 @@ fn simulated_clusters_keep_all_invariants() {
     assert!(found.is_empty(), "VARVE_SEED replays these: {found:?}");
 }
 
+/// Each of these has shown a fault of the planner that an ordinary run is too short to find. They
+/// mean that for as long as the simulation draws the same numbers.
+#[test]
+fn rare_worlds_keep_all_invariants() {
+    for seed in [5518, 119_814, 146_552, 333_279, 473_766, 495_060] {
+        assert_eq!(simulate(seed, None).violations, [], "world {seed}");
+    }
+}
+
 /// A world that has shown a rare flaw. It is tried first, which saves the search as long as the
 /// simulation draws the same numbers.
 fn known_seed(flaw: Flaw) -> Option<u64> {

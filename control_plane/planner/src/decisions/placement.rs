@@ -356,9 +356,11 @@ impl<'a> Placer<'a> {
         let is_better =
             |id: &NodeId| self.objections(subject, *id).into_iter().max() < Some(reason);
         let better = self.hosts_for_endpoints().map(|node| node.node_id).filter(is_better);
+        // One that waits for its recovery may do so for long, and has its old place.
+        let unrecovered = self.view.wanted_endpoints().filter(|(other, _)| other.awaits_recovery());
         self.is_exempt_from_capacity(branch, kind)
             || better.map(|id| self.room(id)).fold(0, usize::saturating_add)
-                > self.unplaced.values().sum()
+                > self.unplaced.values().sum::<usize>().saturating_sub(unrecovered.count())
     }
 
     /// What to tell people if no other node takes `subject` for lack of room.

@@ -72,7 +72,7 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now, p
     let is_outdated = next != wanted
         && !view.roster.is_standalone()
         && waiting(catalog, storage, now, 2 * JOINT_TIMEOUT)
-            .any(|(_, missing)| missing == NotYet::OldMajority);
+            .any(|(_, missing)| missing == NotYet::OldMajority || !silent.is_empty());
     let take_back = |why: String, plan: &mut Plan| {
         let action = Action::Catalog(CatalogChange::AbortQuorumChange(quorum.clone()));
         plan.act(action, "", "take back the change of the quorum".into(), why);

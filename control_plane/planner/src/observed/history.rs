@@ -329,7 +329,10 @@ fn conditions(view: &View) -> Vec<Condition> {
     let unheard = view.own().unreachable.iter().filter(|id| !view.reports.contains_key(id));
     all.extend(unheard.copied().map(Condition::Unheard));
 
-    let may_be_cut = |(_, owner): &(_, NodeId)| view.has_cuts() && !view.is_lost(*owner);
+    // If nobody hears the pageserver, the first to do so again must not get the others' endpoints.
+    let may_be_cut = |(_, owner): &(_, NodeId)| {
+        view.has_cuts() && !view.is_lost(*owner) && view.reports.contains_key(owner)
+    };
     let pageservers = Vec::from_iter(view.roster.pageservers().filter(may_be_cut));
     for (id, report) in &view.reports {
         let mut note = |holds: bool, condition| all.extend(holds.then_some(condition));
