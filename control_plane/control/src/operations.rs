@@ -192,7 +192,9 @@ pub async fn get(state: &SharedState, id: &str) -> Result<OperationInfo, ApiErro
 
 /// Asks the operation `id` to end.
 pub async fn cancel(state: &SharedState, id: &str) -> Result<OperationInfo, ApiError> {
-    let operation = match server_copy::find(state, &*state.catalog.get().await?, id) {
+    let catalog = state.catalog.get().await?;
+    let copy = server_copy::find(state, &catalog, id);
+    let operation = match copy.or_else(|| server_copy::half_cancelled(&catalog, id)) {
         Some(copy) => server_copy::cancel(state, copy).await?,
         None => step(state, id, Event::Cancelled).await?.operation,
     };

@@ -232,6 +232,7 @@ fn an_own_port_refuses_clients_before_its_proxy_runs_out_of_files() {
         while let Ok(session) = Cluster::connect(&hosts.url(edge)).await {
             sessions.push(session);
         }
+        assert!(sessions.len() > 20, "only {} got in", sessions.len());
         let psql = harness::postgres_dir().join("bin/psql");
         let refused = std::process::Command::new(psql).arg(hosts.url(edge)).output().unwrap();
         assert!(String::from_utf8_lossy(&refused.stderr).contains("takes no more"), "{refused:?}");

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use harness::source::{ROWS, Source};
+use harness::source::{ROWS, Source, send_signal};
 use harness::{Cluster, Hosts, eventually, postgres_dir};
 use serde_json::json;
 
@@ -124,6 +124,16 @@ fn the_copy_of_a_server_can_be_cancelled_until_it_has_succeeded() {
 
     let slow = begin("100kB");
     source.await_answer(slots, "1");
+    // The first cancellation dies while it waits for the source.
+    let lock = fs::read_to_string(source.path("data/postmaster.pid")).unwrap();
+    let postmaster = lock.lines().next().unwrap();
+    send_signal(postmaster, libc::SIGSTOP);
+    let mut first = cluster.command(&["operation", "cancel", &slow]).spawn().unwrap();
+    eventually("it is recorded", || cluster.varve(&["operation", "list"]).contains("cancelled"));
+    first.kill().and_then(|()| first.wait()).unwrap();
+    cluster.crash("control-plane");
+    send_signal(postmaster, libc::SIGCONT);
+    assert_eq!(source.sql(slots), "1");
     assert_eq!(cluster.json(&["operation", "cancel", &slow])["state"], "cancelled");
     source.await_answer(slots, "0");
     eventually("its name is free", || !cluster.varve(&["project", "list"]).contains("prod"));

@@ -74,6 +74,14 @@ pub fn find(state: &SharedState, catalog: &Catalog, id: &str) -> Option<Operatio
     describe(state, catalog, imported.find(|project| id_of(project) == id)?)
 }
 
+/// The copy with this id, if its cancellation has not got as far as to drop the source's slot.
+pub fn half_cancelled(catalog: &Catalog, id: &str) -> Option<Operation> {
+    let stored = catalog.operation(id).ok()?;
+    let project = catalog.projects.get(&stored.subject)?;
+    (id_of(project) == id && !catalog.is_purged(&project.name))
+        .then(|| Operation { state: OperationState::CleaningUp, ..stored.clone() })
+}
+
 /// How far a copy is.
 pub fn output(state: &SharedState, catalog: &Catalog, copy: &Operation) -> Output {
     let Progress { copied_bytes, total_bytes, .. } = progress_of(state, catalog, &copy.subject);
@@ -81,7 +89,7 @@ pub fn output(state: &SharedState, catalog: &Catalog, copy: &Operation) -> Outpu
 }
 
 /// Deletes the project of a copy that has not succeeded, which also frees the source's WAL. A crash
-/// in between leaves a deleted project, as it does in `varve project delete --now`.
+/// in between leaves a deleted project with its slot, and a repeated request finishes the work.
 pub async fn cancel(state: &SharedState, copy: Operation) -> Result<Operation, ApiError> {
     if matches!(copy.state, OperationState::Done | OperationState::Cancelled) {
         return Ok(copy);
