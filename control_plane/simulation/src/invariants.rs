@@ -436,6 +436,7 @@ impl World {
             return false;
         }
         let Some(catalog) = self.catalog.clone() else {
+            self.ledger.served_at = self.now;
             return false;
         };
         let group = self.able_majority(&catalog);
@@ -465,6 +466,9 @@ impl World {
             return is_over;
         };
 
+        // Clients are not checked while an endpoint is down, so their waits begin anew afterwards.
+        self.ledger.trapped_since.clear();
+
         // An endpoint that waits for its recovery keeps its place.
         let is_full = |host: &NodeId| {
             let placements =
@@ -472,7 +476,13 @@ impl World {
             let taken = placements.filter(|own| own.node_id.or(own.last_node_id) == Some(*host));
             self.capacity.is_some_and(|max| taken.count() >= max)
         };
-        let is_able = |id: &&NodeId| is_sound(&self.hosts[id]) && can_compute(&self.hosts[id]);
+        let is_able = |id: &&NodeId| {
+            let host = &self.hosts[id];
+            is_sound(host)
+                && host.has_extension
+                && !host.is_broken
+                && (host.has_postgres || host.has_other_major)
+        };
         if self.hosts.keys().filter(is_able).chain(&group).any(is_full) {
             self.ledger.served_at = self.now;
             return is_over;

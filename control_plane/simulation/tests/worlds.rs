@@ -63,7 +63,7 @@ fn simulated_clusters_keep_all_invariants() {
 /// mean that for as long as the simulation draws the same numbers.
 #[test]
 fn rare_worlds_keep_all_invariants() {
-    for seed in [5518, 119_814, 146_552, 333_279, 473_766, 495_060] {
+    for seed in [5518, 119_814, 146_552, 333_279, 473_766, 495_060, 809_080, 947_570, 965_876] {
         assert_eq!(simulate(seed, None).violations, [], "world {seed}");
     }
 }

@@ -199,6 +199,11 @@ fn plan_move(placer: &mut Placer<'_>, subject: Subject<'_>, plan: &mut Plan) {
     };
 
     let what = format!("move {id} from {name} to {}", view.roster.name_of(target));
+    if reason == Objection::WrongClock && placer.broken_nodes().contains(&target) {
+        let why_not = format!("{why}, but other work has just failed on the better node");
+        return plan.wait(ObstacleKind::Delay, &id, what, why_not);
+    }
+
     let objections = placer.objections(subject, origin);
     let is_mild = |objection| matches!(objection, &(Objection::Drained | Objection::FailedLately));
     if matches!(subject, Subject::Pageserver(_))
@@ -390,9 +395,7 @@ fn endpoint_to_spread<'a>(placer: &Placer<'a>) -> Option<(Subject<'a>, NodeId)> 
     let view = placer.view;
     // A script would begin again on the next node.
     let movable = view.wanted_endpoints().filter(|(branch, _)| view.script_state(branch).is_none());
-    // A host on which nothing starts stays empty, and would interrupt one endpoint after the other.
-    let mut broken = placer.history.avoided_nodes(placer.now);
-    broken.retain(|id| !view.reports.get(id).is_some_and(|report| report.has_working_endpoint()));
+    let broken = placer.broken_nodes();
     let gains = movable.filter_map(|(branch, kind)| {
         let origin = branch.placement(kind).node_id.filter(|id| view.is_able(*id))?;
         let (target, objection) = placer.choose(Subject::Endpoint(branch, kind))?;

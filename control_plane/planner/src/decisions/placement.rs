@@ -185,6 +185,15 @@ impl<'a> Placer<'a> {
         self.history.has_lasted(condition, time, self.now)
     }
 
+    /// The nodes on which work has failed lately, and on which no endpoint works. Optional moves to
+    /// them would interrupt one endpoint after the other.
+    pub fn broken_nodes(&self) -> BTreeSet<NodeId> {
+        let reports = &self.view.reports;
+        let mut broken = self.history.avoided_nodes(self.now);
+        broken.retain(|id| !reports.get(id).is_some_and(|report| report.has_working_endpoint()));
+        broken
+    }
+
     /// Whether a node acts on changes of the catalog, as far as can be told.
     pub fn follows_catalog(&self, id: NodeId) -> bool {
         let report = self.view.reports.get(&id);
@@ -462,7 +471,12 @@ impl<'a> Placer<'a> {
         note(is_fenced && !report.reaches_store, Objection::NoStore);
         note(is_unprepared && self.stays_without_store(id), Objection::NoStore);
 
-        let owner = view.roster.node_of_pageserver(pageserver);
+        // A new node has to reach the pageserver where that will be after this plan.
+        let owner = if is_present {
+            view.roster.node_of_pageserver(pageserver)
+        } else {
+            self.pageservers.get(&pageserver).copied()
+        };
         let is_cut = owner.is_some_and(|owner| view.is_cut(id, owner));
         note(is_cut && (!is_present || self.stays_cut_from(id, pageserver)), Objection::CutOff);
         note(!view.can_commit(id), Objection::NoQuorum);

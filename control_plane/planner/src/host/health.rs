@@ -38,12 +38,12 @@ pub fn is_full(disk: DiskSpace, was_full: bool) -> bool {
 /// By how many seconds this node's clock is ahead, if most nodes agree on another time.
 ///
 /// `offsets` says how far each other node's clock is ahead of this one. While no time has a
-/// majority, the `last` verdict stays.
+/// majority, the `last` verdict stays, unless no clock confirms it any more.
 pub fn clock_error(offsets: &[i64], last: Option<i64>) -> Option<i64> {
+    let agree = |one: i64, other: i64| one.abs_diff(other) <= CLOCK_TOLERANCE_SECONDS as u64;
     let all = || std::iter::once(&0).chain(offsets);
     let has_majority = |time: &&i64| {
-        let agreeing =
-            all().filter(|other| other.abs_diff(**time) <= CLOCK_TOLERANCE_SECONDS as u64);
+        let agreeing = all().filter(|other| agree(**other, **time));
         2 * agreeing.count() > offsets.len() + 1
     };
 
@@ -52,7 +52,7 @@ pub fn clock_error(offsets: &[i64], last: Option<i64>) -> Option<i64> {
         Some(0) => None,
         // Offsets jitter by a second, and each new number would be news for all nodes.
         Some(offset) => Some(last.filter(|last| last.abs_diff(-offset) <= 2).unwrap_or(-offset)),
-        None => last,
+        None => last.filter(|last| offsets.iter().any(|other| agree(*other, -last))),
     }
 }
 
@@ -88,6 +88,7 @@ mod tests {
         assert_eq!(clock_error(&[-7200, 1], Some(5000)), None);
         assert_eq!(clock_error(&[7200], None), None);
         assert_eq!(clock_error(&[7200], Some(-7200)), Some(-7200));
+        assert_eq!(clock_error(&[500], Some(-7200)), None);
         assert_eq!(clock_error(&[100, 200], None), None);
     }
 
