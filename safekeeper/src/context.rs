@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consensus::{Member, Standing};
-use prometheus::{Histogram, HistogramOpts, IntCounter};
+use parking_lot::Mutex;
+use prometheus::{Counter, Histogram, HistogramOpts, IntCounter};
 use wire::problems::Problems;
 
+use crate::fair_share::Rate;
 use crate::storage::disk;
 use crate::storage::wal_archive::WalArchive;
 
@@ -31,6 +33,8 @@ pub struct Context {
     /// Whether the object store has confirmed, since this process started, that the disk is in its
     /// newest state.
     pub is_listed: Arc<AtomicBool>,
+    /// The rate of small appends, to which bulk writes give way.
+    pub small_appends: Arc<Mutex<Rate>>,
 }
 
 impl Context {
@@ -48,6 +52,7 @@ impl Context {
             archive,
             problems: Problems::default(),
             is_listed: Arc::default(),
+            small_appends: Arc::default(),
         })
     }
 
@@ -64,6 +69,8 @@ pub struct WriteCounters {
     pub wal_bytes: IntCounter,
     /// Seconds that it took to make a group of writes durable.
     pub sync_seconds: Histogram,
+    /// The time for which bulk writes have given way.
+    pub throttled_seconds: Counter,
 }
 
 impl WriteCounters {
@@ -71,6 +78,10 @@ impl WriteCounters {
         let buckets = prometheus::exponential_buckets(0.000_05, 2.0, 16)?;
         Ok(WriteCounters {
             wal_bytes: IntCounter::new("varve_safekeeper_wal_bytes_total", "WAL written to disk")?,
+            throttled_seconds: Counter::new(
+                "varve_safekeeper_throttled_seconds_total",
+                "Time for which bulk writes have given way to other branches",
+            )?,
             sync_seconds: Histogram::with_opts(
                 HistogramOpts::new(
                     "varve_safekeeper_sync_seconds",

@@ -9,6 +9,7 @@
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
 mod config;
+mod fair_share;
 
 mod storage;
 

@@ -288,6 +288,21 @@ problem_codes! {
         LimitNotEnforced = "limit-not-enforced":
             "an endpoint runs without one of its limits, because its host cannot enforce it",
             "fix the cause that the message names and restart the endpoint, or remove the limit";
+        OwnerLacksRights = "owner-lacks-rights":
+            "an endpoint could not give its project's owner all the rights that the manual lists",
+            "fix the cause that the message names, and restart the endpoint";
+        ClientsWait = "clients-wait":
+            "in the last minute clients were refused because their endpoint had no free connection",
+            "find the cause with 'varve endpoint clients', use the pooler, or raise the limit";
+        ReplicaLags = "replica-lags":
+            "a read replica is more than 10 seconds behind, so the replicas' address leaves it out",
+            "end the queries that hold up its replay, or give it a larger size";
+        MemoryOvercommitted = "memory-overcommitted":
+            "the sizes of a node's running endpoints add up to more memory than it has",
+            "make endpoints smaller, let some sleep, or add a node and restart some";
+        WalThrottled = "wal-throttled":
+            "a safekeeper slows down one branch's bulk writes, so that others can commit",
+            "nothing: the writes get their full speed back when the other branches are idle";
         OutOfMemory = "out-of-memory":
             "in the last hour an endpoint was restarted because Postgres had reached its limit on \
              memory",

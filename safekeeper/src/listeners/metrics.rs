@@ -17,6 +17,7 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
     let context = &timelines.context;
     registry.register(Box::new(context.counters.wal_bytes.clone()))?;
     registry.register(Box::new(context.counters.sync_seconds.clone()))?;
+    registry.register(Box::new(context.counters.throttled_seconds.clone()))?;
     gauge(
         &registry,
         "varve_safekeeper_disk_free_bytes",

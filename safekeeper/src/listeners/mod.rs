@@ -12,5 +12,6 @@ mod proposer_session;
 mod replication_command;
 mod slots;
 mod stock_readers;
+mod throttle;
 mod wal_sender;
 pub mod wal_server;

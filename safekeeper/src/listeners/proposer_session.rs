@@ -26,6 +26,7 @@ use wire::proposer::{
 use wire::server::{ClientMessage, Server, Startup};
 use wire::socket::Socket;
 
+use super::throttle::Throttle;
 use crate::timeline::{Stopped, Timeline, wal_len};
 
 /// Most requests that are written and synced together. With this many, the sync is less than a
@@ -144,11 +145,12 @@ async fn in_thread(
 
 /// Answers requests until the proposer leaves.
 fn answer_all(session: &Mutex<Session>, reader: &mut Reader) -> Result<(), WireError> {
+    let mut throttle = Throttle::new(session.lock().timeline.clone());
     let mut answering = || {
         while let Some(first) = reader.wait()? {
-            if !session.lock().answer(first, reader)? {
-                break;
-            }
+            let began = Instant::now();
+            let Some(new_bytes) = session.lock().answer(first, reader)? else { break };
+            throttle.pause_after(new_bytes, began);
         }
         Ok(())
     };
@@ -206,9 +208,24 @@ impl Session {
         Ok(self.writer.flush()?)
     }
 
-    /// Carries out `first` and what has arrived behind it. Returns whether more may come.
-    fn answer(&mut self, first: ClientMessage, reader: &mut Reader) -> Result<bool, WireError> {
+    /// Answers `first` and what has arrived with it. Returns how many bytes of WAL they had that
+    /// was not committed yet, or `None` if the proposer has ended the stream.
+    fn answer(
+        &mut self,
+        first: ClientMessage,
+        reader: &mut Reader,
+    ) -> Result<Option<u64>, WireError> {
         let Group { requests, part, is_last } = self.gather(first, reader)?;
+        // A member that catches up must not be slowed down.
+        let is_new = |request: &Request| match request {
+            Request::Append { to, commit_lsn, .. } => to > commit_lsn,
+            _ => false,
+        };
+        let partial = self.partial.as_ref().map(|partial| &partial.request).zip(part.as_ref());
+        let all = requests.iter().map(|(request, wal)| (request, wal)).chain(partial);
+        let new_bytes =
+            all.filter(|(request, _)| is_new(request)).map(|(_, wal)| wal.len() as u64).sum();
+
         if !requests.is_empty() {
             let replies = self.timeline.handle(requests).map_err(stopped)?;
             self.send_replies(replies);
@@ -220,7 +237,7 @@ impl Session {
 
         let sent = self.writer.flush();
         self.timeline.wake_subscribers();
-        Ok(sent.map(|()| !is_last)?)
+        Ok(sent.map(|()| (!is_last).then_some(new_bytes))?)
     }
 
     fn tell(&mut self, news: News) -> Result<(), WireError> {
