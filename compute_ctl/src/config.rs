@@ -228,7 +228,7 @@ impl fmt::Debug for NewPassword {
 }
 
 /// A project other than the cluster's first. Its Postgres is isolated from other projects.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Project {
     /// A small number that no other project of the cluster has. The user id is derived from it.
@@ -236,6 +236,9 @@ pub struct Project {
     /// Extensions that a role can create without being a superuser.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub extensions: BTreeSet<String>,
+    /// The role that owns it, unless that is a superuser.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 /// What one Postgres may use. An absent value means no limit.
@@ -318,6 +321,11 @@ impl Config {
         Sockets::new(self.socket_dir.clone())
     }
 
+    /// The project's owner, unless that is a superuser.
+    pub fn limited_owner(&self) -> Option<&str> {
+        self.project.as_ref()?.owner.as_deref()
+    }
+
     /// The superuser that `initdb` makes.
     pub fn default_superuser() -> String {
         "postgres".into()
@@ -368,7 +376,8 @@ mod tests {
         assert!(["new_password", "project", "limits"].iter().all(|key| !text.contains(key)));
 
         config.limits.connections = Some(5);
-        config.project = Some(Project { number: 1, extensions: ["cube".into()].into() });
+        config.project =
+            Some(Project { number: 1, owner: None, extensions: ["cube".into()].into() });
         config.new_password = Some(NewPassword {
             role: "ann".into(),
             verifier: "hidden".into(),

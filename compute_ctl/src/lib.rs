@@ -37,9 +37,10 @@ mod testing;
 pub use config::{
     Config, Follow, Hydrate, Limits, NewPassword, Pageserver, Project, Script, Standby,
 };
-pub use configuration::access::{OWN_ROLE, exceeds_owner};
+pub use configuration::access::{OWN_ROLE, READER_ROLE, exceeds_owner};
 pub use configuration::locale::initdb_locale_options;
 pub use configuration::settings::{check as check_setting, lines as settings_as_lines};
+pub use endpoint::load::read as read_load;
 pub use endpoint::notes::Notes;
 pub use export::export;
 /// Whether computes can fetch pages when they need them.

@@ -101,6 +101,13 @@ enum Command {
     /// one: give that in PGPASSWORD. There, -U varve_compute logs in as a superuser. Everything
     /// after -- goes to psql as it is.
     Psql(cli::psql::Psql),
+    /// Run a command on a new branch, and delete that branch afterwards.
+    ///
+    /// The command gets DATABASE_URL and libpq's variables, with a password that opens only this
+    /// branch. Its exit code becomes that of varve.
+    Run(cli::run::Run),
+    /// Show the costliest statements, what runs now, and who blocks whom.
+    Top(cli::top::Top),
     /// Print the log of a branch's Postgres, wherever it runs.
     Logs(cli::logs::Logs),
     /// Print the end of a branch's WAL, or where it was at a time.
@@ -268,6 +275,8 @@ fn main() -> ExitCode {
         Command::Endpoint(endpoint) => endpoint.run(&options),
         Command::ConnectionString(connection_string) => connection_string.run(&options),
         Command::Psql(psql) => return cli::exit_with(psql.run(&options)),
+        Command::Run(run) => return cli::exit_with(run.run(&options)),
+        Command::Top(top) => top.run(&options),
         Command::Logs(logs) => logs.run(&options),
         Command::Lsn(lsn) => lsn.run(&options),
         Command::Page(page) => page.run(&options),

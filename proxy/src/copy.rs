@@ -41,7 +41,7 @@ pub trait Observer: Sync {
     }
 
     /// Postgres has sent something.
-    fn on_answer(&self) {}
+    fn on_answer(&self, _bytes: &[u8]) {}
 }
 
 /// For a session that another proxy observes.
@@ -147,7 +147,7 @@ pub async fn carry(
     let is_ready = AtomicBool::new(true);
     let mut step = |context: &mut Context<'_>, space: &mut [u8]| {
         let on_answer = |bytes: &[u8]| {
-            observer.on_answer();
+            observer.on_answer(bytes);
             is_ready.store(bytes[..bytes.len() - 1].ends_with(READY), Ordering::Relaxed);
             None
         };

@@ -10,14 +10,15 @@ use tokio::io::AsyncReadExt as _;
 use wire::auth::read_token;
 use wire::client::Stream;
 use wire::compute::{LoginAnswer, LoginRequest, login_checks_address};
-use wire::proxy::{Awake, PostgresAddress, Refusal, Wake};
+use wire::proxy::{Awake, Client, ClientKind, PostgresAddress, Refusal, Wake};
 
 use crate::backend::{self, Backend};
 use crate::lease::Lease;
 use crate::messages;
 use crate::parsers::scram::Keys;
 use crate::parsers::startup::{CancelKey, Startup, cancel_packet};
-use crate::sessions::{Endpoint, Session};
+use crate::queue::{Lane, TOO_MANY};
+use crate::sessions::{Endpoint, Session, pid_in};
 use crate::shared::Proxy;
 
 /// Longest that a server may take to act on a cancel request.
@@ -45,6 +46,9 @@ pub enum Found {
         verifier: Option<String>,
         /// Whether the endpoint was woken for this.
         has_woken: bool,
+        /// Whether it is a replica that is too far behind.
+        #[serde(default)]
+        lags: bool,
     },
 }
 
@@ -67,6 +71,9 @@ pub struct Login {
     /// Whether later requests from other addresses may get this session.
     #[serde(default)]
     pub is_shared: bool,
+    /// Whether it would only enlarge a pool. It then does not wait, and gives way to those who do.
+    #[serde(default)]
+    pub is_optional: bool,
 }
 
 /// Asks for a connection that tells again and again whether a role could log in.
@@ -93,24 +100,16 @@ async fn wake(
     }))
 }
 
-async fn ask_compute(
-    endpoint: &Endpoint,
-    role: &[u8],
-    pooled_database: Option<&[u8]>,
-) -> Result<LoginAnswer, Refusal> {
-    let request =
-        LoginRequest { role: hex::encode(role), pooled_database: pooled_database.map(hex::encode) };
-    endpoint.lease.compute.post("/v1/login", &request).await
-}
-
 /// Fetches a role's verifier from Postgres.
 pub async fn look_up(proxy: &Proxy, lookup: &Lookup) -> Result<Found, Refusal> {
     let how = if lookup.may_wake { Wake::Briefly } else { Wake::No };
     let Some((awake, endpoint)) = wake(proxy, &lookup.endpoint, how).await? else {
         return Ok(Found::Asleep);
     };
-    let LoginAnswer { verifier, .. } = ask_compute(&endpoint, &lookup.role, None).await?;
-    Ok(Found::Role { verifier, has_woken: awake.has_woken })
+    let request = LoginRequest { role: hex::encode(&lookup.role), pooled_database: None };
+    let LoginAnswer { verifier, lags, .. } =
+        endpoint.lease.compute.post("/v1/login", &request).await?;
+    Ok(Found::Role { verifier, has_woken: awake.has_woken, lags })
 }
 
 /// Begins a session. Nothing of the client has reached Postgres yet, so this can be repeated.
@@ -119,23 +118,59 @@ pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), 
     let (awake, endpoint) = woken.ok_or_else(|| Refusal::temporary("the endpoint sleeps"))?;
 
     let mut startup = login.startup.clone();
-    let mut pooler = None;
+    let kind = if login.is_shared { ClientKind::Http } else { ClientKind::Direct };
+    let mut lane = Lane { role: startup.user().into(), database: startup.database().into(), kind };
+    let mut address = awake.postgres;
+    let mut pooled = None;
     if login.is_pooled && !startup.is_replication() {
-        pooler = ask_compute(&endpoint, startup.user(), Some(startup.database())).await?.pooler;
+        let pool = endpoint.pool(&Lane { kind: ClientKind::Pooled, ..lane.clone() });
+        if let LoginAnswer { verifier: Some(verifier), pooler: Some(socket), .. } =
+            pool.look_up().await?
+        {
+            pool.await_room().await;
+            lane.kind = ClientKind::Pooled;
+            address = PostgresAddress::Unix(socket.into());
+            pooled = Some((pool, verifier.into()));
+        }
     }
-    if pooler.is_none() && !login.is_shared {
+    if lane.kind == ClientKind::Direct {
         startup.set(b"varve.client_address", login.address.to_string().into());
     }
 
-    let address = pooler.map_or(awake.postgres, |socket| PostgresAddress::Unix(socket.into()));
-    let stream = backend::connect(&address).await?;
-    // If that start of the endpoint still runs, its address was not another's meanwhile (hazard
-    // H-V5). A login is a read too: a role may have been locked on a successor.
-    endpoint.lease.renew().await?;
-    let backend = backend::log_in(stream, &startup, &login.keys).await?;
+    let attempt = || async {
+        let stream = backend::connect(&address).await?;
+        // If that start of the endpoint still runs, its address was not another's meanwhile
+        // (hazard H-V5). A login is a read too: a role may have been locked on a successor.
+        endpoint.lease.renew().await?;
+        backend::log_in(stream, &startup, &login.keys).await
+    };
+    let backend = if login.is_optional && endpoint.queue.has_demand() {
+        return Err(Refusal::new(TOO_MANY, "other clients wait for a connection"));
+    } else if login.is_optional || pooled.is_some() || startup.is_replication() {
+        attempt().await?
+    } else {
+        endpoint.queue.admit(&lane, attempt).await?
+    };
 
-    let session =
-        proxy.sessions.add(endpoint, backend.cancel_key, address, startup.is_replication())?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let client = Client {
+        id: pid_in(backend.cancel_key).cast_unsigned(),
+        kind: lane.kind,
+        role: text(&lane.role),
+        database: text(&lane.database),
+        application: text(startup.get(b"application_name")),
+        address: Some(login.address.to_canonical().to_string()),
+        seconds: 0,
+        state: String::new(),
+    };
+    let mut session = proxy.sessions.add(
+        endpoint,
+        backend.cancel_key,
+        address,
+        startup.is_replication(),
+        client,
+    )?;
+    session.pooled = pooled;
     Ok((backend, session))
 }
 

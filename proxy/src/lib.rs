@@ -30,6 +30,10 @@ mod copy;
 mod lease;
 mod socket;
 
+mod queue;
+
+mod pooled;
+
 mod backend;
 mod sessions;
 

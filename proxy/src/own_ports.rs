@@ -16,7 +16,8 @@ use wire::proxy::{Destination, Refusal};
 use wire::socket::Transport;
 
 use crate::parsers::startup::Packet;
-use crate::places::{CROSSING_SESSION_FILES, OWN_PORTS, Place, SESSION_FILES, TOO_MANY};
+use crate::places::{CROSSING_SESSION_FILES, OWN_PORTS, Place, SESSION_FILES};
+use crate::queue::TOO_MANY;
 use crate::shared::Proxy;
 use crate::socket::Socket;
 use crate::{copy, home, messages, peers, sessions};

@@ -23,6 +23,7 @@ use wire::proxy::{Refusal, route_to};
 use crate::home::{self, Found, Login, Lookup, Watch};
 use crate::parsers::startup::CancelKey;
 use crate::places::{CROSSING_SESSION_FILES, OWN_PORTS, Place};
+use crate::queue::WAIT_MAX;
 use crate::shared::Proxy;
 use crate::{copy, messages, sessions};
 
@@ -40,6 +41,7 @@ enum Request {
     Cancel(CancelKey),
     Watch(Watch),
     Connect(String),
+    GiveWay(String),
 }
 
 async fn send(stream: &mut impl Stream, value: &impl Serialize) -> io::Result<()> {
@@ -113,8 +115,20 @@ pub async fn cancel(proxy: &Proxy, key: CancelKey) {
     let _ = timeout(TIMEOUT, FuturesUnordered::from_iter(asked).any(is_done)).await;
 }
 
-/// Serves one connection of another proxy.
-pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
+/// Asks the other proxies to give up sessions that they keep for requests to the endpoint `id`.
+pub async fn ask_to_give_way(proxy: &Proxy, id: &str) {
+    let peers = proxy.current().settings.peers.clone();
+    let asked =
+        peers.into_iter().map(|node_id| ask::<()>(proxy, node_id, Request::GiveWay(id.into())));
+    let _ = timeout(WAIT_MAX, FuturesUnordered::from_iter(asked).count()).await;
+}
+
+/// Serves one connection of another proxy. `give_way` gives up sessions of an endpoint.
+pub async fn serve(
+    proxy: Arc<Proxy>,
+    accepted: Accepted,
+    give_way: impl FnOnce(&str),
+) -> io::Result<()> {
     let (mut caller, login) = timeout(TIMEOUT, accepted.open()).await??;
     let receiving = timeout(TIMEOUT, receive::<(String, Request)>(&mut caller));
     let Some(received) = login.unless_evicted(receiving).await else { return Ok(()) };
@@ -141,6 +155,10 @@ pub async fn serve(proxy: Arc<Proxy>, accepted: Accepted) -> io::Result<()> {
             return Ok(());
         }
         Request::Connect(id) => return carry_unchanged(&proxy, &mut caller, &id).await,
+        Request::GiveWay(id) => {
+            give_way(&id);
+            return send(&mut caller, &Ok::<(), Refusal>(())).await;
+        }
         Request::Login(login) => login,
     };
     let beginning = async {

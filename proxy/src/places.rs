@@ -9,10 +9,8 @@ use tokio_util::sync::CancellationToken;
 use wire::proxy::Refusal;
 
 use crate::limits::Group;
+use crate::queue::TOO_MANY;
 use crate::shared::{Proxy, Share};
-
-/// `too_many_connections`
-pub const TOO_MANY: &str = "53300";
 
 /// An unfinished login, until this is dropped.
 pub struct Waiting<'a> {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 use types::NodeId;
 use wire::client::Stream;
-use wire::proxy::{Home, Location, Refusal};
+use wire::proxy::{ANY_REPLICA_SUFFIX, Home, Location, Refusal};
 
 use crate::home::{self, Found, Login, Lookup, Watch};
 use crate::limits::WAKE_INTERVAL;
@@ -25,7 +25,9 @@ use crate::shared::Proxy;
 
 /// Longest that a client is held while its endpoint starts or moves. A node gives up on a start
 /// earlier, and then knows the reason.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(40);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(45);
+/// A replica that takes longer for an answer is passed over.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before the second attempt. It doubles up to the second value.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(200)];
 /// How often a client that may not wake its endpoint looks whether that is awake.
@@ -139,6 +141,48 @@ async fn find_way(proxy: &Proxy, id: &str, may_start: bool) -> Result<(Way, bool
     }
 }
 
+/// [`home::look_up`], wherever the endpoint is. Also returns whether this has started it.
+async fn look_up(
+    proxy: &Proxy,
+    id: &str,
+    role: &[u8],
+    may_wake: bool,
+) -> Result<(Found, bool), Refusal> {
+    let lookup = Lookup { endpoint: id.into(), role: role.into(), may_wake };
+    let (way, has_started) = find_way(proxy, id, may_wake).await?;
+    let found = match way {
+        Way::Here => home::look_up(proxy, &lookup).await?,
+        Way::Node(node_id) => peers::look_up(proxy, node_id, &lookup).await?,
+        Way::Asleep => Found::Asleep,
+    };
+    Ok((found, has_started))
+}
+
+/// Replaces an id that stands for any replica of a branch with that of the next one which answers
+/// and does not lag. A sleeper is as good as any, since it wakes with the newest state.
+pub async fn choose_replica(proxy: &Proxy, id: &mut String) -> Result<(), Refusal> {
+    if !id.ends_with(ANY_REPLICA_SUFFIX) {
+        return Ok(());
+    }
+    let path = format!("/v1/endpoints/{id}/replicas");
+    let choose = || async {
+        let mut refusal = Refusal::temporary("none of the branch's read replicas answers");
+        for replica in proxy.node.get::<Result<Vec<String>, Refusal>>(&path).await?? {
+            match timeout(REPLICA_TIMEOUT, look_up(proxy, &replica, b"", false)).await {
+                Ok(Ok((Found::Role { lags: true, .. }, _))) => {
+                    refusal = Refusal::new(Refusal::NOT_NOW, "all read replicas of the branch lag")
+                        .with_hint("Connect to the primary, or to one replica by its own id");
+                }
+                Ok(Ok(_)) => return Ok(replica),
+                _ => {}
+            }
+        }
+        Err(refusal)
+    };
+    *id = Box::pin(hold(choose)).await?;
+    Ok(())
+}
+
 /// The verifier against which the client has to prove its password.
 pub async fn find_verifier(
     proxy: &Proxy,
@@ -147,24 +191,14 @@ pub async fn find_verifier(
     role: &[u8],
     location: &Location,
 ) -> Result<Verifier, Refusal> {
-    let attempt = async |may_wake| {
-        let lookup = Lookup { endpoint: id.into(), role: role.into(), may_wake };
-        let (way, has_started) = find_way(proxy, id, may_wake).await?;
-        let found = match way {
-            Way::Here => home::look_up(proxy, &lookup).await?,
-            Way::Node(node_id) => peers::look_up(proxy, node_id, &lookup).await?,
-            Way::Asleep => Found::Asleep,
-        };
-        Ok((found, has_started))
-    };
-
+    let attempt = |may_wake| look_up(proxy, id, role, may_wake);
     let began = Instant::now();
     let mut is_logged = false;
     loop {
         // A login from the same address ends the delay. Further failures do not lengthen it.
         let delay = proxy.wakes.lock().delay(address, id, Instant::now());
         let may_wake = delay.is_zero() || began.elapsed() > WAKE_INTERVAL;
-        if let (Found::Role { verifier, has_woken }, has_started) =
+        if let (Found::Role { verifier, has_woken, .. }, has_started) =
             hold(|| attempt(may_wake)).await?
         {
             if has_woken || has_started {

@@ -1,6 +1,6 @@
 //! Runs a proxy: follows its node's settings, keeps its ports open, and answers its node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,16 +10,19 @@ use axum::extract::{FromRef, State};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use wire::auth::Verifier;
+use wire::compute::PooledSessions;
 use wire::direct::Side;
 use wire::http::{Admin, Json, Monitor, Path, with_errors};
 use wire::listener::Listener;
 use wire::problems::ProblemCode;
 use wire::proxy::{
-    Close, PROXY_API, PROXY_INNER, PROXY_PORTS, Script, ScriptOutcome, Settings, Status, Usage,
+    Client, Close, PROXY_API, PROXY_INNER, PROXY_PORTS, Script, ScriptOutcome, Settings, Status,
+    Usage,
 };
 use wire::routing::{get, post};
 use wire::tcp::make_relayed;
@@ -27,12 +30,15 @@ use wire::tcp::make_relayed;
 use crate::shared::{Current, Proxy};
 use crate::sql::{Pools, script};
 use crate::tls::{POSTGRES_PROTOCOL, Tls};
-use crate::{Config, edge, own_ports, peers};
+use crate::{Config, edge, own_ports, peers, pooled};
 
 /// How often the node is asked for the settings, and a port that is taken is tried again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after a connection could not be accepted, usually for lack of file descriptors.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
+/// Requests for free connections that are handled together, and the interval between two rounds.
+const DEMANDS_MAX: usize = 256;
+const DEMAND_INTERVAL: Duration = Duration::from_millis(50);
 /// Connections that the kernel holds until they are accepted.
 const BACKLOG: u32 = 4096;
 
@@ -60,7 +66,8 @@ pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, an
 }
 
 async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
-    let proxy = Arc::new(Proxy::new(config)?);
+    let (demands, demanded) = mpsc::channel(DEMANDS_MAX);
+    let proxy = Arc::new(Proxy::new(config, demands)?);
     let mut inner = Listener::bind_with(PROXY_INNER, &proxy.sockets, Some(Side::Handover)).await?;
     let mut of_ports = Listener::bind(PROXY_PORTS, &proxy.sockets).await?;
     let api = Listener::bind(PROXY_API, &proxy.sockets).await?;
@@ -73,12 +80,16 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         .route("/v1/refresh", post(refresh))
         .route("/v1/script", post(run_script))
         .route("/v1/endpoints/{id}", get(usage))
+        .route("/v1/endpoints/{id}/clients", get(clients))
+        .route("/v1/endpoints/{id}/clients/end", post(end_clients))
         .route("/v1/endpoints/{id}/close", post(close));
     let router = with_errors(routes).with_state(app.clone());
 
     let serving_peers = async {
         loop {
-            wire::task::spawn(peers::serve(proxy.clone(), inner.accept().await));
+            let pools = app.pools.clone();
+            let give_way = move |id: &str| pools.give_way(id);
+            wire::task::spawn(peers::serve(proxy.clone(), inner.accept().await, give_way));
         }
     };
     let serving_ports = async {
@@ -95,7 +106,9 @@ async fn serve(config: Config, shutdown: CancellationToken) -> anyhow::Result<()
         }
     };
     let api = wire::http_server::serve(api, router, CancellationToken::new());
-    let running = Box::pin(async { tokio::join!(serving_peers, serving_ports, following, api) });
+    let freeing = app.free_connections(demanded);
+    let running =
+        Box::pin(async { tokio::join!(serving_peers, serving_ports, following, freeing, api) });
     shutdown.run_until_cancelled(running).await;
     proxy.carriers.end();
     Ok(())
@@ -136,12 +149,31 @@ impl App {
         }
 
         proxy.problems.clear_all();
+        for id in proxy.sessions.full_endpoints() {
+            let message = format!("clients have waited in vain for a connection to {id}");
+            proxy.problems.set(ProblemCode::ClientsWait, id, message);
+        }
         for (address, error) in failures {
             let message = format!(
                 "it cannot listen on {address}: {error}. End the program that has the port, or \
                  choose another address"
             );
             proxy.problems.set(ProblemCode::PortTaken, address, message);
+        }
+    }
+
+    /// Has all pools give sessions up at the endpoints for which clients wait.
+    async fn free_connections(&self, mut demanded: mpsc::Receiver<String>) {
+        let mut ids = Vec::new();
+        while demanded.recv_many(&mut ids, DEMANDS_MAX).await > 0 {
+            for id in BTreeSet::from_iter(ids.drain(..)) {
+                let Some(endpoint) = self.proxy.sessions.find(&id) else { continue };
+                pooled::close_sessions(endpoint.lease.clone(), PooledSessions::Idle);
+                self.pools.give_way(&id);
+                let proxy = self.proxy.clone();
+                wire::task::spawn(async move { peers::ask_to_give_way(&proxy, &id).await });
+            }
+            sleep(DEMAND_INTERVAL).await;
         }
     }
 
@@ -222,6 +254,20 @@ async fn usage(_: Admin, State(app): State<App>, Path(id): Path<String>) -> Json
     Json(app.proxy.sessions.usage(&id))
 }
 
+async fn clients(_: Admin, State(app): State<App>, Path(id): Path<String>) -> Json<Vec<Client>> {
+    Json(app.proxy.sessions.find(&id).map(|endpoint| endpoint.clients()).unwrap_or_default())
+}
+
+async fn end_clients(
+    _: Admin,
+    State(app): State<App>,
+    Path(id): Path<String>,
+    axum::Json(ids): axum::Json<BTreeSet<u32>>,
+) -> Json<()> {
+    app.proxy.sessions.find(&id).inspect(|endpoint| endpoint.end_clients(&ids));
+    Json(())
+}
+
 async fn close(
     _: Admin,
     State(app): State<App>,
@@ -243,6 +289,7 @@ async fn metrics(_: Monitor, State(app): State<App>) -> String {
         ("unfinished_logins", "Clients that are logging in", unfinished),
         ("logins_total", "Sessions that have begun", read(&proxy.counters.logins)),
         ("refusals_total", "Clients that got an error instead", read(&proxy.counters.refusals)),
+        ("waits_total", "Clients that have waited for a connection", read(&proxy.sessions.waits)),
         ("wakes_total", "Endpoints that clients have woken", read(&proxy.counters.wakes)),
         ("http_requests_total", "Requests for SQL over HTTP", read(&proxy.counters.requests)),
         ("dropped_log_lines_total", "Lines that the disk did not take", read(&proxy.log.dropped)),

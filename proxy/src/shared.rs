@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use types::NodeId;
 use wire::auth::Verifier;
 use wire::problems::Problems;
@@ -94,8 +94,9 @@ pub fn threads() -> usize {
 }
 
 impl Proxy {
-    /// A proxy that has not asked its node yet.
-    pub fn new(config: Config) -> anyhow::Result<Proxy> {
+    /// A proxy that has not asked its node yet. `demands` gets the ids of endpoints whose pools are
+    /// to give sessions up.
+    pub fn new(config: Config, demands: mpsc::Sender<String>) -> anyhow::Result<Proxy> {
         let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id)?;
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Ok(Proxy {
@@ -104,7 +105,7 @@ impl Proxy {
             node: ApiClient::new("the proxy's node", NODE_API, &config),
             config,
             current: Mutex::default(),
-            sessions: Sessions::default(),
+            sessions: Sessions::new(demands),
             carriers: Carriers::start(threads())?,
             logins: Mutex::new(Logins::new(files)),
             clients: Mutex::default(),

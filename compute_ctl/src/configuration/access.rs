@@ -16,6 +16,11 @@ use crate::configuration::parameters;
 /// every project but the cluster's first, and exists there only if it was needed.
 pub const OWN_ROLE: &str = "varve_compute";
 
+/// The role with which compute_ctl reads the system catalogs where the project's owner is no
+/// superuser. The owner may end its sessions, so they keep no `DROP DATABASE` from working. Like
+/// [`OWN_ROLE`], it has no password.
+pub const READER_ROLE: &str = "varve_compute_reader";
+
 /// Makes that role, in single-user mode: one statement a line. `CREATE` fails if the role exists.
 /// In that case `ALTER` restores any attributes that were taken from it.
 pub const MAKE_OWN_ROLE: &str = "\
@@ -67,8 +72,10 @@ impl Socket {
 /// them.
 const DATABASES: [&str; 2] = ["postgres", "template1"];
 
-/// Libraries that users attach to every connection do not belong in compute_ctl's.
-const WITHOUT_LIBRARIES: &str = "-c session_preload_libraries= -c local_preload_libraries=";
+/// Libraries that users attach to every connection do not belong in compute_ctl's. Nor may
+/// `pg_stat_statements` keep its statements, since some have a role's verifier.
+const WITHOUT_LIBRARIES: &str =
+    "-c session_preload_libraries= -c local_preload_libraries= -c pg_stat_statements.track=none";
 
 /// The owner of a database may be no superuser, and can still set these for all its sessions. With
 /// `search_path`, an operator of that owner's would run with compute_ctl's rights (hazard H-P85).
@@ -91,14 +98,21 @@ pub fn configuration(superuser: &str, login: Option<&str>) -> [(String, String);
     // authentication cannot work, and that protection has to suffice.
     let method = if login.is_some() { "peer map=varve" } else { "trust" };
     let hba = format!(
-        "# Written anew at every start.\nlocal all \"{superuser}\",{OWN_ROLE} {method}\nlocal \
-         replication \"{superuser}\",{OWN_ROLE} {method}\nhost all {OWN_ROLE} all reject\nhost \
-         replication {OWN_ROLE} all reject\nlocal all all scram-sha-256\nlocal replication all \
-         scram-sha-256\nhost all all all scram-sha-256\nhost replication all all scram-sha-256\n"
+        "# Written anew at every start.\n\
+         local all \"{superuser}\",{OWN_ROLE} {method}\n\
+         local all {READER_ROLE} {method}\n\
+         local replication \"{superuser}\",{OWN_ROLE} {method}\n\
+         host all {OWN_ROLE} all reject\n\
+         host replication {OWN_ROLE} all reject\n\
+         local all all scram-sha-256\n\
+         local replication all scram-sha-256\n\
+         host all all all scram-sha-256\n\
+         host replication all all scram-sha-256\n"
     );
-
-    let ident = login
-        .map(|login| format!("varve \"{login}\" \"{superuser}\"\nvarve \"{login}\" {OWN_ROLE}\n"));
+    let ident = login.map(|login| {
+        let roles = [&format!("\"{superuser}\""), OWN_ROLE, READER_ROLE];
+        roles.map(|role| format!("varve \"{login}\" {role}\n")).concat()
+    });
     [("pg_hba.conf".into(), hba), ("pg_ident.conf".into(), ident.unwrap_or_default())]
 }
 
@@ -144,6 +158,32 @@ pub async fn connect_to_database(
     options: &str,
 ) -> Result<Client, WireError> {
     open_session_in(socket, role, database, &format!("{options} {WITHOUT_LIBRARIES}")).await
+}
+
+/// Connects to a database as a walsender, which can run SQL too. Postgres does not count that
+/// against `max_connections`. A superuser gets the further `options`.
+pub async fn connect_uncounted(
+    socket: &Socket,
+    role: &str,
+    database: &str,
+    options: &str,
+) -> Result<Client, WireError> {
+    let options = match role {
+        READER_ROLE => {
+            let own = parameters::session_options(socket.major, false);
+            format!("{own} {AGAINST_OWNERS} -c local_preload_libraries=")
+        }
+        _ => format!("{} {AGAINST_OWNERS} {WITHOUT_LIBRARIES} {options}", socket.options()),
+    };
+    let parameters = [
+        ("user", role),
+        ("database", database),
+        ("replication", "database"),
+        ("application_name", "compute_ctl"),
+        ("client_encoding", "SQL_ASCII"),
+        ("options", options.as_str()),
+    ];
+    Client::connect(&socket.address, &parameters, "").await
 }
 
 /// The options of such a session, for a program that only reads.

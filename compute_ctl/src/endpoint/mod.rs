@@ -3,6 +3,7 @@
 
 pub mod backpressure;
 pub mod cache;
+pub mod load;
 pub mod notes;
 pub mod standstill;
 pub mod status;

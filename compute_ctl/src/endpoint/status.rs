@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
 use tokio::sync::watch;
 use types::{Lsn, Term};
-use wire::compute::{State, Status, Step};
+use wire::compute::{REPLICA_LAG_MAX, State, Status, Step};
 use wire::import::Progress;
-use wire::problems::{self, Problems};
+use wire::problems::{self, Problem, ProblemCode, Problems};
 
 use crate::Config;
 use crate::endpoint::backpressure::Backpressure;
@@ -50,6 +50,8 @@ pub struct Board {
     pub has_connected: watch::Sender<bool>,
     /// Whether its mount has unlogged tables, as of the last second.
     pub has_unlogged: AtomicBool,
+    /// A replica has replayed all that was committed before this time.
+    pub current_at: Mutex<Option<Instant>>,
     /// When the last part of the start ended.
     last_step: Mutex<Instant>,
     /// What needs an operator's attention.
@@ -93,6 +95,7 @@ impl Board {
             waiting: watch::Sender::new(None),
             has_connected: watch::Sender::new(false),
             has_unlogged: AtomicBool::new(false),
+            current_at: Mutex::default(),
             last_step: Mutex::new(Instant::now()),
             problems: Problems::default(),
             cache: Arc::new(Cache::bounded(config.cache_bytes.unwrap_or(u64::MAX), share_max)),
@@ -114,11 +117,20 @@ impl Board {
         status.is_shut_out = matches!(*self.waiting.borrow(), Some(NoQuorum::Unreachable(_)));
         status.cache = (status.hydrate.as_deref() == Some("lazy")).then(|| self.cache.status());
         status.problems = self.problems.list();
+        if let Some(lag) = self.excessive_lag() {
+            let message = format!("it has not been up to date for {} seconds", lag.as_secs());
+            status.problems.push(Problem::new(ProblemCode::ReplicaLags, "", message));
+        }
         // Without a quorum, the reason says it all.
         if status.reason.is_none() {
             status.problems.extend(self.backpressure.problem());
         }
         status
+    }
+
+    /// How far a replica is behind, if that is too far.
+    pub fn excessive_lag(&self) -> Option<Duration> {
+        self.current_at.lock().map(|at| at.elapsed()).filter(|lag| *lag > REPLICA_LAG_MAX)
     }
 
     /// Changes what the management API answers.

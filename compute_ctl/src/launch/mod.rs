@@ -42,9 +42,11 @@ use crate::launch::trial::Trials;
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::owner::replace_file;
 use crate::postgres::postmaster::Postmaster;
-use crate::postgres::program;
+use crate::postgres::{program, trusted_extensions};
 use crate::replication::decoding;
 
+/// The library from which `varve top` gets the costliest statements.
+const STATEMENTS: &str = "pg_stat_statements";
 /// How often a starting Postgres is polled.
 const READY_POLL: Duration = Duration::from_millis(2);
 /// Time allowed for reading settings, loading libraries and allocating memory. Recovery comes later
@@ -321,13 +323,7 @@ impl<'a> Launch<'a> {
         {
             line.push(cron::HOLD.into());
         }
-        if (self.may_decode_early() || self.requirements.slots > 0)
-            && self.can_hold_decoding().await?
-        {
-            let libraries = effective.get(settings::SHARED_LIBRARIES).map(String::as_str);
-            let libraries = decoding::with_module(libraries);
-            line.push(format!("{}={libraries}", settings::SHARED_LIBRARIES));
-        }
+        line.extend(self.own_libraries(&effective).await?);
         if self.hold_subscriptions {
             line.extend(
                 ["max_logical_replication_workers=0", "default_transaction_read_only=on"]
@@ -374,6 +370,39 @@ impl<'a> Launch<'a> {
         self.wait_for_pid_file(postmaster, None, |text| status_line(text) == Some("ready")).await?;
         postmaster.set_ready();
         Ok(())
+    }
+
+    /// The settings that add Varve's libraries to those that the user has Postgres load.
+    async fn own_libraries(&self, effective: &Settings) -> anyhow::Result<Vec<String>> {
+        let of_user = effective.get(settings::SHARED_LIBRARIES);
+        let mut libraries = of_user.cloned();
+        let mut line = Vec::new();
+        if self.lists_statement_statistics()
+            && !of_user.is_some_and(|list| list.contains(STATEMENTS))
+        {
+            libraries = Some(match of_user.filter(|list| !list.trim().is_empty()) {
+                Some(list) => format!("{list},{STATEMENTS}"),
+                None => STATEMENTS.into(),
+            });
+            // Utility statements keep their constants, and so would show passwords.
+            let utility = format!("{STATEMENTS}.track_utility");
+            line.extend((!effective.contains_key(&utility)).then(|| format!("{utility}=off")));
+        }
+        if (self.may_decode_early() || self.requirements.slots > 0)
+            && self.can_hold_decoding().await?
+        {
+            libraries = Some(decoding::with_module(libraries.as_deref()));
+        }
+        let changed = libraries.filter(|list| Some(list) != of_user);
+        line.extend(changed.map(|list| format!("{}={list}", settings::SHARED_LIBRARIES)));
+        Ok(line)
+    }
+
+    /// Whether [`STATEMENTS`] is on the project's list, and installed.
+    fn lists_statement_statistics(&self) -> bool {
+        let has_it = |dir: std::path::PathBuf| dir.join(format!("{STATEMENTS}.control")).exists();
+        self.config.project.as_ref().is_some_and(|project| project.extensions.contains(STATEMENTS))
+            && trusted_extensions::directory(&self.config.postgres_dir).is_ok_and(has_it)
     }
 
     /// Polls `postmaster.pid` until `is_enough` accepts its content. Polling by connecting would

@@ -48,7 +48,7 @@ pub fn host_abilities(
     let confinement = Confinement {
         postgres_dir: postgres_dir.to_owned(),
         directories: vec![scratch.path().canonicalize()?],
-        project: Project { number: 0, extensions: ["plpgsql".into()].into() },
+        project: Project { number: 0, owner: None, extensions: ["plpgsql".into()].into() },
         is_cut_off: false,
         port: 0,
     };

@@ -141,7 +141,14 @@ impl Confinement {
         }
         if has(Measure::ListedExtensions) && !self.project.extensions.is_empty() {
             let names = &self.project.extensions;
-            for (path, content) in trusted_extensions::control_files(&self.postgres_dir, names)? {
+            let mut files = trusted_extensions::control_files(&self.postgres_dir, names)?;
+            // The script of PostGIS has 7 MB, which the programs beside Postgres do not need.
+            if self.project.owner.is_some()
+                && Path::new(command.get_program()).ends_with("postgres")
+            {
+                files.extend(trusted_extensions::scripts(&self.postgres_dir, names)?);
+            }
+            for (path, content) in files {
                 view.replace(&path, content)?;
             }
         }
@@ -202,7 +209,8 @@ mod tests {
         let permissions = fs::Permissions::from_mode(mode);
         let dir = tempfile::Builder::new().permissions(permissions).tempdir().unwrap();
         let mut config = crate::testing::config(dir.path());
-        config.project = Some(crate::Project { number: 3, extensions: ["cube".into()].into() });
+        config.project =
+            Some(crate::Project { number: 3, owner: None, extensions: ["cube".into()].into() });
         (Confinement::of(&config).unwrap().unwrap(), dir)
     }
 

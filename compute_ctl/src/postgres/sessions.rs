@@ -46,6 +46,29 @@ pub fn written_bytes(pid: i32) -> BTreeMap<i32, u64> {
     children.split_whitespace().filter_map(written).collect()
 }
 
+/// The milliseconds of processor time that the postmaster `pid` and all its children have taken so
+/// far, and how many of those children serve a client.
+pub fn cpu_time_and_clients(pid: i32) -> (u64, u64) {
+    const MILLIS_PER_TICK: u64 = 10;
+    let read = |path: String| {
+        String::from_utf8_lossy(&fs::read(format!("/proc/{path}")).unwrap_or_default()).into_owned()
+    };
+    // Fields 14 to 17 have the times of a process, and of its children that have ended.
+    let ticks = |pid: &str| -> u64 {
+        let stat = read(format!("{pid}/stat"));
+        let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+        fields.skip(11).take(4).filter_map(|field| field.parse::<u64>().ok()).sum()
+    };
+    let has_client = |child: &&str| {
+        let title = read(format!("{child}/cmdline"));
+        (title.contains(" [local]") || title.contains(')')) && !title.contains(": walsender ")
+    };
+
+    let children = read(format!("{pid}/task/{pid}/children"));
+    let all = ticks(&pid.to_string()) + children.split_whitespace().map(ticks).sum::<u64>();
+    (all * MILLIS_PER_TICK, children.split_whitespace().filter(has_client).count() as u64)
+}
+
 /// A title is `postgres: `, perhaps the `cluster_name` with a colon, and then the kind of process,
 /// or the user, the database and the address of a session. Users choose their names, so a title
 /// with an address is a session's, whatever it begins with.

@@ -3,10 +3,79 @@
 //! Postgres allows that for extensions whose control file says `trusted = true`, and runs their
 //! scripts as the first superuser. So a project's Postgres is shown copies with that line. The
 //! installation itself is not changed.
+//!
+//! What such a script makes belongs to that superuser. So the copies of some scripts end with the
+//! [`GRANTS`] that the database's owner needs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+/// What the owner of a database needs in order to use an extension and to restore its dump.
+/// `%1$s` is the extension's schema.
+pub const GRANTS: [(&str, &[&str]); 6] = [
+    ("dblink", &["USAGE ON FOREIGN DATA WRAPPER dblink_fdw"]),
+    ("pg_cron", &["USAGE ON SCHEMA cron"]),
+    ("pg_stat_statements", &["EXECUTE ON FUNCTION %1$s.pg_stat_statements_reset"]),
+    ("postgis", &["INSERT, UPDATE, DELETE ON %1$s.spatial_ref_sys"]),
+    (
+        "postgis_topology",
+        &[
+            "SELECT, INSERT, UPDATE, DELETE ON %1$s.topology, %1$s.layer",
+            "ALL ON SEQUENCE %1$s.topology_id_seq",
+        ],
+    ),
+    ("postgres_fdw", &["USAGE ON FOREIGN DATA WRAPPER postgres_fdw"]),
+];
+
+/// The statement that makes these `grants`, if the database has the extension. It may run with a
+/// user's schema in its `search_path`, so it names the schema of each function and operator.
+pub fn granting(extension: &str, grants: &[&str]) -> String {
+    let grants =
+        String::from_iter(grants.iter().map(|one| format!("GRANT {one} TO pg_database_owner;")));
+    format!(
+        "\n;DO $$DECLARE place pg_catalog.regnamespace; BEGIN
+             FOR place IN SELECT extnamespace FROM pg_catalog.pg_extension
+                 WHERE extname OPERATOR(pg_catalog.=) '{extension}'
+             LOOP EXECUTE pg_catalog.format('{grants}', place); END LOOP;
+         END$$;\n"
+    )
+}
+
+/// The scripts with which the creation of the extensions `names` ends, each with its [`GRANTS`].
+pub fn scripts(
+    postgres_dir: &Path,
+    names: &BTreeSet<String>,
+) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
+    let directory = directory(postgres_dir)?;
+    let mut files = Vec::new();
+    for (name, grants) in GRANTS.iter().filter(|(name, _)| names.contains(*name)) {
+        let control =
+            fs::read_to_string(directory.join(format!("{name}.control"))).unwrap_or_default();
+        let line = control.lines().find(|line| line.starts_with("default_version"));
+        let Some(version) = line.and_then(|line| line.split('\'').nth(1)) else { continue };
+
+        // Without a script for that version, Postgres installs an earlier one and updates it.
+        let mut last = vec![directory.join(format!("{name}--{version}.sql"))];
+        if !last[0].exists() {
+            let is_update = |file: &str| {
+                file.starts_with(&format!("{name}--"))
+                    && file.ends_with(&format!("--{version}.sql"))
+            };
+            let all = fs::read_dir(&directory)?.flatten();
+            last = all
+                .filter(|one| one.file_name().to_str().is_some_and(is_update))
+                .map(|one| one.path())
+                .collect();
+        }
+        for path in last {
+            let mut content = fs::read(&path)?;
+            content.extend(granting(name, grants).as_bytes());
+            files.push((path, content));
+        }
+    }
+    Ok(files)
+}
 
 /// The directory with the control files of the installation in `postgres_dir`.
 pub fn directory(postgres_dir: &Path) -> io::Result<PathBuf> {

@@ -18,7 +18,8 @@ SELECT pid, backend_type,
        pid IN (SELECT pid FROM pg_locks WHERE locktype = 'virtualxid'),
        pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory')
 FROM pg_stat_activity
-WHERE (usename = session_user AND application_name ~ '^(compute_ctl|varve_[0-9a-f]{32})$')
+WHERE (usename IN (session_user, 'varve_compute_reader')
+        AND application_name ~ '^(compute_ctl|varve_[0-9a-f]{32})$')
       IS NOT TRUE
 UNION ALL
 SELECT NULL, 'subscription', false, false FROM pg_subscription

@@ -8,15 +8,18 @@ use anyhow::{Context as _, bail};
 use pgformat::control::ControlFile;
 use tokio_util::sync::CancellationToken;
 use types::Major;
+use wire::compute::LoadSample;
 use wire::pages::Snapshot;
 use wire::task::spawn_blocking;
 
 use crate::Config;
 use crate::configuration::access::Socket;
+use crate::endpoint::load;
 use crate::endpoint::status::Board;
 use crate::files::fuse::Mounted;
 use crate::postgres::owner::Owner;
 use crate::postgres::postmaster::Postmaster;
+use crate::postgres::sessions;
 use crate::supervisor::differences;
 use crate::supervisor::running::{Postgres, Running};
 
@@ -138,6 +141,32 @@ impl Compute {
             let fetched = self.mount.as_ref().map(Mounted::pages_fetched);
             self.board.update(|status| status.pages_fetched = fetched);
             tokio::time::sleep(COUNT_INTERVAL).await;
+        }
+    }
+
+    /// Stores samples of the load, until the caller drops the future.
+    pub async fn record_load(&self) {
+        let Some(dir) = &self.config.endpoint_dir else { return pending().await };
+        let pid = self.postmaster().pid();
+        let mut cpu_before = 0;
+        loop {
+            let lsn_before = self.board.status().commit_lsn;
+            tokio::time::sleep(Duration::from_secs(LoadSample::SECONDS)).await;
+            let wal_bytes = self.board.status().commit_lsn.bytes_since(lsn_before);
+            let dir = dir.clone();
+            let sampling = spawn_blocking(move || {
+                let (cpu_millis, sessions) = sessions::cpu_time_and_clients(pid);
+                let sample = LoadSample {
+                    time: jiff::Timestamp::now().as_second().unsigned_abs(),
+                    cpu_millicores: cpu_millis.saturating_sub(cpu_before) / LoadSample::SECONDS,
+                    wal_bytes_per_second: wal_bytes / LoadSample::SECONDS,
+                    sessions,
+                };
+                // Ignore a failed write: a full or broken disk is reported elsewhere.
+                let _ = load::write(&dir, sample);
+                cpu_millis
+            });
+            cpu_before = sampling.await.unwrap_or(cpu_before);
         }
     }
 

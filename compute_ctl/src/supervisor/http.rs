@@ -13,8 +13,8 @@ use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
 use wire::cache::{CacheShare, CacheStatus, Warming};
 use wire::compute::{
-    self, Activity, Handover, HandoverRequest, LeaseRequest, LoginAnswer, LoginRequest, Status,
-    Task, WarmingRequest,
+    self, Activity, Handover, HandoverRequest, LeaseRequest, LoginAnswer, LoginRequest,
+    PooledSessions, Status, Task, WarmingRequest,
 };
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Query, common_routes,
@@ -76,7 +76,9 @@ struct StatusQuery {
 #[openapi(
     info(title = "Varve compute", description = "One Postgres on Varve's storage."),
     paths(
-        get_status, list_extensions, get_activity, look_up_login, renew_lease, put_cache, stop,
+        get_status, list_extensions, get_activity, look_up_login,
+        has_room,
+        close_pooled, renew_lease, put_cache, stop,
         hand_over, run_task, warm
     ),
     modifiers(&Conventions)
@@ -102,6 +104,8 @@ pub async fn serve(
         .route("/v1/extensions", get(list_extensions))
         .route("/v1/activity", get(get_activity))
         .route("/v1/login", post(look_up_login))
+        .route("/v1/room", get(has_room))
+        .route("/v1/pooler/close", post(close_pooled))
         .route("/v1/lease", post(renew_lease))
         .route("/v1/tasks", post(run_task))
         .route("/v1/warming", post(warm))
@@ -195,7 +199,40 @@ async fn look_up_login(
     Json(request): Json<LoginRequest>,
 ) -> Result<Json<LoginAnswer>, ApiError> {
     claims.require_proxy()?;
-    state.logins.answer(&*state.postgres()?, &request, &state.board.problems).await.map(Json)
+    let answer = state.logins.answer(&*state.postgres()?, &request, &state.board.problems).await?;
+    Ok(Json(LoginAnswer { lags: state.board.excessive_lag().is_some(), ..answer }))
+}
+
+/// For a proxy: whether Postgres has a free connection.
+#[utoipa::path(get, path = "/v1/room", responses((status = 200, body = bool)))]
+async fn has_room(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+) -> Result<Json<bool>, ApiError> {
+    claims.require_proxy()?;
+    state.logins.has_room(&*state.postgres()?).await.map(Json).map_err(unavailable)
+}
+
+/// For a proxy: has the pooler close sessions within a second. Answers at once.
+#[utoipa::path(
+    post,
+    path = "/v1/pooler/close",
+    request_body = PooledSessions,
+    responses((status = 200, body = bool))
+)]
+async fn close_pooled(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    axum::Json(which): axum::Json<PooledSessions>,
+) -> Result<Json<bool>, ApiError> {
+    claims.require_proxy()?;
+    let postgres = state.postgres()?;
+    wire::task::spawn(async move {
+        if let Err(error) = state.logins.close_pooled(&postgres, which).await {
+            tracing::warn!("cannot change the pooler's settings: {error:#}");
+        }
+    });
+    Ok(Json(true))
 }
 
 /// For a proxy: succeeds if Postgres runs, and no successor is elected within half a second.

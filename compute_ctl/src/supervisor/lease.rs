@@ -7,7 +7,7 @@
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pgformat::control::ControlFile;
 use tokio::sync::watch;
@@ -17,6 +17,7 @@ use wire::client::Client;
 use wire::task::spawn_blocking;
 
 use crate::configuration::access::{self, Socket};
+use crate::endpoint::status::Board;
 use crate::page_client::PageClient;
 use crate::postgres::local_dir::LocalDir;
 use crate::replication::slots::SLOTS_DIRECTORY;
@@ -26,18 +27,26 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one answer of Postgres, and also the delay before the next attempt. Each attempt
 /// that Postgres refuses is a line in its log.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The end of the committed WAL as a safekeeper has last told it; no row without a connection.
+const ANNOUNCED: &str =
+    "SELECT coalesce(latest_end_lsn, '0/0') FROM pg_stat_wal_receiver WHERE status = 'streaming'";
 
 /// Keeps `read_lsn` at what a replica has replayed (hazard H-S17), until the future is dropped.
 ///
 /// If compute_ctl cannot log in, the last restartpoint is used instead, which is some minutes
 /// older.
+///
+/// This also tells the `board` how far the replica is behind.
 pub async fn follow_replay(
+    board: &Board,
     read_lsn: &watch::Sender<Lsn>,
     socket: &Socket,
     role: Option<&str>,
     local: &LocalDir,
 ) {
     let advance = |replayed: Lsn| read_lsn.send_modify(|lsn| *lsn = replayed.max(*lsn));
+    *board.current_at.lock() = role.map(|_| Instant::now());
+    let mut target: Option<(Lsn, Instant)> = None;
     loop {
         if let Some(role) = role
             && let Ok(Ok(mut client)) =
@@ -46,6 +55,13 @@ pub async fn follow_replay(
         {
             while let Some(replayed) = replay_lsn(&mut client).await {
                 advance(replayed);
+                if let Some((_, at)) = target.take_if(|(lsn, _)| *lsn <= replayed) {
+                    *board.current_at.lock() = Some(at);
+                }
+                if target.is_none() {
+                    target =
+                        query_lsn(&mut client, ANNOUNCED).await.map(|lsn| (lsn, Instant::now()));
+                }
                 sleep(INTERVAL).await;
             }
         }
@@ -64,10 +80,11 @@ pub async fn follow_replay(
 
 /// How far a replica has replayed; `None` if it does not say.
 pub async fn replay_lsn(client: &mut Client) -> Option<Lsn> {
-    let rows = timeout(TIMEOUT, client.query("SELECT pg_catalog.pg_last_wal_replay_lsn()"))
-        .await
-        .ok()?
-        .ok()?;
+    query_lsn(client, "SELECT pg_catalog.pg_last_wal_replay_lsn()").await
+}
+
+async fn query_lsn(client: &mut Client, sql: &str) -> Option<Lsn> {
+    let rows = timeout(TIMEOUT, client.query(sql)).await.ok()?.ok()?;
     rows.first()?.first()?.as_deref()?.parse().ok()
 }
 

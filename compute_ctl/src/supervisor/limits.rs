@@ -52,8 +52,8 @@ pub fn name_out_of_memory(config: &Config, error: anyhow::Error) -> anyhow::Erro
         Some(limit) if cgroup::has_run_out_of_memory(&config.local_dir) => {
             Notes::of(config).keep_out_of_memory();
             error.context(format!(
-                "Postgres has reached its limit of {} MiB of memory (raise the project's \
-                 --max-memory, or lower its --max-connections or shared_buffers)",
+                "Postgres has reached its limit of {} MiB of memory (raise its size or the \
+                 project's --max-memory, or lower its --max-connections or shared_buffers)",
                 limit >> 20
             ))
         }

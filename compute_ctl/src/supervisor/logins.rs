@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Mutex;
 use wire::auth::Verifier;
 use wire::client::{Client, Row};
-use wire::compute::{LoginAnswer, LoginRequest};
+use wire::compute::{LoginAnswer, LoginRequest, PooledSessions};
 use wire::frame::put_message;
 use wire::http::{ApiError, ErrorCode};
 use wire::listener::Accepted;
@@ -23,6 +23,8 @@ use crate::supervisor::running::{Postgres, Running};
 /// Logins that follow each other closely share a session. It ends after this time, since `DROP
 /// DATABASE` and `CREATE DATABASE` may wait for it.
 const SESSION_TIME: Duration = Duration::from_secs(1);
+/// PgBouncer looks for sessions to close three times a second.
+const CLOSING_TIME: Duration = Duration::from_millis(800);
 /// Postgres cuts names to this length.
 const NAME_LEN_MAX: usize = 63;
 /// A token and two names.
@@ -38,12 +40,21 @@ SELECT rolpassword, oid,
 FROM pg_authid r
 WHERE namesend(rolname) = $1 AND (rolvaliduntil < now()) IS NOT TRUE";
 
+/// Whether a role that is no superuser would get a connection.
+const HAS_ROOM: &str = "\
+    SELECT count(*) < current_setting('max_connections')::int
+        - current_setting('superuser_reserved_connections')::int
+        - coalesce(current_setting('reserved_connections', true)::int, 0)
+    FROM pg_stat_activity WHERE backend_type = 'client backend'";
+
 /// Answers the proxies of one compute.
 #[derive(Default)]
 pub struct Logins {
-    /// One at a time, so that a flood of logins takes one of Postgres's reserved connections.
+    /// One at a time, so that a flood of logins takes only one of Postgres's processes.
     session: Arc<Mutex<Option<Client>>>,
     pooler: Mutex<Pooler>,
+    /// Held while the pooler closes sessions.
+    closing: Mutex<()>,
 }
 
 impl Logins {
@@ -61,9 +72,10 @@ impl Logins {
         })?;
 
         let Some([Some(verifier), Some(oid), may_connect]) = rows.first().map(Vec::as_slice) else {
-            return Ok(LoginAnswer { verifier: None, pooler: None });
+            return Ok(LoginAnswer { verifier: None, pooler: None, lags: false });
         };
-        let mut answer = LoginAnswer { verifier: Some(verifier.clone()), pooler: None };
+        let mut answer =
+            LoginAnswer { verifier: Some(verifier.clone()), pooler: None, lags: false };
         if database.is_none() || postgres.config.pgbouncer.is_none() {
             return Ok(answer);
         }
@@ -125,22 +137,41 @@ impl Logins {
         Ok(())
     }
 
+    /// Whether Postgres has a free connection.
+    pub async fn has_room(&self, postgres: &Postgres) -> anyhow::Result<bool> {
+        Ok(self.query(postgres, HAS_ROOM).await? == [[Some("t".to_owned())]])
+    }
+
+    /// Has the pooler close some of its sessions, unless it is doing so. This must run to its end.
+    pub async fn close_pooled(
+        &self,
+        postgres: &Postgres,
+        which: PooledSessions,
+    ) -> anyhow::Result<()> {
+        let Ok(_turn) = self.closing.try_lock() else { return Ok(()) };
+        self.pooler.lock().await.set_closing(postgres, Some(which)).await?;
+        tokio::time::sleep(CLOSING_TIME).await;
+        self.pooler.lock().await.set_closing(postgres, None).await
+    }
+
     async fn query(&self, postgres: &Postgres, sql: &str) -> anyhow::Result<Vec<Row>> {
         let mut slot = self.session.lock().await;
         // It is taken out, so that a request which is given up leaves no answer for the next one.
-        let mut client = match slot.take() {
-            Some(client) => client,
-            None => {
-                let mut client = postgres.connect().await?;
-                let session = self.session.clone();
-                client.query(PREPARE).await.context("cannot look up roles")?;
-                wire::task::spawn(async move {
-                    tokio::time::sleep(SESSION_TIME).await;
-                    session.lock().await.take();
-                });
-                client
-            }
-        };
+        // If the query fails, a user has probably terminated the session.
+        if let Some(mut client) = slot.take()
+            && let Ok(rows) = client.query(sql).await
+        {
+            *slot = Some(client);
+            return Ok(rows);
+        }
+
+        let mut client = postgres.connect_for_reading().await?;
+        let session = self.session.clone();
+        client.query(PREPARE).await.context("cannot look up roles")?;
+        wire::task::spawn(async move {
+            tokio::time::sleep(SESSION_TIME).await;
+            session.lock().await.take();
+        });
         let rows = client.query(sql).await.context("cannot look up the role")?;
         *slot = Some(client);
         Ok(rows)

@@ -23,6 +23,7 @@ mod lease;
 mod limits;
 mod logins;
 mod outcome;
+mod owner_rights;
 mod pooler;
 mod primary;
 mod replica;

@@ -14,8 +14,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use wire::client::connect_unix;
+use wire::compute::{POOLER_IDLE_TIME, PooledSessions};
 use wire::task::spawn_blocking;
 
+use crate::configuration::parameters::parse_count;
 use crate::postgres::owner::replace_file;
 use crate::postgres::program;
 use crate::supervisor::running::Postgres;
@@ -96,6 +98,18 @@ impl Pooler {
         Ok(Some(socket.display().to_string()))
     }
 
+    /// Shortens the timeouts of some of its sessions, or gives all their usual ones back.
+    pub async fn set_closing(
+        &mut self,
+        postgres: &Postgres,
+        which: Option<PooledSessions>,
+    ) -> anyhow::Result<()> {
+        let Some(pid) = self.pid() else { return Ok(()) };
+        let dir = postgres.config.local_dir.canonicalize()?.join("run");
+        write(postgres, &dir, SETTINGS_FILE, settings(postgres, which).into()).await?;
+        Ok(kill_process(pid, Signal::HUP)?)
+    }
+
     /// The id of its process, while that runs.
     fn pid(&mut self) -> Option<Pid> {
         let process = self.process.as_mut()?;
@@ -106,7 +120,7 @@ impl Pooler {
 async fn start(postgres: &Postgres, dir: &Path, socket: &Path) -> anyhow::Result<Child> {
     let Postgres { config, owner, .. } = postgres;
     let pgbouncer = config.pgbouncer.as_ref().context("there is no PgBouncer")?;
-    write(postgres, dir, SETTINGS_FILE, settings(postgres).into()).await?;
+    write(postgres, dir, SETTINGS_FILE, settings(postgres, None).into()).await?;
 
     // The shell changes the directory once the process has its view of the machine. Below that, a
     // socket has a short path however deep it lies.
@@ -135,7 +149,7 @@ async fn write(
     spawn_blocking(move || owner.impersonate(|| replace_file(&dir, name, &content))).await?
 }
 
-fn settings(Postgres { config, socket, .. }: &Postgres) -> String {
+fn settings(Postgres { config, socket, .. }: &Postgres, closing: Option<PooledSessions>) -> String {
     // On the socket, the first project's superuser is known by its user id and not by its password.
     let host = match config.listen_pg.rsplit_once(':') {
         Some((host, _)) if config.project.is_none() => host,
@@ -145,13 +159,24 @@ fn settings(Postgres { config, socket, .. }: &Postgres) -> String {
     let pool_size =
         config.limits.connections.map_or(POOL_SIZE, |all| (all / 2).clamp(1, POOL_SIZE));
 
+    // At this number the pools of one database take sessions from each other, and clients wait.
+    let configured = config.settings.get("max_connections").and_then(|text| parse_count(text));
+    let of_database =
+        (config.limits.connections.or(configured).unwrap_or(100) / 4 * 3).max(pool_size);
     // Its idle sessions end soon, because they keep the endpoint awake.
+    let (idle_time, lifetime) = match closing {
+        None => (POOLER_IDLE_TIME.as_secs_f32(), 3600),
+        Some(PooledSessions::Idle) => (0.2, 3600),
+        Some(PooledSessions::All) => (0.2, 0),
+    };
     format!(
         "[databases]\n* = host={host} port={}\n[pgbouncer]\nunix_socket_dir = /proc/self/cwd\n\
          unix_socket_mode = 0700\nlisten_port = {PORT}\nlisten_backlog = 4096\n\
          auth_type = scram-sha-256\nauth_file = {ROLES_FILE}\npool_mode = transaction\n\
          default_pool_size = {pool_size}\nmax_client_conn = {CLIENTS_MAX}\n\
-         max_prepared_statements = 1000\nserver_idle_timeout = 20\nserver_login_retry = 1\n\
+         max_prepared_statements = 1000\nserver_idle_timeout = {idle_time}\n\
+         server_lifetime = {lifetime}\nmax_db_connections = {of_database}\n\
+         server_login_retry = 0.2\n\
          ignore_startup_parameters = extra_float_digits\nserver_tls_sslmode = disable\n\
          log_connections = 0\nlog_disconnections = 0\nlog_stats = 0\n",
         socket.port

@@ -20,7 +20,9 @@ use super::compute::Compute;
 use super::outcome::Fenced;
 use super::start::{Started, start};
 use super::unlogged::{self, note_unclean_stop};
-use super::{collations, disk_guard, lease, limits, report, script, slot_limit, working_set};
+use super::{
+    collations, disk_guard, lease, limits, owner_rights, report, script, slot_limit, working_set,
+};
 use crate::Config;
 use crate::configuration::locale;
 use crate::endpoint::notes::Notes;
@@ -214,6 +216,7 @@ async fn stop_cleanly(
 async fn accompany(compute: &Compute, started: &Started, working_set: &mut Option<WorkingSet>) {
     tokio::select! {
         () = compute.count_pages() => {}
+        () = compute.record_load() => {}
         () = compute.watch_buffers() => {}
         () = limits::limit_size(compute, started.local.owner()) => {}
         () = limits::limit_local_disk(compute, &started.local, started.segment_size) => {}
@@ -257,12 +260,19 @@ async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) -
     }
 
     compute.publish(&started.socket, &started.role, started.local.owner());
+    // The first client of a new project waits for the owner's rights. No later wake has to.
+    if started.is_new_project {
+        owner_rights::grant(compute, started).await;
+    }
     compute.board.update(|status| (status.state, status.runs_script) = (State::Running, false));
     tracing::info!(
         listen = compute.config.listen_pg,
         start = compute.board.start_summary(),
         "ready"
     );
+    if !started.is_new_project {
+        owner_rights::grant(compute, started).await;
+    }
     pending().await
 }
 

@@ -27,7 +27,7 @@ use wire::nodes::Nodes;
 use wire::task::spawn_blocking;
 
 use super::compute::Compute;
-use super::start::auto_conf;
+use super::start::{auto_conf, forget_statements};
 use super::{disk_guard, lease, limits, report, slot_limit, working_set};
 use crate::Config;
 use crate::configuration::access::{self, Socket};
@@ -117,6 +117,7 @@ async fn follow(
             bail!("the replica's postgres exited unexpectedly ({status}): see its log")
         }
         () = compute.count_pages() => unreachable!("counting never ends"),
+        () = compute.record_load() => unreachable!("sampling never ends"),
         () = compute.watch_buffers() => unreachable!("sampling never ends"),
         () = warm_up(compute, &started) => unreachable!("it fetches once and stays"),
         () = compute.forget_differences(&started.socket, started.role.as_deref()) => {
@@ -142,6 +143,7 @@ async fn follow(
             return Ok(Some("a new primary has asked for its pages".into()));
         }
         () = lease::follow_replay(
+            &compute.board,
             &started.read_lsn,
             &started.socket,
             started.role.as_deref(),
@@ -269,7 +271,8 @@ async fn start(
         board.problems.clone(),
     );
     let fetching = page_client.get_snapshot(base_lsn, false);
-    let snapshot = report::if_slow(board, report::SNAPSHOT, fetching).await?;
+    let mut snapshot = report::if_slow(board, report::SNAPSHOT, fetching).await?;
+    forget_statements(&mut snapshot);
     let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
 

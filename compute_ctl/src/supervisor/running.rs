@@ -55,6 +55,24 @@ impl Running {
 impl Postgres {
     /// A session of compute_ctl's own, in some database.
     pub async fn connect(&self) -> anyhow::Result<Client> {
+        self.connect_preferring(None).await
+    }
+
+    /// The same for reading system catalogs. Where possible it takes none of the clients'
+    /// connections, and the project's owner can end it.
+    pub async fn connect_for_reading(&self) -> anyhow::Result<Client> {
+        self.connect_preferring(self.reader()).await
+    }
+
+    /// The role for such sessions; `None` if no limit and no owner calls for them.
+    fn reader(&self) -> Option<String> {
+        match self.config.limited_owner() {
+            Some(_) => Some(access::READER_ROLE.into()),
+            None => self.config.limits.connections.map(|_| self.role.clone()),
+        }
+    }
+
+    async fn connect_preferring(&self, reader: Option<String>) -> anyhow::Result<Client> {
         let Postgres { socket, role, .. } = self;
         let other = async {
             tokio::time::sleep(LOCK_TIME).await;
@@ -68,6 +86,12 @@ impl Postgres {
             let role = role.clone();
             let attempt = wire::task::spawn(async move {
                 let _turn = turn;
+                if let Some(reader) = reader
+                    && let Ok(client) =
+                        access::connect_uncounted(&socket, &reader, "postgres", QUIET).await
+                {
+                    return Ok(client);
+                }
                 access::connect_for_sql(&socket, &role, QUIET).await
             });
             attempt.await
@@ -78,21 +102,31 @@ impl Postgres {
         }
     }
 
-    /// The same in one database.
+    /// A superuser's session in one database.
     pub async fn connect_to(&self, database: &str) -> Result<Client, WireError> {
         access::connect_to_database(&self.socket, &self.role, database, QUIET).await
+    }
+
+    async fn connect_for_reading_in(&self, database: &str) -> Result<Client, WireError> {
+        if let Some(reader) = self.reader()
+            && let Ok(client) =
+                access::connect_uncounted(&self.socket, &reader, database, QUIET).await
+        {
+            return Ok(client);
+        }
+        self.connect_to(database).await
     }
 
     /// The names of the extensions in all databases, so that the endpoint stays on hosts which have
     /// them. Templates are left out, because a session there would delay `CREATE DATABASE`.
     pub async fn extensions(&self) -> anyhow::Result<BTreeSet<String>> {
         let listing = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate";
-        let databases = self.connect().await?.query(listing).await?;
+        let databases = self.connect_for_reading().await?.query(listing).await?;
 
         let mut names = BTreeSet::new();
         for database in databases.into_iter().flatten().flatten() {
             // The database may have been dropped since.
-            let Ok(mut client) = self.connect_to(&database).await else { continue };
+            let Ok(mut client) = self.connect_for_reading_in(&database).await else { continue };
             let rows = client.query("SELECT extname FROM pg_catalog.pg_extension").await?;
             names.extend(rows.into_iter().flatten().flatten());
         }

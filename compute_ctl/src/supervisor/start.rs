@@ -24,7 +24,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use pgformat::control::ControlFile;
-use types::{Fork, Lsn};
+use types::{Fork, Generation, Lsn, Term};
 use wire::pages::Snapshot;
 use wire::task::spawn_blocking;
 
@@ -73,6 +73,8 @@ pub struct Started {
     pub since: SystemTime,
     /// The pageserver keeps slots or settings of this branch.
     pub has_kept_slots: bool,
+    /// This is the first start on its project's data.
+    pub is_new_project: bool,
     /// This start has detached inherited subscriptions, with WAL that ends here.
     pub detached_at: Option<Lsn>,
     /// This start has replaced the passwords or emptied the tables, with WAL that ends here.
@@ -130,6 +132,9 @@ pub async fn start(
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
     let mut boot =
         Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
+    if boot.is_first || config.script.is_some() || !config.preparation.is_empty() {
+        forget_statements(&mut snapshot);
+    }
     boot.control.unlogged_lsn = boot.control.unlogged_lsn.max(sealed.unlogged_lsn);
     eager::write_wal(&local.join("wal"), &boot.wal_files(&config.ancestors), local.owner())?;
     let fetching = give_old_wal(config, board, &local, &boot, &mut slots, &mut snapshot);
@@ -191,6 +196,8 @@ pub async fn start(
         role,
         standby_name,
         since,
+        is_new_project: config.ancestors.is_empty()
+            && leader.term().borrow().0 == Term::before(Generation(1)).0 + 1,
         has_kept_slots: !snapshot.slots.is_empty(),
         detached_at,
         cleared_at,
@@ -322,6 +329,12 @@ async fn append_and_hydrate(
     }
     board.step(if taken.is_ok() { "pages of the standby" } else { "waiting for the standby" });
     hydrate(config, board, local, directory, pages, Some(kept_slots)).await
+}
+
+/// Drops what `pg_stat_statements` has stored on another endpoint. Those statements are not this
+/// one's load, and their texts may have data that it is not to have.
+pub fn forget_statements(snapshot: &mut Snapshot) {
+    snapshot.small_files.retain(|(path, _)| path != "pg_stat/pg_stat_statements.stat");
 }
 
 /// `ALTER SYSTEM`'s file.

@@ -1,6 +1,8 @@
 //! Does a superuser's work for the control plane: statements about roles and databases, and dumps
 //! of a schema (hazard H-V12).
 
+use std::fs::File;
+use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -14,15 +16,17 @@ use wire::compute::Task;
 use wire::frame::{STARTUP_LEN_MAX, WireError};
 use wire::http::{ApiError, ErrorCode};
 
-use crate::configuration::access;
+use crate::configuration::parameters::Settings;
+use crate::configuration::{access, settings};
 use crate::postgres::program;
 use crate::supervisor::dump_filter::for_readers;
 use crate::supervisor::running::Postgres;
 
 /// With another name than compute_ctl's own, the session keeps the endpoint awake. A statement that
-/// fails may have a verifier, which does not belong in the log.
+/// fails may have a verifier, which belongs neither in the log nor in `pg_stat_activity`.
 const PREPARE: &str = "SET application_name = varve; SET log_min_error_statement = panic; \
-                       SET lock_timeout = '20s'; SET client_encoding = SQL_ASCII";
+                       SET lock_timeout = '20s'; SET client_encoding = SQL_ASCII; \
+                       SET track_activities = off";
 /// Part of the name of the socket that leads `pg_dump` to Postgres. The pooler has 2.
 const PORT: u16 = 3;
 /// The longest dump. Ten thousand tables take a tenth of this.
@@ -37,6 +41,7 @@ pub async fn run(postgres: &Postgres, task: &Task) -> Result<Vec<Row>, ApiError>
         Task::Sql { database, statements } => {
             run_sql(postgres, database.as_deref(), statements).await
         }
+        Task::Reload { settings } => reload(postgres, settings).await,
         Task::DumpSchema { database } => {
             dump_schema(postgres, database).await.map(|text| vec![vec![Some(text)]])
         }
@@ -65,6 +70,25 @@ async fn run_sql(
     for statement in statements {
         rows = client.query(statement).await?;
     }
+    Ok(rows)
+}
+
+/// In `postgresql.conf` the last line for a setting counts. The next start writes the file anew.
+async fn reload(postgres: &Postgres, new: &Settings) -> anyhow::Result<Vec<Row>> {
+    let mut client = postgres.connect().await?;
+    let fixed = "SELECT lower(name) FROM pg_settings
+        WHERE context = 'postmaster' OR source = 'command line'";
+    let mut rows = client.query(fixed).await?;
+    let mut new = new.clone();
+    rows.retain(|row| row.iter().flatten().any(|name| new.remove(name).is_some()));
+
+    let path = postgres.config.local_dir.join("data/postgresql.conf");
+    let owner = postgres.owner;
+    let append = move || {
+        File::options().append(true).open(path)?.write_all(settings::lines(&new).as_bytes())
+    };
+    wire::task::spawn_blocking(move || owner.impersonate(append)).await??;
+    client.query("SELECT pg_reload_conf()").await?;
     Ok(rows)
 }
 

@@ -35,7 +35,7 @@ async fn project_storage() -> Storage {
 }
 
 fn project_config(storage: &Storage, generation: u32) -> Config {
-    let project = Project { number: 7, extensions: Default::default() };
+    let project = Project { number: 7, owner: None, extensions: Default::default() };
     let config = storage.compute_config(MAIN, 1, "a", generation, Hydrate::Lazy);
     Config { project: Some(project), ..config }
 }
@@ -166,7 +166,7 @@ fn has_landlock_for_ports() -> bool {
 async fn the_owner_creates_the_listed_extensions_and_no_others() {
     let storage = project_storage().await;
     let extensions = ["pg_buffercache", "not_installed"].map(str::to_owned).into();
-    let project = Some(Project { number: 7, extensions });
+    let project = Some(Project { number: 7, owner: None, extensions });
     let compute = start(&storage, Config { project, ..project_config(&storage, 1) }).await;
 
     let owner = session(&compute, "owner").await;
@@ -336,7 +336,11 @@ async fn without_root_a_project_gets_what_a_sandbox_gives_and_the_rest_is_named(
     let storage = project_storage().await;
     let home = storage.path("a-notes");
     let config = Config {
-        project: Some(Project { number: 7, extensions: ["pg_buffercache".into()].into() }),
+        project: Some(Project {
+            number: 7,
+            owner: None,
+            extensions: ["pg_buffercache".into()].into(),
+        }),
         limits: Limits {
             memory_bytes: Some(1 << 30),
             size_bytes: Some(1 << 30),

@@ -1,11 +1,12 @@
 //! What the catalog knows of one branch. No IO.
 //!
 //! A branch is the user's name for a timeline; restoring it gives the name to another one. Its
-//! endpoint is the compute that serves it; it may have a read replica besides.
+//! endpoint is the compute that serves it; it may have read replicas besides.
 
 pub mod preparation;
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,7 @@ use wire::safekeeper::Boundary;
 
 use self::preparation::Preparation;
 use crate::branch_name::{self, DEFAULT_PROJECT, MAIN};
+use crate::endpoint_options::{EndpointOptions, Size};
 use crate::error::CatalogError;
 use crate::roles::EndpointKind;
 
@@ -128,6 +130,13 @@ impl Placement {
     }
 }
 
+/// A read replica after the first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FurtherReplica {
+    placement: Placement,
+    port: u16,
+}
+
 /// A password that Varve has generated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Password {
@@ -215,6 +224,10 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub expires_at: Option<Timestamp>,
+    /// How far away its expiry was when `/api/v2` set that. A reset there begins this time anew.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore)]
+    pub ttl_seconds: Option<u64>,
     /// An ephemeral branch is deleted when its client has not renewed it for this number of
     /// seconds. Absent if the client has never renewed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -227,6 +240,17 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Placement::is_unset")]
     #[schema(ignore, value_type = Object)]
     pub replica_placement: Placement,
+    /// Its read replicas from number 2 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(ignore, value_type = Object)]
+    pub further_replicas: Vec<FurtherReplica>,
+    /// The size of those of its endpoints that have none of their own.
+    #[serde(default, skip_serializing_if = "Size::is_empty")]
+    pub size: Size,
+    /// Where its endpoints differ from it, by their numbers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(ignore, value_type = Object)]
+    pub endpoint_options: Vec<EndpointOptions>,
     /// Its read replica is a standby: a primary that starts on the replica's machine takes over the
     /// replica's pages.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -281,6 +305,12 @@ pub struct Branch {
     pub unknown: serde_json::Map<String, serde_json::Value>,
 }
 
+/// The item at `index`, which is added if it is missing.
+fn grown_to<T: Default>(items: &mut Vec<T>, index: usize) -> &mut T {
+    items.resize_with(items.len().max(index + 1), T::default);
+    &mut items[index]
+}
+
 impl Branch {
     /// A branch without a parent, whose endpoints were never started. Its own WAL begins at
     /// `start`.
@@ -318,6 +348,10 @@ impl Branch {
             lease_seconds: None,
             placement: Placement::default(),
             replica_placement: Placement::default(),
+            further_replicas: vec![],
+            size: Size::default(),
+            endpoint_options: vec![],
+            ttl_seconds: None,
             has_standby: false,
             preparation: Preparation::default(),
             protected: false,
@@ -390,11 +424,75 @@ impl Branch {
         self.owner_verifier.as_ref().or(self.password.as_ref().map(|first| &first.verifier))
     }
 
+    /// Its primary, and all replicas that may ever have run.
+    pub fn endpoints(&self) -> impl DoubleEndedIterator<Item = EndpointKind> + use<> {
+        EndpointKind::up_to(self.further_replicas.len() as u8 + 1)
+    }
+
+    /// A branch has its primary until that is removed, and a replica from its first start on.
+    pub fn has_endpoint(&self, kind: EndpointKind) -> bool {
+        let placement = self.placement(kind);
+        let has_run = placement.node_id.or(placement.last_node_id).is_some();
+        !placement.is_removed && (kind == EndpointKind::Primary || has_run)
+    }
+
+    /// The replicas that run, or that a client would start.
+    pub fn open_replicas(&self) -> impl Iterator<Item = EndpointKind> {
+        let is_open = |kind: &EndpointKind| {
+            self.placement(*kind).should_run || self.is_startable_by_clients(*kind)
+        };
+        self.endpoints().skip(1).filter(is_open)
+    }
+
+    /// Whether an endpoint is its standby.
+    pub fn is_standby(&self, kind: EndpointKind) -> bool {
+        self.has_standby && kind == EndpointKind::FIRST_REPLICA
+    }
+
+    fn further_replica(&self, number: u8) -> FurtherReplica {
+        self.further_replicas.get(usize::from(number) - 2).copied().unwrap_or_default()
+    }
+
+    fn further_replica_mut(&mut self, number: u8) -> &mut FurtherReplica {
+        grown_to(&mut self.further_replicas, usize::from(number) - 2)
+    }
+
+    /// Where an endpoint differs from the branch.
+    pub fn options(&self, kind: EndpointKind) -> &EndpointOptions {
+        static NONE: LazyLock<EndpointOptions> = LazyLock::new(EndpointOptions::default);
+        self.endpoint_options.get(usize::from(kind.number())).unwrap_or(&NONE)
+    }
+
+    /// Sets what [`Branch::options`] returns.
+    pub fn set_options(&mut self, kind: EndpointKind, options: EndpointOptions) {
+        if options != *self.options(kind) {
+            *grown_to(&mut self.endpoint_options, kind.number().into()) = options;
+        }
+    }
+
+    /// Gives each endpoint the branch's time to sleep as its own, so that one can drop it.
+    pub fn hand_sleep_to_endpoints(&mut self) {
+        for kind in self.endpoints() {
+            let sleep_after_seconds = self.own_sleep_seconds(kind);
+            self.set_options(
+                kind,
+                EndpointOptions { sleep_after_seconds, ..self.options(kind).clone() },
+            );
+        }
+        self.sleep_after_seconds = None;
+    }
+
+    /// After how long an endpoint sleeps, unless its project decides that; never if it is 0.
+    pub fn own_sleep_seconds(&self, kind: EndpointKind) -> Option<u64> {
+        self.options(kind).sleep_after_seconds.or(self.sleep_after_seconds)
+    }
+
     /// The port that an endpoint keeps from its first start on; 0 before that.
     pub fn port_of(&self, kind: EndpointKind) -> u16 {
         match kind {
             EndpointKind::Primary => self.port,
-            EndpointKind::Replica => self.replica_port,
+            EndpointKind::FIRST_REPLICA => self.replica_port,
+            EndpointKind::Replica(number) => self.further_replica(number).port,
         }
     }
 
@@ -402,7 +500,8 @@ impl Branch {
     pub fn set_port_of(&mut self, kind: EndpointKind, port: u16) {
         match kind {
             EndpointKind::Primary => self.port = port,
-            EndpointKind::Replica => self.replica_port = port,
+            EndpointKind::FIRST_REPLICA => self.replica_port = port,
+            EndpointKind::Replica(number) => self.further_replica_mut(number).port = port,
         }
     }
 
@@ -410,7 +509,8 @@ impl Branch {
     pub fn placement(&self, kind: EndpointKind) -> Placement {
         match kind {
             EndpointKind::Primary => self.placement,
-            EndpointKind::Replica => self.replica_placement,
+            EndpointKind::FIRST_REPLICA => self.replica_placement,
+            EndpointKind::Replica(number) => self.further_replica(number).placement,
         }
     }
 
@@ -425,7 +525,8 @@ impl Branch {
     pub fn set_placement(&mut self, kind: EndpointKind, placement: Placement) {
         match kind {
             EndpointKind::Primary => self.placement = placement,
-            EndpointKind::Replica => self.replica_placement = placement,
+            EndpointKind::FIRST_REPLICA => self.replica_placement = placement,
+            EndpointKind::Replica(number) => self.further_replica_mut(number).placement = placement,
         }
     }
 

@@ -21,7 +21,7 @@ const ENCODED_LEN_MAX: usize = 200;
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// The naming rule, as error messages state it.
-pub const RULE: &str = "use letters, digits and the signs -_./+@#=, as in feature/x-123, and \
+pub const RULE: &str = "use letters, digits and the signs -_./+@#=(), as in feature/x-123, and \
                         begin with a letter or digit. A name may take 200 characters in a URL";
 
 /// The full name of what a user of `project` calls `name`, with or without that project as a
@@ -51,11 +51,10 @@ pub fn short(name: &str) -> &str {
     prefix(name).map_or(name, |(_, short)| short)
 }
 
-/// Whether a new branch may have this full name. Most names of git's branches are allowed, but none
-/// that needs quotes in a shell.
+/// Whether a new branch may have this full name. Most names of git's branches are allowed.
 pub fn is_valid(full_name: &str) -> bool {
     let name = short(full_name);
-    let is_allowed = |letter: char| letter.is_alphanumeric() || "-_./+@#=,".contains(letter);
+    let is_allowed = |letter: char| letter.is_alphanumeric() || "-_./+@#=,()".contains(letter);
     // As in git. So a name cannot lead to another directory, even where a program forgets to encode
     // it.
     let has_good_parts = name.split('/').all(|part| !part.is_empty() && !part.starts_with('.'));

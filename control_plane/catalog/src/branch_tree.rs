@@ -56,7 +56,7 @@ impl BranchTree {
         let is_at_rest = matches!(branch.stage, Stage::Complete | Stage::Empty);
         let is_unfinished =
             branch.deleting || !is_at_rest || branch.history_pending || branch.awaits_recovery();
-        let is_placed = branch.placement.should_run || branch.replica_placement.should_run;
+        let is_placed = branch.endpoints().any(|kind| branch.placement(kind).should_run);
         let is_shared = branch.retention.is_some() || !branch.former_ids.is_empty();
         if is_unfinished
             || is_placed

@@ -16,7 +16,6 @@ use crate::error::CatalogError;
 use crate::import::TIMELINE_GAP;
 use crate::operation::Operation;
 use crate::project::{DatabaseSystem, Projects};
-use crate::roles::EndpointKind;
 
 /// The format of a catalog that has had a further project, a limit, a protected branch or a branch
 /// with passwords of its own. Earlier versions would drop or ignore those (hazard H-V2).
@@ -309,7 +308,7 @@ impl Catalog {
         };
         new.note_retention(draft.known_retention());
 
-        for kind in EndpointKind::ALL {
+        for kind in old.endpoints() {
             // A compute that was placed meanwhile belongs to the old timeline.
             let Placement { should_run, last_node_id, is_stopped, is_removed, .. } =
                 old.placement(kind);
@@ -335,6 +334,7 @@ impl Catalog {
                     branch_id: draft.branch_id,
                     port: 0,
                     replica_port: 0,
+                    further_replicas: vec![],
                     has_standby: false,
                     expires_at: None,
                     protected: false,
@@ -350,6 +350,20 @@ impl Catalog {
         self.branches.put(old);
         self.branches.put(new.clone());
         Ok(new)
+    }
+
+    /// After a restore that has kept the state of the branch `before` it, makes the kept branch the
+    /// parent of that one's children. Their earlier timelines change too: see
+    /// [`Branch::continues`].
+    pub fn leave_children_with_kept_state(&mut self, before: &Branch) {
+        let Some(kept) = self.branches.get(before.timeline_id).map(|kept| kept.branch_id) else {
+            return;
+        };
+        let all = self.branches.of_project(before.project(), "");
+        let children = all.filter(|other| other.parent_id == Some(before.branch_id));
+        for id in Vec::from_iter(children.map(|child| child.timeline_id)) {
+            self.branches.change(id, |child| child.parent_id = Some(kept));
+        }
     }
 }
 

@@ -8,6 +8,8 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use wire::proxy::Access;
 
+use crate::endpoint_options::Size;
+
 /// What the secret of every API key begins with, so that scanners for leaked secrets can find it.
 pub const KEY_PREFIX: &str = "varve_";
 
@@ -51,6 +53,12 @@ pub struct Clients {
     /// The owner's password was reset on some branch, so only Postgres can tell which one counts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_reset_owner: bool,
+    /// The size that the endpoints of its new branches get.
+    #[serde(skip_serializing_if = "Size::is_empty")]
+    pub default_size: Size,
+    /// Whether compute units in `/api/v2` set the size of an endpoint.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub uses_compute_units: bool,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten)]
     pub unknown: serde_json::Map<String, serde_json::Value>,

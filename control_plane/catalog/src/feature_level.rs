@@ -18,8 +18,11 @@ impl FeatureLevel {
     pub const OPERATIONS: FeatureLevel = FeatureLevel(3);
     /// The proxy carries the clients of the endpoints' own ports.
     pub const PROXIED_PORTS: FeatureLevel = FeatureLevel(4);
+    /// Endpoints have sizes and settings of their own, a branch has several replicas, and a
+    /// schema-only branch can keep rows.
+    pub const SIZES: FeatureLevel = FeatureLevel(5);
     /// The level of this program.
-    pub const OWN: FeatureLevel = FeatureLevel::PROXIED_PORTS;
+    pub const OWN: FeatureLevel = FeatureLevel::SIZES;
 
     /// The level of a node that has last started with `version`.
     pub(crate) fn of(version: &str, recorded: Option<&RecordedLevel>) -> FeatureLevel {

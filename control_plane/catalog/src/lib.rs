@@ -4,6 +4,7 @@
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod branch_name;
+pub mod endpoint_options;
 pub mod feature_level;
 pub mod import;
 pub mod operation;

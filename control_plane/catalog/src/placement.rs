@@ -60,7 +60,7 @@ impl Catalog {
     pub fn load_of(&self, node_id: NodeId) -> usize {
         let live = self.branches.watched().filter(|branch| !branch.deleting);
         let placements =
-            live.flat_map(|branch| EndpointKind::ALL.map(|kind| branch.placement(kind)));
+            live.flat_map(|branch| branch.endpoints().map(|kind| branch.placement(kind)));
         placements.filter(|placement| placement.node_id == Some(node_id)).count()
     }
 
@@ -145,6 +145,7 @@ impl Catalog {
         self.stop_on_purpose(seen)?;
         self.branches.change(seen.timeline_id, |branch| {
             let placement = Placement { is_removed: true, ..branch.placement(seen.kind) };
+            branch.set_options(seen.kind, Default::default());
             branch.set_placement(seen.kind, placement);
         });
         Ok(())
@@ -186,7 +187,7 @@ impl Catalog {
 
     fn ports(&self) -> impl Iterator<Item = u16> {
         let branches = self.branches.of_project(DEFAULT_PROJECT, "");
-        branches.flat_map(|branch| [branch.port, branch.replica_port])
+        branches.flat_map(|branch| branch.endpoints().map(|kind| branch.port_of(kind)))
     }
 
     /// The next port that no endpoint has and that `is_free`.

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use types::{Major, PageserverId};
 
 use crate::clients::{Clients, is_default};
+use crate::endpoint_options::Size;
 use crate::import::{Import, OWNER};
 
 /// Longest name of a project. With the name of a branch it still fits into a label of a host name.
@@ -89,6 +90,38 @@ impl Limits {
     /// Whether nothing is limited.
     pub fn is_empty(&self) -> bool {
         *self == Limits::default()
+    }
+
+    /// The largest size of an endpoint.
+    pub fn ceiling(&self) -> Size {
+        Size { memory_bytes: self.memory_bytes, cpu_millicores: self.cpu_millicores }
+    }
+
+    /// `size` with the values that `change` has in their place, where 0 removes one. Fails if one
+    /// of them exceeds these limits, or is too small for Postgres.
+    pub fn resize(&self, size: Size, change: Size) -> Result<Size, String> {
+        let allowed = change.within(self.ceiling());
+        let excess = match allowed {
+            Size { memory_bytes: Some(most), .. } if Some(most) < change.memory_bytes => {
+                Some(format!("{} MiB of memory", most >> 20))
+            }
+            Size { cpu_millicores: Some(most), .. } if allowed != change => {
+                Some(format!("{} cores", most as f64 / 1e3))
+            }
+            _ => None,
+        };
+        if let Some(most) = excess {
+            return Err(format!(
+                "an endpoint of this project may have {most}: an administrator can raise that \
+                 with 'varve project set'"
+            ));
+        }
+        let as_limits = |Size { memory_bytes, cpu_millicores }| Limits {
+            memory_bytes,
+            cpu_millicores,
+            ..Limits::default()
+        };
+        Ok(as_limits(size).changed_by(as_limits(change))?.ceiling())
     }
 
     /// These limits with those that `change` has in their place, where 0 removes one. Fails if

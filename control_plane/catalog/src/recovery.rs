@@ -113,7 +113,7 @@ impl Catalog {
                 let next = Generation(branch.generation.0.saturating_add(1));
                 branch.quorum_term = branch.quorum_term.max(Term::before(next));
             }
-            for kind in EndpointKind::ALL {
+            for kind in branch.endpoints() {
                 if let last_node_id @ Some(_) = branch.placement(kind).node_id {
                     let rests = primary_rests && kind == EndpointKind::Primary;
                     let released = Placement {

@@ -4,6 +4,8 @@
 //! `safekeeper-1`, `endpoint-main`, `replica-main`. `varve status` shows it, and it names the
 //! process's directory and its files in `run/` (see `processes`).
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 use types::{NodeId, PageserverId};
 
@@ -84,37 +86,80 @@ pub fn has_directory(id: &str) -> bool {
         || EndpointKind::of_process(id).is_some()
 }
 
-/// A branch may have two endpoints: one that writes, and a read replica.
+/// The most read replicas of one branch. Each streams all of its WAL from a safekeeper.
+pub const REPLICAS_MAX: u8 = 8;
+
+/// One of a branch's endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndpointKind {
-    /// It writes.
+    /// The one that writes.
     Primary,
-    /// It follows what is committed, and answers queries.
-    Replica,
+    /// One that follows what is committed, and answers queries. Their numbers begin with 1.
+    Replica(u8),
 }
 
 impl EndpointKind {
-    /// Both kinds.
-    pub const ALL: [EndpointKind; 2] = [EndpointKind::Primary, EndpointKind::Replica];
+    /// The replica that is meant when no number is given. Only this one can be a standby.
+    pub const FIRST_REPLICA: EndpointKind = EndpointKind::Replica(1);
 
-    fn prefix(self) -> &'static str {
+    /// The primary, and the first `replicas` replicas.
+    pub fn up_to(replicas: u8) -> impl DoubleEndedIterator<Item = EndpointKind> {
+        (0..=replicas).filter_map(EndpointKind::numbered)
+    }
+
+    /// All that a branch could have.
+    pub fn all() -> impl DoubleEndedIterator<Item = EndpointKind> {
+        EndpointKind::up_to(REPLICAS_MAX)
+    }
+
+    /// The inverse of [`EndpointKind::number`].
+    pub fn numbered(number: u8) -> Option<EndpointKind> {
+        match number {
+            0 => Some(EndpointKind::Primary),
+            1..=REPLICAS_MAX => Some(EndpointKind::Replica(number)),
+            _ => None,
+        }
+    }
+
+    /// A replica's number, and 0 for the primary.
+    pub fn number(self) -> u8 {
         match self {
-            EndpointKind::Primary => "endpoint-",
-            EndpointKind::Replica => "replica-",
+            EndpointKind::Primary => 0,
+            EndpointKind::Replica(number) => number,
+        }
+    }
+
+    /// Whether it only reads.
+    pub fn is_replica(self) -> bool {
+        self != EndpointKind::Primary
+    }
+
+    /// How the query of a URL names it in the management API.
+    pub fn query(self) -> String {
+        match self.number() {
+            number @ 2.. => format!("replica=true&number={number}"),
+            _ => format!("replica={}", self.is_replica()),
+        }
+    }
+
+    fn prefix(self) -> Cow<'static, str> {
+        match self {
+            EndpointKind::Primary => "endpoint-".into(),
+            EndpointKind::FIRST_REPLICA => "replica-".into(),
+            EndpointKind::Replica(number) => format!("replica{number}-").into(),
         }
     }
 
     /// The id of the process that is this endpoint of a branch. It is safe as the name of a file.
     pub fn process_id(self, branch: &str) -> String {
-        [self.prefix(), &branch_name::encode(branch)].concat()
+        [&*self.prefix(), &branch_name::encode(branch)].concat()
     }
 
     /// The inverse of [`EndpointKind::process_id`]: which endpoint of which branch the process `id`
     /// is, if it is one.
     pub fn of_process(id: &str) -> Option<(EndpointKind, String)> {
-        EndpointKind::ALL
-            .into_iter()
-            .find_map(|kind| Some((kind, branch_name::decode(id.strip_prefix(kind.prefix())?)?)))
+        EndpointKind::all()
+            .find_map(|kind| Some((kind, branch_name::decode(id.strip_prefix(&*kind.prefix())?)?)))
     }
 }
 
@@ -132,7 +177,7 @@ mod tests {
         );
         assert_eq!(
             EndpointKind::of_process("replica-main"),
-            Some((EndpointKind::Replica, "main".into()))
+            Some((EndpointKind::FIRST_REPLICA, "main".into()))
         );
 
         assert_eq!(EndpointKind::Primary.process_id("feature/x"), "endpoint-feature%2Fx");

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::branch::Branch;
 use crate::clients::{ApiKey, Clients};
+use crate::endpoint_options::Size;
 use crate::roles::EndpointKind;
 use crate::{Catalog, CatalogError};
 
@@ -31,14 +32,24 @@ impl Catalog {
     /// After how long without work an endpoint sleeps, if it ever does. A view of the past ends
     /// with its compute, and a standby is of use only while it runs.
     pub fn sleep_period(&self, branch: &Branch, kind: EndpointKind) -> Option<Duration> {
-        let stays =
-            if kind == EndpointKind::Replica { branch.has_standby } else { branch.is_followed };
+        let stays = if kind.is_replica() { branch.is_standby(kind) } else { branch.is_followed };
         if branch.ephemeral || stays {
             return None;
         }
         let of_project = self.clients_of(branch.project()).sleep_after_seconds;
-        let seconds = branch.sleep_after_seconds.or(of_project);
+        let seconds = branch.own_sleep_seconds(kind).or(of_project);
         seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs)
+    }
+
+    /// What an endpoint may use from its next start on.
+    pub fn size_of(&self, branch: &Branch, kind: EndpointKind) -> Size {
+        let ceiling = self.system_of(branch).limits.ceiling();
+        branch.options(kind).size.or(branch.size).or(ceiling).within(ceiling)
+    }
+
+    /// Whether the owner of a project is a superuser.
+    pub fn has_superuser(&self, project: &str) -> bool {
+        self.projects.get(project).is_none_or(|project| project.origin.owner_is_superuser)
     }
 
     /// The API keys of a project, or those of the whole cluster.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::Catalog;
 use crate::branch::Branch;
+use crate::roles::EndpointKind;
 
 /// Values by name. Names are in lower case, since Postgres ignores their case.
 pub type Settings = BTreeMap<String, String>;
@@ -51,11 +52,50 @@ pub fn change(settings: &mut Settings, name: &str, value: Option<&str>) -> Resul
     Ok(())
 }
 
+/// Settings that give no rights, run no program, show no secret, and lift no limit of a project.
+const FOR_OWNERS: &str = "\
+    autovacuum* bytea_output checkpoint_completion_target checkpoint_timeout constraint_exclusion
+    cpu_* cursor_tuple_fraction datestyle deadlock_timeout default_statistics_target
+    default_text_search_config default_toast_compression default_transaction_* effective_*
+    enable_* from_collapse_limit geqo* gin_* hash_mem_multiplier hnsw.* hot_standby_feedback
+    idle_in_transaction_session_timeout idle_session_timeout intervalstyle ivfflat.* jit
+    jit_above_cost join_collapse_limit lock_timeout log_autovacuum_min_duration log_lock_waits
+    log_temp_files maintenance_* max_locks_per_transaction max_parallel_* max_pred_locks_*
+    max_standby_streaming_delay min_parallel_* parallel_* pg_stat_statements.max
+    pg_stat_statements.track pg_trgm.* plan_cache_mode random_page_cost seq_page_cost
+    shared_buffers statement_timeout temp_buffers timezone track_functions track_io_timing
+    transaction_timeout vacuum_* work_mem";
+/// Prefixes that applications use for their own settings. Any other may belong to a library.
+pub const APPLICATION_PREFIXES: [&str; 7] =
+    ["app", "custom", "jwt", "pgrst", "request", "rls", "tenant"];
+
+/// Whether `name` has one of the [`APPLICATION_PREFIXES`].
+pub fn is_of_application(name: &str) -> bool {
+    name.split_once('.').is_some_and(|(prefix, _)| APPLICATION_PREFIXES.contains(&prefix))
+}
+
+/// Whether a key for a project may change this setting.
+pub fn is_for_owners(name: &str) -> bool {
+    let name = name.trim().to_ascii_lowercase();
+    let matches = |pattern: &str| match pattern.strip_suffix('*') {
+        Some(start) => name.strip_prefix(start).is_some_and(|rest| !rest.contains('.')),
+        None => name == pattern,
+    };
+    is_of_application(&name) || FOR_OWNERS.split_whitespace().any(matches)
+}
+
 impl Catalog {
-    /// The settings of a branch's endpoints: those in this host's `files`, overridden by its
-    /// project's, and those by the branch's own.
-    pub fn settings_for(&self, branch: &Branch, mut files: Settings) -> Settings {
-        for (name, value) in self.system_of(branch).settings.iter().chain(&branch.settings) {
+    /// The settings of an endpoint. Each of these overrides the ones before it: this host's
+    /// `files`, the project, the branch, and the endpoint itself.
+    pub fn settings_for(
+        &self,
+        branch: &Branch,
+        kind: EndpointKind,
+        mut files: Settings,
+    ) -> Settings {
+        let levels =
+            [&self.system_of(branch).settings, &branch.settings, &branch.options(kind).settings];
+        for (name, value) in levels.into_iter().flatten() {
             files.retain(|other, _| !other.eq_ignore_ascii_case(name));
             files.insert(name.clone(), value.clone());
         }
@@ -82,7 +122,11 @@ mod tests {
         };
 
         assert_eq!(
-            catalog.settings_for(&branch, settings(&[("TimeZone", "CET"), ("jit", "off")])),
+            catalog.settings_for(
+                &branch,
+                EndpointKind::Primary,
+                settings(&[("TimeZone", "CET"), ("jit", "off")])
+            ),
             settings(&[("jit", "off"), ("timezone", "UTC"), ("work_mem", "2MB")])
         );
     }

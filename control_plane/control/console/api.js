@@ -36,9 +36,9 @@ export class ApiError extends Error {
   }
 }
 
-/** @param {string | null} key `null` logs out. */
+/** @param {string | null} key `null` logs out, and forgets the text of the SQL boxes. */
 export function setKey(key) {
-  if (key === null) sessionStorage.removeItem(KEY);
+  if (key === null) sessionStorage.clear();
   else sessionStorage.setItem(KEY, key);
 }
 

@@ -1,11 +1,14 @@
 // The page of one branch and its endpoint.
 
+import { activityTab } from "./activity.js";
 import { ApiError, call, endpointPath, get, url } from "./api.js";
 import { chooseMoment, createBranch, deleteBranch, pageOf, reset, stopProtected } from "./dialogs.js";
 import { box, button, card, element, facts, fill, hint, live, notify } from "./elements.js";
 import { refresh, stateBadge } from "./elements.js";
 import { layersTab } from "./layers.js";
+import { databasesTab, rolesTab, settingsTab } from "./manage.js";
 import { sqlTab } from "./sql.js";
+import { diffTab, tablesTab } from "./tables.js";
 import { duration, lag, moment, sentence, size } from "./words.js";
 
 /** @typedef {import("./api.js").Place} Place */
@@ -13,7 +16,13 @@ import { duration, lag, moment, sentence, size } from "./words.js";
 
 const TABS = [
   ["", "Overview"],
+  ["tables", "Tables"],
   ["sql", "SQL"],
+  ["activity", "Activity"],
+  ["diff", "Schema diff"],
+  ["roles", "Roles"],
+  ["databases", "Databases"],
+  ["settings", "Settings"],
   ["log", "Log"],
   ["layers", "Layers"],
 ];
@@ -138,6 +147,12 @@ export async function branchPage(project, name, tab, query, signal) {
   /** @type {Record<string, () => HTMLElement[]>} */
   const tabs = {
     sql: () => sqlTab(place, query.get("at"), signal),
+    tables: () => tablesTab(place, signal),
+    activity: () => activityTab(place, signal),
+    diff: () => diffTab(place, signal),
+    roles: () => rolesTab(place, signal),
+    databases: () => databasesTab(place, signal),
+    settings: () => settingsTab(place, signal),
     log: () => logTab(place, signal),
     layers: () => layersTab(place, signal),
   };

@@ -40,7 +40,7 @@ function open(title, content, buttons) {
  * @param {[string, "primary" | "danger"]} submit The button's label and kind.
  * @param {() => Promise<string>} action Returns what has been done.
  */
-function ask(title, content, [label, kind], action) {
+export function ask(title, content, [label, kind], action) {
   const [trouble, submit] = [box("trouble"), element("button", { class: kind }, label)];
   const { dialog, form } = open(title, [...content, trouble], [submit]);
   form.addEventListener("submit", async () => {
@@ -58,10 +58,21 @@ function ask(title, content, [label, kind], action) {
   });
 }
 
-const nameInput = (/** @type {boolean} */ required, value = "") =>
+export const nameInput = (/** @type {boolean} */ required, value = "") =>
   element("input", { required, value, autocomplete: "off", spellcheck: "false" });
 
-const loss = (/** @type {string} */ text) => element("p", { class: "loss" }, text);
+export const loss = (/** @type {string} */ text) => element("p", { class: "loss" }, text);
+
+/**
+ * Shows a password or a key until the user closes it.
+ * @param {string} title @param {string} secret @param {string} [note]
+ */
+export function showSecret(title, secret, note) {
+  const copy = button("Copy", () => navigator.clipboard.writeText(secret));
+  const content = [note && hint(note), box("secret", element("code", {}, secret), copy)];
+  const close = open(title, content, []).form.querySelector(".buttons button");
+  if (close) close.textContent = "Close";
+}
 
 export function createProject() {
   const name = nameInput(true);

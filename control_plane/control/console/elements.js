@@ -132,8 +132,9 @@ export function redraw(parent, content) {
  * @template Data
  * @param {AbortSignal} signal @param {() => Promise<Data>} load
  * @param {(data: Data) => Content[]} draw
+ * @param {{polls?: boolean}} options Without polling it loads again only after a change.
  */
-export function live(signal, load, draw) {
+export function live(signal, load, draw, { polls = true } = {}) {
   const [trouble, content] = [box("trouble"), box("stack", loading())];
   let [shown, turn, timer] = ["", 0, 0];
 
@@ -153,12 +154,23 @@ export function live(signal, load, draw) {
       if (!shown) fill(content);
       if (trouble.textContent !== reason(error)) fill(trouble, failure(error));
     }
+    if (!polls) return;
     // A tab that nobody looks at asks nothing.
     timer = setTimeout(() => isCurrent() && !document.hidden && update(), REFRESH_MILLIS);
   }
 
   addEventListener("changed", update, { signal });
-  document.addEventListener("visibilitychange", () => document.hidden || update(), { signal });
+  document.addEventListener("visibilitychange", () => polls && !document.hidden && update(), {
+    signal,
+  });
   update();
   return box("live", trouble, content);
 }
+
+/**
+ * As `live`, for what must be asked of Postgres. Polling would keep the endpoint awake.
+ * @template Data
+ * @param {AbortSignal} signal @param {() => Promise<Data>} load
+ * @param {(data: Data) => Content[]} draw
+ */
+export const once = (signal, load, draw) => live(signal, load, draw, { polls: false });

@@ -5,6 +5,7 @@ import { branchPage } from "./branch.js";
 import { clusterPage } from "./cluster.js";
 import { createProject } from "./dialogs.js";
 import { box, button, choice, element, failure, field, fill, hint, loading } from "./elements.js";
+import { keysPage } from "./keys.js";
 import { treePage } from "./tree.js";
 
 const header = /** @type {HTMLElement} */ (document.querySelector("header"));
@@ -82,15 +83,16 @@ function projectMenu() {
   return menu;
 }
 
-/** @param {boolean} isCluster */
-function drawHeader(isCluster) {
+/** @param {string} kind The first part of the address. */
+function drawHeader(kind) {
   const link = (/** @type {string} */ href, /** @type {string} */ title, isCurrent = false) =>
     element("a", { href, "aria-current": isCurrent && "page" }, title);
   const links = element(
     "nav",
     { "aria-label": "Pages" },
-    link(url`#/projects/${project}`, "Branches", !isCluster),
-    !projectOfKey() && link("#/cluster", "Cluster", isCluster),
+    link(url`#/projects/${project}`, "Branches", kind !== "cluster" && kind !== "keys"),
+    !projectOfKey() && link("#/keys", "Keys", kind === "keys"),
+    !projectOfKey() && link("#/cluster", "Cluster", kind === "cluster"),
   );
   const tools = [button("Theme", switchTheme, "plain"), button("Log out", showLogin, "plain")];
   fill(header, brand(), projectMenu(), links, box("tools", ...tools));
@@ -114,10 +116,11 @@ async function show() {
   try {
     const [, kind, named, , branch, tab = ""] = path.split("/").map(decodeURIComponent);
     project = (kind === "projects" && named) || projectOfKey() || project;
-    drawHeader(kind === "cluster");
+    drawHeader(kind);
     document.title = `${kind === "cluster" ? "Cluster" : branch || project} · Varve`;
     let content;
     if (kind === "cluster") content = clusterPage(signal);
+    else if (kind === "keys") content = keysPage(project, signal);
     else if (branch) content = await branchPage(project, branch, tab, query, signal);
     else content = treePage(project, signal);
     if (!signal.aborted) fill(main, ...content).focus({ preventScroll: true });

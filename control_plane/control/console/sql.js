@@ -1,7 +1,7 @@
 // The box for SQL, on a branch as it is or as it was.
 
 import { branchPath, call, url } from "./api.js";
-import { box, element, failure, field, fill, hint, table } from "./elements.js";
+import { box, button, element, failure, field, fill, hint, table } from "./elements.js";
 import { count, inputTime, moment } from "./words.js";
 
 /** @typedef {import("./api.js").Place} Place */
@@ -68,7 +68,7 @@ class Past {
 }
 
 /** @param {Result} result */
-function drawResult({ columns, rows, row_count, tag }) {
+export function drawResult({ columns, rows, row_count, tag }) {
   const note = row_count > 0 && hint(`${count(row_count, "row")}, of which none is shown`);
   if (columns.length === 0) return box("result", element("code", {}, tag), note);
   const cell = (/** @type {string | null} */ value) =>
@@ -97,6 +97,26 @@ const drawOutcome = ({ results, error }, sql) => [
     hint("What the statements before it have done is rolled back, unless a COMMIT followed them."),
 ];
 
+/**
+ * Keeps the text of `input` for as long as this tab is logged in.
+ * @param {HTMLInputElement | HTMLTextAreaElement} input @param {string} name
+ */
+function remember(input, name) {
+  input.value = sessionStorage.getItem(name) ?? "";
+  input.addEventListener("input", () => sessionStorage.setItem(name, input.value));
+}
+
+/**
+ * Ends the session of a run. Unlike a cancel request, that cannot cut a commit's wait short.
+ * @param {string} path The branch. @param {string} label
+ */
+async function cancel(path, label) {
+  const endpoint = path.replace(/\/branches(\/[^/]+)$/, "/endpoints$1");
+  const application = `varve console ${label}`;
+  const ended = await call("POST", `${endpoint}/clients/end`, { application });
+  if (ended.length === 0) throw new Error("the statements have ended, or have not begun yet");
+}
+
 /** @param {Place} place @param {string | null} start The moment. @param {AbortSignal} signal */
 export function sqlTab(place, start, signal) {
   const past = new Past(place, signal);
@@ -121,6 +141,10 @@ export function sqlTab(place, start, signal) {
   time.oninput = explain;
 
   const text = element("textarea", { ...plain, rows: "5", required: true, "aria-label": "SQL" });
+  for (const [name, input] of Object.entries({ text, database, role })) {
+    remember(input, `${name} ${branchPath(place)}`);
+  }
+  const stop = element("span");
   const run = element("button", { class: "primary", title: "Ctrl+Enter" }, "Run");
   const output = element("div", { class: "stack", "aria-live": "polite" });
   const settings = box(
@@ -130,7 +154,8 @@ export function sqlTab(place, start, signal) {
     field("Role", role),
     field("Password", password),
   );
-  const form = element("form", { class: "card" }, settings, text, box("run", run, explain()));
+  const controls = box("run", run, stop, explain());
+  const form = element("form", { class: "card" }, settings, text, controls);
   text.onkeydown = (event) => {
     if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) form.requestSubmit();
   };
@@ -142,7 +167,10 @@ export function sqlTab(place, start, signal) {
     fill(output);
     try {
       const path = at() ? await past.pathFor(at()) : branchPath(place);
+      const label = crypto.getRandomValues(new Uint32Array(1))[0].toString(16);
+      fill(stop, button("Cancel", () => cancel(path, label), "caution"));
       const outcome = await call("POST", `${path}/sql`, {
+        label,
         sql,
         database: database.value || undefined,
         role: role.value || undefined,
@@ -152,6 +180,7 @@ export function sqlTab(place, start, signal) {
     } catch (error) {
       fill(output, failure(error));
     }
+    fill(stop);
     run.ariaBusy = "false";
   };
   return [form, output];

@@ -15,7 +15,7 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("../console/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 13] = files![
+const FILES: [(&str, &str); 17] = files![
     "index.html",
     "icon.svg",
     "console.css",
@@ -27,6 +27,10 @@ const FILES: [(&str, &str); 13] = files![
     "layers.js",
     "main.js",
     "sql.js",
+    "activity.js",
+    "keys.js",
+    "manage.js",
+    "tables.js",
     "tree.js",
     "words.js"
 ];

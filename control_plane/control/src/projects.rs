@@ -9,7 +9,7 @@ use std::time::Duration;
 use catalog::branch::Stage;
 use catalog::clients::Clients;
 use catalog::project::{DatabaseSystem, Limits, Origin, Project};
-use catalog::roles::{EndpointKind, pageserver_id};
+use catalog::roles::pageserver_id;
 use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, MAIN, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
@@ -25,6 +25,7 @@ use wire::http::{ApiError, ErrorCode};
 use crate::branches::retention_settings::{self, check_seconds};
 use crate::branches::{branch_reconciler, expiry, first_data, followed, from_now};
 use crate::endpoints::clients::ClientRules;
+use crate::endpoints::options::SizeRules;
 use crate::endpoints::{self, config, sleep};
 use crate::usage::{self, Usage};
 
@@ -89,6 +90,9 @@ pub struct NewProject {
     /// Its rules for clients.
     #[serde(default, skip_serializing_if = "ClientRules::is_empty")]
     pub clients: ClientRules,
+    /// The sizes of its endpoints.
+    #[serde(default, skip_serializing_if = "SizeRules::is_empty")]
+    pub sizes: SizeRules,
 }
 
 /// A change of a project. What is absent stays. Endpoints take extensions and limits at their next
@@ -105,6 +109,12 @@ pub struct ChangeProject {
     /// New rules for its clients.
     #[serde(default, skip_serializing_if = "ClientRules::is_empty")]
     pub clients: ClientRules,
+    /// The sizes of its endpoints.
+    #[serde(default, skip_serializing_if = "SizeRules::is_empty")]
+    pub sizes: SizeRules,
+    /// Restart the endpoints that are awake.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub now: bool,
 }
 
 /// Reads limits, and refuses a misspelt one, which would leave the project without it.
@@ -164,6 +174,9 @@ pub struct ProjectInfo {
     /// Its rules for clients.
     #[serde(default)]
     pub clients: ClientRules,
+    /// The sizes of its endpoints.
+    #[serde(default, skip_serializing_if = "SizeRules::is_empty")]
+    pub sizes: SizeRules,
     /// The process that serves its pages.
     #[serde(default)]
     pub pageserver: String,
@@ -219,6 +232,7 @@ pub fn describe(
         extensions: project.map(|project| project.extensions.clone()).unwrap_or_default(),
         limits: system.limits,
         clients: ClientRules::of(catalog.clients_of(name)),
+        sizes: SizeRules::of(catalog.clients_of(name)),
         pageserver: pageserver_id(project.map(|project| project.pageserver).unwrap_or_default()),
         branches: catalog.live_branches_of(name).count() as u64,
         recoverable_until: main.and_then(|main| main.expires_at),
@@ -252,6 +266,7 @@ pub fn names<'a>(catalog: &'a Catalog, first: &str) -> impl Iterator<Item = &'a 
 /// Makes a project. Its storage is made when it is first used.
 pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo, ApiError> {
     let sleep_after = new.clients.sleep_after_seconds;
+    let sizes = new.sizes;
     let listed = new.extensions.clone();
     let annotations = new.annotations.clone();
     let project = plan_project(state, &*state.catalog.get().await?, new)?;
@@ -278,7 +293,11 @@ pub async fn create(state: &SharedState, new: NewProject) -> Result<ProjectInfo,
             stored.clone(),
         )?;
         catalog.check_no_operation_on(name)?;
-        catalog.branches.change(timeline_id, |main| main.annotations.clone_from(&annotations));
+        let size = sizes.apply(state, catalog, name)?;
+        catalog.branches.change(timeline_id, |main| {
+            main.annotations.clone_from(&annotations);
+            main.size = size;
+        });
         Ok(())
     };
     state.catalog.update(add).await?;
@@ -471,6 +490,7 @@ pub async fn change(
         }
         catalog.change_system(name, |system| system.limits = limits)?;
         catalog.change_clients(name, |clients| change.clients.apply(clients))??;
+        change.sizes.apply(state, catalog, name)?;
         describe(state, catalog, name)
     };
     let mut project =
@@ -521,7 +541,7 @@ pub(crate) async fn delete_with(
     catalog.main_of(name).inspect(|main| expiry::note(state, main));
 
     for branch in catalog.live_branches_of(name) {
-        for kind in [EndpointKind::Replica, EndpointKind::Primary] {
+        for kind in branch.endpoints().rev() {
             endpoints::stop(state, &branch.name, kind).await?;
         }
     }

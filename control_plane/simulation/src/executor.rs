@@ -359,7 +359,7 @@ impl World {
                 Step::MergeGone => catalog.branches.merge_gone_ancestors(timeline_id),
                 Step::FreeName => {
                     let branch = catalog.branches.get(timeline_id).ok_or_else(outdated)?.clone();
-                    for kind in EndpointKind::ALL {
+                    for kind in branch.endpoints() {
                         catalog.release(&SeenEndpoint::of(&branch, kind), false)?;
                     }
                     catalog.branches.change(timeline_id, Branch::hide);

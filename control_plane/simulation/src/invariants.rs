@@ -57,8 +57,9 @@ fn is_perfect(host: &Host) -> bool {
 }
 
 fn wanted_endpoints(catalog: &Catalog) -> impl Iterator<Item = (&Branch, EndpointKind)> {
-    let all =
-        catalog.live_branches().flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind)));
+    let all = catalog
+        .live_branches()
+        .flat_map(|branch| branch.endpoints().map(move |kind| (branch, kind)));
     all.filter(|(branch, kind)| branch.placement(*kind).should_run)
 }
 
@@ -80,7 +81,9 @@ impl World {
         let Some(catalog) = self.catalog.clone() else { return };
 
         for branch in catalog.live_branches() {
-            for port in [branch.port, branch.replica_port].into_iter().filter(|port| *port != 0) {
+            for port in
+                branch.endpoints().map(|kind| branch.port_of(kind)).filter(|port| *port != 0)
+            {
                 if *self.ledger.ports.entry(port).or_insert(branch.branch_id) != branch.branch_id {
                     self.violate(
                         Invariant::PortsAreNotReused,
@@ -383,7 +386,8 @@ impl World {
             self.hosts.keys().any(|other| node.history.failed_at(work, *other, clocks).is_some());
         !has_failed
             && self.capacity.is_none()
-            && !branch.replica_placement.should_run
+            && branch.size.is_empty()
+            && branch.endpoints().skip(1).all(|kind| !branch.placement(kind).should_run)
             && self
                 .hosts
                 .values()

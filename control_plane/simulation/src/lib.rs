@@ -29,4 +29,4 @@ mod run;
 mod scale;
 
 pub use rules::{Flaw, Invariant, Violation};
-pub use run::{Run, simulate};
+pub use run::{FIRST_SEED_WITH_SIZES, Run, simulate};

@@ -36,6 +36,7 @@ impl World {
         let boot_id = self.random.random();
         let now = self.now;
         let capacity = if self.has(Flaw::CapacityIsUnseen) { None } else { self.capacity };
+        let memory_bytes = self.memory_bytes;
         let host = self.host(id);
         let roster = if host.store.works() { Some(newest.clone()) } else { host.roster.clone() };
         if host.node.is_some() || newest.node(id).is_none() {
@@ -45,7 +46,7 @@ impl World {
             return;
         };
 
-        let own = Report { boot_id, capacity, ..Report::default() };
+        let own = Report { boot_id, capacity, memory_bytes, ..Report::default() };
         host.node = Some(Node {
             view: View::new(id, roster.clone(), own),
             history: History::default(),
@@ -213,6 +214,7 @@ impl World {
             is_cut_from_pageserver: duties::is_cut_from_pageserver(view, &node.history, now),
             store_delay_seconds: store_delay.as_secs() as u32,
             lacks_quorum: !view.can_commit(id),
+            reserved_bytes: self.memory_bytes.map_or(0, |_| view.own_reserved_bytes()),
             health: self.probe(id, node),
             disks: view.roster.node(id).map(|entry| {
                 entry.safekeeper_ids().iter().filter_map(|id| self.disk_of(*id)).collect()

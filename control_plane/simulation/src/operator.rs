@@ -51,9 +51,9 @@ const COMMANDS: [Command; 24] = {
         Create,
         Delete,
         Start(Primary),
-        Start(Replica),
+        Start(Replica(1)),
         Stop(Primary),
-        Stop(Replica),
+        Stop(Replica(1)),
         Restart,
         Restore,
         Restore,
@@ -123,9 +123,19 @@ impl World {
         self.boot(id);
     }
 
+    fn choose_command(&mut self) -> Option<Command> {
+        let mut command = *COMMANDS.choose(&mut self.random)?;
+        if self.memory_bytes.is_some()
+            && let Command::Start(kind) | Command::Stop(kind) = &mut command
+        {
+            *kind = EndpointKind::up_to(3).choose(&mut self.random)?;
+        }
+        Some(command)
+    }
+
     /// Gives one command.
     pub fn give_command(&mut self) -> Option<()> {
-        let command = *COMMANDS.choose(&mut self.random)?;
+        let command = self.choose_command()?;
         let asked = *self.running().choose(&mut self.random)?;
         let view = self.node(asked)?.view.clone();
         let id =
@@ -157,7 +167,7 @@ impl World {
             Command::Operation => self.begin_or_cancel_operation(id),
             Command::Import => self.import(id),
             Command::GoOnWithImport => self.go_on_with_import(id, &catalog),
-            Command::Create | Command::Start(EndpointKind::Replica)
+            Command::Create | Command::Start(EndpointKind::Replica(_))
                 if catalog.is_importing(branch) =>
             {
                 None
@@ -168,12 +178,15 @@ impl World {
             Command::Delete => {
                 self.change_catalog(id, |catalog| Ok(catalog.delete_branch(branch)?))
             }
-            Command::Start(EndpointKind::Replica) if branch.lacks_checkpoint() => None,
+            Command::Start(EndpointKind::Replica(_)) if branch.lacks_checkpoint() => None,
             Command::Start(kind) => {
                 let has_standby = self.random.random();
-                self.change_catalog(id, |catalog| {
-                    Ok(catalog.change_branch(branch, |branch| branch.has_standby = has_standby)?)
-                });
+                let memory = self.memory_bytes.map(|all| all / self.random.random_range(1..5));
+                let change = |branch: &mut Branch| {
+                    branch.has_standby = has_standby;
+                    branch.size.memory_bytes = memory;
+                };
+                self.change_catalog(id, |catalog| Ok(catalog.change_branch(branch, change)?));
                 self.start_endpoint(id, &branch.name, kind)
             }
             Command::Stop(kind) => self.release(id, branch, kind, false),
@@ -418,11 +431,11 @@ impl World {
         let has_process = |kind: EndpointKind| {
             node.view.reports.keys().any(|id| node.view.may_have_process(*id, &branch, kind))
         };
-        let is_stopping = EndpointKind::ALL.into_iter().any(has_process)
-            && self.now - restore.began_at < STOP_TIMEOUT;
+        let is_stopping =
+            branch.endpoints().any(has_process) && self.now - restore.began_at < STOP_TIMEOUT;
 
         if !std::mem::replace(&mut restore.has_released, true) {
-            for kind in EndpointKind::ALL {
+            for kind in branch.endpoints() {
                 self.release(id, &branch, kind, branch.placement(kind).should_run)?;
             }
             return Some(false);

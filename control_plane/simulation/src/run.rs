@@ -18,6 +18,8 @@ use crate::rules::{Flaw, Invariant, Violation};
 use crate::store::{Route, finish};
 use crate::world::{Disk, Ledger, TENANT, World};
 
+/// From this seed on, endpoints have sizes and branches have several replicas.
+pub const FIRST_SEED_WITH_SIZES: u64 = 1 << 32;
 /// In one step, each node gets one heartbeat from each other, and acts once.
 const STEP: Duration = Duration::from_millis(250);
 /// The step after one in which nothing happened.
@@ -102,6 +104,7 @@ impl World {
         let capacity = random.random_ratio(1, 8).then(|| random.random_range(2..6));
         let mut world = World {
             capacity,
+            memory_bytes: (seed >= FIRST_SEED_WITH_SIZES).then_some(4 << 30),
             // The search for another flaw takes longer with it.
             has_sleep: flaw.map_or(seed % 4 == 3, |flaw| flaw == Flaw::SleepIsUnseen),
             store_delay: Duration::ZERO,

@@ -182,6 +182,8 @@ pub struct World {
     pub flaw: Option<Flaw>,
     /// The most endpoints that each node takes.
     pub capacity: Option<usize>,
+    /// The memory of each host, in a world whose endpoints have sizes.
+    pub memory_bytes: Option<u64>,
     /// Whether endpoints sleep now and then.
     pub has_sleep: bool,
     /// How long the object store takes for each read.
@@ -370,7 +372,7 @@ impl World {
         }
         let leads = promised == Some(compute.generation) && self.has_quorum(id);
         compute.state.seen().timeline_id == branch.timeline_id
-            && (leads || kind == EndpointKind::Replica)
+            && (leads || kind.is_replica())
             && self.can_write(id)
             && self.has_pages(id, branch)
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use simulation::{Flaw, Invariant, simulate};
+use simulation::{FIRST_SEED_WITH_SIZES, Flaw, Invariant, simulate};
 
 /// Worlds in an ordinary run.
 const SEEDS: u64 = 2000;
@@ -57,6 +57,13 @@ fn simulated_clusters_keep_all_invariants() {
 
     let found = failing_seeds(number("VARVE_SEEDS").unwrap_or(SEEDS));
     assert!(found.is_empty(), "VARVE_SEED replays these: {found:?}");
+}
+
+#[test]
+fn worlds_with_sizes_and_several_replicas_keep_all_invariants() {
+    for seed in (FIRST_SEED_WITH_SIZES..).take(SEEDS as usize / 4) {
+        assert_eq!(simulate(seed, None).violations, [], "world {seed}");
+    }
 }
 
 /// Each of these has shown a fault of the planner that an ordinary run is too short to find. They

@@ -59,6 +59,9 @@ pub enum Branch {
         /// Empty its tables before its first client gets in. Its past still has the rows.
         #[arg(long)]
         schema_only: bool,
+        /// With --schema-only: tables that keep their rows, such as django_migrations.
+        #[arg(long, value_name = "TABLE,...", value_delimiter = ',', requires = "schema_only")]
+        keep_rows: Vec<String>,
         /// Do not run the project's branch script on it.
         #[arg(long)]
         without_script: bool,
@@ -168,6 +171,7 @@ impl Branch {
                 at,
                 new_passwords,
                 schema_only,
+                keep_rows,
                 without_script,
                 settings,
             } => {
@@ -176,6 +180,7 @@ impl Branch {
                 let new = NewBranch {
                     new_passwords,
                     schema_only,
+                    keep_rows,
                     without_script,
                     ..NewBranch::default()
                 };

@@ -4,6 +4,7 @@ use catalog::branch_name;
 use clap::{Args, Subcommand};
 use control::endpoints::config::{ConfigChanged, SetConfig, Setting};
 
+use crate::cli::replica::{self, Which};
 use crate::cli::{Options, Session, path_in, print, print_json, print_table, warn};
 
 /// Most branches that are named as needing a restart.
@@ -20,7 +21,7 @@ pub enum Config {
         #[arg(allow_negative_numbers = true)]
         value: String,
         #[command(flatten)]
-        scope: Scope,
+        target: Target,
     },
     /// Remove a setting. A branch then has its project's value, and a project that of the host's
     /// files or Postgres's default.
@@ -28,7 +29,7 @@ pub enum Config {
         /// Its name.
         name: String,
         #[command(flatten)]
-        scope: Scope,
+        target: Target,
     },
     /// List the settings that were set with this command.
     List(Scope),
@@ -43,15 +44,37 @@ pub struct Scope {
     branch: Option<String>,
 }
 
+/// Where and when a change counts.
+#[derive(Args)]
+pub struct Target {
+    #[command(flatten)]
+    scope: Scope,
+    /// Only for the primary of that branch, or of main.
+    #[arg(long, conflicts_with = "replica")]
+    primary: bool,
+    #[command(flatten)]
+    which: Which,
+    /// Endpoints that are awake take it at once, by a restart if there is no other way.
+    #[arg(long)]
+    now: bool,
+}
+
+impl Target {
+    fn change(self, name: String, value: Option<String>) -> SetConfig {
+        let kind = self.which.kind();
+        let endpoint = (self.primary || kind.is_replica()).then_some(kind.number());
+        let branch = self.scope.branch.or(endpoint.map(|_| catalog::MAIN.into()));
+        SetConfig { name, value, branch, endpoint, now: self.now }
+    }
+}
+
 impl Config {
     /// Runs the subcommand.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let change = match self {
-            Config::Set { name, value, scope } => {
-                SetConfig { name, value: Some(value), branch: scope.branch }
-            }
-            Config::Unset { name, scope } => SetConfig { name, value: None, branch: scope.branch },
+            Config::Set { name, value, target } => target.change(name, Some(value)),
+            Config::Unset { name, target } => target.change(name, None),
             Config::List(scope) => return list(&session, scope.branch, options),
         };
 
@@ -63,9 +86,11 @@ impl Config {
         }
 
         let name = &change.name;
-        let whom = change
-            .branch
-            .map_or_else(|| format!("the project '{project}'"), |branch| format!("'{branch}'"));
+        let whom = match (&change.branch, change.endpoint.map(replica::name)) {
+            (Some(branch), Some(endpoint)) => format!("the {endpoint} of '{branch}'"),
+            (Some(branch), None) => format!("'{branch}'"),
+            (None, _) => format!("the project '{project}'"),
+        };
         match (&change.value, &changed.previous) {
             (Some(value), _) => print(format_args!("{name} is {value} for {whom}."))?,
             (None, Some(previous)) => {
@@ -74,6 +99,9 @@ impl Config {
             (None, None) => print(format_args!("{name} was not set for {whom}."))?,
         }
 
+        if !changed.restarted.is_empty() {
+            print(format_args!("That needed a restart of: {}.", changed.restarted.join(", ")))?;
+        }
         let full_name = |name: &String| branch_name::full(&project, name);
         let mut branches = Vec::from_iter(changed.needs_restart.iter().map(full_name));
         if branches.len() > NAMED_MAX {
@@ -82,8 +110,8 @@ impl Config {
         }
         if !branches.is_empty() {
             warn(format_args!(
-                "endpoints that run keep the old value until 'varve endpoint restart BRANCH', and \
-                 replicas until that with --replica: {}",
+                "endpoints that run keep the old value until 'varve endpoint restart BRANCH', or \
+                 until you repeat this with --now: {}",
                 branches.join(", ")
             ));
         }
@@ -105,7 +133,9 @@ fn list(session: &Session, branch: Option<String>, options: &Options) -> anyhow:
     }
 
     let rows = settings.into_iter().map(|setting| {
-        vec![setting.name, setting.value, setting.branch.unwrap_or_else(|| "(project)".into())]
+        let endpoint = setting.endpoint.map(|number| format!(" ({})", replica::name(number)));
+        let branch = setting.branch.unwrap_or_else(|| "(project)".into());
+        vec![setting.name, setting.value, branch + &endpoint.unwrap_or_default()]
     });
     print_table(&["SETTING", "VALUE", "SET FOR"], &rows.collect::<Vec<_>>())
 }

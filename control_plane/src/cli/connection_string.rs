@@ -10,6 +10,7 @@ use control::endpoints::Login;
 use control::endpoints::connection::Connection;
 use serde_json::json;
 
+use crate::cli::replica::Which;
 use crate::cli::{Options, Session, endpoint, path_among, print, print_json, warn};
 
 /// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a
@@ -22,32 +23,61 @@ pub struct ConnectionString {
     /// The branch.
     #[arg(default_value = "main")]
     branch: String,
-    /// Print that of its read replica, which is started if needed.
-    #[arg(long)]
-    replica: bool,
+    #[command(flatten)]
+    which: Which,
     /// Through the proxy, also in the first project. With --api that is always so.
     #[arg(long)]
     proxy: bool,
+    /// One address for all its read replicas, which spreads clients over those that do not lag.
+    #[arg(long, conflicts_with = "replica")]
+    any_replica: bool,
+    #[command(flatten)]
+    login: LoginOptions,
+}
+
+/// How a client is to log in through the proxy.
+#[derive(Args)]
+pub struct LoginOptions {
     /// Through the proxy and PgBouncer, which shares a few sessions among many clients.
     #[arg(long)]
     pooled: bool,
+    /// The database [default: the one that the project was made with, or postgres]
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
+    /// The role [default: the project's owner]
+    #[arg(long, value_name = "NAME")]
+    pub role: Option<String>,
+}
+
+impl LoginOptions {
+    /// The parameters for [`through_proxy`].
+    pub fn query(&self) -> Vec<(&'static str, String)> {
+        let all = [
+            ("pooled", self.pooled.then(|| "true".into())),
+            ("database", self.database.clone()),
+            ("role", self.role.clone()),
+        ];
+        all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    }
 }
 
 impl ConnectionString {
     /// Prints the connection string.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
+        let kind = if self.any_replica { EndpointKind::FIRST_REPLICA } else { self.which.kind() };
+        let mut query = self.login.query();
+        query.extend(self.any_replica.then(|| ("any_replica", "true".into())));
         let branch = options.branch(&self.branch);
         let has_port = branch_name::project(&branch) == DEFAULT_PROJECT && options.api().is_none();
-        let url = if has_port && !self.proxy && !self.pooled {
+        let url = if has_port && !self.proxy && query.is_empty() {
             of_own_port(&session, &branch, kind)?
         } else {
-            let way = through_proxy(&session, &branch, kind, self.pooled)?;
+            let way = through_proxy(&session, &branch, kind, &query)?;
             if way.password.is_none() {
                 warn_of_unknown_password(&way.user);
             }
-            if self.pooled
+            if self.login.pooled
                 && session.is_made_by_up()
                 && let Err(reason) = node::directory::pgbouncer::find()
             {
@@ -69,12 +99,10 @@ pub fn through_proxy(
     session: &Session,
     branch: &str,
     kind: EndpointKind,
-    is_pooled: bool,
+    query: &[(&str, String)],
 ) -> anyhow::Result<Connection> {
-    let path = format!("{}/connection", path_among("endpoints", branch)?);
-    let flags = [("replica", kind == EndpointKind::Replica), ("pooled", is_pooled)];
-    let query = flags.map(|(name, flag)| (name, flag.to_string()));
-    let connection: Connection = session.wait(session.api.get(&path, &query))?;
+    let path = format!("{}/connection?{}", path_among("endpoints", branch)?, kind.query());
+    let connection: Connection = session.wait(session.api.get(&path, query))?;
     if connection.is_stopped {
         endpoint::start(session, branch, kind)?;
     }

@@ -1,7 +1,7 @@
 //! `varve database`
 
 use clap::{ArgGroup, Subcommand};
-use control::postgres::databases::{self, ChangeDatabase, NewDatabase};
+use control::postgres::databases::{self, ChangeDatabase, NewDatabase, Publication};
 
 use crate::cli::database_role::{OnBranch, printable};
 use crate::cli::{Options, Session, confirm, print, print_json, print_table};
@@ -44,6 +44,18 @@ pub enum Database {
         #[command(flatten)]
         on: OnBranch,
     },
+    /// Make a publication FOR ALL TABLES, which SQL allows only to superusers.
+    Publish {
+        /// The database.
+        name: String,
+        /// The name of the publication.
+        publication: String,
+        /// Drop it instead.
+        #[arg(long)]
+        drop: bool,
+        #[command(flatten)]
+        on: OnBranch,
+    },
 }
 
 impl Database {
@@ -62,6 +74,19 @@ impl Database {
             }
             Database::Set { name, rename, owner, on } => session
                 .wait(api.put(&path(on, Some(&name))?, &ChangeDatabase { name: rename, owner }))?,
+            Database::Publish { name, publication, drop, on } => {
+                let publication = Publication { name: publication, drop };
+                let database =
+                    session.wait(api.post(&(path(on, Some(&name))? + "/publish"), &publication))?;
+                if !options.json {
+                    let done = if drop { "dropped" } else { "made" };
+                    return print(format_args!(
+                        "The publication '{}' is {done}.",
+                        publication.name
+                    ));
+                }
+                database
+            }
             Database::Delete { name, on } => {
                 let loss = format!(
                     "This drops the database '{name}' with all its tables, and ends its sessions."

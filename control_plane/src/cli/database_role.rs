@@ -1,11 +1,13 @@
 //! `varve role`, for the roles of Postgres.
 
 use catalog::branch_name;
-use clap::{Args, Subcommand};
-use control::postgres::roles::{NewRole, Role};
+use clap::{ArgGroup, Args, Subcommand};
+use control::postgres::grants::TableAccess;
+use control::postgres::roles::{ChangeRole, NewRole, Role};
 
-use crate::cli::branch::path_of;
-use crate::cli::{Options, Session, confirm, print, print_json, print_table};
+use crate::cli::{
+    Options, Session, confirm, from_word, path_among, print, print_json, print_table, warn,
+};
 
 /// The branch of a role or a database.
 #[derive(Args)]
@@ -23,7 +25,7 @@ impl OnBranch {
         kind: &str,
         name: Option<&str>,
     ) -> anyhow::Result<String> {
-        let path = format!("{}/{kind}", path_of(&options.branch(&self.branch))?);
+        let path = format!("{}/{kind}", path_among("branches", &options.branch(&self.branch))?);
         let Some(name) = name else { return Ok(path) };
         anyhow::ensure!(!["", ".", ".."].contains(&name), "only SQL can name '{name}'");
         Ok(format!("{path}/{}", branch_name::encode(name)))
@@ -49,6 +51,22 @@ pub enum DatabaseRole {
         /// It cannot log in, and has no password.
         #[arg(long)]
         no_login: bool,
+        /// What it may do with all tables, the future ones included. Row security still holds.
+        #[arg(long, value_name = "read|write|none", value_parser = from_word::<TableAccess>)]
+        access: Option<TableAccess>,
+    },
+    /// Let a role read or write all tables, or store an application's settings.
+    #[command(group = ArgGroup::new("change").args(["access", "allow_setting"]).required(true)
+        .multiple(true))]
+    Set {
+        #[command(flatten)]
+        role: Named,
+        /// What it may do with all tables, the future ones included. Row security still holds.
+        #[arg(long, value_name = "read|write|none", value_parser = from_word::<TableAccess>)]
+        access: Option<TableAccess>,
+        /// Let it give a setting such as app.tenant to databases, roles and functions.
+        #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+        allow_setting: Vec<String>,
     },
     /// List the roles of a branch.
     List(OnBranch),
@@ -78,10 +96,14 @@ impl DatabaseRole {
                     options,
                 );
             }
-            DatabaseRole::Create { role, no_login } => {
+            DatabaseRole::Create { role, no_login, access } => {
                 let path = role.on.path(options, "roles", None)?;
-                let new = NewRole { name: role.name, no_login };
+                let new = NewRole { name: role.name, no_login, access, administers: false };
                 (session.wait(api.post(&path, &new))?, "made")
+            }
+            DatabaseRole::Set { role, access, allow_setting } => {
+                let change = ChangeRole { access, allow_settings: allow_setting };
+                (session.wait(api.put(&path(&role)?, &change))?, "changed")
             }
             DatabaseRole::Password(role) => {
                 (session.wait(api.get(&(path(&role)? + "/password"), &[]))?, "")
@@ -98,6 +120,7 @@ impl DatabaseRole {
                 (session.wait(api.delete_json(&path(&role)?))?, "deleted")
             }
         };
+        role.warning.iter().for_each(warn);
         match &role.password {
             _ if options.json => print_json(&role),
             Some(password) => print(password),

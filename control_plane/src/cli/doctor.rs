@@ -23,6 +23,14 @@ use wire::problems::ProblemCode;
 use crate::cli::status::as_typed;
 use crate::cli::{DEFAULT_DIR, Options, Session, archive, block_on, print, print_json};
 
+/// Problems that are only notes, since the cluster does what it was told to.
+const HARMLESS: [ProblemCode; 5] = [
+    ProblemCode::ScriptRunning,
+    ProblemCode::ClientsWait,
+    ProblemCode::ReplicaLags,
+    ProblemCode::MemoryOvercommitted,
+    ProblemCode::WalThrottled,
+];
 /// With fewer free inodes, Postgres's next data directory may have no room.
 const FREE_FILES_MIN: u64 = 5000;
 /// Longest wait for the object store, if the cluster does not run.
@@ -188,7 +196,7 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
                 )),
             );
             let mut harmless = Findings(status.problem_details);
-            harmless.0.retain(|found| found.problem.code == ProblemCode::ScriptRunning);
+            harmless.0.retain(|found| HARMLESS.iter().any(|code| found.problem.code == *code));
             let harmless = harmless.in_words(&Default::default());
             for problem in status.problems {
                 let outcome =

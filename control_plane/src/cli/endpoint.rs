@@ -1,14 +1,18 @@
 //! `varve endpoint`
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use catalog::roles::EndpointKind;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
+use control::endpoints::options::ChangeEndpoint;
 use control::endpoints::sleep::SetSleep;
 use control::endpoints::{Endpoint as EndpointRecord, EndpointState};
 use serde::Serialize;
 use wire::http::ErrorCode;
 use wire::problems::{Problem, ProblemCode};
 
+use crate::cli::clients::Clients;
+use crate::cli::replica::{self, Which};
+use crate::cli::size;
 use crate::cli::{
     Options, Session, duration, path_among, path_in, print, print_json, print_table, warm, warn,
     word,
@@ -20,10 +24,9 @@ pub struct EndpointName {
     /// The branch; --branch BRANCH says the same.
     #[arg(default_value = "main")]
     branch: String,
-    /// Its read replica instead: a hot standby that follows what is committed.
-    #[arg(long)]
-    replica: bool,
-    /// The same, as a standby: the next primary starts where it runs, with the pages that it has.
+    #[command(flatten)]
+    which: Which,
+    /// Its first replica, as a standby: the next primary starts where that runs, with its pages.
     #[arg(long)]
     standby: bool,
 }
@@ -47,17 +50,39 @@ pub enum Endpoint {
         #[arg(default_value = "main")]
         branch: String,
     },
-    /// Set after how long without work a branch's endpoints sleep. The next client wakes them.
-    Set {
-        /// The branch; --branch BRANCH says the same.
-        #[arg(default_value = "main")]
-        branch: String,
-        /// A time such as 5m, 'never', or 'default' for that of the project.
-        #[arg(long, value_name = "DURATION|never|default", value_parser = sleep_after)]
-        sleep_after: SetSleep,
-    },
+    /// Set an endpoint's memory and CPU, and after how long without work it sleeps.
+    Set(Set),
+    /// List an endpoint's clients, pooled ones too, or disconnect them.
+    Clients(Clients),
     /// List the endpoints of a project.
     List,
+}
+
+/// Options of `varve endpoint set`.
+#[derive(Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true))]
+pub struct Set {
+    /// The branch; --branch BRANCH says the same.
+    #[arg(default_value = "main")]
+    branch: String,
+    #[command(flatten)]
+    which: Which,
+    /// A time such as 5m, 'never', or 'default' for that of the project. Without --replica it
+    /// counts for all endpoints of the branch.
+    #[arg(long, value_name = "DURATION|never|default", value_parser = sleep_after)]
+    #[arg(group = "change")]
+    sleep_after: Option<SetSleep>,
+    /// Its memory, such as 4GB. Postgres's buffers follow it.
+    #[arg(long, value_name = "SIZE|default", value_parser = size::or_default(size::bytes))]
+    #[arg(group = "change")]
+    memory: Option<u64>,
+    /// Its processor time, such as 2 or 0.5.
+    #[arg(long, value_name = "CORES|default", value_parser = size::or_default(size::millicores))]
+    #[arg(group = "change")]
+    cpu: Option<u64>,
+    /// Restart it with the new size if it is awake, which disconnects its clients.
+    #[arg(long)]
+    now: bool,
 }
 
 /// Reads a time of idleness as the API takes it, with 0 for `never`.
@@ -89,9 +114,8 @@ impl Endpoint {
             Endpoint::Start(name) => (name, "start"),
             Endpoint::Stop(name) => (name, "stop"),
             Endpoint::Restart(name) => (name, "restart"),
-            Endpoint::Set { branch, sleep_after } => {
-                return set_sleep(&session, &options.branch(&branch), sleep_after, options);
-            }
+            Endpoint::Set(set) => return set.run(&session, options),
+            Endpoint::Clients(clients) => return clients.run(&session, options),
             Endpoint::Warm { branch } => {
                 let branch = options.branch(&branch);
                 let endpoint = start(&session, &branch, EndpointKind::Primary)?;
@@ -105,8 +129,7 @@ impl Endpoint {
         };
 
         let path = path_among("endpoints", &options.branch(&name.branch))?;
-        let which =
-            if name.standby { "standby=true".into() } else { format!("replica={}", name.replica) };
+        let which = name.which.kind().query() + if name.standby { "&standby=true" } else { "" };
         let endpoint = change(&session, &path, verb, &which)?;
 
         let problems = problems_of(&session, &path, &endpoint);
@@ -117,13 +140,7 @@ impl Endpoint {
             return print_json(&Outcome { endpoint, problems });
         }
 
-        let kind = if endpoint.standby {
-            "standby"
-        } else if endpoint.replica {
-            "read replica"
-        } else {
-            "endpoint"
-        };
+        let kind = in_words(&endpoint);
         let address = endpoint.connection_string.unwrap_or_default();
         print(
             format!(
@@ -140,8 +157,8 @@ impl Endpoint {
 /// succeeded, so a failure to find out is only a warning.
 fn problems_of(session: &Session, path: &str, endpoint: &EndpointRecord) -> Vec<Problem> {
     let ask = || -> anyhow::Result<Vec<Problem>> {
-        let path = format!("{path}/problems");
-        session.wait(session.api.get(&path, &[("replica", endpoint.replica.to_string())]))
+        let path = format!("{path}/problems?{}", kind_of(endpoint).query());
+        session.wait(session.api.get(&path, &[]))
     };
     if endpoint.state == EndpointState::Stopped {
         let is_loss = |problem: &Problem| problem.code == ProblemCode::UnloggedEmptied;
@@ -157,22 +174,73 @@ fn problems_of(session: &Session, path: &str, endpoint: &EndpointRecord) -> Vec<
     })
 }
 
-fn set_sleep(
-    session: &Session,
-    branch: &str,
-    sleep: SetSleep,
-    options: &Options,
-) -> anyhow::Result<()> {
-    let path = format!("{}/sleep", path_among("endpoints", branch)?);
-    let endpoint: EndpointRecord = session.wait(session.api.put(&path, &sleep))?;
-    if options.json {
-        return print_json(&endpoint);
+/// An earlier version tells no number.
+fn kind_of(endpoint: &EndpointRecord) -> EndpointKind {
+    if endpoint.replica {
+        EndpointKind::Replica(endpoint.number.max(1))
+    } else {
+        EndpointKind::Primary
     }
-    match endpoint.sleep_after_seconds.map(duration::in_words) {
-        Some(time) => {
-            print(format_args!("The endpoints of '{branch}' sleep after {time} without work."))
+}
+
+fn in_words(endpoint: &EndpointRecord) -> String {
+    match kind_of(endpoint) {
+        _ if endpoint.standby => "standby".into(),
+        EndpointKind::Primary => "endpoint".into(),
+        EndpointKind::Replica(number) => format!("read {}", replica::name(number)),
+    }
+}
+
+impl Set {
+    fn run(self, session: &Session, options: &Options) -> anyhow::Result<()> {
+        let branch = options.branch(&self.branch);
+        let path = path_among("endpoints", &branch)?;
+        let kind = self.which.kind();
+        let resizes = self.memory.or(self.cpu).is_some();
+        let mut of_branch = self.sleep_after;
+        let mut answer: Option<EndpointRecord> = None;
+        if resizes || kind.is_replica() {
+            let sleep = if kind.is_replica() { of_branch.take() } else { None };
+            let change = ChangeEndpoint {
+                memory_bytes: self.memory,
+                cpu_millicores: self.cpu,
+                sleep,
+                now: self.now && resizes,
+            };
+            answer = session.wait(session.api.put(&format!("{path}?{}", kind.query()), &change))?;
         }
-        None => print(format_args!("The endpoints of '{branch}' never sleep.")),
+        if let Some(sleep) = of_branch {
+            answer = session.wait(session.api.put(&format!("{path}/sleep"), &sleep))?;
+        }
+
+        let endpoint = answer.context("there is nothing to set")?;
+        if resizes && endpoint.state == EndpointState::Running {
+            if self.now {
+                problems_of(session, &path, &endpoint)
+                    .iter()
+                    .for_each(|problem| warn(&problem.message));
+            } else {
+                warn("it keeps its present size until its next start: add --now to restart it");
+            }
+        }
+        if options.json {
+            return print_json(&endpoint);
+        }
+        let own = format!("The {} of '{branch}'", in_words(&endpoint));
+        if resizes {
+            let size = size::in_words(endpoint.size).unwrap_or_else(|| "all of its host".into());
+            print(format_args!("{own} may use {size}."))?;
+        }
+        let (who, verb) = if kind.is_replica() {
+            (own, "sleeps")
+        } else {
+            (format!("The endpoints of '{branch}'"), "sleep")
+        };
+        match endpoint.sleep_after_seconds.map(duration::in_words) {
+            _ if self.sleep_after.is_none() => Ok(()),
+            Some(time) => print(format_args!("{who} {verb} after {time} without work.")),
+            None => print(format_args!("{who} never {verb}.")),
+        }
     }
 }
 
@@ -185,11 +253,9 @@ fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
 
     let rows = endpoints.into_iter().map(|endpoint| {
         let kind = if endpoint.standby {
-            "standby"
-        } else if endpoint.replica {
-            "replica"
+            "standby".into()
         } else {
-            "primary"
+            replica::name(kind_of(&endpoint).number())
         };
         let mut state = match endpoint.node {
             _ if endpoint.state == EndpointState::Asleep => word(endpoint.state),
@@ -204,9 +270,19 @@ fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
             state += &format!(" ({})", endpoint.kept_awake_by.join("; "));
         }
         let url = endpoint.connection_string.unwrap_or_default();
-        vec![endpoint.branch, kind.into(), state, endpoint.id, url]
+        vec![
+            endpoint.branch,
+            kind,
+            state,
+            endpoint.id,
+            size::in_words(endpoint.size).unwrap_or_default(),
+            url,
+        ]
     });
-    print_table(&["BRANCH", "KIND", "STATE", "ID", "CONNECTION STRING"], &rows.collect::<Vec<_>>())
+    print_table(
+        &["BRANCH", "KIND", "STATE", "ID", "SIZE", "CONNECTION STRING"],
+        &rows.collect::<Vec<_>>(),
+    )
 }
 
 /// Starts an endpoint of the branch with this full name if needed, and returns it running.
@@ -216,8 +292,8 @@ pub fn start(
     kind: EndpointKind,
 ) -> anyhow::Result<EndpointRecord> {
     let path = path_among("endpoints", branch)?;
-    let is_replica = kind == EndpointKind::Replica;
-    let endpoint = change(session, &path, "start", &format!("replica={is_replica}"))?;
+
+    let endpoint = change(session, &path, "start", &kind.query())?;
     ensure!(
         endpoint.state != EndpointState::Stopped,
         "the endpoint stopped again right after its start: 'varve logs {branch}' shows its log"

@@ -6,6 +6,7 @@ use clap::Args;
 use control::endpoints::log::Log;
 use node::processes::api_client::CallError;
 
+use crate::cli::replica::Which;
 use crate::cli::{Options, Session, path_among, print, warn};
 
 /// The interval between two requests for new lines.
@@ -17,9 +18,8 @@ pub struct Logs {
     /// The branch.
     #[arg(default_value = "main")]
     branch: String,
-    /// The log of its read replica.
-    #[arg(long)]
-    replica: bool,
+    #[command(flatten)]
+    which: Which,
     /// Begin with this many of the last lines, within 1 MiB.
     #[arg(long, short = 'n', default_value_t = 100)]
     lines: u32,
@@ -32,13 +32,16 @@ impl Logs {
     /// Prints the log; with `--json` each line as an object on a line of its own.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let path = format!("{}/log", path_among("endpoints", &options.branch(&self.branch))?);
+        let path = format!(
+            "{}/log?{}",
+            path_among("endpoints", &options.branch(&self.branch))?,
+            self.which.kind().query()
+        );
         let mut after = None;
         let mut has_warned = false;
 
         loop {
-            let mut query =
-                vec![("replica", self.replica.to_string()), ("lines", self.lines.to_string())];
+            let mut query = vec![("lines", self.lines.to_string())];
             query.extend(after.clone().map(|after| ("after", after)));
             let log = match session.block_on(session.api.get::<Log>(&path, &query)) {
                 Err(error) if self.follow && is_passing(&error) => {

@@ -5,6 +5,7 @@ pub mod archive;
 pub mod audit;
 pub mod branch;
 mod branch_script;
+mod clients;
 pub mod config;
 mod confirm;
 pub mod connection_string;
@@ -34,8 +35,10 @@ mod progress;
 pub mod project;
 pub mod psql;
 pub mod reference;
+mod replica;
 mod restore;
 pub mod role;
+pub mod run;
 pub mod safekeeper;
 pub mod scrub;
 pub mod service;
@@ -46,6 +49,7 @@ pub mod status;
 pub mod store;
 mod temporary;
 mod timestamp;
+pub mod top;
 pub mod up;
 mod waiting;
 mod warm;
@@ -324,6 +328,11 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
 fn word(state: impl Serialize) -> String {
     let json = serde_json::to_value(state).unwrap_or_default();
     json.as_str().unwrap_or_default().to_owned()
+}
+
+/// The inverse of [`word`], for the value of an option.
+fn from_word<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
+    serde_json::from_value(text.trim().into()).map_err(|error| error.to_string())
 }
 
 /// Prints a value as JSON.

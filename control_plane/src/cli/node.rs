@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use catalog::addresses::with_port;
 use catalog::branch::Branch;
-use catalog::roles::{EndpointKind, pageserver_id};
+use catalog::roles::pageserver_id;
 use catalog::roster::{NewNode, NodeRole, NodeState};
 use catalog::roster::{NodeEntry, Roster};
 use catalog::store::catalog_store::CatalogStore;
@@ -548,10 +548,9 @@ async fn work_left(
 
     catalog.catch_up().await?;
     let Ok(catalog) = catalog.get().await else { return Ok(None) };
-    let mut endpoints = catalog
-        .branches
-        .watched()
-        .flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind, branch.placement(kind))));
+    let mut endpoints = catalog.branches.watched().flat_map(|branch| {
+        branch.endpoints().map(move |kind| (branch, kind, branch.placement(kind)))
+    });
     let left = endpoints.find(|(_, _, placement)| {
         placement.should_run && placement.node_id.is_none_or(|node_id| node_id == id)
     });

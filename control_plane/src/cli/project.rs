@@ -6,6 +6,7 @@ use catalog::project::Limits;
 use catalog::{DEFAULT_PROJECT, MAIN};
 use clap::{Args, Subcommand};
 use control::endpoints::clients::ClientRules;
+use control::endpoints::options::SizeRules;
 use control::projects::{ChangeProject, NewProject, ProjectInfo, ProjectState};
 use control::usage::Usage;
 use indicatif::BinaryBytes;
@@ -60,6 +61,9 @@ pub enum Project {
         name: String,
         #[command(flatten)]
         settings: Settings,
+        /// Restart the endpoints that are awake, so that they get new limits and extensions.
+        #[arg(long)]
+        now: bool,
     },
     /// Show or set the SQL that runs on each new branch before anybody can connect, to mask
     /// personal data.
@@ -108,6 +112,16 @@ pub struct Settings {
     /// The most processor time for each endpoint: 2, 0.5.
     #[arg(long, value_name = "CORES", value_parser = limit(size::millicores))]
     max_cpu: Option<u64>,
+    /// The memory of each endpoint of a new branch [default: --max-memory]
+    #[arg(long, value_name = "SIZE|default", value_parser = size::or_default(size::bytes))]
+    memory: Option<u64>,
+    /// The processor time of each endpoint of a new branch [default: --max-cpu]
+    #[arg(long, value_name = "CORES|default", value_parser = size::or_default(size::millicores))]
+    cpu: Option<u64>,
+    /// Let compute units in Neon's API set an endpoint's size: 4GB and one core each.
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    compute_units: Option<bool>,
     /// After how long without work its endpoints sleep. A new project begins with 5m.
     #[arg(long, value_name = "DURATION|never", value_parser = endpoint::idle_seconds)]
     sleep_after: Option<u64>,
@@ -151,6 +165,14 @@ impl Settings {
         }
     }
 
+    fn sizes(&self) -> SizeRules {
+        SizeRules {
+            memory_bytes: self.memory,
+            cpu_millicores: self.cpu,
+            compute_units: self.compute_units,
+        }
+    }
+
     fn limits(&self) -> Limits {
         Limits {
             branches: self.max_branches,
@@ -189,12 +211,13 @@ impl Project {
                     history_seconds: settings.history,
                     limits: settings.limits(),
                     clients: settings.clients(),
+                    sizes: settings.sizes(),
                     extensions: settings.extensions,
                     ..NewProject::default()
                 };
                 create(&session, &new)?
             }
-            Project::Set { name, settings } => set(&session, &name, settings, options)?,
+            Project::Set { name, settings, now } => set(&session, &name, settings, now, options)?,
             Project::Delete { name, now } => delete(&session, &name, now, options)?,
             Project::Recover { name } => {
                 let path = format!("{}/recover", project_path(&name)?);
@@ -228,11 +251,14 @@ fn set(
     session: &Session,
     name: &str,
     settings: Settings,
+    now: bool,
     options: &Options,
 ) -> anyhow::Result<(ProjectInfo, String)> {
     let change = ChangeProject {
+        now,
         limits: settings.limits(),
         clients: settings.clients(),
+        sizes: settings.sizes(),
         extensions: settings.extensions,
     };
     let mut project: ProjectInfo = session.wait(session.api.put(&project_path(name)?, &change))?;
@@ -241,7 +267,9 @@ fn set(
         history::set(session, name, seconds, options)?;
         project.history_seconds = seconds;
     }
-    if change.extensions.is_some() || !(Limits { branches: None, ..change.limits }).is_empty() {
+    if !now
+        && (change.extensions.is_some() || !(Limits { branches: None, ..change.limits }).is_empty())
+    {
         warn("endpoints that run keep their extensions and limits until 'varve endpoint restart'");
     }
 
@@ -251,6 +279,12 @@ fn set(
     );
     if !project.limits.is_empty() {
         text += &format!(" Its limits are {}.", limits_in_words(project.limits));
+    }
+    if let Some(size) = size::in_words(project.sizes.size()) {
+        text += &format!(" The endpoints of its new branches get {size}.");
+    }
+    if project.sizes.compute_units == Some(true) {
+        text += " Compute units set the sizes of its endpoints.";
     }
     if !project.extensions.is_empty() {
         let names = Vec::from_iter(project.extensions.iter().cloned());

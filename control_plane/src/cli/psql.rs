@@ -16,6 +16,7 @@ use catalog::store::roster_store;
 use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
 use control::endpoints::Login;
+use control::endpoints::connection::Connection;
 use control::projects::{ProjectInfo, ProjectState};
 use node::directory::cluster::Cluster;
 use node::directory::settings::postgres_for;
@@ -25,6 +26,7 @@ use relay::{Identity, Peer, Relay, Routes, Target};
 use wire::client::{ask_for_tls, connect_unix};
 
 use crate::cli::branch::path_of;
+use crate::cli::replica::Which;
 use crate::cli::{Options, Session, connection_string, endpoint, project_path, temporary, warn};
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
@@ -46,11 +48,10 @@ pub struct Psql {
     #[arg(default_value = "main")]
     branch: String,
     /// Read it as it was at this LSN or time: on a branch of its own, which is deleted afterwards.
-    #[arg(long, value_name = "LSN|TIME")]
+    #[arg(long, value_name = "LSN|TIME", conflicts_with = "replica")]
     at: Option<String>,
-    /// Connect to its read replica, which is started if needed.
-    #[arg(long, conflicts_with = "at")]
-    replica: bool,
+    #[command(flatten)]
+    which: Which,
     /// Arguments for psql. Its options may also stand without the -- before them: varve psql dev -c
     /// "SELECT 1"
     #[arg(last = true)]
@@ -89,7 +90,7 @@ impl Psql {
         command.args(self.arguments);
 
         let Some(at) = self.at else {
-            let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
+            let kind = self.which.kind();
             let route = prepare(&session, options, (&branch, kind), &mut command)?;
             if route.relay.is_some() {
                 return run_beside(&mut command);
@@ -176,6 +177,15 @@ fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
         .map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
+/// `PGOPTIONS` without the endpoint that an enclosing `varve run` has put there.
+fn own_options() -> String {
+    let inherited = std::env::var("PGOPTIONS").unwrap_or_default();
+    match inherited.strip_prefix("endpoint=") {
+        Some(rest) => rest.split_once(' ').unwrap_or_default().1.into(),
+        None => inherited,
+    }
+}
+
 /// The password that the user has given for psql.
 fn given_password() -> Option<std::ffi::OsString> {
     std::env::var_os("PGPASSWORD").filter(|password| !password.is_empty())
@@ -204,10 +214,17 @@ fn prepare(
         return prepare_connection(session, branch, kind, command);
     }
 
-    let way = connection_string::through_proxy(session, branch, kind, false)?;
+    let way = connection_string::through_proxy(session, branch, kind, &[])?;
+    set_variables(command, way, options);
+    command.envs(given_password().map(|password| ("PGPASSWORD", password)));
+    Ok(Route::default())
+}
+
+/// Gives a program libpq's variables for a way through the proxy.
+pub fn set_variables(command: &mut Command, way: Connection, options: &Options) {
     UNWANTED.iter().for_each(|name| _ = command.env_remove(name));
-    let own_options = std::env::var("PGOPTIONS").unwrap_or_default();
-    let password = given_password().or(way.password.map(Into::into));
+    let own_options = own_options();
+
     command
         .env("PGHOST", way.hosts.join(","))
         .env("PGPORT", way.port.to_string())
@@ -215,13 +232,12 @@ fn prepare(
         .env("PGDATABASE", way.database)
         .env("PGOPTIONS", format!("endpoint={} {own_options}", way.endpoint))
         .env("PGCONNECT_TIMEOUT", if way.hosts.len() > 1 { "10" } else { "60" })
-        .envs(password.map(|password| ("PGPASSWORD", password)));
+        .envs(way.password.map(|password| ("PGPASSWORD", password)));
     match options.ca_file() {
         Some(file) => command.env("PGSSLMODE", "verify-full").env("PGSSLROOTCERT", file),
         // The server then proves with the password that it is the one which has ended TLS.
         None => command.env("PGSSLMODE", "require").env("PGCHANNELBINDING", "require"),
     };
-    Ok(Route::default())
 }
 
 /// Starts the branch's endpoint if needed, and puts into psql's environment how to connect.
@@ -240,7 +256,7 @@ fn prepare_connection(
         login = Some(session.wait(session.api.get(&format!("{}/login", path_of(branch)?), &[]))?);
     }
     let is_followed = login.as_ref().is_some_and(|login| login.source_superuser.is_some());
-    let kind = if is_followed { EndpointKind::Replica } else { kind };
+    let kind = if is_followed { kind.max(EndpointKind::FIRST_REPLICA) } else { kind };
 
     let id = kind.process_id(branch);
     let mut route = Route { relay: start_within_reach(session, branch, kind)?, ..Route::default() };
@@ -263,6 +279,7 @@ fn prepare_connection(
 
     UNWANTED.iter().for_each(|name| _ = command.env_remove(name));
     command
+        .env("PGOPTIONS", own_options())
         .env("PGHOST", host)
         .env("PGPORT", port)
         .env("PGUSER", "postgres")
@@ -293,7 +310,7 @@ fn log_in_as_owner(command: &mut Command, Login { user, password, database, .. }
         known => given_password().or(known),
     };
 
-    let options = std::env::var("PGOPTIONS").unwrap_or_default();
+    let options = own_options();
     if command.get_args().any(|one| one.to_string_lossy().ends_with(compute_ctl::OWN_ROLE)) {
         // The owner could have set another role for all sessions of its database.
         command.env("PGOPTIONS", format!("-c role=none {options}"));

@@ -1,5 +1,7 @@
 //! Reads sizes and shares of a processor as people type them. No IO.
 
+use catalog::endpoint_options::Size;
+
 use crate::cli::duration::billionths;
 
 const BILLION: i128 = 1_000_000_000;
@@ -18,6 +20,23 @@ pub fn bytes(text: &str) -> Result<u64, String> {
 /// Thousandths of a core, from `2` or `0.5`.
 pub fn millicores(text: &str) -> Result<u64, String> {
     scale(text, 1000).ok_or_else(|| "give a number of cores, such as 2 or 0.5".into())
+}
+
+/// Also takes `default`, which is 0 in the API.
+pub fn or_default(
+    read: fn(&str) -> Result<u64, String>,
+) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    move |text| if text.trim().eq_ignore_ascii_case("default") { Ok(0) } else { read(text) }
+}
+
+/// An endpoint's size as it could be typed, if it has one.
+pub fn in_words(size: Size) -> Option<String> {
+    let memory = size.memory_bytes.map(|bytes| match bytes >> 20 {
+        mib if mib % 1024 == 0 => format!("{}GB", mib >> 10),
+        mib => format!("{mib}MB"),
+    });
+    let cpu = size.cpu_millicores.map(|own| format!("{} CPU", own as f64 / 1e3));
+    memory.into_iter().chain(cpu).reduce(|one, other| format!("{one}, {other}"))
 }
 
 /// `number` times `factor`, if that is at least 1.

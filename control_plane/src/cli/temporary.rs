@@ -39,7 +39,9 @@ pub fn with_branch<T>(
         session.wait_despite_signal(session.api.post(&path_in(project, "branches")?, &new))?;
     created.warning.iter().for_each(warn);
 
-    let renewing = keep_renewing(session.api.clone(), format!("{path}/renew"));
+    let renewal = format!("{path}/renew");
+    let renewing =
+        keep_renewing(session, RENEWAL_INTERVAL, async move |api| api.post(&renewal, &LEASE).await);
     let outcome = work(&name, created).map_err(|error| {
         if !error.is::<CallError>() {
             return error;
@@ -52,17 +54,26 @@ pub fn with_branch<T>(
     outcome.and_then(|result| deleted.map(|()| result))
 }
 
-/// Renews an ephemeral branch at `path`, until the returned sender is dropped.
-fn keep_renewing(api: ApiClient, path: String) -> mpsc::Sender<()> {
+/// Calls `renew` at each `interval`, until the returned sender is dropped.
+pub fn keep_renewing(
+    session: &Session,
+    interval: Duration,
+    renew: impl AsyncFn(ApiClient) -> Result<Branch, CallError> + Send + 'static,
+) -> mpsc::Sender<()> {
+    let api = session.api.clone();
     let (sender, end) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
             // Failures are not printed: the lease does not run down while the control plane is
             // down, and the terminal may belong to psql.
             let _ = super::block_on(async {
-                Ok(api.on_new_connections().post::<Branch>(&path, &LEASE).await?)
+                Ok(tokio::time::timeout(
+                    interval.max(RENEWAL_INTERVAL),
+                    renew(api.on_new_connections()),
+                )
+                .await??)
             });
-            if end.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            if end.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
                 break;
             }
         }

@@ -1,11 +1,19 @@
 //! What a compute's management API answers. The control plane reads it.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, Term, TimelineId};
 use utoipa::ToSchema;
 
 use crate::cache::CacheStatus;
 use crate::problems::Problem;
+
+/// A replica that is further behind gets no clients of the address that all replicas share.
+pub const REPLICA_LAG_MAX: Duration = Duration::from_secs(10);
+/// The pooler closes a session after this time without a transaction.
+pub const POOLER_IDLE_TIME: Duration = Duration::from_secs(20);
 
 /// The stage of a compute's lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -157,6 +165,9 @@ pub struct LoginAnswer {
     pub verifier: Option<String>,
     /// The socket file of the pooler, if that was asked for and runs.
     pub pooler: Option<String>,
+    /// Whether this is a replica that is behind its primary by more than [`REPLICA_LAG_MAX`].
+    #[serde(default)]
+    pub lags: bool,
 }
 
 /// Body of `POST /v1/lease`.
@@ -196,6 +207,11 @@ pub enum Task {
         /// The statements.
         statements: Vec<String>,
     },
+    /// Gives the running Postgres these settings. Answers with those that need a restart.
+    Reload {
+        /// Values by name.
+        settings: BTreeMap<String, String>,
+    },
     /// Answers with one value: what `pg_dump --schema-only` prints.
     DumpSchema {
         /// Of this database.
@@ -219,4 +235,33 @@ pub struct SqlStep {
     pub mark: String,
     /// Completes the sentence "The branch does not start, because …".
     pub failure: String,
+}
+
+/// Body of `POST /v1/pooler/close`: which of its sessions the pooler is to close. Its clients stay
+/// connected, and no transaction is interrupted.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum PooledSessions {
+    /// The unused ones, because other clients wait for a connection.
+    Idle,
+    /// All of them, because they have prepared statements for an earlier schema.
+    All,
+}
+
+/// What an endpoint has done in [`LoadSample::SECONDS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LoadSample {
+    /// The end of that interval, in seconds since 1970.
+    pub time: u64,
+    /// The processor time of Postgres, in thousandths of a core.
+    pub cpu_millicores: u64,
+    /// The WAL that it has committed, in bytes per second.
+    pub wal_bytes_per_second: u64,
+    /// Its sessions at the end.
+    pub sessions: u64,
+}
+
+impl LoadSample {
+    /// The interval between two samples.
+    pub const SECONDS: u64 = 10;
 }

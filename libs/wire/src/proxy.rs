@@ -25,8 +25,10 @@ pub const PROXY_INNER: &str = "proxy.pg";
 pub const PROXY_PORTS: &str = "proxy-ports.pg";
 /// What every endpoint's id begins with.
 pub const ID_PREFIX: &str = "ep-";
-/// What the id of a read replica ends with.
+/// What the id of a branch's first read replica ends with. The others add their number.
 pub const REPLICA_SUFFIX: &str = "-ro";
+/// What the id ends with that stands for any read replica of a branch.
+pub const ANY_REPLICA_SUFFIX: &str = "-replicas";
 /// What follows an id to ask for the pooler.
 pub const POOLER_SUFFIX: &str = "-pooler";
 
@@ -241,6 +243,9 @@ pub struct Script {
     pub address: Option<IpAddr>,
     /// Any number of statements.
     pub sql: String,
+    /// Added to the session's `application_name`, so that the caller can find the session.
+    #[serde(default)]
+    pub label: Option<String>,
 }
 
 /// What has become of some statements.
@@ -302,4 +307,40 @@ mod tests {
         assert!(parse_network("10.1.2.3/8").unwrap_err().contains("10.0.0.0/8"));
         assert!(parse_network("db.example.com").is_err() && parse_network("10.0.0.0/33").is_err());
     }
+}
+
+/// How a client has reached its endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientKind {
+    /// It has a session of its own.
+    Direct,
+    /// It borrows a session of the pooler for each transaction.
+    Pooled,
+    /// It is a session that requests over HTTP share, or the console's.
+    Http,
+    /// It is a session that the proxy has not logged in: one of the pooler, of `varve psql` on a
+    /// host, or of an endpoint's own port.
+    Other,
+}
+
+/// One client of an endpoint.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Client {
+    /// The process id of its backend. A pooled client has a random number.
+    pub id: u32,
+    /// How it has come.
+    pub kind: ClientKind,
+    /// The role with which it has logged in.
+    pub role: String,
+    /// Its database.
+    pub database: String,
+    /// Its `application_name`.
+    pub application: String,
+    /// Its IP address, if that is known.
+    pub address: Option<String>,
+    /// For how long it has been connected.
+    pub seconds: u64,
+    /// As in `pg_stat_activity`. A pooled client is either `idle` or `active`.
+    pub state: String,
 }

@@ -25,41 +25,71 @@ pub async fn log_in(
     mut startup: Startup,
     waiting: &Waiting<'_>,
 ) -> Result<Begun, Stop> {
-    let name = endpoint_name::take(&mut startup, client.endpoint_in_host.as_deref())?;
+    let mut sent = None;
+    let mut named = client.endpoint_in_host.clone();
+    if client.is_websocket
+        || (client.origin.has_tls && named.is_none() && !endpoint_name::is_in(&startup))
+    {
+        let password = in_time(ask_for_password(client, &startup, Method::ClearText)).await?;
+        let password = password.strip_suffix(&[0]).unwrap_or(&password);
+        sent = Some(endpoint_name::take_from_password(password, &mut named)?);
+    }
+    let mut name = endpoint_name::take(&mut startup, named.as_deref())?;
+    reach::choose_replica(proxy, &mut name.id).await?;
     client.identity = reach::identity(&name, &startup);
-
     let location = reach::find(proxy, &name.id).await?;
     let address = client.origin.address;
     reach::check_access(client.origin, &location)?;
     waiting.join(Group::Project(location.project.clone()))?;
 
     // A client without a password, such as `pg_isready`, leaves here and has woken nothing.
-    let first = in_time(ask_for_password(client, &startup)).await?;
+    let (method, first) = match sent {
+        Some(password) => (Method::ClearText, password),
+        None => (Method::Scram, in_time(ask_for_password(client, &startup, Method::Scram)).await?),
+    };
     let verifier =
         reach::find_verifier(proxy, address, &name.id, startup.user(), &location).await?;
-    let keys = if client.is_websocket {
-        let password = first.strip_suffix(&[0]).unwrap_or(&first);
-        proxy.passwords.check(&location.project, &verifier, password).await?
-    } else {
-        in_time(check_proof(client, &verifier, &first)).await?
+    let keys = match method {
+        Method::ClearText => proxy.passwords.check(&location.project, &verifier, &first).await?,
+        Method::Scram => in_time(check_proof(client, &verifier, &first)).await?,
     };
     let keys = keys.ok_or_else(|| passwords::wrong(startup.user()))?;
 
     let endpoint = name.id;
     let project = location.project;
     let is_pooled = name.is_pooled;
-    let login = Login { endpoint, project, is_pooled, startup, keys, address, is_shared: false };
+    let login = Login {
+        endpoint,
+        project,
+        is_pooled,
+        startup,
+        keys,
+        address,
+        is_shared: false,
+        is_optional: false,
+    };
     let mut begun = reach::begin(proxy, &login, &client.to_string()).await?;
     messages::send(client.stream()?, &std::mem::take(&mut begun.greeting)).await?;
     Ok(begun)
 }
 
-/// Offers SCRAM, and returns the client's first message. A client of WebSocket has sent its
-/// password already, and is asked for that.
-async fn ask_for_password(client: &mut Client, startup: &Startup) -> Result<Vec<u8>, Stop> {
+/// How a client shows its password.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    Scram,
+    /// For WebSocket, and for a client with TLS that may have named its endpoint in its password.
+    ClearText,
+}
+
+/// Returns the client's password, or its first message of SCRAM.
+async fn ask_for_password(
+    client: &mut Client,
+    startup: &Startup,
+    method: Method,
+) -> Result<Vec<u8>, Stop> {
     let mechanisms = client.binding.mechanisms().join("\0") + "\0\0";
     let mut offer = startup.declined.as_deref().map(messages::decline).unwrap_or_default();
-    offer.extend(if client.is_websocket {
+    offer.extend(if method == Method::ClearText {
         messages::authentication(step::PASSWORD, &[])
     } else {
         messages::authentication(step::OFFER, mechanisms.as_bytes())

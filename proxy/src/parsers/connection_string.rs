@@ -9,8 +9,8 @@ use super::endpoint_name::{self, EndpointName};
 use super::startup::{Startup, violation};
 
 /// Parameters that are no settings of Postgres: they are for a client's library, or the request
-/// decides them. So are all that begin with `ssl`.
-const IGNORED: [&str; 16] = [
+/// decides them. So are all that begin with `ssl` or `keepalives`.
+const IGNORED: [&str; 23] = [
     "channel_binding",
     "client_encoding",
     "connect_timeout",
@@ -18,7 +18,14 @@ const IGNORED: [&str; 16] = [
     "database",
     "dbname",
     "gssencmode",
+    "fallback_application_name",
+    "host",
     "hostaddr",
+    "load_balance_hosts",
+    "passfile",
+    "port",
+    "require_auth",
+    "tcp_user_timeout",
     "password",
     "pgbouncer",
     "pool_timeout",
@@ -39,6 +46,22 @@ pub struct Target {
     pub password: Vec<u8>,
 }
 
+/// A URL without the further hosts that libpq allows. The request has reached a host already. Hosts
+/// that name endpoints stay, and make the URL invalid.
+fn with_first_host(text: &str) -> String {
+    let start = text.find("://").map_or(0, |at| at + 3);
+    let end = text[start..].find(['/', '?']).map_or(text.len(), |at| start + at);
+    let start = text[start..end].rfind('@').map_or(start, |at| start + at);
+    match text[start..end].split_once(',') {
+        Some((first, others))
+            if others.split(',').all(|host| endpoint_name::in_host(host).is_none()) =>
+        {
+            [&text[..start], first, &text[end..]].concat()
+        }
+        _ => text.into(),
+    }
+}
+
 /// Reads a URL. No error repeats it, since it has a password.
 pub fn parse(text: &str) -> Result<Target, Refusal> {
     let form = "write postgresql://ROLE:PASSWORD@HOST/DATABASE";
@@ -46,20 +69,28 @@ pub fn parse(text: &str) -> Result<Target, Refusal> {
     if text.len() > STARTUP_LEN_MAX / 2 {
         return Err(invalid("is too long"));
     }
-    let url =
-        Url::parse(text).ok().filter(|url| ["postgres", "postgresql"].contains(&url.scheme()));
-    let url = url.ok_or_else(|| invalid("is no URL with one host"))?;
+    let url = Url::parse(&with_first_host(text))
+        .ok()
+        .filter(|url| ["postgres", "postgresql"].contains(&url.scheme()));
+    let url = url.ok_or_else(|| invalid("is no URL"))?;
     let decode = |text: &str| Vec::from_iter(percent_decode_str(text));
 
     let mut startup = Startup::default();
     for (name, value) in url.query_pairs() {
-        let is_setting = name.starts_with(char::is_alphabetic) && !name.starts_with("ssl");
+        let is_setting = name.starts_with(char::is_alphabetic)
+            && !name.starts_with("ssl")
+            && !name.starts_with("keepalives");
         if is_setting && !IGNORED.contains(&&*name) {
             startup.set(name.as_bytes(), value.as_bytes().into());
         }
     }
     startup.set(b"user", decode(url.username()));
-    startup.set(b"database", decode(url.path().trim_start_matches('/')));
+    // As in libpq, the parameter outranks the path.
+    let database = match url.query_pairs().filter(|(name, _)| name == "dbname").last() {
+        Some((_, name)) => name.as_bytes().into(),
+        None => decode(url.path().trim_start_matches('/')),
+    };
+    startup.set(b"database", database);
     startup.set(b"client_encoding", b"UTF8".into());
 
     let password = if startup.user().is_empty() { None } else { url.password().map(decode) };
@@ -67,7 +98,8 @@ pub fn parse(text: &str) -> Result<Target, Refusal> {
     if startup.parameters.iter().any(|(name, value)| name.contains(&0) || value.contains(&0)) {
         return Err(invalid("has a zero byte"));
     }
-    let in_host = url.host_str().and_then(endpoint_name::in_host);
+    let mut in_host = url.host_str().and_then(endpoint_name::in_host);
+    let password = endpoint_name::take_from_password(&password, &mut in_host)?;
     Ok(Target { name: endpoint_name::take(&mut startup, in_host.as_deref())?, startup, password })
 }
 

@@ -7,8 +7,10 @@ use wire::proxy::{ID_PREFIX, LOCAL_DOMAIN, POOLER_SUFFIX, Refusal};
 
 use super::startup::Startup;
 
-/// What the name follows among the `options`.
-const OPTION: &[u8] = b"endpoint=";
+/// What the name follows among the `options`, and in a password. The second is Neon's older word.
+const PREFIXES: [&[u8]; 2] = [b"endpoint=", b"project="];
+/// What the options for Neon's own proxy begin with. Postgres would refuse them.
+const NEON_OPTION: &[u8] = b"neon_proxy_params_compat";
 /// An id is a label of a host name.
 const LEN_MAX: usize = 63;
 
@@ -59,6 +61,33 @@ pub fn take(startup: &mut Startup, in_host: Option<&str>) -> Result<EndpointName
     Ok(first)
 }
 
+/// Whether `startup` names an endpoint.
+pub fn is_in(startup: &Startup) -> bool {
+    let mut copy = startup.clone();
+    !take_from_options(&mut copy).is_empty() || take_from_database(&mut copy).is_some()
+}
+
+/// Returns a password without `endpoint=ID;` or `endpoint=ID$` before it, and puts that id into
+/// `named`.
+pub fn take_from_password(password: &[u8], named: &mut Option<String>) -> Result<Vec<u8>, Refusal> {
+    let parts = after_prefix(password).and_then(|rest| {
+        let end = rest.iter().position(|byte| b";$".contains(byte))?;
+        Some((parse(&rest[..end]).ok()?.to_string(), &rest[end + 1..]))
+    });
+    let Some((id, rest)) = parts else { return Ok(password.into()) };
+    if *named.get_or_insert_with(|| id.clone()) != id {
+        return Err(Refusal::new(
+            Refusal::REJECTED,
+            "the host and the password name two endpoints",
+        ));
+    }
+    Ok(rest.into())
+}
+
+fn after_prefix(text: &[u8]) -> Option<&[u8]> {
+    PREFIXES.iter().find_map(|prefix| text.strip_prefix(*prefix))
+}
+
 fn parse(name: &[u8]) -> Result<EndpointName, Refusal> {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'-';
     let text = String::from_utf8_lossy(&name[..name.len().min(LEN_MAX)]).to_ascii_lowercase();
@@ -87,15 +116,16 @@ fn take_from_options(startup: &mut Startup) -> Vec<Vec<u8>> {
         is_escaped = *byte == b'\\' && !is_escaped;
         is_separator
     });
-    let (names, others): (Vec<&[u8]>, Vec<&[u8]>) =
-        words.filter(|word| !word.is_empty()).partition(|word| word.starts_with(OPTION));
+    let (names, others): (Vec<&[u8]>, Vec<&[u8]>) = words
+        .filter(|word| !word.is_empty() && !word.starts_with(NEON_OPTION))
+        .partition(|word| after_prefix(word).is_some());
 
     if others.is_empty() {
         startup.remove(b"options");
     } else {
         startup.set(b"options", others.join(&b' '));
     }
-    names.iter().map(|word| word[OPTION.len()..].to_vec()).collect()
+    names.iter().filter_map(|word| after_prefix(word)).map(Vec::from).collect()
 }
 
 /// The name of a database may have an `@` of its own.

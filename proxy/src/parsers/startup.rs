@@ -12,8 +12,8 @@ const GSS_ENCRYPTION: u32 = 80_877_104;
 /// What the names of the protocol's own options begin with.
 const EXTENSION_PREFIX: &[u8] = b"_pq_.";
 
-/// An option of libpq in our connection strings. asyncpg takes it for a setting of the server.
-const CLIENT_OPTION: &[u8] = b"connect_timeout";
+/// Options of libpq in printed connection strings. asyncpg takes them for settings of the server.
+const CLIENT_OPTIONS: [&[u8]; 2] = [b"connect_timeout", b"channel_binding"];
 
 /// A backend's process id and secret, as it has told them to its client.
 pub type CancelKey = [u8; 8];
@@ -94,7 +94,7 @@ impl Startup {
             let value = fields.next().ok_or_else(malformed)?;
             if name.starts_with(EXTENSION_PREFIX) {
                 startup.declined.get_or_insert_default().push(name.to_vec());
-            } else if name != CLIENT_OPTION {
+            } else if !CLIENT_OPTIONS.contains(&name) {
                 // As in Postgres, the last one counts. Postgres never sees the others.
                 startup.set(name, value.to_vec());
             }

@@ -60,7 +60,7 @@ pub async fn read(
             b'E' => error = Some(Failure::parse(&answers.body)),
             b'N' => error = error.or(Failure::of_unconfirmed_commit(&answers.body)),
             b'Z' => break,
-            _ => writer.add(tag, &answers.body)?,
+            _ => writer.add(tag, answers)?,
         }
 
         // One part is being sent, and one waits, while the next is written.
@@ -81,7 +81,8 @@ pub async fn read(
 }
 
 impl Writer<'_> {
-    fn add(&mut self, tag: u8, body: &[u8]) -> Result<(), Failure> {
+    fn add(&mut self, tag: u8, answers: &Answers) -> Result<(), Failure> {
+        let body = &answers.body;
         let number = self.ended.checked_sub(self.request.is_batch.into());
         self.ended += usize::from(matches!(tag, b'C' | b'I'));
         let array_mode = number.and_then(|number| self.request.array_modes.get(number));
@@ -97,7 +98,7 @@ impl Writer<'_> {
                 put_json(&mut self.out, &self.fields);
                 self.out.extend(br#","rows":["#);
             }
-            b'D' => self.add_row(body, is_array)?,
+            b'D' => self.add_row(answers, is_array)?,
             // `CommandComplete` and `EmptyQueryResponse`.
             b'C' | b'I' => {
                 let tag = rows::tag(body);
@@ -115,7 +116,11 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn add_row(&mut self, body: &[u8], is_array: bool) -> Result<(), Failure> {
+    fn add_row(
+        &mut self,
+        Answers { body, array_types, .. }: &Answers,
+        is_array: bool,
+    ) -> Result<(), Failure> {
         let out = &mut self.out;
         let [opening, closing] = if is_array { *b"[]" } else { *b"{}" };
         out.extend(std::mem::replace(&mut self.has_rows, true).then_some(b','));
@@ -127,7 +132,12 @@ impl Writer<'_> {
                 out.push(b':');
             }
             match value {
-                Some(text) if !self.request.is_raw => rows::put_typed(out, text, field.type_id),
+                Some(text) if !self.request.is_raw => {
+                    match array_types.as_ref().and_then(|all| all.get(&field.type_id)) {
+                        Some(element) => rows::put_array(out, text, *element),
+                        None => rows::put_typed(out, text, field.type_id),
+                    }
+                }
                 _ => put_json(out, value),
             }
         }

@@ -12,6 +12,7 @@ use wire::client::Stream;
 use wire::proxy::{Location, Refusal};
 
 use super::failure::Failure;
+use super::rows::{self, ArrayTypes};
 use crate::budget::Grant;
 use crate::copy::Observer as _;
 use crate::home::Login;
@@ -24,6 +25,9 @@ use crate::sessions::Session;
 use crate::shared::Proxy;
 use crate::{copy, messages, passwords};
 
+/// The arrays of enums, domains and the types of extensions, each with the type of its elements.
+const ARRAY_TYPES: &[u8] = b"SELECT typarray, typbasetype FROM pg_catalog.pg_type
+    WHERE oid >= 16384 AND typarray <> 0 AND typtype <> 'c' AND typdelim = ',' LIMIT 10000\0";
 /// The longest row or error.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// A row is held once as it came, and once more as JSON, which is longer.
@@ -46,6 +50,15 @@ pub struct Connection {
     pub verifier: Verifier,
 }
 
+/// How much a new session is needed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Urgency {
+    /// It waits in the endpoint's queue.
+    Needed,
+    /// See [`Login::is_optional`].
+    Optional,
+}
+
 /// The sending half of a [`Connection`].
 pub struct Requests {
     stream: WriteHalf<Box<dyn Stream>>,
@@ -64,6 +77,8 @@ pub struct Answers {
     stream: BufReader<Incoming>,
     /// The body of the last message.
     pub body: Vec<u8>,
+    /// The array types that are not built in, once they were asked for.
+    pub array_types: Option<ArrayTypes>,
 }
 
 impl Connection {
@@ -73,6 +88,7 @@ impl Connection {
         origin: Origin,
         Target { name, startup, password }: &Target,
         location: &Location,
+        urgency: Urgency,
     ) -> Result<Connection, Refusal> {
         let waiting = Waiting::new(proxy);
         let project = &location.project;
@@ -96,14 +112,22 @@ impl Connection {
         startup.set(b"client_connection_check_interval", CLOSE_CHECK_INTERVAL.into());
         // Postgres only warns of a commit that the quorum lacks, so no default may hide warnings.
         startup.set(b"client_min_messages", "notice".into());
-        let login =
-            Login { endpoint, project, is_pooled: false, startup, keys, address, is_shared: true };
+        let login = Login {
+            endpoint,
+            project,
+            is_pooled: false,
+            startup,
+            keys,
+            address,
+            is_shared: true,
+            is_optional: urgency == Urgency::Optional,
+        };
         let Begun { server, greeting, session, place } =
             reach::begin(proxy, &login, &client).await?;
 
         let (reader, stream) = tokio::io::split(server);
         let reader = BufReader::new(Cursor::new(greeting).chain(reader));
-        let mut answers = Answers { stream: reader, body: Vec::new() };
+        let mut answers = Answers { stream: reader, body: Vec::new(), array_types: None };
         let mut grant = proxy.budget.grant(&login.project);
         loop {
             match answers.next(&mut grant).await {
@@ -114,6 +138,29 @@ impl Connection {
         }
         let requests = Requests { stream, session, has_sent_all: false, _place: place };
         Ok(Connection { requests, answers, verifier })
+    }
+
+    /// Asks for [`Answers::array_types`], once in a session.
+    pub async fn learn_array_types(&mut self, grant: &mut Grant) -> Result<(), Failure> {
+        let Connection { requests, answers, .. } = self;
+        if answers.array_types.is_some() {
+            return Ok(());
+        }
+        let reading = async {
+            let mut types = ArrayTypes::new();
+            loop {
+                match answers.next(grant).await? {
+                    b'Z' => return Ok(types),
+                    b'D' if let [Some(array), Some(element)] = rows::values(&answers.body)?[..] => {
+                        types.extend(array.parse::<u32>().ok().zip(element.parse().ok()));
+                    }
+                    _ => {}
+                }
+            }
+        };
+        answers.array_types =
+            Some(requests.exchange(&messages::encode(b'Q', ARRAY_TYPES), reading).await?);
+        Ok(())
     }
 
     /// Closes the session, and waits until Postgres has ended it.
@@ -164,7 +211,7 @@ impl Requests {
             refusal = sending => Err(Failure::after_sending(refusal)),
             outcome = reading => outcome,
         };
-        session.iter().for_each(|session| session.on_answer());
+        session.iter().for_each(|session| session.on_answer(&[]));
         outcome
     }
 }

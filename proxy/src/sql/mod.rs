@@ -40,8 +40,6 @@ use crate::shared::Proxy;
 
 const BODY_BYTES_MAX: usize = 16 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A body of many short parameters takes this many times its size while it is read.
-const BODY_COPIES: usize = 12;
 
 /// Answers `POST /sql`. `admit` hears of the project once the password is known to be right.
 pub async fn answer(
@@ -49,7 +47,7 @@ pub async fn answer(
     pools: &Pools,
     origin: Origin,
     request: axum::http::Request<Incoming>,
-    admit: impl FnOnce(&str) -> Result<(), Refusal>,
+    admit: impl Sync + Fn(&str) -> Result<(), Refusal>,
 ) -> Response {
     proxy.counters.requests.fetch_add(1, Ordering::Relaxed);
     let (head, body) = request.into_parts();
@@ -57,7 +55,7 @@ pub async fn answer(
         let text = head.headers.get("neon-connection-string").map(|value| value.as_bytes());
         let text = text.and_then(|text| std::str::from_utf8(text).ok());
         let text = text.ok_or_else(|| violation("the header Neon-Connection-String is missing"))?;
-        let mut borrowed = pools.borrow(proxy, origin, text).await?;
+        let mut borrowed = pools.borrow(proxy, origin, text, &admit).await?;
 
         let project = &borrowed.pooled().location.project;
         admit(project)?;
@@ -100,12 +98,15 @@ async fn read_request(
     if len > BODY_BYTES_MAX {
         return Err(too_much());
     }
-    grant.cover(len)?;
+    grant.await_cover(len).await?;
 
     let body = timeout(BODY_TIMEOUT, to_bytes(Body::new(body), len)).await;
     let body = body.ok().and_then(Result::ok).ok_or_else(too_much)?;
-    grant.cover(BODY_COPIES * body.len())?;
-    Request::parse(headers, &body)
+    // Parsing takes up to twelve times the size of a body, but each thread parses only one at a
+    // time.
+    let request = Request::parse(headers, &body)?;
+    grant.cover(request.messages.len())?;
+    Ok(request)
 }
 
 /// Returns the whole answer if it is small. Otherwise the body follows as it comes, and breaks off
@@ -143,6 +144,9 @@ async fn execute(
     let pooled = borrowed.pooled();
     pooled.state = State::Busy;
 
+    if !request.is_raw {
+        pooled.connection.learn_array_types(&mut grant).await?;
+    }
     let Connection { requests, answers, .. } = &mut pooled.connection;
     let reading = answer::read(answers, &request, &parts, &mut grant);
     let ended = requests.exchange(&request.messages, reading).await?;

@@ -4,6 +4,9 @@
 //! each use, Postgres is asked whether that role could still log in with that password. After each
 //! use it gets `DISCARD ALL`. A session that fails in any way is closed, and no statement is sent
 //! twice.
+//!
+//! A pool's first session waits in the endpoint's queue like any client. It gets more only while
+//! connections are free, and gives some back when other clients wait.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,17 +15,17 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::io::BufReader;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use wire::client::Stream;
-use wire::proxy::{Location, Refusal};
+use wire::proxy::{ANY_REPLICA_SUFFIX, Location, Refusal};
 
-use super::connection::Connection;
+use super::connection::{Connection, Urgency};
 use crate::home::Watch;
 use crate::messages;
-use crate::parsers::connection_string::{self, Target};
+use crate::parsers::connection_string;
 use crate::parsers::scram::Verifier;
-use crate::places::TOO_MANY;
+use crate::queue::TOO_MANY;
 use crate::reach::{self, Origin};
 use crate::shared::Proxy;
 
@@ -38,8 +41,14 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 const LOCATION_AGE_MAX: Duration = Duration::from_secs(1);
 /// A session whose check takes longer is given up.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The backends of closed sessions have ended within this time.
-const EXIT_TIME: Duration = Duration::from_millis(100);
+/// Requests that wait for one connection string. Each takes a connection and some 30 KiB.
+const QUEUE_LEN_MAX: usize = 2000;
+/// A pool that could not grow tries again after this time.
+const GROWTH_DELAY: Duration = Duration::from_secs(2);
+/// The replica that a session was given may begin to lag.
+const AGE_ON_ANY_REPLICA_MAX: Duration = Duration::from_secs(5);
+/// A request to give a session up holds for this long. A client that still waits repeats it.
+const DEMAND_TIME: Duration = Duration::from_millis(500);
 /// A role's oid and its verifier.
 const CHECK_BYTES_MAX: usize = 16 << 10;
 
@@ -48,6 +57,13 @@ const CHECK_BYTES_MAX: usize = 16 << 10;
 pub struct Pools(Arc<Mutex<HashMap<Vec<u8>, Arc<Pool>>>>);
 
 struct Pool {
+    places: Semaphore,
+    /// Each session holds a clone of this, and so does the request that opens the first one.
+    sessions: Mutex<Arc<()>>,
+    /// The project, once the connection string has proved right.
+    project: watch::Sender<Option<String>>,
+    /// When other clients have last asked for a connection, by the endpoints of its sessions.
+    demands: Mutex<HashMap<String, Option<Instant>>>,
     turns: Arc<Semaphore>,
     /// The one that was used last is at the end.
     idle: Mutex<Vec<Pooled>>,
@@ -67,7 +83,8 @@ pub struct Pooled {
     watch: Option<Check>,
     /// What it is doing.
     pub state: State,
-    opened_at: Instant,
+    _counted: Arc<()>,
+    expires_at: Instant,
     located_at: Instant,
     used_at: Instant,
 }
@@ -93,46 +110,50 @@ pub struct Borrowed {
 }
 
 impl Pools {
-    /// A session for a client that has sent this connection string.
+    /// A session for a client that has sent this connection string. If the client has to wait,
+    /// `admit` hears of the project as soon as the string is known to be right.
     pub async fn borrow(
         &self,
         proxy: &Arc<Proxy>,
         origin: Origin,
         text: &str,
+        admit: &(dyn Fn(&str) -> Result<(), Refusal> + Sync),
     ) -> Result<Borrowed, Refusal> {
-        let new = || {
-            Arc::new(Pool { turns: Semaphore::new(SESSIONS_MAX).into(), idle: Mutex::default() })
-        };
         let key = digest(&SHA256, text.as_bytes()).as_ref().to_vec();
-        let pool = self.0.lock().entry(key).or_insert_with(new).clone();
-        let turn = timeout(QUEUE_TIMEOUT, pool.turns.clone().acquire_owned()).await;
-        let turn = turn.ok().and_then(Result::ok).ok_or_else(|| {
-            let message =
-                format!("all {SESSIONS_MAX} sessions of this connection string stay busy");
-            Refusal::new(TOO_MANY, message).with_hint("The statement was not run")
+        let pool = self.0.lock().entry(key).or_insert_with(Pool::new).clone();
+        let refusal =
+            |message| Refusal::new(TOO_MANY, message).with_hint("The statement was not run");
+        let _place = pool.places.try_acquire().map_err(|_| {
+            refusal(format!(
+                "the queue of this connection string is full: {QUEUE_LEN_MAX} requests wait"
+            ))
         })?;
 
-        let mut borrowed = Borrowed { pool, pooled: None, turn: Some(turn) };
-        loop {
-            let Some(mut pooled) = borrowed.pool.idle.lock().pop() else { break };
-            if timeout(CHECK_TIMEOUT, pooled.check(proxy)).await == Ok(Some(())) {
-                let access = reach::check_access(origin, &pooled.location);
-                borrowed.pooled = Some(pooled);
-                return access.map(|()| borrowed);
+        let admitting = async {
+            let _ = pool.project.subscribe().wait_for(Option::is_some).await;
+            admit(pool.project.borrow().as_deref().unwrap_or_default())
+        };
+        let seconds = QUEUE_TIMEOUT.as_secs();
+        tokio::select! {
+            biased;
+            borrowed = timeout(QUEUE_TIMEOUT, pool.borrow(proxy, origin, text)) => {
+                borrowed.map_err(|_| refusal(format!("no session was free for {seconds} seconds")))?
+            }
+            Err(refusal) = admitting => Err(refusal),
+        }
+    }
+
+    /// Frees connections of an endpoint for other clients: those of unused sessions, or else one of
+    /// each pool when its request has ended.
+    pub fn give_way(&self, endpoint: &str) {
+        if self.close(|pooled| pooled.endpoint == endpoint) {
+            return;
+        }
+        for pool in self.0.lock().values() {
+            if let Some(demand) = pool.demands.lock().get_mut(endpoint) {
+                *demand = Some(Instant::now());
             }
         }
-
-        let target = connection_string::parse(text)?;
-        let mut opened = Box::pin(Pooled::open(proxy, origin, &target)).await;
-        // Unused sessions of other connection strings may have taken all of Postgres's.
-        if opened.as_ref().is_err_and(|refusal| refusal.code == TOO_MANY)
-            && self.close(|pooled| pooled.endpoint == target.name.id)
-        {
-            sleep(EXIT_TIME).await;
-            opened = Box::pin(Pooled::open(proxy, origin, &target)).await;
-        }
-        borrowed.pooled = Some(opened?);
-        Ok(borrowed)
     }
 
     /// Closes the sessions that have not been used for a while.
@@ -152,6 +173,78 @@ impl Pools {
     }
 }
 
+impl Pool {
+    fn new() -> Arc<Pool> {
+        let (sessions, project, demands, idle) = Default::default();
+        let turns = Semaphore::new(SESSIONS_MAX).into();
+        Arc::new(Pool {
+            places: Semaphore::new(QUEUE_LEN_MAX),
+            sessions,
+            project,
+            demands,
+            turns,
+            idle,
+        })
+    }
+
+    async fn borrow(
+        self: &Arc<Pool>,
+        proxy: &Arc<Proxy>,
+        origin: Origin,
+        text: &str,
+    ) -> Result<Borrowed, Refusal> {
+        let mut borrowed = Borrowed { pool: self.clone(), pooled: None, turn: None };
+        loop {
+            if borrowed.turn.is_none() {
+                borrowed.turn = self.turns.clone().acquire_owned().await.ok();
+            }
+            let unused = self.idle.lock().pop();
+            if let Some(mut pooled) = unused {
+                if timeout(CHECK_TIMEOUT, pooled.check(proxy)).await != Ok(Some(())) {
+                    continue;
+                }
+                let access = reach::check_access(origin, &pooled.location);
+                borrowed.pooled = Some(pooled);
+                return access.map(|()| borrowed);
+            }
+
+            let first = Some(self.sessions.lock())
+                .filter(|all| Arc::strong_count(all) == 1)
+                .map(|all| all.clone());
+            let urgency = if first.is_some() { Urgency::Needed } else { Urgency::Optional };
+            match Box::pin(Pooled::open(proxy, origin, text, self, urgency)).await {
+                Ok(pooled) => {
+                    self.project.send_replace(Some(pooled.location.project.clone()));
+                    self.demands.lock().entry(pooled.endpoint.clone()).or_default();
+                    borrowed.pooled = Some(pooled);
+                    return Ok(borrowed);
+                }
+                Err(refusal) if refusal.code != TOO_MANY => return Err(refusal),
+                Err(_) if first.is_some() => sleep(DEMAND_TIME).await,
+                // The pool does with fewer sessions for a while, and this request waits for one.
+                Err(_) => {
+                    let spare = self.turns.available_permits() as u32;
+                    let has_unused = !self.idle.lock().is_empty();
+                    let turns = (
+                        borrowed.turn.take_if(|_| !has_unused),
+                        self.turns.clone().try_acquire_many_owned(spare),
+                    );
+                    wire::task::spawn(async move {
+                        sleep(GROWTH_DELAY).await;
+                        drop(turns);
+                    });
+                }
+            }
+        }
+    }
+
+    /// Whether other clients wait for a connection to `endpoint`. They are then taken as served.
+    fn takes_demand(&self, endpoint: &str) -> bool {
+        let demand = self.demands.lock().get_mut(endpoint).and_then(Option::take);
+        demand.is_some_and(|at| at.elapsed() < DEMAND_TIME)
+    }
+}
+
 /// The role's oid and its verifier; empty if it could not log in.
 async fn ask(watch: &mut impl Stream) -> Option<Vec<u8>> {
     messages::send(watch, b"?").await.ok()?;
@@ -159,12 +252,25 @@ async fn ask(watch: &mut impl Stream) -> Option<Vec<u8>> {
 }
 
 impl Pooled {
-    async fn open(proxy: &Arc<Proxy>, origin: Origin, target: &Target) -> Result<Pooled, Refusal> {
+    async fn open(
+        proxy: &Arc<Proxy>,
+        origin: Origin,
+        text: &str,
+        pool: &Pool,
+        urgency: Urgency,
+    ) -> Result<Pooled, Refusal> {
+        let mut target = connection_string::parse(text)?;
+        let age_max = if target.name.id.ends_with(ANY_REPLICA_SUFFIX) {
+            AGE_ON_ANY_REPLICA_MAX
+        } else {
+            AGE_MAX
+        };
+        reach::choose_replica(proxy, &mut target.name.id).await?;
         let endpoint = target.name.id.clone();
         let now = Instant::now();
         let location = reach::find(proxy, &endpoint).await?;
         reach::check_access(origin, &location)?;
-        let connection = Connection::open(proxy, origin, target, &location).await?;
+        let connection = Connection::open(proxy, origin, &target, &location, urgency).await?;
 
         // This comes after the login, so it never leads to an earlier start of the endpoint.
         let watching = async {
@@ -177,11 +283,17 @@ impl Pooled {
             (verifier == connection.verifier).then_some((watch, answer))
         };
         let watch = timeout(CHECK_TIMEOUT, watching).await.ok().flatten();
-        let state = State::Ready;
-        let opened_at = now;
-        let located_at = now;
-        let used_at = now;
-        Ok(Pooled { connection, location, endpoint, watch, state, opened_at, located_at, used_at })
+        Ok(Pooled {
+            connection,
+            location,
+            endpoint,
+            watch,
+            state: State::Ready,
+            _counted: pool.sessions.lock().clone(),
+            expires_at: now + age_max,
+            located_at: now,
+            used_at: now,
+        })
     }
 
     /// `None` if the session cannot be used again.
@@ -229,7 +341,8 @@ impl Drop for Borrowed {
                 });
             }
             State::Spoiled => {}
-            _ if pooled.watch.is_none() || pooled.opened_at.elapsed() > AGE_MAX => {}
+            _ if pooled.watch.is_none() || Instant::now() > pooled.expires_at => {}
+            _ if self.pool.takes_demand(&pooled.endpoint) => {}
             State::Ready | State::Resetting => {
                 pooled.used_at = Instant::now();
                 self.pool.idle.lock().push(pooled);

@@ -10,6 +10,9 @@ use wire::proxy::Refusal;
 
 use super::failure::Failure;
 
+/// The types of elements, by the oids of their arrays. Elements of type 0 stay text.
+pub type ArrayTypes = std::collections::HashMap<u32, u32>;
+
 /// One column of a `RowDescription`, as drivers know it.
 #[derive(Serialize)]
 pub struct Field {
@@ -102,7 +105,7 @@ pub fn put_typed(out: &mut Vec<u8>, text: &str, type_id: u32) {
 }
 
 /// `text` is an array as Postgres prints it, perhaps with its bounds before it.
-fn put_array(out: &mut Vec<u8>, text: &str, element_type: u32) {
+pub fn put_array(out: &mut Vec<u8>, text: &str, element_type: u32) {
     let mut letters = text.chars().skip_while(|letter| *letter != '{').peekable();
     while let Some(first) = letters.next() {
         let mut element = String::new();

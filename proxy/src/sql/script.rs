@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use wire::proxy::{Refusal, Script, ScriptOutcome, StatementResult};
 
-use super::connection::{Answers, Connection};
+use super::connection::{Answers, Connection, Urgency};
 use super::failure::Failure;
 use super::rows;
 use crate::budget::Grant;
@@ -32,8 +32,10 @@ pub async fn run(proxy: &Arc<Proxy>, script: Script) -> ScriptOutcome {
 }
 
 async fn try_run(proxy: &Arc<Proxy>, script: Script, kept: &mut Kept) -> Result<(), Failure> {
-    let Script { endpoint, role, password, database, address, sql } = script;
-    if [&role, &database, &sql].iter().any(|text| text.contains('\0')) {
+    let Script { endpoint, role, password, database, address, sql, label } = script;
+    let application =
+        label.map_or("varve console".into(), |label| format!("varve console {label}"));
+    if [&role, &database, &sql, &application].iter().any(|text| text.contains('\0')) {
         return Err(Refusal::new("22021", "no name and no statement can have a zero byte").into());
     }
     let mut startup = Startup::default();
@@ -41,7 +43,7 @@ async fn try_run(proxy: &Arc<Proxy>, script: Script, kept: &mut Kept) -> Result<
         ("user", &*role),
         ("database", &database),
         ("client_encoding", "UTF8"),
-        ("application_name", "varve console"),
+        ("application_name", &application),
         ("statement_timeout", "60s"),
     ] {
         startup.set(name.as_bytes(), value.into());
@@ -55,7 +57,7 @@ async fn try_run(proxy: &Arc<Proxy>, script: Script, kept: &mut Kept) -> Result<
     }
     let target = Target { name, startup, password: password.into() };
     let Connection { mut requests, mut answers, .. } =
-        Connection::open(proxy, origin, &target, &location).await?;
+        Connection::open(proxy, origin, &target, &location, Urgency::Needed).await?;
 
     let query = messages::encode(b'Q', &[sql.as_bytes(), &[0]].concat());
     let grant = proxy.budget.grant(&location.project);

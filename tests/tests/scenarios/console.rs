@@ -150,21 +150,100 @@ fn look_at_the_cluster(cluster: &Cluster, browser: &Browser) {
     eventually("the page recovers", || !browser.text().contains("does not answer"));
 }
 
+fn look_into_the_database(cluster: &Cluster, browser: &Browser) {
+    cluster.varve(&["branch", "create", "shop:before"]);
+    run_sql(
+        browser,
+        &format!(
+            "CREATE TABLE item (id int PRIMARY KEY, name text);
+             INSERT INTO item SELECT n, n || '{MARKUP}' FROM generate_series(1, 150) n;
+             ANALYZE item"
+        ),
+    );
+    browser.sees("INSERT 0 150");
+    browser.click("Tables");
+    browser.click("public.item");
+    browser.click("Next");
+    browser.sees(&format!("150{MARKUP}"));
+    browser.screenshot("tables");
+    browser.click("Schema diff");
+    browser.click("before");
+    browser.sees("+CREATE TABLE public.item");
+    browser.screenshot("diff");
+
+    browser.click("SQL");
+    browser.sees("Each run is a session");
+    assert_eq!(
+        browser.run("return document.querySelector('textarea').value.slice(0, 6)"),
+        "CREATE"
+    );
+    run_sql(browser, "SELECT pg_sleep(55)");
+    eventually("it runs", || cluster.varve(&["top", "shop:main"]).contains("pg_sleep(55)"));
+    browser.click("Cancel");
+    browser.sees("57P01");
+    browser.click("Activity");
+    browser.sees("INSERT INTO item SELECT");
+    eventually("the graph has a bar", || {
+        browser.run("return !!document.querySelector('.graph path[d^=M]')") == true
+    });
+    browser.screenshot("activity");
+}
+
+fn manage_the_branch(cluster: &Cluster, browser: &Browser) {
+    browser.click("Roles");
+    browser.click("New role");
+    browser.click("Read all tables");
+    browser.enter("Name", &format!("analyst{}", keys::ENTER));
+    browser.sees("The password of analyst");
+    browser.click("Close");
+    browser.sees("Delete…");
+    browser.screenshot("roles");
+    browser.click("Databases");
+    browser.click("New database");
+    browser.enter("Name", &format!("scratch{}", keys::ENTER));
+    browser.click("Delete…");
+    browser.click("Delete database");
+    browser.sees("The database scratch is deleted");
+
+    browser.click("Settings");
+    browser.click("New setting");
+    browser.enter("Name", "work_mem");
+    browser.enter("Value (empty to remove it)", &format!("9MB{}", keys::ENTER));
+    browser.sees("It counts from the next start");
+    browser.click("Resize…");
+    browser.enter("Memory in MiB", &format!("768{}", keys::ENTER));
+    browser.sees("It gets that size");
+    browser.screenshot("settings");
+    cluster.varve(&["endpoint", "restart", "shop:main"]);
+    let shown = "SHOW work_mem; SHOW shared_buffers; SET ROLE analyst; SELECT count(*) FROM item";
+    assert_eq!(cluster.sql("shop:main", shown), "9MB\n192MB\n150");
+}
+
 fn use_a_project_key(cluster: &Cluster, browser: &Browser) {
     browser.click("New project…");
     browser.enter("Name", &format!("shop{}", keys::ENTER));
     browser.sees("The project shop is ready");
+    browser.click("Keys");
+    browser.click("New key");
+    browser.enter("Name", &format!("team{}", keys::ENTER));
+    browser.sees("only this once");
+    let key = browser.run("return document.querySelector('dialog code').textContent");
+    let key = key.as_str().expect("a key");
+    browser.click("Close");
+    browser.sees("Revoke…");
+    browser.screenshot("keys");
     browser.click("Log out");
     browser.enter("API key", &format!("wrong{}", keys::ENTER));
     browser.sees("The key is wrong");
 
-    let key = cluster.varve(&["api-key", "create", "team", "--project", "shop"]);
     browser.enter("API key", &format!("{key}{}", keys::ENTER));
     browser.click("main");
     assert!(!browser.text().contains("Cluster"));
     browser.click("SQL");
     run_sql(browser, "SELECT 'I am ' || user");
     browser.sees("I am owner");
+    look_into_the_database(cluster, browser);
+    manage_the_branch(cluster, browser);
     browser.click("Layers");
     browser.sees("The newest layers");
     browser.screenshot("layers");

@@ -130,8 +130,11 @@ impl SizeLimit {
         let pages = 1 + gap / BLOCK_SIZE as u64;
         match verdict(file, if segment == 0 { offset } else { u64::MAX }) {
             Verdict::Allowed => false,
-            Verdict::Exception => self.exceptions.fetch_add(pages, Relaxed) >= EXCEPTIONS_MAX,
-            Verdict::Refused => true,
+            // After `VACUUM FULL`, the files of system catalogs have numbers like any other.
+            Verdict::Refused if !is_deleting(pid) => true,
+            Verdict::Exception | Verdict::Refused => {
+                self.exceptions.fetch_add(pages, Relaxed) >= EXCEPTIONS_MAX
+            }
         }
     }
 }
@@ -149,6 +152,15 @@ pub fn is_harmless(pid: u32, size: u64) -> bool {
 /// Checks that the system lets us see what the process `pid` of `owner` is doing.
 pub fn can_inspect(pid: i32, owner: Owner) -> io::Result<()> {
     owner.impersonate(|| std::fs::read(format!("/proc/{pid}/syscall")).map(drop))
+}
+
+/// Whether the title of the process `pid` says that it runs `TRUNCATE` or `DROP`.
+fn is_deleting(pid: u32) -> bool {
+    let title = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let title = String::from_utf8_lossy(&title);
+    // The command follows the client's address.
+    let command = title.rsplit([']', ')']).next().unwrap_or_default();
+    command.starts_with(" TRUNCATE ") || command.starts_with(" DROP ")
 }
 
 /// Decides about an extension of `file` at `offset`.

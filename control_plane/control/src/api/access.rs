@@ -14,6 +14,7 @@ use catalog::clients::{ApiKey, KEY_PREFIX};
 use catalog::{Catalog, DEFAULT_PROJECT, branch_name};
 use jiff::Timestamp;
 use node::shared::blocking::internal;
+use serde_json::Value;
 use wire::http::{Admin, ApiError, ErrorCode, Path};
 use wire::http_server::{Caller, REQUEST_TIMEOUT};
 
@@ -250,9 +251,31 @@ fn describe(parts: &Parts, actor: String, target: Target, body: &[u8]) -> Entry 
         address: address.map(cut),
         project: project.as_deref().map(cut),
         request: cut(&format!("{} {}", parts.method, parts.uri)),
-        body: if is_kept { cut(&String::from_utf8_lossy(body)) } else { String::new() },
+        body: if is_kept { cut(&without_values(body)) } else { String::new() },
         status: 0,
     }
+}
+
+/// A body without the values of Postgres's settings, which may be secrets. Of a body that is not
+/// JSON nothing is kept.
+fn without_values(body: &[u8]) -> String {
+    fn hide(value: &mut Value, is_secret: bool) {
+        match value {
+            Value::Object(fields) => {
+                for (name, field) in fields {
+                    hide(field, is_secret || name == "value" || name == "pg_settings");
+                }
+            }
+            Value::Array(items) => items.iter_mut().for_each(|item| hide(item, is_secret)),
+            _ if is_secret && !value.is_null() => *value = "(hidden)".into(),
+            _ => {}
+        }
+    }
+
+    let Ok(given) = serde_json::from_slice::<Value>(body) else { return String::new() };
+    let mut kept = given.clone();
+    hide(&mut kept, false);
+    if kept == given { String::from_utf8_lossy(body).into() } else { kept.to_string() }
 }
 
 /// Returns the name of a key, and whether it may make this request. If so, the request gets an

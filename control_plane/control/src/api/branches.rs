@@ -14,7 +14,7 @@ use crate::branches::restore::{self, Rename, Reset, Restore, Switched};
 use crate::branches::retention_settings::Period;
 use crate::branches::{self, Created, Deleted, Expiry, NewBranch, Protection};
 use crate::endpoints::Login;
-use crate::postgres::roles;
+use crate::postgres::{kept_rows, roles};
 
 /// How a branch is made. Unknown parameters are ignored, for compatibility.
 #[derive(Deserialize, IntoParams)]
@@ -77,6 +77,7 @@ pub async fn create_branch(
     // The holder of such a key must not get the passwords of the parent.
     new.extras.created_by = rights.and_then(|Extension(rights)| rights.own_branches);
     new.new_passwords |= new.extras.created_by.is_some();
+    kept_rows::check(&state, &project, &new).await?;
     let created =
         to_the_end(async move { branches::create(&state, &project, &new, wait).await }).await?;
     Ok(Json(Created { branch: shown(created.branch), ..created }))

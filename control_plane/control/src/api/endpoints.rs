@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::http::HeaderMap;
 use catalog::branch::Branch;
+use catalog::branch_name;
 use catalog::roles::EndpointKind;
 use futures::future::join_all;
 use serde::Deserialize;
@@ -13,35 +14,18 @@ use wire::http::{Admin, ErrorBody, Json, Path, Query};
 use wire::problems::Problem;
 
 use super::access::called_host;
-use super::scope::{BranchName, InProject, Page};
+use super::permissions::{Need, Resource, Rights};
+use super::scope::{BranchName, EndpointQuery, InProject, Page};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::branch_reconciler::await_storage;
 use crate::endpoints::config::{self, ConfigChanged, SetConfig, Setting};
 use crate::endpoints::connection::{self, Connection};
 use crate::endpoints::log::{self, Log, LogQuery};
+use crate::endpoints::options::{self, ChangeEndpoint, kind_of};
 use crate::endpoints::sleep::{self, SetSleep};
-use crate::endpoints::{self, Endpoint, EndpointState};
-use crate::postgres::{roles, tasks};
+use crate::endpoints::{self, Endpoint, EndpointState, Login};
+use crate::postgres::{databases, reload, roles, tasks};
 use crate::status::machine_status;
-
-/// One of a branch's computes.
-#[derive(Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-pub struct EndpointQuery {
-    /// The read replica instead of the one that writes.
-    #[serde(default)]
-    replica: bool,
-    /// The read replica, as a standby. From a start with this flag until a stop with it, a new
-    /// primary starts where the replica runs, and takes over its pages.
-    #[serde(default)]
-    standby: bool,
-}
-
-impl EndpointQuery {
-    fn kind(&self) -> EndpointKind {
-        if self.replica || self.standby { EndpointKind::Replica } else { EndpointKind::Primary }
-    }
-}
 
 /// Which way to an endpoint is wanted.
 #[derive(Deserialize, IntoParams)]
@@ -50,6 +34,15 @@ pub struct ConnectionQuery {
     /// To the read replica.
     #[serde(default)]
     replica: bool,
+    /// The number of that replica; 1 if absent.
+    number: Option<u8>,
+    /// To any replica that does not lag.
+    #[serde(default)]
+    any_replica: bool,
+    /// The role; the project's owner if absent.
+    role: Option<String>,
+    /// The database; if absent, the one that the project was made with, or `postgres`.
+    database: Option<String>,
     /// Through the pooler.
     #[serde(default)]
     pooled: bool,
@@ -92,12 +85,15 @@ pub async fn list_endpoints(
 
     let mut endpoints = Vec::new();
     for branch in page.of_branches(&catalog, &project) {
-        endpoints.push(describe(branch, EndpointKind::Primary));
-        let replica = branch.replica_placement;
-        if branch.replica_port != 0 || replica.node_id.or(replica.last_node_id).is_some() {
-            endpoints.push(describe(branch, EndpointKind::Replica));
-        }
+        let is_listed = |kind: &EndpointKind| {
+            let placement = branch.placement(*kind);
+            !kind.is_replica()
+                || branch.port_of(*kind) != 0
+                || placement.node_id.or(placement.last_node_id).is_some()
+        };
+        endpoints.extend(branch.endpoints().filter(is_listed).map(|kind| describe(branch, kind)));
     }
+
     // Asking a primary for its password would wake it, or keep it awake.
     let may_sleep = |branch: &Branch| catalog.sleep_period(branch, EndpointKind::Primary).is_some();
     let complete = async |endpoint: Endpoint| {
@@ -127,10 +123,10 @@ pub async fn start_endpoint(
 ) -> Answer<Endpoint> {
     let start = async move {
         await_storage(&state, &branch).await?;
-        if query.standby {
+        if query.standby && query.kind()?.is_replica() {
             endpoints::set_standby(&state, &branch, true).await?;
         }
-        let endpoint = endpoints::start(&state, &branch, query.kind()).await?;
+        let endpoint = endpoints::start(&state, &branch, query.kind()?).await?;
         Ok(roles::with_present_password(&state, endpoint).await)
     };
     to_the_end(start).await.map(Json)
@@ -144,12 +140,13 @@ pub async fn place_endpoint(
 ) -> Answer<Endpoint> {
     let place = async move {
         await_storage(&state, &branch).await?;
-        endpoints::place_for_client(&state, &branch, query.kind()).await
+        endpoints::place_for_client(&state, &branch, query.kind()?).await
     };
     to_the_end(place).await.map(Json)
 }
 
-/// How to reach a branch's compute through the proxy. This does not start it.
+/// How to reach a branch's compute through the proxy. Only a role or a database, which have to
+/// be looked up, make this start it.
 #[utoipa::path(
     get,
     path = "/v1/endpoints/{branch}/connection",
@@ -163,12 +160,57 @@ pub async fn endpoint_connection(
     headers: HeaderMap,
 ) -> Answer<Connection> {
     let called = called_host(&headers);
-    let kind = if query.replica { EndpointKind::Replica } else { EndpointKind::Primary };
+    let kind = if query.any_replica {
+        EndpointKind::FIRST_REPLICA
+    } else {
+        kind_of(query.replica, query.number)?
+    };
     let catalog = state.catalog.get().await?;
-    let endpoint = (catalog.live_branch(&name)?, kind);
-    let login = roles::owner(&state, &catalog, endpoint.0).await;
-    let called = called.as_deref();
-    Ok(Json(connection::describe_for(&state, &catalog, endpoint, query.pooled, called, login)))
+    let branch = catalog.live_branch(&name)?;
+    let mut login = roles::owner(&state, &catalog, branch).await;
+    if let Some(name) = query.role {
+        let role = roles::get(&state, branch, &name).await?;
+        let password = roles::password_of(&state, &catalog, branch, &role);
+        login = Login { user: name, password, source_superuser: None, ..login };
+    }
+    if let Some(name) = query.database {
+        login.database = databases::get(&state, branch, &name).await?.name;
+    }
+    let way = connection::describe_for(
+        &state,
+        &catalog,
+        (branch, kind),
+        query.pooled,
+        called.as_deref(),
+        login,
+    );
+    Ok(Json(if query.any_replica { way.to_any_replica(&catalog, branch) } else { way }))
+}
+
+/// Sets the size of one endpoint, or when it sleeps.
+#[utoipa::path(
+    put,
+    path = "/v1/endpoints/{branch}",
+    params(("branch" = String, Path), EndpointQuery),
+    request_body = ChangeEndpoint,
+    responses((status = 200, body = Endpoint), (status = 409, body = ErrorBody))
+)]
+pub async fn change_endpoint(
+    BranchName(name): BranchName,
+    State(state): Shared,
+    Query(query): Query<EndpointQuery>,
+    Json(change): Json<ChangeEndpoint>,
+) -> Answer<Endpoint> {
+    let kind = query.kind()?;
+    let set = async move {
+        let branch = options::change(&state, &name, kind, change).await?;
+        if change.now {
+            reload::restart(&state, &branch, kind).await?;
+        }
+        let endpoint = endpoints::describe_named(&state, &name, kind).await?;
+        Ok(roles::with_present_password(&state, endpoint).await)
+    };
+    to_the_end(set).await.map(Json)
 }
 
 /// Sets after how long without work a branch's computes sleep.
@@ -209,10 +251,10 @@ pub async fn stop_endpoint(
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Endpoint> {
     let stop = async move {
-        if query.standby {
+        if query.standby && query.kind()?.is_replica() {
             endpoints::set_standby(&state, &branch, false).await?;
         }
-        endpoints::stop_on_purpose(&state, &branch, query.kind()).await
+        endpoints::stop_on_purpose(&state, &branch, query.kind()?).await
     };
     to_the_end(stop).await.map(Json)
 }
@@ -236,7 +278,7 @@ pub async fn restart_endpoint(
 ) -> Answer<Endpoint> {
     let restart = async move {
         await_storage(&state, &branch).await?;
-        let endpoint = endpoints::restart(&state, &branch, query.kind()).await?;
+        let endpoint = endpoints::restart(&state, &branch, query.kind()?).await?;
         Ok(roles::with_present_password(&state, endpoint).await)
     };
     to_the_end(restart).await.map(Json)
@@ -319,7 +361,7 @@ pub async fn endpoint_problems(
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Vec<Problem>> {
     state.catalog.get().await?.branch(&branch)?;
-    let id = query.kind().process_id(&branch);
+    let id = query.kind()?.process_id(&branch);
 
     // Among nodes, a process is called "ID on NODE".
     let status = machine_status::collect_all(&state).await;
@@ -344,7 +386,8 @@ pub async fn list_config(
     config::list(&state, &project, query.branch.as_deref()).await.map(Json)
 }
 
-/// Sets or removes one of Postgres's settings. Endpoints take it at their next start.
+/// Sets or removes one of Postgres's settings. Endpoints take it at their next start, or `now`.
+/// Settings that could give rights or lift limits need a key for the cluster.
 #[utoipa::path(
     put,
     path = "/v1/config",
@@ -359,7 +402,26 @@ pub async fn list_config(
 pub async fn set_config(
     InProject(project): InProject,
     State(state): Shared,
+    rights: Rights,
     Json(change): Json<SetConfig>,
 ) -> Answer<ConfigChanged> {
-    to_the_end(async move { config::set(&state, &project, &change).await }).await.map(Json)
+    rights.check_setting(&change.name)?;
+    let catalog = state.catalog.get().await?;
+    let branch = change
+        .branch
+        .as_ref()
+        .map(|name| catalog.live_branch(&branch_name::full(&project, name)))
+        .transpose()?;
+    let created_by = branch.and_then(|branch| branch.created_by.as_deref());
+    rights.authorize(Need::Creator, Resource { project: Some(&project), created_by })?;
+
+    let set = async move {
+        let mut changed = config::set(&state, &project, &change).await?;
+        if change.now {
+            changed.restarted = reload::apply(&state, &project, &change).await?;
+            changed.needs_restart.clear();
+        }
+        Ok(changed)
+    };
+    to_the_end(set).await.map(Json)
 }

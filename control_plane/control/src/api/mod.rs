@@ -1,6 +1,7 @@
 //! The control plane's management API.
 
 pub(crate) mod access;
+mod activity;
 mod branches;
 mod cluster;
 mod endpoints;
@@ -129,6 +130,14 @@ type Answer<T> = Result<Json<T>, ApiError>;
         endpoints::endpoint_log,
         endpoints::endpoint_connection,
         endpoints::set_sleep,
+        endpoints::change_endpoint,
+        activity::list_clients,
+        activity::end_clients,
+        activity::get_top,
+        activity::reset_top,
+        activity::get_load,
+        postgres::change_role,
+        postgres::publish,
         endpoints::list_config,
         endpoints::set_config,
         service::get_domain,

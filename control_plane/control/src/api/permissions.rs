@@ -39,6 +39,17 @@ pub struct Resource<'a> {
 }
 
 impl Rights {
+    /// Fails unless this is an administrator, who is needed for `what`.
+    pub fn require_cluster(&self, what: &str) -> Result<(), ApiError> {
+        self.authorize(Need::Cluster, Resource::default())
+            .map_err(|error| ApiError { message: format!("{what}: {error}"), ..error })
+    }
+
+    /// Fails unless a key with these rights may change this setting of Postgres.
+    pub fn check_setting(&self, name: &str) -> Result<(), ApiError> {
+        if catalog::settings::is_for_owners(name) { Ok(()) } else { self.require_cluster(name) }
+    }
+
     /// Fails unless a key with these rights is what `need` asks for.
     pub fn authorize(&self, need: Need, resource: Resource<'_>) -> Result<(), ApiError> {
         let reason = match (need, self.project.as_deref(), self.own_branches.as_deref()) {

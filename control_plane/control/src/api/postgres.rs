@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
-use catalog::branch_name;
 use catalog::roles::EndpointKind;
+use catalog::{branch_name, settings};
 use node::processes::api_client::ApiClient;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -16,10 +16,11 @@ use wire::http::{Admin, ApiError, ErrorBody, ErrorCode, Json, Path, Query};
 use wire::proxy::{PROXY_API, Script, ScriptOutcome};
 
 use super::access::ADDRESS_HEADER;
+use super::permissions::Rights;
 use super::scope::InBranch;
 use super::{Answer, Shared};
-use crate::postgres::databases::{self, ChangeDatabase, Database, NewDatabase};
-use crate::postgres::roles::{self, NewRole, Role};
+use crate::postgres::databases::{self, ChangeDatabase, Database, NewDatabase, Publication};
+use crate::postgres::roles::{self, ChangeRole, NewRole, Role};
 use crate::postgres::schemas::{self, Diff};
 use crate::postgres::tasks;
 
@@ -52,6 +53,9 @@ pub struct Statements {
     role: Option<String>,
     /// Its password, if Varve has not generated it.
     password: Option<String>,
+    /// The session's `application_name` becomes `varve console LABEL`. Ending that client cancels
+    /// the statements.
+    label: Option<String>,
 }
 
 /// The roles of a branch.
@@ -73,6 +77,27 @@ pub async fn create_role(
     Json(new): Json<NewRole>,
 ) -> Answer<Role> {
     roles::create(&state, &branch, &new).await.map(Json)
+}
+
+/// Lets a role read or write all tables, or store an application's settings.
+#[utoipa::path(
+    put,
+    path = "/v1/branches/{name}/roles/{role}",
+    request_body = ChangeRole,
+    responses((status = 200, body = Role), (status = 409, body = ErrorBody))
+)]
+pub async fn change_role(
+    InBranch(branch, role): InBranch,
+    State(state): Shared,
+    rights: Rights,
+    Json(change): Json<ChangeRole>,
+) -> Answer<Role> {
+    if let Some(name) = change.allow_settings.iter().find(|name| !settings::is_of_application(name))
+    {
+        let prefixes = settings::APPLICATION_PREFIXES.join(", ");
+        rights.require_cluster(&format!("{name} has none of the prefixes {prefixes}"))?;
+    }
+    roles::change(&state, &branch, &role, &change).await.map(Json)
 }
 
 /// Drops a role.
@@ -158,7 +183,23 @@ pub async fn delete_database(
     databases::delete(&state, &branch, &name).await.map(Json)
 }
 
-/// How the schema of a database differs from that on another branch, or at another moment.
+/// Makes or drops a publication of all tables of a database.
+#[utoipa::path(
+    post,
+    path = "/v1/branches/{name}/databases/{database}/publish",
+    request_body = Publication,
+    responses((status = 200, body = Database), (status = 409, body = ErrorBody))
+)]
+pub async fn publish(
+    InBranch(branch, name): InBranch,
+    State(state): Shared,
+    Json(publication): Json<Publication>,
+) -> Answer<Database> {
+    databases::publish(&state, &branch, &name, &publication).await.map(Json)
+}
+
+/// How the schema of a database differs from that on another branch, or at another moment. Any key
+/// of the project may compare any two, since it could make branches of its own with their schemas.
 #[utoipa::path(
     get, path = "/v1/branches/{name}/diff", params(DiffQuery),
     responses((status = 200, body = Diff), (status = 410, body = ErrorBody))
@@ -186,7 +227,7 @@ pub async fn run_sql(
     InBranch(branch, _): InBranch,
     State(state): Shared,
     headers: HeaderMap,
-    Json(Statements { sql, database, role, password }): Json<Statements>,
+    Json(Statements { sql, database, role, password, label }): Json<Statements>,
 ) -> Answer<ScriptOutcome> {
     let catalog = state.catalog.get().await?;
     let password = match (password, &role) {
@@ -206,6 +247,7 @@ pub async fn run_sql(
         database: database.unwrap_or_else(|| catalog.database_of(branch.project()).into()),
         address: headers.get(ADDRESS_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()),
         sql,
+        label,
     };
     let proxy = ApiClient::new(PROXY_API, &state.cluster, SCRIPT_TIMEOUT);
     proxy.post("/v1/script", &script).await.map(Json).map_err(|error| {

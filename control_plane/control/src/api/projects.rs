@@ -5,9 +5,11 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::http::{Admin, ErrorBody, Json, Path, Query};
 
+use super::permissions::Rights;
 use super::scope::{InProject, Page};
 use super::{Answer, Shared, to_the_end};
 use crate::branches::first_data;
+use crate::postgres::reload;
 use crate::projects::{self, ChangeProject, NewProject, ProjectInfo};
 
 /// How a project is deleted.
@@ -62,7 +64,8 @@ pub async fn get_project(
     Ok(Json(projects::describe_with_usage(&state, &catalog, &[&name]).await?.remove(0)))
 }
 
-/// Changes the extensions, the limits or the rules for the clients of a project.
+/// Changes the extensions, the limits or the rules for the clients of a project. A key for the
+/// project can change only the sizes.
 #[utoipa::path(
     put,
     path = "/v1/projects/{project}",
@@ -73,9 +76,21 @@ pub async fn get_project(
 pub async fn change_project(
     InProject(name): InProject,
     State(state): Shared,
+    rights: Rights,
     Json(change): Json<ChangeProject>,
 ) -> Answer<ProjectInfo> {
-    to_the_end(async move { projects::change(&state, &name, &change).await }).await.map(Json)
+    let ChangeProject { extensions, limits, clients, sizes, now: _ } = &change;
+    if sizes.is_empty() || extensions.is_some() || !limits.is_empty() || !clients.is_empty() {
+        rights.require_cluster("a project's limits, extensions and rules for clients")?;
+    }
+    let set = async move {
+        let project = projects::change(&state, &name, &change).await?;
+        if change.now {
+            reload::restart_all(&state, &name).await?;
+        }
+        Ok(project)
+    };
+    to_the_end(set).await.map(Json)
 }
 
 /// Closes a project, and stops its endpoints. It can be recovered for 7 days.

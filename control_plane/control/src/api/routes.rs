@@ -8,8 +8,8 @@ use super::access::{Audit, Rule, Rules};
 use super::permissions::Need;
 use super::scope::PROJECT_PREFIX;
 use super::{
-    AppState, branches, cluster, endpoints, history, imports, operations, postgres, projects,
-    safekeepers, service, v2,
+    AppState, activity, branches, cluster, endpoints, history, imports, operations, postgres,
+    projects, safekeepers, service, v2,
 };
 
 struct Route {
@@ -82,6 +82,8 @@ fn of_cluster() -> Vec<Route> {
         get    "/v1/machine/authority"              Token   Nothing service::authority_key;
         post   "/v1/machine/endpoints/{id}/tasks"   Token   Nothing postgres::run_task;
         post   "/v1/machine/endpoints/{id}/warming" Token   Nothing endpoints::warm_here;
+        post   "/v1/machine/endpoints/{id}/clients" Token   Nothing activity::clients_here;
+        get    "/v1/machine/endpoints/{id}/load"    Token   Nothing activity::load_here;
         get    "/v1/domain"                         Cluster Nothing service::get_domain;
         put    "/v1/domain"                         Cluster Body    service::set_domain;
         get    "/v1/ca"                             AnyKey  Nothing service::get_authority;
@@ -106,7 +108,7 @@ fn of_cluster() -> Vec<Route> {
 fn of_named_project() -> Vec<Route> {
     routes! {
         get    ""               Member  Nothing projects::get_project;
-        put    ""               Cluster Body    projects::change_project;
+        put    ""               Project Body    projects::change_project;
         delete ""               Cluster Body    projects::delete_project;
         post   "/recover"       Cluster Body    projects::recover_project;
         post   "/storage"       Cluster Nothing projects::make_storage;
@@ -120,8 +122,8 @@ fn of_named_project() -> Vec<Route> {
     }
 }
 
-/// Routes of each project. Limits, Postgres's settings and raw pages would let an owner get around
-/// what the administrator has decided.
+/// Routes of each project. Limits, raw pages and some of Postgres's settings would let an owner get
+/// around what the administrator has decided.
 fn of_project() -> Vec<Route> {
     routes! {
         get    "/status"    Cluster Nothing cluster::status;
@@ -132,7 +134,7 @@ fn of_project() -> Vec<Route> {
         put    "/history"   Cluster Body    history::set_cluster_history;
         get    "/endpoints" Project Keys    endpoints::list_endpoints;
         get    "/config"    Project Nothing endpoints::list_config;
-        put    "/config"    Cluster Body    endpoints::set_config;
+        put    "/config"    Member  Body    endpoints::set_config;
         get    "/tree"      Member  Nothing cluster::branch_tree;
     }
 }
@@ -159,13 +161,15 @@ fn of_branch() -> Vec<Route> {
         get    "/roles"                 Creator Nothing postgres::list_roles;
         post   "/roles"                 Creator Body    postgres::create_role;
         delete "/roles/{role}"          Creator Body    postgres::delete_role;
+        put    "/roles/{role}"          Creator Body    postgres::change_role;
         get    "/roles/{role}/password" Creator Request postgres::reveal_password;
         post   "/roles/{role}/password" Creator Body    postgres::reset_password;
         get    "/databases"             Creator Nothing postgres::list_databases;
         post   "/databases"             Creator Body    postgres::create_database;
         put    "/databases/{database}"  Creator Body    postgres::change_database;
         delete "/databases/{database}"  Creator Body    postgres::delete_database;
-        get    "/diff"                  Creator Nothing postgres::diff;
+        post   "/databases/{database}/publish" Creator Body postgres::publish;
+        get    "/diff"                  Member  Nothing postgres::diff;
         post   "/sql"                   Creator Request postgres::run_sql;
         get    "/layers"                Creator Nothing cluster::branch_layers;
     }
@@ -184,6 +188,12 @@ fn of_endpoint() -> Vec<Route> {
         get    "/connection" Creator Request endpoints::endpoint_connection;
         put    "/sleep"      Creator Body    endpoints::set_sleep;
         get    "/log"        Creator Nothing endpoints::endpoint_log;
+        put    ""            Creator Body    endpoints::change_endpoint;
+        get    "/clients"    Creator Nothing activity::list_clients;
+        post   "/clients/end" Creator Body   activity::end_clients;
+        get    "/top"        Creator Nothing activity::get_top;
+        post   "/top/reset"  Creator Body    activity::reset_top;
+        get    "/load"       Creator Nothing activity::get_load;
     }
 }
 

@@ -8,12 +8,15 @@ use std::collections::BTreeMap;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
 use catalog::{Catalog, CatalogError, DEFAULT_PROJECT, branch_name};
 use serde::Deserialize;
 use utoipa::IntoParams;
-use wire::http::{Admin, ApiError, Path};
+use wire::http::{Admin, ApiError, ErrorCode, Path};
 
 use super::AppState;
+use super::permissions::Rights;
+use crate::endpoints::options::kind_of;
 
 /// Where the routes of any project begin.
 pub const PROJECT_PREFIX: &str = "/v1/projects/{project}";
@@ -74,6 +77,44 @@ impl FromRequestParts<AppState> for InBranch {
     }
 }
 
+/// Extractor: what the caller may do, for a route whose body decides which key it needs.
+impl FromRequestParts<AppState> for Rights {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
+        Admin::from_request_parts(parts, app).await?;
+        Ok(parts.extensions.get::<Rights>().cloned().unwrap_or_default())
+    }
+}
+
+/// One of a branch's endpoints; the one that writes if nothing is given.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+pub struct EndpointQuery {
+    /// A read replica instead of the one that writes.
+    #[serde(default)]
+    replica: bool,
+    /// The number of that replica; 1 if absent.
+    number: Option<u8>,
+    /// The first read replica, as a standby. From a start with this flag until a stop with it, a
+    /// new primary starts where the replica runs, and takes over its pages.
+    #[serde(default)]
+    pub standby: bool,
+}
+
+impl EndpointQuery {
+    /// The endpoint that is meant.
+    pub fn kind(&self) -> Result<EndpointKind, ApiError> {
+        if self.standby && self.number > Some(1) {
+            return Err(ApiError::bad_request(
+                ErrorCode::RequestMalformed,
+                "only the first replica can be a standby",
+            ));
+        }
+        kind_of(self.replica || self.standby, self.number)
+    }
+}
+
 /// A branch as answers have it: with its short name, and without secrets.
 pub fn shown(branch: Branch) -> Branch {
     let name = branch.short_name().into();
@@ -81,6 +122,7 @@ pub fn shown(branch: Branch) -> Branch {
         name,
         password: None,
         owner_verifier: None,
+        endpoint_options: vec![],
         preparation: branch.preparation.shown(),
         // A field of a newer version may be a secret, too.
         unknown: Default::default(),

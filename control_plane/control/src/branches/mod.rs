@@ -22,6 +22,8 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use catalog::branch::preparation::{Descent, Preparation, Purpose};
 use catalog::branch::{Branch, Placement, Stage};
+use catalog::endpoint_options::EndpointOptions;
+use catalog::roles::EndpointKind;
 use catalog::settings::Settings;
 use catalog::{Catalog, MAIN, branch_name};
 use jiff::Timestamp;
@@ -82,6 +84,9 @@ pub struct NewBranch {
     /// Its tables are emptied before its first client gets in. Its past still has the rows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub schema_only: bool,
+    /// With `schema_only`: the tables that keep their rows, as `TABLE` or `SCHEMA.TABLE`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keep_rows: Vec<String>,
     /// The project's branch script does not run on it, unless its parent has run that. Ignored for
     /// a key for own branches.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -100,12 +105,12 @@ pub struct Extras {
     pub annotations: BTreeMap<String, String>,
     /// See [`Branch::lease_seconds`].
     pub lease_seconds: Option<u64>,
-    /// How its primary and its replica begin.
-    pub placements: [Placement; 2],
+    /// Those of its endpoints that differ from the usual ones.
+    pub endpoints: BTreeMap<EndpointKind, (Placement, EndpointOptions)>,
     /// Settings of Postgres beside its parent's.
     pub settings: Settings,
-    /// See [`Branch::sleep_after_seconds`].
-    pub sleep_after_seconds: Option<u64>,
+    /// See [`Branch::ttl_seconds`].
+    pub ttl_seconds: Option<u64>,
     /// See [`Branch::protected`].
     pub is_protected: bool,
 }
@@ -199,8 +204,7 @@ pub async fn create(
             return Err(catalog::CatalogError::Changed(from.clone()).into());
         }
         let password = password.clone().or_else(|| parent.password.clone());
-        let Extras { created_by, annotations, placements, sleep_after_seconds, .. } =
-            new.extras.clone();
+        let Extras { created_by, annotations, endpoints, ttl_seconds, .. } = new.extras.clone();
         let next = catalog.next_branch(&name, timeline_id, ancestor, start, Timestamp::now());
         // A view of the past shows what its parent has had, to those who may read the parent.
         let runs_script = created_by.is_some() || !(new.ephemeral || new.without_script);
@@ -213,9 +217,8 @@ pub async fn create(
             annotations,
             lease_seconds: new.extras.lease_seconds,
             protected: new.extras.is_protected,
-            placement: placements[0],
-            replica_placement: placements[1],
-            sleep_after_seconds,
+            size: catalog.clients_of(project).default_size,
+            ttl_seconds,
             branched_at: moment.and_then(Moment::time),
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
@@ -224,6 +227,11 @@ pub async fn create(
             owner_verifier: if new.new_passwords { None } else { present.owner_verifier },
             ..next
         };
+        for (kind, (placement, options)) in endpoints {
+            branch.set_placement(kind, placement);
+            branch.set_options(kind, options);
+        }
+        branch.preparation.emptying.keep_rows.clone_from(&new.keep_rows);
         // `parent` is from before the branch point was chosen. A first start that has ended since
         // is not in the child's data.
         let descent = Descent { source: &parent, point: Moment::point(moment), purpose };

@@ -1,7 +1,7 @@
-//! Postgres's settings for a project and for single branches. Endpoints take them at their
-//! next start.
+//! Postgres's settings for a project, a branch or an endpoint, as the catalog stores them.
 
 use catalog::branch::Branch;
+use catalog::feature_level::FeatureLevel;
 use catalog::roles::EndpointKind;
 use catalog::settings::{self, Settings};
 use catalog::{Catalog, branch_name};
@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use types::Major;
 use wire::http::{ApiError, ErrorCode};
 
+use super::options::kind_of;
+
 /// One setting.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Setting {
@@ -21,10 +23,13 @@ pub struct Setting {
     pub value: String,
     /// The branch for which it is set; absent if it is set for the project.
     pub branch: Option<String>,
+    /// Present if it is set for one endpoint: 0 for the primary, or the number of a replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<u8>,
 }
 
 /// A change of one setting.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetConfig {
     /// Its name.
@@ -35,6 +40,12 @@ pub struct SetConfig {
     /// The branch for which it is set; the project if absent.
     #[serde(default)]
     pub branch: Option<String>,
+    /// Only for one endpoint of that branch: 0 for the primary, or the number of a replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<u8>,
+    /// Endpoints that are awake take it at once, by a restart if there is no other way.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub now: bool,
 }
 
 /// What a change of a setting means for the endpoints.
@@ -44,6 +55,9 @@ pub struct ConfigChanged {
     pub previous: Option<String>,
     /// The branches whose endpoints run, and keep the previous value until they are restarted.
     pub needs_restart: Vec<String>,
+    /// The branches of which an endpoint was restarted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restarted: Vec<String>,
 }
 
 /// All settings of a project, or those that count for one of its branches.
@@ -53,26 +67,30 @@ pub async fn list(
     branch: Option<&str>,
 ) -> Result<Vec<Setting>, ApiError> {
     let catalog = state.catalog.get().await?;
-    let describe = |settings: &Settings, branch: Option<&Branch>| -> Vec<Setting> {
+    let describe = |settings: &Settings, branch: Option<&Branch>, endpoint| -> Vec<Setting> {
         let describe = |(name, value): (&String, &String)| Setting {
             name: name.clone(),
             value: value.clone(),
             branch: branch.map(|branch| branch.short_name().into()),
+            endpoint,
         };
         settings.iter().map(describe).collect()
     };
 
-    let mut all = describe(&catalog.system(project).settings, None);
+    let of_branch = |branch: &Branch| {
+        let mut all = describe(&branch.settings, Some(branch), None);
+        for (number, own) in (0..).zip(&branch.endpoint_options) {
+            all.extend(describe(&own.settings, Some(branch), Some(number)));
+        }
+        all
+    };
+    let mut all = describe(&catalog.system(project).settings, None, None);
     if let Some(name) = branch {
         let branch = catalog.live_branch(&branch_name::full(project, name))?;
         all.retain(|setting| !branch.settings.contains_key(&setting.name));
-        all.extend(describe(&branch.settings, Some(branch)));
+        all.extend(of_branch(branch));
     } else {
-        all.extend(
-            catalog
-                .live_branches_of(project)
-                .flat_map(|branch| describe(&branch.settings, Some(branch))),
-        );
+        all.extend(catalog.live_branches_of(project).flat_map(of_branch));
     }
     Ok(all)
 }
@@ -95,37 +113,70 @@ pub async fn set(
         changed.map(|()| previous).map_err(invalid)
     };
     let only = change.branch.as_ref().map(|branch| branch_name::full(project, branch));
+    let kind = change.endpoint.map(|number| kind_of(false, Some(number))).transpose()?;
+    if kind.is_some() {
+        state.require_level(FeatureLevel::SIZES)?;
+        only.as_ref().ok_or_else(|| invalid("name the branch of the endpoint".into()))?;
+    }
     let update = |catalog: &mut Catalog| {
         let Some(branch) = &only else {
             return catalog.change_system(project, |system| apply(&mut system.settings))?;
         };
         let mut branch = catalog.live_branch(branch)?.clone();
-        let previous = apply(&mut branch.settings)?;
+        let previous = match kind {
+            None => apply(&mut branch.settings)?,
+            Some(kind) => {
+                let mut own = branch.options(kind).clone();
+                let previous = apply(&mut own.settings)?;
+                branch.set_options(kind, own);
+                previous
+            }
+        };
         catalog.branches.put(branch);
         Ok(previous)
     };
     let previous = state.catalog.update(update).await?;
 
     let catalog = state.catalog.get().await?;
-    let concerned = catalog.live_branches_of(project).filter(|branch| match &only {
-        Some(only) => branch.name == *only,
-        None => !branch.settings.contains_key(&name),
-    });
-    let running = concerned
-        .filter(|branch| EndpointKind::ALL.iter().any(|kind| branch.placement(*kind).should_run));
-    let needs_restart = if previous == change.value {
-        vec![]
-    } else {
-        running.map(|branch| branch.short_name().into()).collect()
-    };
-    Ok(ConfigChanged { previous, needs_restart })
+    let mut needs_restart = Vec::new();
+    if previous != change.value {
+        needs_restart.extend(
+            concerned(&catalog, project, change).map(|(branch, _)| branch.short_name().to_owned()),
+        );
+        needs_restart.dedup();
+    }
+    Ok(ConfigChanged { previous, needs_restart, restarted: vec![] })
+}
+
+/// The endpoints that should run, and for which a `change` counts.
+pub fn concerned<'a>(
+    catalog: &'a Catalog,
+    project: &'a str,
+    change: &'a SetConfig,
+) -> impl Iterator<Item = (&'a Branch, EndpointKind)> {
+    let name = normalize(&change.name);
+    let all = catalog
+        .live_branches_of(project)
+        .flat_map(|branch| branch.endpoints().map(move |kind| (branch, kind)));
+    all.filter(move |(branch, kind)| {
+        let reaches_branch = match &change.branch {
+            Some(only) => branch.name == branch_name::full(project, only),
+            None => !branch.settings.contains_key(&name),
+        };
+        let reaches_endpoint = match change.endpoint {
+            Some(only) => kind.number() == only,
+            None => !branch.options(*kind).settings.contains_key(&name),
+        };
+        reaches_branch && reaches_endpoint && branch.placement(*kind).should_run
+    })
 }
 
 fn invalid(reason: String) -> ApiError {
     ApiError::bad_request(ErrorCode::SettingInvalid, reason)
 }
 
-fn normalize(name: &str) -> String {
+/// The name of a setting as the catalog has it.
+pub fn normalize(name: &str) -> String {
     name.trim().to_ascii_lowercase()
 }
 

@@ -9,7 +9,7 @@ use node::shared::public_side::host_name;
 use node::shared::state::SharedState;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
-use wire::proxy::POOLER_SUFFIX;
+use wire::proxy::{ANY_REPLICA_SUFFIX, POOLER_SUFFIX};
 
 use super::{Login, login};
 
@@ -33,6 +33,18 @@ pub struct Connection {
     pub connection_string: String,
     /// No client starts the endpoint: a command has to.
     pub is_stopped: bool,
+}
+
+impl Connection {
+    /// The same way to any replica of `branch`, if this one leads to its first.
+    pub fn to_any_replica(mut self, catalog: &Catalog, branch: &Branch) -> Connection {
+        let first = catalog.endpoint_id(branch.branch_id, EndpointKind::FIRST_REPLICA);
+        let any = catalog.endpoint_id(branch.branch_id, EndpointKind::Primary) + ANY_REPLICA_SUFFIX;
+        for text in self.hosts.iter_mut().chain([&mut self.endpoint, &mut self.connection_string]) {
+            *text = text.replace(&first, &any);
+        }
+        Connection { is_stopped: branch.open_replicas().next().is_none(), ..self }
+    }
 }
 
 /// `text` encoded for use anywhere in a URL.
@@ -91,7 +103,7 @@ pub fn describe_for(
 ) -> Connection {
     // A replica of a followed branch has only the source's roles.
     let (user, password) = source_superuser.map_or((user, password), |own| (own, None));
-    let kind = if branch.is_followed { EndpointKind::Replica } else { kind };
+    let kind = if branch.is_followed { kind.max(EndpointKind::FIRST_REPLICA) } else { kind };
     let suffix = if is_pooled { POOLER_SUFFIX } else { "" };
     let endpoint = catalog.endpoint_id(branch.branch_id, kind) + suffix;
     let domain = catalog.service.domain.as_ref();

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use catalog::branch_name;
-use catalog::roles::EndpointKind;
 use node::directory::local_dirs;
 use node::processes::api_client::{ApiClient, CallError};
 use node::shared::blocking;
@@ -33,6 +32,8 @@ pub struct LogQuery {
     /// The log of the read replica.
     #[serde(default)]
     pub replica: bool,
+    /// The number of that replica; 1 if absent.
+    pub number: Option<u8>,
     /// How many of the last lines, within 1 MiB; 100 if absent.
     pub lines: Option<u32>,
     /// Only what follows the answer that had this as `next`.
@@ -52,7 +53,7 @@ pub struct Log {
 
 /// A part of the log of the branch `name`; empty if its endpoint has never run.
 pub async fn read(state: &SharedState, name: &str, query: LogQuery) -> Result<Log, ApiError> {
-    let kind = if query.replica { EndpointKind::Replica } else { EndpointKind::Primary };
+    let kind = super::options::kind_of(query.replica, query.number)?;
     let placement = state.catalog.get().await?.live_branch(name)?.placement(kind);
     let node_id = query.node_id.map(NodeId).or(placement.node_id).or(placement.last_node_id);
     if let Some(other) = node_id.filter(|id| *id != state.node.id()) {
@@ -89,6 +90,7 @@ async fn ask(
     let branch = branch_name::short(name);
     let path = format!("/v1/projects/{project}/endpoints/{}/log", branch_name::encode(branch));
     let mut parameters = vec![("node_id", id.to_string()), ("replica", query.replica.to_string())];
+    parameters.extend(query.number.map(|number| ("number", number.to_string())));
     parameters.extend(query.lines.map(|lines| ("lines", lines.to_string())));
     parameters.extend(query.after.map(|after| ("after", after)));
     let api = ApiClient::new(&address, &state.cluster, NODE_TIMEOUT);
@@ -155,7 +157,8 @@ mod tests {
     fn a_follower_gets_each_line_once_and_whole() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let mut query = LogQuery { replica: false, lines: Some(2), after: None, node_id: None };
+        let mut query =
+            LogQuery { replica: false, number: None, lines: Some(2), after: None, node_id: None };
         let mut read = |content: &str| {
             fs::write(&path, content).unwrap();
             let log = read_part(&path, NodeId(1), &query).unwrap();
@@ -179,7 +182,8 @@ mod tests {
         fs::write(&secret, "key\n").and_then(|()| fs::create_dir(dir.path().join("logs"))).unwrap();
         std::os::unix::fs::symlink(&secret, &link).unwrap();
 
-        let query = LogQuery { replica: false, lines: None, after: None, node_id: None };
+        let query =
+            LogQuery { replica: false, number: None, lines: None, after: None, node_id: None };
         assert_eq!(newest_file(&dir.path().join("logs"), None), None);
         assert!(read_part(&link, NodeId(1), &query).is_err());
     }

@@ -4,6 +4,7 @@ pub mod clients;
 pub mod config;
 pub mod connection;
 pub mod log;
+pub mod options;
 pub(crate) mod placement;
 pub mod sleep;
 
@@ -11,6 +12,8 @@ use anyhow::Context as _;
 use catalog::Catalog;
 use catalog::addresses::{POSTGRES_PORT, with_port};
 use catalog::branch::{Branch, Placement};
+use catalog::endpoint_options::Size;
+use catalog::feature_level::FeatureLevel;
 use catalog::roles::EndpointKind;
 use node::shared::blocking::internal;
 use node::shared::node::Operation;
@@ -47,6 +50,12 @@ pub struct Endpoint {
     pub id: String,
     /// Whether it only reads.
     pub replica: bool,
+    /// The number of a replica, from 1; 0 for the primary.
+    #[serde(default)]
+    pub number: u8,
+    /// What it may use from its next start on.
+    #[serde(default)]
+    pub size: Size,
     /// Whether it is a replica whose pages the next primary takes over.
     #[serde(default)]
     pub standby: bool,
@@ -182,8 +191,10 @@ pub fn describe(
         && state.processes.is_stopped_alone(&kind.process_id(&branch.name));
     Endpoint {
         branch: branch.short_name().into(),
-        replica: kind == EndpointKind::Replica,
-        standby: kind == EndpointKind::Replica && branch.has_standby,
+        replica: kind.is_replica(),
+        standby: branch.is_standby(kind),
+        number: kind.number(),
+        size: catalog.size_of(branch, kind),
         id: catalog.endpoint_id(branch.branch_id, kind),
         state: endpoint_state,
         script: node.view().script_state(branch),
@@ -237,7 +248,7 @@ pub async fn place_for_client(
 ) -> Result<Endpoint, ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     placement::check_startable(&branch, kind)?;
-    if kind == EndpointKind::Replica {
+    if kind.is_replica() {
         // Otherwise each client would have the script run again, even before its login.
         if let Some(script @ ScriptState::Failed) = state.node.view().script_state(&branch) {
             return Err(ApiError::unavailable(ErrorCode::ScriptFailed, script.in_words()));
@@ -267,7 +278,10 @@ async fn start_on(
     kind: EndpointKind,
     has_stopped_it: bool,
 ) -> Result<(), ApiError> {
-    if kind == EndpointKind::Replica {
+    if kind > EndpointKind::FIRST_REPLICA {
+        state.require_level(FeatureLevel::SIZES)?;
+    }
+    if kind.is_replica() {
         write_checkpoint(state, name).await?;
     }
     placement::start(state, name, kind, has_stopped_it).await
@@ -389,13 +403,13 @@ async fn check_start(
 
 /// Stops a branch's computes for good, and deletes their files.
 pub async fn remove(state: &SharedState, branch: &str) -> Result<(), ApiError> {
-    for kind in [EndpointKind::Replica, EndpointKind::Primary] {
+    for kind in state.catalog.get().await?.branch(branch)?.endpoints().rev() {
         stop(state, branch, kind).await?;
     }
     endpoint_files::delete(state, branch).await
 }
 
-/// Both endpoints of a branch, stopped for a moment. If this is dropped, or the node dies, the
+/// All endpoints of a branch, stopped for a moment. If this is dropped, or the node dies, the
 /// planner starts those that should run.
 pub struct Paused {
     /// Each with whether it had a node.
@@ -408,7 +422,7 @@ impl Paused {
     /// Stops them cleanly, unless their settings would keep them from starting again.
     pub async fn stop(state: &SharedState, name: &str) -> Result<Paused, ApiError> {
         let mut locks = Vec::new();
-        for kind in EndpointKind::ALL {
+        for kind in EndpointKind::all() {
             locks.push(placement::lock(state, name, kind).await);
             let id = kind.process_id(name);
             if state.processes.is_running(&id) {
@@ -427,7 +441,7 @@ impl Paused {
             locks,
             _operation: state.node.begin_operation(branch.timeline_id),
         };
-        for kind in [EndpointKind::Replica, EndpointKind::Primary] {
+        for kind in branch.endpoints().rev() {
             let should_run = describe(state, &catalog, branch, kind).should_run;
             let has_stopped_it =
                 placement::stop(state, name, kind, Stop::as_before(should_run)).await?;

@@ -22,7 +22,7 @@ use wire::proxy::{Refusal, Wake};
 
 /// Longest wait for another node's list, and for a wake there.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-const WAKE_TIMEOUT: Duration = Duration::from_secs(40);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(45);
 /// A year.
 const SECONDS_MAX: u64 = 366 * 24 * 3600;
 
@@ -80,7 +80,10 @@ pub async fn set(
 ) -> Result<Branch, ApiError> {
     check_seconds(seconds)?;
     let seen = state.catalog.get().await?.live_branch(name)?.clone();
-    let change = |branch: &mut Branch| branch.sleep_after_seconds = seconds;
+    let change = |branch: &mut Branch| {
+        branch.sleep_after_seconds = seconds;
+        branch.endpoint_options.iter_mut().for_each(|own| own.sleep_after_seconds = None);
+    };
     let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, change)?)).await?;
     state.update_view().await;
     Ok(branch)

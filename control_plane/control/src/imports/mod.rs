@@ -19,6 +19,7 @@ use catalog::clients::Clients;
 use catalog::feature_level::FeatureLevel;
 use catalog::import::{FORMAT_WITH_IMPORTS, Import, OWNER, Source};
 use catalog::project::{DatabaseSystem, Project};
+use catalog::roles::EndpointKind;
 use catalog::{Catalog, branch_name};
 use import::address::Address;
 use import::survey;
@@ -208,7 +209,7 @@ pub fn storage_of(catalog: &Catalog, branch: &Branch) -> Storage {
         generation: branch.generation,
         pageserver: catalog.pageserver_of(branch),
         postgres_version: catalog.system_of(branch).postgres_version,
-        settings: catalog.settings_for(branch, BTreeMap::new()),
+        settings: catalog.settings_for(branch, EndpointKind::Primary, BTreeMap::new()),
         restorer: catalog.import_of(branch.project()).and_then(|import| import.restorer),
     }
 }

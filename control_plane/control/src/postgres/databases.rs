@@ -5,12 +5,12 @@ use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
 use wire::http::{ApiError, ErrorCode};
 
-use super::roles;
-use super::tasks::{self, name_in, quoted, quoted_new, sql};
+use super::tasks::{self, name_in, quoted, quoted_new, sql, sql_in};
+use super::{grants, roles};
 
 const LIST: &str = "\
 SELECT oid, encode(namesend(datname), 'hex'), encode(namesend(pg_get_userbyid(datdba)), 'hex')
-FROM pg_database WHERE NOT datistemplate ORDER BY oid";
+FROM pg_database WHERE datname NOT IN ('template0', 'template1') ORDER BY oid";
 
 /// One database.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -46,7 +46,7 @@ pub struct ChangeDatabase {
     pub owner: Option<String>,
 }
 
-/// All databases of a branch but the templates, oldest first.
+/// All databases of a branch but Postgres's two templates, oldest first.
 pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Database>, ApiError> {
     let rows = tasks::read(state, branch, None, &sql([LIST.into()])).await?;
     let databases = rows.iter().filter_map(|row| {
@@ -106,6 +106,9 @@ pub async fn create(
     let owner = new.owner.as_deref().unwrap_or(catalog.owner_of(branch.project()));
     let owner = quoted(&roles::unprotected(state, branch, owner).await?.name)?;
     tasks::run(state, branch, &sql([format!("CREATE DATABASE {name} OWNER {owner}")])).await?;
+    if let Err(error) = grants::spread(state, branch).await {
+        tracing::warn!("roles with access to all tables may lack it in a new database: {error}");
+    }
     get(state, branch, &new.name).await
 }
 
@@ -144,6 +147,67 @@ pub async fn delete(
 ) -> Result<Database, ApiError> {
     check_dispensable(state, branch, name).await?;
     let database = unprotected(state, branch, name).await?;
-    let statement = format!("DROP DATABASE {} WITH (FORCE)", quoted(name)?);
-    tasks::run(state, branch, &sql([statement])).await.map(|_| database)
+    let id = database.id;
+    let quoted = quoted(name)?;
+
+    // Subscriptions that came with the branch have no slot, and only a superuser may drop them.
+    let detached = format!(
+        "SELECT FROM pg_subscription WHERE subdbid = {id} HAVING bool_and(subslotname IS NULL)"
+    );
+    if !tasks::run(state, branch, &sql([detached])).await?.is_empty() {
+        tasks::run(
+            state,
+            branch,
+            &sql([format!("ALTER DATABASE {quoted} ALLOW_CONNECTIONS true")]),
+        )
+        .await?;
+        let dropping = format!(
+            "DO $$DECLARE one name; BEGIN
+                 FOR one IN SELECT subname FROM pg_subscription WHERE subdbid = {id}
+                 LOOP EXECUTE format('DROP SUBSCRIPTION %I', one); END LOOP;
+             END$$"
+        );
+        tasks::run(state, branch, &sql_in(name, [dropping])).await?;
+    }
+    let statements = [
+        format!("UPDATE pg_database SET datistemplate = false WHERE oid = {id} AND datistemplate"),
+        format!("DROP DATABASE {quoted} WITH (FORCE)"),
+    ];
+    tasks::run(state, branch, &sql(statements)).await.map(|_| database)
+}
+
+/// A publication of all tables of a database, which only a superuser can make or drop.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Publication {
+    /// Its name.
+    pub name: String,
+    /// Drop it. Only one that was made in this way can be dropped.
+    #[serde(default)]
+    pub drop: bool,
+}
+
+/// Makes or drops such a publication in the database `name`.
+pub async fn publish(
+    state: &SharedState,
+    branch: &Branch,
+    name: &str,
+    publication: &Publication,
+) -> Result<Database, ApiError> {
+    const MARK: &str = "Made by varve database publish.";
+    let database = unprotected(state, branch, name).await?;
+    let own = quoted(&publication.name)?;
+    let statement = if publication.drop {
+        let digits = hex::encode(&publication.name);
+        format!(
+            "DO $$BEGIN
+                 PERFORM FROM pg_publication WHERE encode(namesend(pubname), 'hex') = '{digits}'
+                     AND obj_description(oid, 'pg_publication') IS DISTINCT FROM '{MARK}';
+                 IF FOUND THEN RAISE 'SQL has made this publication, and has to drop it'; END IF;
+             END$$; DROP PUBLICATION {own}"
+        )
+    } else {
+        format!("CREATE PUBLICATION {own} FOR ALL TABLES; COMMENT ON PUBLICATION {own} IS '{MARK}'")
+    };
+    tasks::run(state, branch, &sql_in(name, [statement])).await.map(|_| database)
 }

@@ -7,6 +7,11 @@
 
 pub mod tasks;
 
+pub mod clients;
 pub mod databases;
+pub mod grants;
+pub mod kept_rows;
+pub mod reload;
 pub mod roles;
 pub mod schemas;
+pub mod top;

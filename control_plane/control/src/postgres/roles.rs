@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use wire::compute::StoredPassword;
 use wire::http::{ApiError, ErrorCode};
 
+use super::grants::{self, TableAccess};
 use super::tasks::{self, name_in, quoted, sql};
 use crate::branches::restore::Passwords;
 use crate::endpoints::connection::urlencode;
@@ -38,8 +39,8 @@ SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpasswor
        CASE WHEN rolvaliduntil < 'infinity'
             THEN least(greatest(extract(epoch FROM rolvaliduntil), 0), 253402300799)::bigint END
 FROM pg_authid r
-WHERE rolname !~ '^pg_' AND rolname <> 'varve_compute'
-ORDER BY oid";
+WHERE rolname !~ '^pg_'
+        AND rolname !~ '^varve_(compute|compute_reader|(read|write)_all_tables)$' ORDER BY oid";
 
 /// One role.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -57,6 +58,9 @@ pub struct Role {
     /// Its password, if that has just been made or asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
+    /// What has gone wrong after it was made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     #[serde(skip)]
     stored: Option<StoredPassword>,
 }
@@ -70,15 +74,30 @@ pub struct NewRole {
     /// It cannot log in, and has no password.
     #[serde(default)]
     pub no_login: bool,
+    /// What it may do with all tables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<TableAccess>,
+    /// It may also make databases, and watch and end sessions. Only `/api/v2` makes such roles.
+    #[serde(skip)]
+    pub administers: bool,
+}
+
+/// A change of a role's rights. What is absent stays.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ChangeRole {
+    /// What it may do with all tables.
+    pub access: Option<TableAccess>,
+    /// Settings of an application, such as `app.tenant`, that it may give to databases, roles and
+    /// functions.
+    pub allow_settings: Vec<String>,
 }
 
 /// All roles of a branch, oldest first.
 pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, ApiError> {
     let catalog = state.catalog.get().await?;
     let owner = catalog.owner_of(branch.project());
-    let project = catalog.projects.get(branch.project());
-    let has_superuser = project.is_none_or(|project| project.origin.owner_is_superuser);
-
+    let has_superuser = catalog.has_superuser(branch.project());
     let query = sql([LIST.replace("{exceeds_owner}", &compute_ctl::exceeds_owner(owner))]);
     let rows = tasks::read(state, branch, None, &query).await?;
     let roles =
@@ -100,6 +119,7 @@ pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, Api
                 is_owner: name == owner,
                 protected: exceeds_owner == "t" && !has_superuser && name != owner,
                 password: None,
+                warning: None,
                 stored: verifier.as_deref().map(|verifier| StoredPassword {
                     verifier: name_in(verifier),
                     valid_until: valid_until.as_ref().and_then(|seconds| seconds.parse().ok()),
@@ -158,7 +178,10 @@ async fn new_password(
 /// Makes a role, of which the project's owner is a member.
 pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Result<Role, ApiError> {
     let mut statement = format!("CREATE ROLE {}", tasks::quoted_new(&new.name)?);
-    if new.name == compute_ctl::OWN_ROLE {
+    if [[compute_ctl::OWN_ROLE, compute_ctl::READER_ROLE], grants::GROUPS]
+        .as_flattened()
+        .contains(&&*new.name)
+    {
         let message = format!("the role '{}' is reserved for Varve", new.name);
         return Err(ApiError::bad_request(ErrorCode::NameInvalid, message));
     }
@@ -172,11 +195,51 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
     if let Some(owner) = list(state, branch).await?.iter().find(|role| role.is_owner) {
         statement += &format!(" ADMIN {}", quoted(&owner.name)?);
     }
+    if new.administers {
+        statement += " CREATEDB IN ROLE pg_monitor, pg_signal_backend";
+    }
+    if let Some(access) = new.access {
+        let catalog = state.catalog.get().await?;
+        statement += &format!(
+            "; {}",
+            grants::granting(catalog.owner_of(branch.project()), &new.name, access)?
+        );
+    }
     tasks::run(state, branch, &sql([statement])).await?;
-
+    let warning = match new.access {
+        Some(_) => grants::spread(state, branch).await.err().map(|error| {
+            format!("it lacks some rights until 'varve role set --access' succeeds: {error}")
+        }),
+        None => None,
+    };
     let name = new.name.clone();
     let can_login = !new.no_login;
-    Ok(Role { name, can_login, is_owner: false, protected: false, password, stored: None })
+    Ok(Role { name, can_login, is_owner: false, protected: false, password, warning, stored: None })
+}
+
+/// Changes the rights of a role.
+pub async fn change(
+    state: &SharedState,
+    branch: &Branch,
+    name: &str,
+    change: &ChangeRole,
+) -> Result<Role, ApiError> {
+    let role = unprotected(state, branch, name).await?;
+    if role.is_owner && change.access.is_some_and(|access| access != TableAccess::Write) {
+        let message = format!("the role '{name}' owns the project, and keeps its access");
+        return Err(ApiError::conflict(ErrorCode::RoleProtected, message));
+    }
+    let catalog = state.catalog.get().await?;
+    let access = change
+        .access
+        .map(|access| grants::granting(catalog.owner_of(branch.project()), name, access));
+    let settings = change.allow_settings.iter().map(|setting| grants::allowing(name, setting));
+    let statements: Result<Vec<_>, _> = settings.chain(access).collect();
+    tasks::run(state, branch, &sql([statements?.join(";")])).await?;
+    if change.access.is_some_and(|access| access != TableAccess::None) {
+        grants::spread(state, branch).await?;
+    }
+    Ok(role)
 }
 
 /// Drops a role that owns nothing and has no privileges.
@@ -186,6 +249,7 @@ pub async fn delete(state: &SharedState, branch: &Branch, name: &str) -> Result<
         let message = format!("the role '{name}' owns the project, and stays");
         return Err(ApiError::conflict(ErrorCode::RoleProtected, message));
     }
+    grants::forget(state, branch, name).await?;
     let dropped = tasks::run(state, branch, &sql([format!("DROP ROLE {}", quoted(name)?)])).await;
     dropped.map(|_| role).map_err(|mut error| {
         if error.code == ErrorCode::PostgresRefused {

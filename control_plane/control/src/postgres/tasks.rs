@@ -74,6 +74,34 @@ pub fn sql(statements: impl IntoIterator<Item = String>) -> Task {
     Task::Sql { database: None, statements: statements.into_iter().collect() }
 }
 
+/// Statements for one database.
+pub fn sql_in(database: &str, statements: impl IntoIterator<Item = String>) -> Task {
+    Task::Sql { database: Some(database.into()), statements: statements.into_iter().collect() }
+}
+
+/// The databases that accept connections, `template1` among them.
+pub async fn open_databases(
+    state: &SharedState,
+    branch: &Branch,
+    at: Option<&str>,
+) -> Result<Vec<String>, ApiError> {
+    let query = "SELECT encode(namesend(datname), 'hex') FROM pg_database
+        WHERE datallowconn AND datconnlimit <> -2 ORDER BY oid";
+    let rows = read(state, branch, at, &sql([query.into()])).await?;
+    Ok(rows.iter().flatten().flatten().map(|name| name_in(name)).collect())
+}
+
+/// Whether an endpoint's Postgres runs now.
+pub fn is_awake(state: &SharedState, branch: &Branch, kind: EndpointKind) -> bool {
+    let has_postgres = kind.is_replica() || !branch.is_followed;
+    has_postgres
+        && state
+            .node
+            .view()
+            .endpoint(branch, kind)
+            .is_some_and(|own| own.boot_id.is_some() && !own.is_asleep)
+}
+
 /// Runs a task that only reads, on a branch as it was `at` a moment or as it is now. An endpoint
 /// that was stopped stays so.
 pub async fn read(
@@ -119,8 +147,19 @@ pub async fn run<R: Request>(
     branch: &Branch,
     task: &R,
 ) -> Result<R::Answer, ApiError> {
-    let kind = EndpointKind::Primary;
-    branch.check_not_followed()?;
+    run_on(state, branch, EndpointKind::Primary, task).await
+}
+
+/// The same on any of its endpoints.
+pub async fn run_on<R: Request>(
+    state: &SharedState,
+    branch: &Branch,
+    kind: EndpointKind,
+    task: &R,
+) -> Result<R::Answer, ApiError> {
+    if kind == EndpointKind::Primary {
+        branch.check_not_followed()?;
+    }
     check_startable(branch, kind)?;
     await_storage(state, &branch.name).await?;
     // A stop may be under way, and must not be undone.
@@ -128,7 +167,7 @@ pub async fn run<R: Request>(
     let id = endpoints::describe_named(state, &branch.name, kind).await?.id;
 
     // The name must not have passed to another branch meanwhile.
-    let node_id = state.catalog.get().await?.same_branch(branch)?.placement.node_id;
+    let node_id = state.catalog.get().await?.same_branch(branch)?.placement(kind).node_id;
     match node_id
         .filter(|id| *id != state.node.id())
         .and_then(|id| sleep::api_of(state, id, TIMEOUT))
@@ -142,8 +181,10 @@ pub async fn run<R: Request>(
 }
 
 fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiError> {
+    let option =
+        if kind.is_replica() { format!(" --replica={}", kind.number()) } else { String::new() };
     placement::check_startable(branch, kind).map_err(|error| ApiError {
-        message: format!("{error}: 'varve endpoint start {}' starts it", branch.name),
+        message: format!("{error}: 'varve endpoint start {}{option}' starts it", branch.name),
         ..error
     })
 }
@@ -162,7 +203,8 @@ pub async fn run_here<R: Request>(
     api.post(&format!("/v1/{}", R::ROUTE), task).await.map_err(failed)
 }
 
-fn failed(error: CallError) -> ApiError {
+/// The error for a call of a compute or of its node.
+pub fn failed(error: CallError) -> ApiError {
     let CallError::Refused { status, body } = error else {
         let message =
             "the endpoint does not answer, and may have made the change: look, and try again";

@@ -88,7 +88,7 @@ async fn await_nodes(state: &SharedState, branch: &Branch) {
         let has_process =
             |kind| view.reports.keys().any(|id| view.may_have_process(*id, branch, kind));
         let has_pages = view.has_pageserver(view.pageserver_of(branch));
-        (has_pages && !EndpointKind::ALL.into_iter().any(has_process)).then_some(())
+        (has_pages && !EndpointKind::all().any(has_process)).then_some(())
     };
     let _ = tokio::time::timeout(TIMEOUT, state.node.until(are_ready)).await;
 }

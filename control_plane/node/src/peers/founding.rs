@@ -348,7 +348,7 @@ pub async fn take_over(state: &SharedState) -> anyhow::Result<()> {
 
 /// `branch` with what the files of its endpoints say about it.
 fn with_placements(state: &SharedState, mut branch: Branch, placed_at: u64) -> Branch {
-    for kind in EndpointKind::ALL {
+    for kind in branch.endpoints() {
         let id = kind.process_id(&branch.name);
         let should_run =
             state.processes.find(&id).is_some_and(|process| state.processes.should_run(&process));

@@ -12,7 +12,7 @@ use planner::observed::view::View;
 use ring::digest::{SHA256, digest};
 use tokio::time::timeout;
 use wire::compute::Status;
-use wire::proxy::{Awake, Home, Location, PostgresAddress, Refusal, Wake};
+use wire::proxy::{ANY_REPLICA_SUFFIX, Awake, Home, Location, PostgresAddress, Refusal, Wake};
 
 use crate::processes::api_client::{ApiClient, CallError};
 use crate::shared::gate::Entry;
@@ -20,7 +20,7 @@ use crate::shared::state::SharedState;
 use crate::supervisor::computes::why_not_ready;
 
 /// Longest that a client waits for a start before it is told why that takes so long.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(40);
 /// Longest that this node may take to read a change which another one has made.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -91,9 +91,9 @@ pub async fn locate(state: &SharedState, id: &str) -> Result<Location, Refusal> 
         None if placement.should_run && branch.awaits_recovery() => Home::None,
         None if placement.should_run => Home::Moving,
         None if branch.is_startable_by_clients(kind) => Home::None,
-        None if kind == EndpointKind::Replica => closed(
+        None if kind.is_replica() => closed(
             "the read replica is stopped",
-            "'varve endpoint start BRANCH --replica' starts it",
+            &format!("'varve endpoint start BRANCH --replica={}' starts it", kind.number()),
         ),
         None => closed("the endpoint is stopped", "'varve endpoint start BRANCH' starts it"),
     };
@@ -105,6 +105,24 @@ pub async fn locate(state: &SharedState, id: &str) -> Result<Location, Refusal> 
         home,
         salt_secret: hex::encode(digest(&SHA256, &secret)),
     })
+}
+
+/// The ids of the replicas that the id for any of them stands for, in the order in which a new
+/// client should try them. That order is random, which spreads the clients of all proxies.
+pub async fn replicas(state: &SharedState, id: &str) -> Result<Vec<String>, Refusal> {
+    let Named { catalog, branch, .. } =
+        find(state, id.strip_suffix(ANY_REPLICA_SUFFIX).unwrap_or(id)).await?;
+    let mut kinds = Vec::from_iter(branch.open_replicas());
+    if kinds.is_empty() {
+        let hint = "'varve endpoint start BRANCH --replica' starts one";
+        return Err(
+            Refusal::new(Refusal::NOT_NOW, "the branch has no read replica").with_hint(hint)
+        );
+    }
+    let view = state.node.view();
+    let is_down = |kind| branch.placement(kind).should_run && !view.is_serving(&branch, kind);
+    kinds.sort_by_cached_key(|kind| (is_down(*kind), rand::random::<u32>()));
+    Ok(kinds.into_iter().map(|kind| catalog.endpoint_id(branch.branch_id, kind)).collect())
 }
 
 /// Those of the endpoints `ids` that are not this node's any more. Their computes may hang, and so
@@ -126,8 +144,8 @@ pub fn moved_away(state: &SharedState, mut ids: Vec<String>) -> Vec<String> {
 pub async fn start(state: &SharedState, id: &str) -> Result<(), Refusal> {
     let Named { branch, kind, .. } = find(state, id).await?;
     let [project, name] = [branch.project(), branch.short_name()].map(branch_name::encode);
-    let is_replica = kind == EndpointKind::Replica;
-    let path = format!("/v1/projects/{project}/endpoints/{name}/place?replica={is_replica}");
+
+    let path = format!("/v1/projects/{project}/endpoints/{name}/place?{}", kind.query());
 
     let api = ApiClient::new(&state.cluster.settings.api, &state.cluster, START_TIMEOUT);
     match api.post::<serde_json::Value>(&path, &()).await {

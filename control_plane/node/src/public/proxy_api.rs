@@ -46,6 +46,7 @@ pub async fn open(state: Arc<SharedState>) -> anyhow::Result<BoxFuture<'static, 
         .route("/v1/settings", get(settings))
         .route("/v1/moved", post(moved_away))
         .route("/v1/endpoints/{id}", get(locate))
+        .route("/v1/endpoints/{id}/replicas", get(replicas))
         .route("/v1/endpoints/{id}/start", post(start))
         .route("/v1/endpoints/{id}/wake", post(wake));
     let router = with_errors(routes).with_state(App { verifier: state.cluster.verifier()?, state });
@@ -78,6 +79,14 @@ async fn locate(
     Path(id): Path<String>,
 ) -> Json<Result<Location, Refusal>> {
     Json(endpoints::locate(&app.state, &id).await)
+}
+
+async fn replicas(
+    _: FromProxy,
+    State(app): State<App>,
+    Path(id): Path<String>,
+) -> Json<Result<Vec<String>, Refusal>> {
+    Json(endpoints::replicas(&app.state, &id).await)
 }
 
 async fn moved_away(

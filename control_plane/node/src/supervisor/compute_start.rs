@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::branch::Branch;
-use catalog::roles::EndpointKind;
 use compute_ctl::Notes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -209,7 +208,7 @@ impl Launcher {
             }
         }
 
-        if seen.kind == EndpointKind::Replica {
+        if seen.kind.is_replica() {
             let _ = timeout(START_TURN, self.await_safekeepers()).await;
         } else if branch.placement.generation.is_none() {
             branch = state.catalog.update(|catalog| Ok(catalog.complete_placement(seen)?)).await?;
@@ -282,7 +281,7 @@ impl Launcher {
 
     fn in_words(&self) -> String {
         let seen = &self.gate.endpoint;
-        let kind = if seen.kind == EndpointKind::Replica { "replica" } else { "endpoint" };
+        let kind = if seen.kind.is_replica() { "replica" } else { "endpoint" };
         format!("the {kind} of '{}'", seen.branch)
     }
 }

@@ -8,14 +8,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use catalog::branch::Branch;
+use catalog::endpoint_options::Size;
 use catalog::project::{BranchScript, Limits};
 use catalog::roles::{EndpointKind, Role};
 use catalog::{Catalog, branch_name};
+use planner::host::tuning;
 
 use compute_ctl::Notes;
 use tokio::time::{Instant, sleep};
 
-use types::Lsn;
+use types::{Lsn, Major};
 use wire::auth::Scope;
 use wire::compute;
 use wire::http::{ApiError, ErrorCode};
@@ -113,7 +115,7 @@ async fn spawn_compute(
 
     let postgres_dir = postgres_for(&settings, catalog.system_of(branch).postgres_version)?;
 
-    let scope = if kind == EndpointKind::Replica { Scope::Replica } else { Scope::Compute };
+    let scope = if kind.is_replica() { Scope::Replica } else { Scope::Compute };
     let token_file = process_start::write_token(cluster, &id, scope, Some(branch.timeline_id))?;
     let dir = cluster.process_dir(&id);
     // Postgres's own user passes through here to its data, and cannot list or read anything: the
@@ -122,7 +124,7 @@ async fn spawn_compute(
 
     let object_folder =
         settings.object_folder().filter(|folder| folder.exists()).map(PathBuf::from);
-    let replica = state.processes.find(&EndpointKind::Replica.process_id(&branch.name));
+    let replica = state.processes.find(&EndpointKind::FIRST_REPLICA.process_id(&branch.name));
     let standby = replica
         .filter(|replica| replica.running && branch.has_standby && kind == EndpointKind::Primary);
 
@@ -149,7 +151,7 @@ async fn spawn_compute(
         postgres_dir,
         postgres_user: settings.postgres_user,
         superuser: superuser(catalog, branch),
-        replica: kind == EndpointKind::Replica,
+        replica: kind.is_replica(),
         ephemeral: branch.ephemeral,
         hydrate: toml::Value::from(settings.hydrate)
             .try_into()
@@ -169,6 +171,7 @@ async fn spawn_compute(
         project: catalog.projects.get(branch.project()).map(|project| compute_ctl::Project {
             number: project.number,
             extensions: project.extensions.clone(),
+            owner: (!project.origin.owner_is_superuser).then(|| project.origin.owner.clone()),
         }),
         is_imported: catalog.import_of(branch.project()).is_some(),
         is_cut_off: catalog.import_of(branch.project()).is_some() && !branch.may_connect_out,
@@ -180,7 +183,7 @@ async fn spawn_compute(
             None
         },
         pgbouncer: pgbouncer::find().ok().map(|(program, _)| program),
-        limits: compute_limits(catalog.system_of(branch).limits),
+        limits: compute_limits(catalog.system_of(branch).limits, catalog.size_of(branch, kind)),
         settings: BTreeMap::new(),
     };
 
@@ -188,18 +191,34 @@ async fn spawn_compute(
     let mut config: compute_ctl::Config =
         process_start::with_own_keys::<compute_ctl::Config>(cluster, Role::Compute, table)?
             .try_into()?;
-    config.settings = catalog.settings_for(branch, config.settings);
-    if !config.settings.keys().any(|name| name.eq_ignore_ascii_case("max_wal_size")) {
-        let size = format!("{}MB", cluster.budget()?.max_wal_mib());
-        config.settings.insert("max_wal_size".into(), size);
-    }
-    let has_buffers =
-        config.settings.keys().any(|name| name.eq_ignore_ascii_case("shared_buffers"));
-    if !has_buffers && let Some(memory) = config.limits.memory_bytes {
-        // Postgres's default of 128 MB would take all of a small limit.
-        config.settings.insert("shared_buffers".into(), format!("{}MB", (memory >> 22).min(128)));
-    }
+    config.settings = catalog.settings_for(branch, kind, config.settings);
+
+    add_defaults(state, catalog, (branch, kind), &mut config)?;
     process_start::start_as_given(state, Role::Compute, &id, &config).await
+}
+
+/// Adds the settings that Varve chooses, unless the user has made them.
+fn add_defaults(
+    state: &SharedState,
+    catalog: &Catalog,
+    (branch, kind): (&Branch, EndpointKind),
+    config: &mut compute_ctl::Config,
+) -> anyhow::Result<()> {
+    let of_host = state.node.view().own().memory_bytes.unwrap_or(u64::MAX);
+    let memory = config.limits.memory_bytes.map(|size| size.min(of_host));
+    let mut defaults = tuning::settings(memory, catalog.sleep_period(branch, kind));
+    defaults.push(("max_wal_size", format!("{}MB", state.cluster.budget()?.max_wal_mib())));
+    if config.limited_owner().is_some() && catalog.system_of(branch).postgres_version >= Major::V16
+    {
+        // The owner can then give a schema to a role that it makes, and dump that role's tables.
+        defaults.push(("createrole_self_grant", "set, inherit".into()));
+    }
+    for (name, value) in defaults {
+        if !config.settings.keys().any(|own| own.eq_ignore_ascii_case(name)) {
+            config.settings.insert(name.into(), value);
+        }
+    }
+    Ok(())
 }
 
 /// The role that `initdb` has made. A further project has none but Varve's own (hazard H-V6).
@@ -313,11 +332,11 @@ fn follow(
     Some(configure())
 }
 
-fn compute_limits(limits: Limits) -> compute_ctl::Limits {
+fn compute_limits(limits: Limits, size: Size) -> compute_ctl::Limits {
     let small = |limit: Option<u64>| limit.map(|limit| limit.try_into().unwrap_or(u32::MAX));
     compute_ctl::Limits {
-        memory_bytes: limits.memory_bytes,
-        cpu_millicores: small(limits.cpu_millicores),
+        memory_bytes: size.memory_bytes,
+        cpu_millicores: small(size.cpu_millicores),
         connections: small(limits.connections),
         size_bytes: limits.size_bytes,
         local_disk_bytes: limits.local_disk_bytes,

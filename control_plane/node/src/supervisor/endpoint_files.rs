@@ -16,7 +16,7 @@ use crate::shared::state::SharedState;
 pub async fn delete(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let cluster = state.cluster.clone();
     let processes = state.processes.clone();
-    let ids = EndpointKind::ALL.map(|kind| kind.process_id(name));
+    let ids = Vec::from_iter(EndpointKind::all().map(|kind| kind.process_id(name)));
     blocking::run(move || {
         for id in ids.iter().filter(|id| !processes.is_running(id)) {
             // Clean up after a killed compute now: once its record is forgotten, nothing will.
@@ -42,7 +42,7 @@ pub async fn delete(state: &SharedState, name: &str) -> Result<(), ApiError> {
 /// the project.
 pub async fn delete_leftovers(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let has_record =
-        EndpointKind::ALL.iter().any(|kind| state.processes.find(&kind.process_id(name)).is_some());
+        EndpointKind::all().any(|kind| state.processes.find(&kind.process_id(name)).is_some());
     if has_record { delete(state, name).await } else { Ok(()) }
 }
 
@@ -59,7 +59,9 @@ pub async fn copy_all(state: &SharedState, from: &str, to: &str) -> Result<(), A
     delete_leftovers(state, to).await?;
     let cluster = state.cluster.clone();
     let processes = state.processes.clone();
-    let ids = EndpointKind::ALL.map(|kind| (kind.process_id(from), kind.process_id(to)));
+    let ids = Vec::from_iter(
+        EndpointKind::all().map(|kind| (kind.process_id(from), kind.process_id(to))),
+    );
     blocking::run(move || {
         for (from, to) in &ids {
             processes.copy_record(from, to, &local_dirs::of_compute(&cluster, to)?)?;

@@ -21,6 +21,7 @@ use planner::observed::report::{Health, major_suffix};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 use types::{DiskSpace, Major, NodeId};
+use wire::problems::ProblemCode;
 
 use crate::directory::{local_dirs, postgres, settings};
 use crate::shared::state::SharedState;
@@ -165,24 +166,44 @@ fn disks(state: &SharedState) -> Vec<DiskSpace> {
     dirs.filter_map(|dir| wire::cache::disk_space(dir).ok()).collect()
 }
 
-/// Puts into the node's report how many endpoints it takes, as its settings say now.
+/// Puts into the node's report how many endpoints it takes, as its settings say now, and how much
+/// of its memory they have.
 pub fn report_capacity(state: &SharedState) {
-    let capacity = capacity(state);
-    state.node.report(|report| report.capacity = capacity.or(report.capacity));
+    let memory = memory_bytes();
+    let capacity = settings::read(&state.cluster.dir).ok().and_then(|settings| {
+        settings
+            .max_endpoints
+            .map(|count| count.get() as usize)
+            .or(memory.map(health::default_capacity))
+    });
+    let reserved = state.node.view().own_reserved_bytes();
+    state.node.report(|report| {
+        report.capacity = capacity.or(report.capacity);
+        report.memory_bytes = memory;
+        report.reserved_bytes = reserved;
+    });
+
+    match memory.filter(|memory| reserved > *memory) {
+        Some(memory) => {
+            let message = format!(
+                "its endpoints may use {} MiB of memory together, and it has {} MiB",
+                reserved >> 20,
+                memory >> 20
+            );
+            state.problems.set(ProblemCode::MemoryOvercommitted, "", message);
+        }
+        None => state.problems.clear(ProblemCode::MemoryOvercommitted, ""),
+    }
 }
 
-fn capacity(state: &SharedState) -> Option<usize> {
-    if let Some(count) = settings::read(&state.cluster.dir).ok()?.max_endpoints {
-        return Some(count.get() as usize);
-    }
-
+fn memory_bytes() -> Option<u64> {
     let memory = std::fs::read_to_string("/proc/meminfo").ok()?;
     let total = memory.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = total.split_whitespace().next()?.parse().ok()?;
     let of_container = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"]
         .iter()
         .find_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
-    Some(health::default_capacity(of_container.unwrap_or(u64::MAX).min(kib << 10)))
+    Some(of_container.unwrap_or(u64::MAX).min(kib << 10))
 }
 
 /// The majors with which this host could start an endpoint, if it runs endpoints.

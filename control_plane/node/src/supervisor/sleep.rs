@@ -51,7 +51,7 @@ pub fn rule(state: &SharedState, endpoint: &SeenEndpoint) -> Option<Rule> {
     let branch = catalog.same_endpoint(endpoint).ok()?;
     Some(Rule {
         period: catalog.sleep_period(branch, endpoint.kind)?,
-        is_inherited: branch.sleep_after_seconds.is_none(),
+        is_inherited: branch.own_sleep_seconds(endpoint.kind).is_none(),
         endpoint_id: catalog.endpoint_id(branch.branch_id, endpoint.kind),
     })
 }

@@ -146,8 +146,7 @@ pub fn plan_endpoint(
 
     // A standby on its primary's node protects nothing. Once the primary serves, the standby has
     // handed over its pages and can move.
-    let is_beside_primary = kind == EndpointKind::Replica
-        && branch.has_standby
+    let is_beside_primary = branch.is_standby(kind)
         && branch.placement.node_id == Some(node_id)
         && view.is_serving(branch, EndpointKind::Primary);
     if is_beside_primary

@@ -116,6 +116,8 @@ pub struct Placer<'a> {
     pub now: Now,
     /// How many endpoints each node has.
     loads: BTreeMap<NodeId, usize>,
+    /// The memory that the sizes of those add up to, without the sleepers.
+    reserved: BTreeMap<NodeId, u64>,
     /// How many endpoints should run and have no node, by their last nodes. Each keeps its place
     /// there until it has another.
     unplaced: BTreeMap<Option<NodeId>, usize>,
@@ -128,32 +130,58 @@ pub struct Placer<'a> {
     pub moving_pageservers: BTreeSet<PageserverId>,
 }
 
+/// The memory that an endpoint takes of its node.
+fn reservation(view: &View, history: &History, branch: &Branch, kind: EndpointKind) -> u64 {
+    let bytes = view.memory_of(branch, kind);
+    if bytes > 0 && history.is_asleep(branch, kind) { 0 } else { bytes }
+}
+
 impl<'a> Placer<'a> {
     /// Begins with the loads that the catalog and the roster give.
     pub fn new(view: &'a View, history: &'a History, now: Now) -> Placer<'a> {
         let mut loads = BTreeMap::new();
         let mut unplaced = BTreeMap::new();
+        let mut reserved = BTreeMap::new();
         for (branch, kind) in view.wanted_endpoints() {
             let placement = branch.placement(kind);
             match placement.node_id {
-                Some(id) => *loads.entry(id).or_default() += 1,
+                Some(id) => {
+                    *loads.entry(id).or_default() += 1;
+                    *reserved.entry(id).or_default() += reservation(view, history, branch, kind);
+                }
                 None => *unplaced.entry(placement.last_node_id).or_default() += 1,
             }
         }
         let pageservers = view.roster.pageservers().collect();
         let (readers, moving_pageservers) = Default::default();
-        Placer { view, history, now, loads, unplaced, pageservers, readers, moving_pageservers }
+        Placer {
+            view,
+            history,
+            now,
+            loads,
+            reserved,
+            unplaced,
+            pageservers,
+            readers,
+            moving_pageservers,
+        }
     }
 
     /// Notes that `subject` goes to `target`, so that the next choice goes by the state after that.
     pub fn note_move(&mut self, subject: Subject<'_>, target: NodeId) {
-        let placement = match subject {
+        let (branch, kind) = match subject {
             Subject::Pageserver(id) => {
                 self.pageservers.insert(id, target);
                 return;
             }
-            Subject::Endpoint(branch, kind) => branch.placement(kind),
+            Subject::Endpoint(branch, kind) => (branch, kind),
         };
+        let placement = branch.placement(kind);
+        let bytes = reservation(self.view, self.history, branch, kind);
+        if let Some(at_origin) = placement.node_id.and_then(|id| self.reserved.get_mut(&id)) {
+            *at_origin -= bytes;
+        }
+        *self.reserved.entry(target).or_default() += bytes;
 
         let count = match placement.node_id {
             Some(id) => self.loads.get_mut(&id),
@@ -166,6 +194,21 @@ impl<'a> Placer<'a> {
     /// How many endpoints a node has.
     pub fn load(&self, id: NodeId) -> usize {
         self.loads.get(&id).copied().unwrap_or_default()
+    }
+
+    /// How much memory the node `id` would lack with `subject` awake on it.
+    fn memory_shortage(&self, subject: Subject<'_>, id: NodeId) -> u64 {
+        let Subject::Endpoint(branch, kind) = subject else { return 0 };
+        let Some(memory) = self.view.reports[&id].memory_bytes else { return 0 };
+        let mut of_others = self.reserved.get(&id).copied().unwrap_or_default();
+        if self.node_of(subject) == Some(id) {
+            of_others =
+                of_others.saturating_sub(reservation(self.view, self.history, branch, kind));
+        }
+        match self.view.memory_of(branch, kind) {
+            0 => 0,
+            own => (of_others + own).saturating_sub(memory),
+        }
     }
 
     /// How many pageservers a node has.
@@ -221,7 +264,8 @@ impl<'a> Placer<'a> {
 
     /// The best node for `subject`, and the gravest objection to it. That may be its present node.
     /// Among equals, the fewest [`Placer::drawbacks`] count first. Then a primary goes to its
-    /// standby, and any other endpoint away from the branch's other one. Then comes a node that all
+    /// standby. Any other endpoint goes where its size fits into the memory, and then away from the
+    /// branch's other ones. Then comes a node that all
     /// others reach, and then the least load. An endpoint comes to such a node with an empty cache,
     /// so that of its pageserver is preferred next. A pageserver goes by the number of pageservers
     /// first. The last node wins what is left, since the first is in control: a lost host then
@@ -240,7 +284,13 @@ impl<'a> Placer<'a> {
                 && self.objections(subject, *id).is_empty()
         };
         let last = placement.node_id.or(placement.last_node_id);
-        last.filter(is_fine).or_else(|| Some(self.choose(subject)?.0))
+        let last = last.filter(is_fine);
+        if last.is_some_and(|id| self.memory_shortage(subject, id) == 0) {
+            return last;
+        }
+        // It leaves its pages behind only for a node that has the memory.
+        let (best, _) = self.choose(subject)?;
+        if self.memory_shortage(subject, best) == 0 { Some(best) } else { last.or(Some(best)) }
     }
 
     /// As [`Placer::choose`], without the node `excluded`.
@@ -251,12 +301,22 @@ impl<'a> Placer<'a> {
     ) -> Option<(NodeId, Option<Objection>)> {
         let present = self.node_of(subject);
         let mut standby = None;
-        let mut sibling = None;
+        let mut siblings = Vec::new();
         if let Subject::Endpoint(branch, kind) = subject {
             let is_primary = kind == EndpointKind::Primary;
-            sibling = if is_primary { branch.replica_placement } else { branch.placement }.node_id;
-            let is_warm = branch.has_standby && self.view.is_serving(branch, EndpointKind::Replica);
-            standby = if is_primary && is_warm { sibling } else { None };
+            // A standby only has to keep away from its primary.
+            let counts = |other: &EndpointKind| {
+                *other != kind && !(branch.is_standby(kind) && other.is_replica())
+            };
+            siblings.extend(
+                branch
+                    .endpoints()
+                    .filter(counts)
+                    .filter_map(|other| branch.placement(other).node_id),
+            );
+            let is_warm =
+                branch.has_standby && self.view.is_serving(branch, EndpointKind::FIRST_REPLICA);
+            standby = if is_primary && is_warm { branch.replica_placement.node_id } else { None };
         }
 
         let pages_at = self.pageservers.get(&self.pageserver_of(subject)).copied();
@@ -267,7 +327,9 @@ impl<'a> Placer<'a> {
             let is_endpoint = matches!(subject, Subject::Endpoint(..));
             let load = self.load(id) - usize::from(is_endpoint && present == Some(id));
             let is_out_of_reach = is_endpoint && self.is_out_of_reach(id);
-            let company = (Some(id) != standby, Some(id) == sibling, is_out_of_reach);
+            let beside = siblings.iter().filter(|other| **other == id).count();
+            let company =
+                (Some(id) != standby, self.memory_shortage(subject, id), beside, is_out_of_reach);
             let cost = match subject {
                 Subject::Endpoint(..) => (load, usize::from(pages_at != Some(id))),
                 Subject::Pageserver(_) => {
@@ -734,6 +796,28 @@ mod tests {
 
         Arc::make_mut(&mut seen.roster).nodes[1].state = NodeState::Drained;
         assert_eq!(chosen(&seen), Some(NodeId(3)));
+    }
+
+    #[test]
+    fn an_endpoint_starts_where_its_size_fits_and_sleepers_take_no_memory() {
+        let mut seen = with_cut_link(2);
+        for id in 1..=3 {
+            report_of(&mut seen, id).unreachable.clear();
+            report_of(&mut seen, id).memory_bytes = Some(if id == 3 { 2 << 30 } else { 10 << 30 });
+        }
+        Arc::make_mut(seen.catalog.as_mut().unwrap()).first.limits.memory_bytes = Some(4 << 30);
+        let mut test = catalog().branch("test").unwrap().clone();
+        test.placement.last_node_id = Some(NodeId(2));
+
+        for (is_asleep, expected) in [(false, 1), (true, 2)] {
+            let dev = EndpointReport { boot_id: Some(1), is_asleep, ..EndpointReport::default() };
+            report_of(&mut seen, 2).endpoints.insert("endpoint-dev".into(), dev);
+            let mut history = History::default();
+            history.observe(&seen, NOW);
+            let chosen =
+                Placer::new(&seen, &history, NOW).choose_for_start(&test, EndpointKind::Primary);
+            assert_eq!(chosen, Some(NodeId(expected)));
+        }
     }
 
     /// Hazard H-N15.

@@ -349,7 +349,8 @@ impl EndpointState {
                 self.advance(view, now)
             }
             Phase::Asleep(offer) => {
-                let next = offer.next(now, || sleep::offers_placement(view, branch))?;
+                let next =
+                    offer.next(now, || sleep::offers_placement(view, branch, self.seen.kind))?;
                 self.enter(Phase::Asleep(next), Effect::AwaitClient)
             }
             _ => None,
@@ -432,7 +433,7 @@ impl EndpointState {
 
     /// A replica gets its placement only once its branch is prepared.
     fn is_prepared(&self, view: &View) -> bool {
-        self.seen.kind == EndpointKind::Replica
+        self.seen.kind.is_replica()
             || self.branch(view).is_some_and(|branch| !branch.preparation.is_under_way())
     }
 
@@ -449,7 +450,10 @@ impl EndpointState {
         };
         self.seen.kind == EndpointKind::Primary
             && self.started_at.is_none()
-            && view.endpoint(branch, EndpointKind::Replica).is_some_and(is_starting)
+            && branch
+                .endpoints()
+                .skip(1)
+                .any(|kind| view.endpoint(branch, kind).is_some_and(is_starting))
     }
 
     fn may_sleep(&self, view: &View) -> bool {

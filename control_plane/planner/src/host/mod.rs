@@ -7,3 +7,4 @@ pub mod health;
 pub mod omissions;
 pub mod restarts;
 pub mod sleep;
+pub mod tuning;

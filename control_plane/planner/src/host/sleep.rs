@@ -2,12 +2,16 @@
 //!
 //! Sleep and wake are the node's business and write no catalog, so they work while the object store
 //! is away. A sleeper counts against its node's capacity, though. On a node that is nearly full it
-//! gives its placement up, and the next client gets the endpoint a new one.
+//! gives its placement up, and the next client gets the endpoint a new one. It does the same if
+//! only other nodes have the memory for its wake.
 
 use std::time::Duration;
 
 use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use catalog::roster::NodeRole;
 
+use crate::observed::report::Report;
 use crate::observed::view::View;
 
 /// The shortest time after which an endpoint can be told to sleep.
@@ -40,10 +44,17 @@ pub fn reasons(mut work: Vec<String>, sessions: &[i32], proxied: &[i32]) -> Vec<
 
 /// Whether a sleeper of this node should offer its placement. One of the first project keeps it,
 /// since its port is open only meanwhile.
-pub fn offers_placement(view: &View, branch: &Branch) -> bool {
+pub fn offers_placement(view: &View, branch: &Branch, kind: EndpointKind) -> bool {
     let own = view.own();
     let is_full = own.capacity.is_some_and(|capacity| 10 * own.load() >= 9 * capacity);
-    is_full && !branch.has_ports() && view.controller().is_some()
+    let size = view.memory_of(branch, kind);
+    let fits = |report: &Report| report.memory_bytes.map(|all| report.reserved_bytes + size <= all);
+    let fits_elsewhere = size > 0
+        && fits(own) == Some(false)
+        && view
+            .able(NodeRole::Compute)
+            .any(|node| fits(&view.reports[&node.node_id]) == Some(true));
+    (is_full || fits_elsewhere) && !branch.has_ports() && view.controller().is_some()
 }
 
 #[cfg(test)]

@@ -200,7 +200,7 @@ impl History {
             self.renewals.insert(id, renewals);
 
             // If the client never renews, a running endpoint is the only sign of use.
-            let runs = EndpointKind::ALL.iter().any(|kind| view.is_serving(branch, *kind));
+            let runs = branch.endpoints().any(|kind| view.is_serving(branch, kind));
             let is_used =
                 earlier.get(&id) != Some(&renewals) || (runs && branch.lease_seconds.is_none());
             if is_used || !sees_renewals {

@@ -62,6 +62,10 @@ pub struct Report {
     pub disks: Option<Vec<Member>>,
     /// The most endpoints that it takes; absent if it has no limit.
     pub capacity: Option<usize>,
+    /// The memory of its host or container, if that is known.
+    pub memory_bytes: Option<u64>,
+    /// The memory that the sizes of its endpoints add up to, without the sleepers.
+    pub reserved_bytes: u64,
     /// The majors of Postgres that it has; absent if it runs no endpoints, or has not looked yet.
     pub majors: Option<BTreeSet<Major>>,
     /// The extensions that its Postgres can load; absent if it runs no endpoints. Those of other

@@ -379,8 +379,28 @@ impl View {
         let branches = self.catalog.iter().flat_map(|catalog| catalog.branches.watched());
         branches
             .filter(|branch| !branch.deleting)
-            .flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind)))
+            .flat_map(|branch| branch.endpoints().map(move |kind| (branch, kind)))
             .filter(|(branch, kind)| branch.placement(*kind).should_run)
+    }
+
+    /// The memory that an endpoint's size gives it; 0 if it has none. No host has more than the cap
+    /// here, which keeps sums from overflowing.
+    pub fn memory_of(&self, branch: &Branch, kind: EndpointKind) -> u64 {
+        let size =
+            self.catalog.as_ref().and_then(|catalog| catalog.size_of(branch, kind).memory_bytes);
+        size.unwrap_or_default().min(1 << 45)
+    }
+
+    /// What [`Report::reserved_bytes`] should say for this node.
+    pub fn own_reserved_bytes(&self) -> u64 {
+        let is_awake_here = |(branch, kind): &(&Branch, EndpointKind)| {
+            branch.placement(*kind).node_id == Some(self.own_id)
+                && self.endpoint(branch, *kind).is_some_and(|report| !report.is_asleep)
+        };
+        self.wanted_endpoints()
+            .filter(is_awake_here)
+            .map(|(branch, kind)| self.memory_of(branch, kind))
+            .sum()
     }
 
     /// What an endpoint's node says about it, if that node is heard and knows that it is to run it.

@@ -52,7 +52,7 @@ fn describe_branch(old: &Branch, new: Option<&Branch>) -> Option<String> {
         format!("changing the history of '{name}'")
     } else if new.expires_at != old.expires_at || new.lease_seconds != old.lease_seconds {
         format!("changing when '{name}' expires")
-    } else if new.placement != old.placement || new.replica_placement != old.replica_placement {
+    } else if new.endpoints().any(|kind| new.placement(kind) != old.placement(kind)) {
         format!("starting, stopping or moving an endpoint of '{name}'")
     } else {
         format!("updating the branch '{name}'")

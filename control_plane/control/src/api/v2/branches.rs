@@ -14,6 +14,7 @@ use super::errors::{after_undo, malformed, unsupported};
 use super::objects::{self, without_nulls};
 use super::operations::{Action, done};
 use super::scope::InProject;
+use super::warnings::Unread;
 use super::{Answer, Created, created, endpoints, ids};
 use crate::branches::{self, Expiry, Extras, NewBranch, Protection, restore};
 use crate::postgres::roles;
@@ -37,6 +38,8 @@ pub struct CreateRequest {
     branch: NewFields,
     endpoints: Vec<endpoints::Fields>,
     annotation_value: BTreeMap<String, String>,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 #[derive(Default, Deserialize)]
@@ -48,6 +51,8 @@ struct NewFields {
     parent_timestamp: Option<Timestamp>,
     protected: Option<bool>,
     init_source: Option<String>,
+    #[serde(flatten)]
+    unread: Unread,
     expires_at: Option<Timestamp>,
 }
 
@@ -63,6 +68,8 @@ struct ChangedFields {
     /// Null takes the expiry away.
     #[serde(default, deserialize_with = "given")]
     expires_at: Option<Option<Timestamp>>,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 #[derive(Deserialize)]
@@ -71,6 +78,8 @@ pub struct RestoreRequest {
     source_lsn: Option<Lsn>,
     source_timestamp: Option<Timestamp>,
     preserve_under_name: Option<String>,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 fn given<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Option<Timestamp>>, D::Error> {
@@ -169,15 +178,15 @@ pub async fn get(scope: InProject) -> Answer {
 pub async fn create(scope: InProject, body: axum::body::Bytes) -> Created {
     let request = if body.is_empty() { Ok(None) } else { serde_json::from_slice(&body) };
     let request: Option<CreateRequest> = request.map_err(|error| malformed(error.to_string()))?;
-    let mut request = request.unwrap_or_default();
-    request.endpoints.sort_by_key(|endpoint| endpoint.kind().ok() != Some(EndpointKind::Primary));
-
-    let new = plan(&scope, &request)?;
+    let new = plan(&scope, &request.unwrap_or_default()).await?;
     let branch = branches::create(&scope.state, &scope.project, &new, false).await?.branch;
     let state = scope.state.clone();
     let completing = async {
-        for endpoint in &request.endpoints {
-            endpoint.start(&scope, &branch).await?;
+        for kind in branch.endpoints() {
+            if branch.has_endpoint(kind) {
+                endpoints::start_new(&scope, &branch, kind, branch.placement(kind).is_stopped)
+                    .await?;
+            }
         }
         let scope = scope.refreshed().await?;
         endpoints::surroundings(&scope, &scope.current(&branch)?).await
@@ -197,25 +206,23 @@ pub async fn create(scope: InProject, body: axum::body::Bytes) -> Created {
     }
 }
 
-fn plan(scope: &InProject, request: &CreateRequest) -> Result<NewBranch, ApiError> {
-    let CreateRequest { branch: fields, endpoints, annotation_value } = request;
+async fn plan(scope: &InProject, request: &CreateRequest) -> Result<NewBranch, ApiError> {
+    let CreateRequest { branch: fields, endpoints, annotation_value, unread } = request;
+    scope.warnings.add_unread(unread);
+    scope.warnings.add_unread(&fields.unread);
     let is_protected = fields.protected == Some(true);
     let absent = Placement { is_stopped: true, is_removed: true, ..Placement::default() };
     let mut extras = Extras {
         created_by: scope.rights.own_branches.clone(),
         annotations: annotation_value.clone(),
-        placements: [absent, Placement::default()],
+        ttl_seconds: seconds_until(fields.expires_at)?,
         is_protected,
         ..Extras::default()
     };
-    let mut kinds = Vec::new();
     for endpoint in endpoints {
-        endpoint.plan(scope, &mut extras)?;
-        if kinds.contains(&endpoint.kind()?) {
-            return Err(unsupported("branches with two endpoints of one type"));
-        }
-        kinds.push(endpoint.kind()?);
+        endpoint.plan(scope, &mut extras).await?;
     }
+    extras.endpoints.entry(EndpointKind::Primary).or_insert((absent, Default::default()));
     check_annotations(annotation_value)?;
     if is_protected {
         scope.require_project()?;
@@ -251,6 +258,7 @@ pub async fn change(
 ) -> Answer {
     let mut branch = scope.branch()?;
     let state = &scope.state;
+    scope.warnings.add_unread(&fields.unread);
     let expiry = fields.expires_at.map(seconds_until).transpose()?;
     let protection = fields.protected.filter(|protected| *protected != branch.protected);
     if protection.is_some() {
@@ -267,6 +275,7 @@ pub async fn change(
         branch = branches::set_protection(state, &branch.name, Protection { protected }).await?;
     }
     if let Some(seconds) = expiry {
+        state.catalog.update_branch(branch.timeline_id, |own| own.ttl_seconds = seconds).await?;
         branch = branches::set_expiry(state, &branch.name, Expiry { seconds }).await?;
     }
     Ok(Json(json!({ "branch": objects::branch(&scope, &branch), "operations": [] })))
@@ -290,6 +299,7 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
     let branch = scope.branch()?;
     let source = scope.branch_with(&request.source_branch_id)?;
     let at = moment(request.source_lsn, request.source_timestamp)?;
+    scope.warnings.add_unread(&request.unread);
     let keep_as = request.preserve_under_name;
     let is_own_past = source.branch_id == branch.branch_id;
     if is_own_past && at.is_none() {
@@ -309,7 +319,20 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
         keep_as.as_deref(),
         passwords,
     );
-    let restored = restoring.await?.branch;
+    let mut restored = restoring.await?.branch;
+    if keep_as.is_some() {
+        let adopt = |catalog: &mut catalog::Catalog| {
+            catalog.leave_children_with_kept_state(&branch);
+            Ok(())
+        };
+        scope.state.catalog.update(adopt).await?;
+    }
+    if branch.parent_id == Some(source.branch_id)
+        && at.is_none()
+        && let seconds @ Some(_) = branch.expires_at.and(branch.ttl_seconds)
+    {
+        restored = branches::set_expiry(&scope.state, &branch.name, Expiry { seconds }).await?;
+    }
     let scope = scope.refreshed().await?;
     let mut described = objects::branch(&scope, &restored);
     // Clients find the preserved branch by this.

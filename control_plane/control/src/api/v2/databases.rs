@@ -9,6 +9,7 @@ use super::errors::malformed;
 use super::objects::time;
 use super::operations::{Action, done};
 use super::scope::InProject;
+use super::warnings::Unread;
 use super::{Answer, Created, created, ids};
 use crate::postgres::databases::{self, ChangeDatabase, Database, NewDatabase};
 
@@ -21,6 +22,8 @@ pub struct Request {
 struct Fields {
     name: Option<String>,
     owner_name: Option<String>,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 /// One database.
@@ -65,6 +68,7 @@ pub async fn get(scope: InProject) -> Answer {
 
 pub async fn create(scope: InProject, Json(Request { database }): Json<Request>) -> Created {
     let branch = scope.branch()?;
+    scope.warnings.add_unread(&database.unread);
     let name = database.name.ok_or_else(|| malformed("the database needs a name"))?;
     let new = NewDatabase { name, owner: database.owner_name };
     created(changed(&scope, &branch, &databases::create(&scope.state, &branch, &new).await?))
@@ -72,6 +76,7 @@ pub async fn create(scope: InProject, Json(Request { database }): Json<Request>)
 
 pub async fn change(scope: InProject, Json(Request { database }): Json<Request>) -> Answer {
     let branch = scope.branch()?;
+    scope.warnings.add_unread(&database.unread);
     let change = ChangeDatabase { name: database.name, owner: database.owner_name };
     let database = databases::change(&scope.state, &branch, scope.name(), &change).await?;
     Ok(Json(changed(&scope, &branch, &database)))

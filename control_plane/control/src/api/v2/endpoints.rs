@@ -1,8 +1,11 @@
-//! Routes to endpoints and to their connection strings. A branch has one endpoint of each type at
-//! most, and both sleep after the same time.
+//! Routes to endpoints and to their connection strings.
 
+use catalog::Catalog;
 use catalog::branch::{Branch, Placement};
-use catalog::roles::EndpointKind;
+use catalog::endpoint_options::EndpointOptions;
+use catalog::feature_level::FeatureLevel;
+use catalog::roles::{EndpointKind, REPLICAS_MAX};
+use catalog::settings::Settings;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use wire::http::{ApiError, ErrorCode, Json, Query};
@@ -10,13 +13,15 @@ use wire::proxy::POOLER_SUFFIX;
 
 use super::errors::{after_undo, malformed, unsupported};
 use super::operations::{Action, done};
-use super::scope::{InProject, has_endpoint};
-use super::settings::{self, EndpointSettings, sleep_seconds};
+use super::scope::InProject;
+use super::settings::{ComputeUnits, EndpointSettings, sleep_seconds};
+use super::warnings::Unread;
 use super::{Answer, Created, created, databases, ids, objects, roles};
 use crate::branches::Extras;
 use crate::branches::branch_reconciler::await_storage;
+use crate::endpoints::config;
 use crate::endpoints::placement::{Stop, check_startable};
-use crate::endpoints::sleep::{self, SetSleep};
+use crate::postgres::reload;
 use crate::{endpoints, postgres};
 
 #[derive(Deserialize)]
@@ -34,6 +39,11 @@ pub struct Fields {
     settings: EndpointSettings,
     suspend_timeout_seconds: Option<i64>,
     disabled: Option<bool>,
+    name: Option<String>,
+    #[serde(flatten)]
+    units: ComputeUnits,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -53,67 +63,157 @@ pub struct UriQuery {
     pooled: Option<String>,
 }
 
+const NAME_CHARS_MAX: usize = 256;
+/// A primary's libraries are its branch's, since its data may be of no use without them.
+const LIBRARIES: &str = "shared_preload_libraries";
+
 impl Fields {
-    /// Which endpoint of a branch is meant.
-    pub fn kind(&self) -> Result<EndpointKind, ApiError> {
-        Ok(match self.kind.ok_or_else(|| malformed("an endpoint needs a type"))? {
-            Kind::ReadWrite => EndpointKind::Primary,
-            Kind::ReadOnly => EndpointKind::Replica,
+    /// Which endpoint this is to be: for a replica, the first that does not `exist`.
+    fn new_kind(
+        &self,
+        scope: &InProject,
+        exists: impl Fn(EndpointKind) -> bool,
+    ) -> Result<EndpointKind, ApiError> {
+        let is_replica = matches!(
+            self.kind.ok_or_else(|| malformed("an endpoint needs a type"))?,
+            Kind::ReadOnly
+        );
+        let kind =
+            EndpointKind::all().find(|kind| kind.is_replica() == is_replica && !exists(*kind));
+        if kind > Some(EndpointKind::FIRST_REPLICA) {
+            scope.state.require_level(FeatureLevel::SIZES)?;
+        }
+        kind.ok_or_else(|| {
+            let message = format!(
+                "a branch can have one read_write endpoint and {REPLICAS_MAX} read_only ones"
+            );
+            ApiError::conflict(ErrorCode::EndpointExists, message)
         })
     }
 
-    /// Fails if the caller cannot have these settings.
-    fn check(&self, scope: &InProject) -> Result<(), ApiError> {
-        self.suspend_timeout_seconds.map(sleep_seconds).transpose()?;
-        if self.settings.for_postgres()?.is_empty() { Ok(()) } else { scope.require_cluster() }
+    /// Postgres's settings, if the caller may have them.
+    async fn checked_settings(&self, scope: &InProject) -> Result<Settings, ApiError> {
+        let given = self.settings.for_postgres(&scope.warnings)?;
+        given.keys().try_for_each(|name| scope.rights.check_setting(name))?;
+        config::check_all(
+            &scope.state,
+            scope.catalog.system(&scope.project).postgres_version,
+            &given,
+        )
+        .await?;
+        config::merge(Settings::new(), &given)
     }
 
-    async fn apply(&self, scope: &InProject, branch: &Branch) -> Result<(), ApiError> {
-        self.check(scope)?;
-        settings::apply(scope, Some(&branch.name), self.settings.for_postgres()?).await?;
-        if let Some(seconds) = self.suspend_timeout_seconds.map(sleep_seconds).transpose()?
-            && seconds != branch.sleep_after_seconds
-        {
-            sleep::set(&scope.state, &branch.name, SetSleep { seconds }).await?;
+    /// Writes these fields and the `given` settings into an endpoint's options and into its branch.
+    fn write(
+        &self,
+        scope: &InProject,
+        (kind, own): (EndpointKind, &mut EndpointOptions),
+        of_branch: &mut Settings,
+        mut given: Settings,
+    ) -> Result<(), ApiError> {
+        scope.warnings.add_unread(&self.unread);
+        if let Err(error) = scope.state.require_level(FeatureLevel::SIZES) {
+            scope.warnings.add(format!("the endpoint's settings may have no effect yet: {error}"));
+        }
+        if kind == EndpointKind::Primary {
+            of_branch.extend(given.remove_entry(LIBRARIES));
+        }
+        own.settings = config::merge(own.settings.clone(), &given)?;
+        own.size = self.units.size(scope, Some(&scope.project)).or(own.size);
+        if let Some(seconds) = self.suspend_timeout_seconds {
+            own.sleep_after_seconds = sleep_seconds(seconds)?;
+        }
+        if let Some(name) = &self.name {
+            own.name = Some(name.chars().take(NAME_CHARS_MAX).collect());
+        }
+        Ok(())
+    }
+
+    /// Changes an endpoint. As in Neon, a new size restarts it, and new settings do not.
+    async fn apply(
+        &self,
+        scope: &InProject,
+        seen: &Branch,
+        kind: EndpointKind,
+    ) -> Result<(), ApiError> {
+        let given = self.checked_settings(scope).await?;
+        let set = |catalog: &mut Catalog| {
+            let mut branch = catalog.same_branch(seen)?.clone();
+            if self.suspend_timeout_seconds == Some(0) {
+                branch.hand_sleep_to_endpoints();
+            }
+            let mut own = branch.options(kind).clone();
+            self.write(scope, (kind, &mut own), &mut branch.settings, given.clone())?;
+            branch.set_options(kind, own);
+            catalog.branches.put(branch.clone());
+            Ok(branch)
+        };
+        let branch = scope.state.catalog.update(set).await?;
+        scope.state.update_view().await;
+
+        if scope.catalog.size_of(&branch, kind) != scope.catalog.size_of(seen, kind) {
+            return reload::restart(&scope.state, &branch, kind).await;
+        }
+        match reload::reload(&scope.state, &branch, kind, given).await {
+            Ok(names) => names.iter().for_each(|name| {
+                scope.warnings.add(format!("{name} counts from the endpoint's next start"))
+            }),
+            Err(error) => scope.warnings.add(error.message),
         }
         Ok(())
     }
 
     /// Adds this endpoint to a branch that is about to be made, so that one put has all of it. If
     /// the node dies before it has started the endpoint, the first client does that.
-    pub fn plan(&self, scope: &InProject, new: &mut Extras) -> Result<(), ApiError> {
-        self.check(scope)?;
-        new.settings.extend(self.settings.for_postgres()?);
-        if let Some(seconds) = self.suspend_timeout_seconds.map(sleep_seconds).transpose()? {
-            sleep::check_seconds(seconds)?;
-            new.sleep_after_seconds = seconds.or(new.sleep_after_seconds);
-        }
-        let is_replica = self.kind()? == EndpointKind::Replica;
-        new.placements[usize::from(is_replica)] = Placement {
+    pub async fn plan(&self, scope: &InProject, new: &mut Extras) -> Result<(), ApiError> {
+        let kind =
+            self.new_kind(scope, |kind| new.endpoints.contains_key(&kind)).map_err(|error| {
+                match error.code {
+                    ErrorCode::EndpointExists => {
+                        ApiError::bad_request(ErrorCode::Unsupported, error.message)
+                    }
+                    _ => error,
+                }
+            })?;
+        let mut own = EndpointOptions::default();
+        self.write(
+            scope,
+            (kind, &mut own),
+            &mut new.settings,
+            self.checked_settings(scope).await?,
+        )?;
+        let placement = Placement {
             is_stopped: self.disabled == Some(true),
             // A branch counts as having a replica once that has had a node.
-            last_node_id: is_replica.then(|| scope.state.node.id()),
+            last_node_id: kind.is_replica().then(|| scope.state.node.id()),
             ..Placement::default()
         };
+        new.endpoints.insert(kind, (placement, own));
         Ok(())
     }
+}
 
-    /// Returns once this endpoint of `branch` has accepted connections.
-    pub async fn start(&self, scope: &InProject, branch: &Branch) -> Result<(), ApiError> {
-        await_storage(&scope.state, &branch.name).await?;
-        endpoints::start(&scope.state, &branch.name, self.kind()?).await?;
-        if self.disabled == Some(true) {
-            endpoints::stop_on_purpose(&scope.state, &branch.name, self.kind()?).await?;
-        }
-        Ok(())
+/// Returns once a new endpoint has accepted connections, and is stopped again if it `is_disabled`.
+pub async fn start_new(
+    scope: &InProject,
+    branch: &Branch,
+    kind: EndpointKind,
+    is_disabled: bool,
+) -> Result<(), ApiError> {
+    await_storage(&scope.state, &branch.name).await?;
+    endpoints::start(&scope.state, &branch.name, kind).await?;
+    if is_disabled {
+        endpoints::stop_on_purpose(&scope.state, &branch.name, kind).await?;
     }
+    Ok(())
 }
 
 /// The endpoints of some branches.
 fn of_branches(scope: &InProject, branches: &[&Branch]) -> Vec<Value> {
     let mut all = Vec::new();
     for branch in branches {
-        let kinds = EndpointKind::ALL.into_iter().filter(|kind| has_endpoint(branch, *kind));
+        let kinds = branch.endpoints().filter(|kind| branch.has_endpoint(*kind));
         all.extend(kinds.map(|kind| objects::endpoint(scope, branch, kind)));
     }
     all
@@ -122,8 +222,7 @@ fn of_branches(scope: &InProject, branches: &[&Branch]) -> Vec<Value> {
 /// What the answer to the creation of a branch or a project has beside that: endpoints, operations,
 /// roles and databases. It has a connection string if there is no choice of role and database.
 pub async fn surroundings(scope: &InProject, branch: &Branch) -> Result<Value, ApiError> {
-    let kinds =
-        Vec::from_iter(EndpointKind::ALL.into_iter().filter(|kind| has_endpoint(branch, *kind)));
+    let kinds = Vec::from_iter(branch.endpoints().filter(|kind| branch.has_endpoint(*kind)));
     let actions =
         [Action::CreateBranch].into_iter().chain(kinds.iter().copied().map(Action::Start));
     let operations = Vec::from_iter(actions.map(|action| done(scope, action, branch)));
@@ -187,15 +286,14 @@ pub async fn create(scope: InProject, Json(Request { endpoint }): Json<Request>)
     let id =
         endpoint.branch_id.as_ref().ok_or_else(|| malformed("an endpoint needs a branch_id"))?;
     let branch = scope.branch_with(id)?;
-    let kind = endpoint.kind()?;
     scope.require_own(&branch)?;
-    if has_endpoint(&branch, kind) {
-        let message = "this branch has an endpoint of that type already, and can have only one";
-        return Err(ApiError::conflict(ErrorCode::EndpointExists, message));
-    }
-
-    endpoint.apply(&scope, &branch).await?;
-    if let Err(error) = endpoint.start(&scope, &branch).await {
+    // Two requests must not choose the same replica.
+    let _turn = scope.state.process_lock(&format!("adding to {}", branch.name)).lock_owned().await;
+    let scope = scope.refreshed().await?;
+    let branch = scope.current(&branch)?;
+    let kind = endpoint.new_kind(&scope, |kind| branch.has_endpoint(kind))?;
+    endpoint.apply(&scope, &branch, kind).await?;
+    if let Err(error) = start_new(&scope, &branch, kind, endpoint.disabled == Some(true)).await {
         let undone = endpoints::stop_as(&scope.state, &branch.name, kind, Stop::Removed).await;
         return Err(after_undo(error, "endpoint", undone));
     }
@@ -209,7 +307,10 @@ pub async fn change(scope: InProject, Json(Request { endpoint }): Json<Request>)
         return Err(unsupported("endpoints that move to another branch: restore this one from it"));
     }
 
-    endpoint.apply(&scope, &branch).await?;
+    if endpoint.kind.is_some_and(|given| matches!(given, Kind::ReadOnly) != kind.is_replica()) {
+        scope.warnings.add("the type of an endpoint cannot change");
+    }
+    endpoint.apply(&scope, &branch, kind).await?;
     match (endpoint.disabled, branch.placement(kind).is_stopped) {
         (Some(true), false) => {
             drop(endpoints::stop_on_purpose(&scope.state, &branch.name, kind).await?)
@@ -232,7 +333,7 @@ pub async fn delete(scope: InProject) -> Answer {
         );
         return Err(ApiError::conflict(ErrorCode::BranchProtected, message));
     }
-    if kind == EndpointKind::Replica {
+    if branch.is_standby(kind) {
         endpoints::set_standby(&scope.state, &branch.name, false).await?;
     }
     endpoints::stop_as(&scope.state, &branch.name, kind, Stop::Removed).await?;

@@ -10,6 +10,7 @@ use wire::http::{ApiError, ErrorBody, ErrorCode, Json};
 use wire::request_id::{self, RequestId};
 
 use super::PREFIX;
+use super::warnings::Warnings;
 
 /// An error may end with lines of a log.
 const ERROR_BYTES_MAX: usize = 4 << 20;
@@ -31,11 +32,13 @@ pub fn after_undo<T>(error: ApiError, thing: &str, undone: Result<T, ApiError>) 
     ApiError { message, ..error }
 }
 
-/// The middleware.
-pub async fn shape(request: Request, next: Next) -> Response {
+/// The middleware. It also adds the [`Warnings`].
+pub async fn shape(mut request: Request, next: Next) -> Response {
     if !request.uri().path().starts_with(PREFIX) {
         return next.run(request).await;
     }
+    let warnings = Warnings::default();
+    request.extensions_mut().insert(warnings.clone());
     let method = request.method().clone();
     let uri = request.uri().clone();
     let (mut parts, mut body) = next.run(request).await.into_parts();
@@ -44,6 +47,15 @@ pub async fn shape(request: Request, next: Next) -> Response {
         return Response::from_parts(parts, body);
     }
 
+    let warnings = warnings.take();
+    if parts.status.is_success() && !warnings.is_empty() {
+        tracing::warn!(?warnings, "{method} {} was carried out only in part", uri.path());
+        let bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
+        let mut answer: serde_json::Map<_, _> = serde_json::from_slice(&bytes).unwrap_or_default();
+        answer.insert("warnings".into(), json!(warnings));
+        body = Json(answer).into_response().into_body();
+        parts.headers.remove(header::CONTENT_LENGTH);
+    }
     if !parts.status.is_success() {
         let bytes = to_bytes(body, ERROR_BYTES_MAX).await.unwrap_or_default();
         let ErrorBody { code, mut message, .. } = serde_json::from_slice(&bytes)

@@ -1,12 +1,14 @@
 //! `/api/v2`: Neon's public API, as a translation to the operations that `/v1` calls.
 //! `docs/neon.md` says where the two systems differ.
 //!
-//! Fields that Varve does not know are ignored, as Neon does. A known field that would change what
-//! is safe, and that Varve cannot honour, is refused.
+//! A field that has no effect draws a warning. One that would change what is safe, and that Varve
+//! cannot honour, is refused.
 //!
 //! # Crash story
 //! Nothing is stored for a request. One that changes several things does so one after the other,
 //! and each of them is whole. So a crash leaves what a shorter request would have made.
+
+mod warnings;
 
 pub mod errors;
 pub mod ids;

@@ -1,8 +1,11 @@
 //! Projects, branches and endpoints with the fields that Neon's API has for them. Figures that
 //! Varve does not count are 0.
 
+use std::collections::BTreeMap;
+
 use catalog::addresses::{POSTGRES_PORT, with_port};
 use catalog::branch::{Branch, Stage};
+use catalog::endpoint_options::Size;
 use catalog::roles::EndpointKind;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -10,6 +13,7 @@ use wire::proxy::{LOCAL_DOMAIN, POOLER_SUFFIX};
 
 use super::ids::{self, ORGANIZATION, REGION};
 use super::scope::{Account, InProject};
+use super::settings::UNIT_BYTES;
 use crate::endpoints::connection::{self, urlencode};
 use crate::projects::ProjectInfo;
 use crate::status::tree::{Activity, activity};
@@ -70,6 +74,11 @@ fn shown_settings(account: &Account, settings: &impl serde::Serialize) -> Value 
     if account.rights.own_branches.is_some() { json!({}) } else { json!(settings) }
 }
 
+fn compute_units(size: Size) -> Option<f64> {
+    let of_memory = size.memory_bytes.map(|bytes| bytes as f64 / UNIT_BYTES);
+    size.cpu_millicores.map(|own| own as f64 / 1e3).or(of_memory).map(|units| units.max(0.25))
+}
+
 /// One project, both by itself and in a list.
 pub fn project(account: &Account, info: &ProjectInfo) -> Value {
     let catalog = &account.catalog;
@@ -91,6 +100,8 @@ pub fn project(account: &Account, info: &ProjectInfo) -> Value {
 
     let endpoint_settings = json!({
         "suspend_timeout_seconds": sleep,
+        "autoscaling_limit_min_cu": compute_units(clients.default_size),
+        "autoscaling_limit_max_cu": compute_units(clients.default_size),
         "pg_settings": shown_settings(account, settings),
     });
     let settings = json!({
@@ -111,7 +122,7 @@ pub fn project(account: &Account, info: &ProjectInfo) -> Value {
         "pg_version": info.postgres_version,
         "proxy_host": Proxy::of(account).name(),
         "settings": settings,
-        "default_endpoint_settings": endpoint_settings,
+        "default_endpoint_settings": without_nulls(endpoint_settings),
         "history_retention_seconds": info.history_seconds.min(i32::MAX as u64),
         "branch_logical_size_limit": size_limit >> 20,
         "branch_logical_size_limit_bytes": size_limit,
@@ -164,6 +175,7 @@ pub fn branch(scope: &InProject, branch: &Branch) -> Value {
         "state_changed_at": time(updated_at(branch)),
         "last_reset_at": branch.restored_at.map(time),
         "expires_at": branch.expires_at.map(time),
+        "ttl_interval_seconds": branch.expires_at.and(branch.ttl_seconds),
         "written_data_bytes": usage.map_or(0, |(_, wal_bytes)| wal_bytes),
         "cpu_used_sec": 0,
         "active_time_seconds": 0,
@@ -190,13 +202,16 @@ pub fn endpoint(scope: &InProject, branch: &Branch, kind: EndpointKind) -> Value
         Activity::Starting => "init",
         Activity::Asleep | Activity::Stopped => "idle",
     };
-    let suspend_seconds = match branch.sleep_after_seconds {
+    let suspend_seconds = match branch.own_sleep_seconds(kind) {
         Some(0) => -1,
         seconds => seconds.unwrap_or_default().min(SUSPEND_SECONDS_MAX) as i64,
     };
-    let cores = catalog.system_of(branch).limits.cpu_millicores.map_or(1.0, |own| own as f64 / 1e3);
+    let units = compute_units(catalog.size_of(branch, kind)).unwrap_or(1.0);
+    let own = branch.options(kind);
+    let settings = BTreeMap::from_iter(branch.settings.iter().chain(&own.settings));
     without_nulls(json!({
         "id": id,
+        "name": own.name,
         "host": proxy.host_of(&id),
         "proxy_host": proxy.name(),
         "project_id": ids::of_project(catalog, &scope.project),
@@ -207,9 +222,9 @@ pub fn endpoint(scope: &InProject, branch: &Branch, kind: EndpointKind) -> Value
         "pending_state": (activity == Activity::Starting).then_some("active"),
         "disabled": placement.is_stopped,
         "suspend_timeout_seconds": suspend_seconds,
-        "autoscaling_limit_min_cu": cores.max(0.25),
-        "autoscaling_limit_max_cu": cores.max(0.25),
-        "settings": { "pg_settings": shown_settings(scope, &branch.settings) },
+        "autoscaling_limit_min_cu": units,
+        "autoscaling_limit_max_cu": units,
+        "settings": { "pg_settings": shown_settings(scope, &settings) },
         "pooler_enabled": false,
         "pooler_mode": "transaction",
         "passwordless_access": false,

@@ -43,9 +43,9 @@ const ACTIONS: [(Action, &str); 7] = [
     (Action::DeleteTimeline, "delete_timeline"),
     (Action::ApplyConfig, "apply_config"),
     (Action::Start(EndpointKind::Primary), "start_compute"),
-    (Action::Start(EndpointKind::Replica), "start_compute"),
+    (Action::Start(EndpointKind::FIRST_REPLICA), "start_compute"),
     (Action::Suspend(EndpointKind::Primary), "suspend_compute"),
-    (Action::Suspend(EndpointKind::Replica), "suspend_compute"),
+    (Action::Suspend(EndpointKind::FIRST_REPLICA), "suspend_compute"),
 ];
 
 /// Operations sort by their time.
@@ -63,9 +63,16 @@ pub struct Page {
     limit: Option<usize>,
 }
 
+/// [`ACTIONS`], followed by those of further replicas.
+fn actions() -> impl Iterator<Item = (Action, &'static str)> {
+    let of_replica =
+        |kind| [(Action::Start(kind), "start_compute"), (Action::Suspend(kind), "suspend_compute")];
+    ACTIONS.into_iter().chain(EndpointKind::all().skip(2).flat_map(of_replica))
+}
+
 impl Operation {
     fn new(action: Action, branch: &Branch, at: Timestamp) -> Operation {
-        let action = ACTIONS.iter().position(|(own, _)| *own == action).unwrap_or_default() as u8;
+        let action = actions().position(|(own, _)| own == action).unwrap_or_default() as u8;
         Operation { millisecond: at.as_millisecond().max(0), action, branch_id: branch.branch_id }
     }
 
@@ -86,7 +93,7 @@ impl Operation {
         let action = (number >> 72) as u8;
         let operation =
             Operation { millisecond, action, branch_id: BranchId((number >> 40) as u32) };
-        if usize::from(action) < ACTIONS.len() && operation.id(scope) == id {
+        if usize::from(action) < actions().count() && operation.id(scope) == id {
             return Ok(operation);
         }
         Err(ApiError::not_found(
@@ -128,7 +135,7 @@ impl Operation {
 
     fn describe(self, scope: &InProject) -> Value {
         let catalog = &scope.catalog;
-        let (action, name) = ACTIONS[usize::from(self.action)];
+        let (action, name) = actions().nth(self.action.into()).unwrap_or(ACTIONS[0]);
         let (status, error) = self.status(scope, action);
         let created_at = time(Timestamp::from_millisecond(self.millisecond).unwrap_or_default());
         let endpoint_id = match action {

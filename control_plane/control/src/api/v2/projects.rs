@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use catalog::endpoint_options::Size;
 use catalog::roles::EndpointKind;
-use catalog::{Catalog, MAIN, branch_name};
+use catalog::{Catalog, DEFAULT_PROJECT, MAIN, branch_name};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use types::Major;
@@ -14,10 +15,13 @@ use super::branches::check_annotations;
 use super::errors::{after_undo, malformed, unsupported};
 use super::objects::{self, without_nulls};
 use super::scope::{Account, InProject};
-use super::settings::{self, EndpointSettings, ProjectSettings};
+use super::settings::{self, ComputeUnits, EndpointSettings, ProjectSettings};
+use super::warnings::Unread;
 use super::{Answer, Created, created, endpoints, ids};
 use crate::branches::first_data::find_postgres;
 use crate::branches::retention_settings::{self, Period};
+use crate::endpoints::options::SizeRules;
+use crate::postgres::reload;
 use crate::projects::{self, ChangeProject, NewProject, ProjectInfo};
 
 const NAME_CHARS_MAX: usize = 256;
@@ -59,6 +63,11 @@ struct Fields {
     pg_version: Option<Major>,
     store_passwords: Option<bool>,
     branch: FirstBranch,
+    /// Older clients give the default size here.
+    #[serde(flatten)]
+    units: ComputeUnits,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 #[derive(Default, Deserialize)]
@@ -77,6 +86,19 @@ impl Fields {
             Ok(())
         } else {
             Err(malformed("a name has 1 to 256 characters"))
+        }
+    }
+
+    /// The size of new endpoints. `project` is `None` while it is being made.
+    fn sizes(&self, account: &Account, project: Option<&str>) -> SizeRules {
+        let [newer, older] = [&self.default_endpoint_settings.units, &self.units]
+            .map(|units| units.size(account, project));
+        let Size { memory_bytes, cpu_millicores } = newer.or(older);
+        let of_first = account.catalog.clients_of(DEFAULT_PROJECT).uses_compute_units;
+        SizeRules {
+            memory_bytes,
+            cpu_millicores,
+            compute_units: project.is_none().then_some(of_first),
         }
     }
 
@@ -146,7 +168,9 @@ pub async fn create(account: Account, Json(Request { project: fields }): Json<Re
     }
 
     let (limits, clients, settings) =
-        fields.settings.translate(&fields.default_endpoint_settings)?;
+        fields.settings.translate(&fields.default_endpoint_settings, &account.warnings)?;
+    account.warnings.add_unread(&fields.unread);
+    let sizes = fields.sizes(&account, None);
     let database = fields.branch.database_name.as_deref().unwrap_or("neondb");
     let mut new = NewProject {
         name: stem(fields.name.as_deref().unwrap_or_default()),
@@ -157,6 +181,7 @@ pub async fn create(account: Account, Json(Request { project: fields }): Json<Re
         database: Some(database.into()),
         limits,
         clients,
+        sizes,
         settings: settings.into_iter().collect(),
         annotations: fields.branch.annotations,
         ..NewProject::default()
@@ -172,6 +197,7 @@ pub async fn create(account: Account, Json(Request { project: fields }): Json<Re
         outcome => outcome?,
     };
 
+    made.warnings.iter().for_each(|warning| account.warnings.add(warning));
     match complete(account, &made).await {
         Ok(answer) => created(answer),
         Err(error) => {
@@ -207,10 +233,37 @@ pub async fn change(scope: InProject, Json(Request { project: fields }): Json<Re
     let state = &scope.state;
     let name = &scope.project;
     let (limits, clients, settings) =
-        fields.settings.translate(&fields.default_endpoint_settings)?;
+        fields.settings.translate(&fields.default_endpoint_settings, &scope.warnings)?;
+    scope.warnings.add_unread(&fields.unread);
+    let sizes = fields.sizes(&scope, Some(name));
 
-    projects::change(state, name, &ChangeProject { extensions: None, limits, clients }).await?;
-    settings::apply(&scope, None, settings).await?;
+    let change = ChangeProject { limits, clients, sizes, ..ChangeProject::default() };
+    projects::change(state, name, &change)
+        .await?
+        .warnings
+        .iter()
+        .for_each(|warning| scope.warnings.add(warning));
+    settings::apply(&scope, settings).await?;
+
+    let before = scope.catalog.system(name);
+    let was_logical = before.settings.get("wal_level").is_some_and(|own| own == "logical");
+    match fields.settings.enable_logical_replication {
+        Some(true) if !was_logical => {
+            if let Err(error) = reload::restart_all(state, name).await {
+                scope.warnings.add(error.message);
+            }
+        }
+        Some(false) if was_logical => scope.warnings.add("logical replication stays enabled"),
+        _ => {}
+    }
+    if limits.size_bytes.is_some_and(|new| new != before.limits.size_bytes.unwrap_or(0)) {
+        scope.warnings.add("logical_size_bytes counts from each endpoint's next start");
+    }
+    if fields.pg_version.is_some_and(|major| major != before.postgres_version)
+        || fields.store_passwords == Some(false)
+    {
+        scope.warnings.add("pg_version and store_passwords cannot change");
+    }
     if let Some(seconds) = fields.history_seconds() {
         retention_settings::set_for_project(state, name, Period { seconds }).await?;
     }
@@ -252,7 +305,7 @@ pub async fn preload_libraries(scope: InProject) -> Answer {
     let libraries = PRELOADED.into_iter().filter(is_installed).map(|(name, description)| {
         json!({
             "library_name": name, "description": description, "version": "",
-            "is_default": false, "is_experimental": false,
+            "is_default": name == "pg_stat_statements", "is_experimental": false,
         })
     });
     Ok(Json(json!({ "libraries": Vec::from_iter(libraries) })))

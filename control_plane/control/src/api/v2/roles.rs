@@ -9,7 +9,9 @@ use wire::http::Json;
 use super::objects::{time, without_nulls};
 use super::operations::{Action, done};
 use super::scope::InProject;
+use super::warnings::Unread;
 use super::{Answer, Created, created, ids};
+use crate::postgres::grants::TableAccess;
 use crate::postgres::roles::{self, NewRole, Role};
 
 #[derive(Deserialize)]
@@ -22,6 +24,8 @@ struct Fields {
     name: String,
     #[serde(default)]
     no_login: bool,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 /// One role.
@@ -57,8 +61,17 @@ pub async fn get(scope: InProject) -> Answer {
 
 pub async fn create(scope: InProject, Json(Request { role }): Json<Request>) -> Created {
     let branch = scope.branch()?;
-    let new = NewRole { name: role.name, no_login: role.no_login };
-    created(changed(&scope, &branch, &roles::create(&scope.state, &branch, &new).await?))
+    scope.warnings.add_unread(&role.unread);
+    // As near to Neon's `neon_superuser` as is safe.
+    let new = NewRole {
+        name: role.name,
+        no_login: role.no_login,
+        access: Some(TableAccess::Write),
+        administers: true,
+    };
+    let made = roles::create(&scope.state, &branch, &new).await?;
+    made.warning.iter().for_each(|warning| scope.warnings.add(warning));
+    created(changed(&scope, &branch, &made))
 }
 
 pub async fn delete(scope: InProject) -> Answer {

@@ -15,6 +15,7 @@ use node::shared::state::SharedState;
 use wire::http::{ApiError, ErrorCode, Path};
 
 use super::ids;
+use super::warnings::Warnings;
 use crate::api::AppState;
 use crate::api::access::{called_host, unknown_key};
 use crate::api::permissions::{Need, Resource, Rights};
@@ -29,6 +30,8 @@ pub struct Account {
     pub rights: Rights,
     /// The name by which it knows this node.
     pub called: Option<String>,
+    /// What the answer is to say about fields without effect.
+    pub warnings: Warnings,
     variables: BTreeMap<String, String>,
 }
 
@@ -54,6 +57,7 @@ impl FromRequestParts<AppState> for Account {
         Ok(Account {
             rights: parts.extensions.get::<Rights>().cloned().ok_or_else(unknown_key)?,
             variables: Path::from_request_parts(parts, &()).await?.0,
+            warnings: parts.extensions.get::<Warnings>().cloned().unwrap_or_default(),
             called: called_host(&parts.headers),
             catalog: app.shared.catalog.get().await?,
             state: app.shared.clone(),
@@ -153,19 +157,19 @@ impl InProject {
         branch.ok_or_else(|| CatalogError::ProjectPurged(self.project.clone()).into())
     }
 
-    /// The nearest branch whose data `branch` shares. After a restore that has kept the earlier
-    /// state, that is the branch with this state.
+    /// The parent of `branch`. If that was deleted, the nearest branch whose data it shares.
     pub fn parent<'a>(&'a self, branch: &'a Branch) -> Option<&'a Branch> {
         let tree = &self.catalog.branches;
         let others = tree.lineage(branch).filter(|other| other.branch_id != branch.branch_id);
-        others.filter_map(|other| tree.live(other.branch_id)).find(|other| !other.ephemeral)
+        let sharing = others.filter_map(|other| tree.live(other.branch_id));
+        tree.live(branch.parent_id?).into_iter().chain(sharing).find(|other| !other.ephemeral)
     }
 
     /// The endpoint with this id, for what any key of the project may do.
     pub fn endpoint_with(&self, id: &str) -> Result<(Branch, EndpointKind), ApiError> {
         let found = self.catalog.endpoint_with(id).and_then(|(number, kind)| {
             let branch = self.branch_with(&ids::of_branch(&self.catalog, number)).ok()?;
-            has_endpoint(&branch, kind).then_some((branch, kind))
+            branch.has_endpoint(kind).then_some((branch, kind))
         });
         let message = || format!("this project has no endpoint '{id}'");
         found.ok_or_else(|| ApiError::not_found(ErrorCode::EndpointNotFound, message()))
@@ -180,11 +184,4 @@ impl InProject {
     pub fn current(&self, seen: &Branch) -> Result<Branch, ApiError> {
         self.branch_with(&ids::of_branch(&self.catalog, seen.branch_id))
     }
-}
-
-/// A branch has its primary until that is removed, and its replica from the first start on.
-pub fn has_endpoint(branch: &Branch, kind: EndpointKind) -> bool {
-    let placement = branch.placement(kind);
-    let has_run = placement.node_id.or(placement.last_node_id).is_some();
-    !placement.is_removed && (kind == EndpointKind::Primary || has_run)
 }

@@ -1,17 +1,20 @@
-//! The settings of projects and endpoints in requests. Sizes in compute units are ignored, since
-//! Varve has limits for each project in their place.
+//! The settings and sizes of projects and endpoints in requests.
 
 use std::collections::BTreeMap;
 
+use catalog::DEFAULT_PROJECT;
+use catalog::endpoint_options::Size;
 use catalog::project::Limits;
 use serde::Deserialize;
 use serde_json::Value;
 use wire::http::ApiError;
 
 use super::errors::{malformed, unsupported};
-use super::scope::InProject;
+use super::scope::{Account, InProject};
+use super::warnings::{Unread, Warnings};
 use crate::endpoints::clients::ClientRules;
 use crate::endpoints::config::{self, SetConfig};
+use crate::endpoints::options;
 use crate::endpoints::sleep::check_seconds;
 
 /// Postgres's settings, by their names.
@@ -23,12 +26,15 @@ pub type PgSettings = BTreeMap<String, String>;
 pub struct ProjectSettings {
     quota: BTreeMap<String, u64>,
     allowed_ips: Option<AllowedIps>,
-    enable_logical_replication: Option<bool>,
+    /// It cannot be switched off again, as in Neon.
+    pub enable_logical_replication: Option<bool>,
     preload_libraries: Option<Libraries>,
     block_public_connections: bool,
     block_vpc_connections: bool,
     hipaa: bool,
     audit_log_level: Option<String>,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 #[derive(Default, Deserialize)]
@@ -41,6 +47,8 @@ struct AllowedIps {
 #[derive(Deserialize)]
 struct Libraries {
     enabled_libraries: Option<Vec<String>>,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 /// An endpoint's `settings`, or a project's `default_endpoint_settings`.
@@ -52,6 +60,61 @@ pub struct EndpointSettings {
     preload_libraries: Option<Libraries>,
     /// See [`sleep_seconds`].
     pub suspend_timeout_seconds: Option<i64>,
+    /// Only a project's defaults have these.
+    #[serde(flatten)]
+    pub units: ComputeUnits,
+    #[serde(flatten)]
+    unread: Unread,
+}
+
+/// The memory of one compute unit, which also has one core.
+pub const UNIT_BYTES: f64 = (4_u64 << 30) as f64;
+
+/// The range within which Neon scales an endpoint. Earlier versions took any value.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct ComputeUnits {
+    autoscaling_limit_min_cu: Value,
+    autoscaling_limit_max_cu: Value,
+}
+
+impl ComputeUnits {
+    /// The size that these ask for, as far as `project` allows it. A project that is being made is
+    /// `None`, and does as the first one.
+    pub fn size(&self, account: &Account, project: Option<&str>) -> Size {
+        let Account { catalog, warnings, .. } = account;
+        let [least, most] =
+            [&self.autoscaling_limit_min_cu, &self.autoscaling_limit_max_cu].map(Value::as_f64);
+        if least.or(most).is_none() {
+            return Size::default();
+        }
+        if !catalog.clients_of(project.unwrap_or(DEFAULT_PROJECT)).uses_compute_units {
+            warnings
+                .add("compute units have no effect without 'varve project set --compute-units'");
+            return Size::default();
+        }
+        if least.is_some() && least != most {
+            warnings.add("Varve does not scale an endpoint: its size is autoscaling_limit_max_cu");
+        }
+        let Some(units) = most.map(|units| units.clamp(0.25, 1000.0)) else {
+            return Size::default();
+        };
+
+        let wanted = Size {
+            memory_bytes: Some((units * UNIT_BYTES) as u64),
+            cpu_millicores: Some((units * 1e3) as u64),
+        };
+        let of_nodes =
+            Size { memory_bytes: options::memory_max(&account.state), cpu_millicores: None };
+        let ceiling = project.map(|name| catalog.system(name).limits.ceiling()).unwrap_or_default();
+        let size = wanted.within(ceiling).within(of_nodes);
+        if size != wanted {
+            warnings.add(format!(
+                "the project's limits or the nodes allow less than {units} compute units"
+            ));
+        }
+        size
+    }
 }
 
 /// A time without work as the catalog has it. The API says -1 for never, and 0 for the default.
@@ -65,18 +128,20 @@ pub fn sleep_seconds(given: i64) -> Result<Option<u64>, ApiError> {
     check_seconds(seconds).map(|()| seconds)
 }
 
-fn libraries(given: Option<&Libraries>) -> Option<(String, String)> {
+fn libraries(given: Option<&Libraries>, warnings: &Warnings) -> Option<(String, String)> {
+    warnings.add_unread(&given?.unread);
     Some(("shared_preload_libraries".into(), given?.enabled_libraries.as_ref()?.join(",")))
 }
 
 impl EndpointSettings {
     /// What Postgres is to get.
-    pub fn for_postgres(&self) -> Result<PgSettings, ApiError> {
+    pub fn for_postgres(&self, warnings: &Warnings) -> Result<PgSettings, ApiError> {
+        warnings.add_unread(&self.unread);
         if !self.pgbouncer_settings.is_empty() {
             return Err(unsupported("settings for PgBouncer"));
         }
         let mut settings = self.pg_settings.clone();
-        settings.extend(libraries(self.preload_libraries.as_ref()));
+        settings.extend(libraries(self.preload_libraries.as_ref(), warnings));
         Ok(settings)
     }
 }
@@ -86,7 +151,9 @@ impl ProjectSettings {
     pub fn translate(
         &self,
         defaults: &EndpointSettings,
+        warnings: &Warnings,
     ) -> Result<(Limits, ClientRules, PgSettings), ApiError> {
+        warnings.add_unread(&self.unread);
         let has_quota = |(name, value): (&String, &u64)| *value > 0 && name != "logical_size_bytes";
         let is_partial = self.allowed_ips.as_ref().is_some_and(|own| own.protected_branches_only);
         for (is_wanted, what) in [
@@ -112,8 +179,8 @@ impl ProjectSettings {
             sleep_after_seconds: sleep.map(|seconds| seconds.unwrap_or(usual)),
         };
 
-        let mut settings = defaults.for_postgres()?;
-        settings.extend(libraries(self.preload_libraries.as_ref()));
+        let mut settings = defaults.for_postgres(warnings)?;
+        settings.extend(libraries(self.preload_libraries.as_ref(), warnings));
         // A lower level would lose the slots.
         if self.enable_logical_replication == Some(true) {
             settings.insert("wal_level".into(), "logical".into());
@@ -122,16 +189,10 @@ impl ProjectSettings {
     }
 }
 
-/// Sets Postgres's settings for the project, or for one `branch`. Endpoints take them at their next
-/// start.
-pub async fn apply(
-    scope: &InProject,
-    branch: Option<&str>,
-    settings: PgSettings,
-) -> Result<(), ApiError> {
+/// Sets Postgres's settings for the project. Endpoints take them at their next start.
+pub async fn apply(scope: &InProject, settings: PgSettings) -> Result<(), ApiError> {
     for (name, value) in settings {
-        scope.require_cluster()?;
-        let change = SetConfig { name, value: Some(value), branch: branch.map(String::from) };
+        let change = SetConfig { name, value: Some(value), ..SetConfig::default() };
         config::set(&scope.state, &scope.project, &change).await?;
     }
     Ok(())

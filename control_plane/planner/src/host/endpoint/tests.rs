@@ -94,7 +94,7 @@ fn a_replica_that_starts_wakes_a_primary_that_has_not_run_yet() {
     let mut host =
         Host::new(Found::Asleep, |branch| branch.replica_placement.node_id = Some(NodeId(1)));
     assert_eq!(host.step(Event::Suspended), Some(Effect::AwaitClient));
-    let replica = EndpointKind::Replica.process_id("shop:main");
+    let replica = EndpointKind::FIRST_REPLICA.process_id("shop:main");
     host.view.own_mut().endpoints.insert(replica, EndpointReport::default());
     assert_eq!(host.step(Event::Tick), Some(Effect::Start));
     assert!(host.state.report().is_waking);

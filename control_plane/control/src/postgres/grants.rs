@@ -1,0 +1,187 @@
+//! Rights that an owner needs, and that only a superuser could give with one statement.
+//!
+//! `pg_read_all_data` would show password hashes and user mappings. So two roles of Varve's stand
+//! for reading and for writing all tables. They have ordinary privileges on what the project's
+//! roles own, and default privileges on what those will make. Row security holds for them.
+//!
+//! # Crash story
+//! Each database gets its privileges in a transaction of its own, and repeating that is harmless.
+
+use catalog::branch::Branch;
+use catalog::settings;
+use node::shared::state::SharedState;
+use serde::{Deserialize, Serialize};
+use wire::http::{ApiError, ErrorCode};
+
+use super::tasks::{self, quoted, sql, sql_in};
+
+/// The two roles.
+pub const GROUPS: [&str; 2] = ["varve_read_all_tables", "varve_write_all_tables"];
+
+/// `{is_ours}` says of a role `r` that a key for the project may act for it. `{maker}` is the role
+/// that gets default privileges everywhere, because it makes databases from `template1`.
+const PRIVILEGES: &str = "DO $$DECLARE
+    ours oid[] := ARRAY(SELECT oid FROM pg_roles r WHERE {is_ours});
+    own_database oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
+    readers regrole := 'varve_read_all_tables';
+    writers regrole := 'varve_write_all_tables';
+    one record;
+BEGIN
+    IF own_database = ANY (ours) OR current_database() = 'template1' THEN
+        ours := ours || 'pg_database_owner'::regrole::oid;
+    END IF;
+    IF own_database = ANY (ours) AND current_database() <> 'template1' THEN
+        EXECUTE format('GRANT CREATE ON DATABASE %I TO %s', current_database(), writers);
+    END IF;
+    FOR one IN SELECT oid::regnamespace AS name FROM pg_namespace
+        WHERE nspowner = ANY (ours) AND nspname !~ '^(pg_|information_schema$)'
+    LOOP EXECUTE format('GRANT USAGE ON SCHEMA %1$s TO %2$s; GRANT CREATE ON SCHEMA %1$s TO %3$s',
+        one.name, readers, writers);
+    END LOOP;
+    FOR one IN SELECT oid::regclass AS name, relkind FROM pg_class c
+        WHERE relowner = ANY (ours) AND oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
+            AND relpersistence <> 't'
+            AND NOT EXISTS (SELECT FROM aclexplode(relacl) WHERE grantee IN (readers, writers))
+            AND NOT EXISTS (SELECT FROM pg_depend
+                WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+    LOOP EXECUTE format('GRANT SELECT ON %1$s TO %2$s; GRANT %4$s ON %1$s TO %3$s',
+        one.name, readers, writers,
+        CASE one.relkind WHEN 'S' THEN 'USAGE, UPDATE' ELSE 'INSERT, UPDATE, DELETE' END);
+    END LOOP;
+    FOR one IN SELECT oid::regrole AS name FROM pg_roles r
+        WHERE oid = ANY (ours) AND rolname !~ '^(pg_|varve_(compute|read_all|write_all))'
+            AND ({maker} OR current_database() <> 'template1' AND (oid = own_database
+                OR oid IN (SELECT member FROM pg_auth_members WHERE roleid = writers)
+                OR oid IN (SELECT nspowner FROM pg_namespace UNION SELECT relowner FROM pg_class)))
+    LOOP EXECUTE format('%1$s GRANT USAGE ON SCHEMAS TO %2$s; %1$s GRANT CREATE ON SCHEMAS TO %3$s;
+        %1$s GRANT SELECT ON TABLES TO %2$s; %1$s GRANT INSERT, UPDATE, DELETE ON TABLES TO %3$s;
+        %1$s GRANT SELECT ON SEQUENCES TO %2$s; %1$s GRANT USAGE, UPDATE ON SEQUENCES TO %3$s',
+        format('ALTER DEFAULT PRIVILEGES FOR ROLE %s', one.name), readers, writers);
+    END LOOP;
+END$$";
+
+/// Makes the two roles, with `{maker}` as their administrator.
+const MAKE_GROUPS: &str = "DO $$DECLARE owner regrole; BEGIN
+    PERFORM pg_advisory_xact_lock('pg_authid'::regclass::int, 0);
+    IF to_regrole('varve_read_all_tables') IS NULL THEN CREATE ROLE varve_read_all_tables; END IF;
+    IF to_regrole('varve_write_all_tables') IS NULL THEN
+        CREATE ROLE varve_write_all_tables IN ROLE varve_read_all_tables;
+        FOR owner IN SELECT oid FROM pg_roles r WHERE {maker} LOOP
+            EXECUTE format('GRANT varve_read_all_tables, varve_write_all_tables TO %s
+                WITH ADMIN OPTION', owner);
+        END LOOP;
+    END IF;
+END$$";
+
+/// Takes away the default privileges of the role `{role}` for those two.
+const FORGET: &str = "DO $$DECLARE one record; BEGIN
+    FOR one IN SELECT r.oid::regrole AS name, g.oid::regrole AS other, kind
+        FROM pg_roles r, pg_roles g, unnest('{SCHEMAS,TABLES,SEQUENCES}'::text[]) kind
+        WHERE {role} AND g.rolname IN ('varve_read_all_tables', 'varve_write_all_tables')
+    LOOP EXECUTE format('ALTER DEFAULT PRIVILEGES FOR ROLE %s REVOKE ALL ON %s FROM %s',
+        one.name, one.kind, one.other);
+    END LOOP;
+END$$";
+
+/// What a role may do with all tables of all databases, the future ones included.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TableAccess {
+    /// Only what SQL has granted to it.
+    None,
+    /// Read them.
+    Read,
+    /// Also change their rows, and make schemas and tables.
+    Write,
+}
+
+/// A condition of SQL: the role `r` has this name.
+fn is_named(name: &str) -> String {
+    format!("encode(namesend(r.rolname), 'hex') = '{}'", hex::encode(name))
+}
+
+/// The statements that give a role this access, once [`spread`] has followed them.
+pub fn granting(owner: &str, role: &str, access: TableAccess) -> Result<String, ApiError> {
+    let [readers, writers] = GROUPS;
+    let role = quoted(role)?;
+    let change = match access {
+        TableAccess::None => format!("REVOKE {readers}, {writers} FROM {role}"),
+        TableAccess::Read => format!("REVOKE {writers} FROM {role}; GRANT {readers} TO {role}"),
+        TableAccess::Write => format!("GRANT {writers} TO {role}"),
+    };
+    Ok(format!("{}; {change}", MAKE_GROUPS.replace("{maker}", &is_named(owner))))
+}
+
+/// Gives the two roles their privileges in all databases, if they exist.
+pub async fn spread(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
+    let [readers, writers] = GROUPS;
+    let both = format!("SELECT 1 FROM pg_roles WHERE rolname IN ('{readers}', '{writers}')");
+    if tasks::run(state, branch, &sql([both])).await?.len() < GROUPS.len() {
+        return Ok(());
+    }
+
+    let catalog = state.catalog.get().await?;
+    let owner = catalog.owner_of(branch.project());
+    let maker = is_named(owner);
+    let is_ours = match catalog.has_superuser(branch.project()) {
+        true => "true".into(),
+        false => format!("{maker} OR NOT {}", compute_ctl::exceeds_owner(owner)),
+    };
+    let privileges = PRIVILEGES.replace("{is_ours}", &is_ours).replace("{maker}", &maker);
+    in_each(state, branch, tasks::open_databases(state, branch, None).await?, &privileges).await
+}
+
+/// Removes what [`spread`] has left that would keep a role from being dropped, unless something
+/// else does so too.
+pub async fn forget(state: &SharedState, branch: &Branch, role: &str) -> Result<(), ApiError> {
+    let role = is_named(role);
+    let query = format!(
+        "WITH own AS (SELECT dbid, classid FROM pg_shdepend, pg_roles r
+             WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid AND {role})
+         SELECT encode(namesend(datname), 'hex') FROM pg_database
+         WHERE oid IN (SELECT dbid FROM own)
+             AND 'pg_default_acl'::regclass = ALL (SELECT classid FROM own)"
+    );
+    let rows = tasks::run(state, branch, &sql([query])).await?;
+    let databases = rows.iter().flatten().flatten().map(|name| tasks::name_in(name)).collect();
+    in_each(state, branch, databases, &FORGET.replace("{role}", &role)).await
+}
+
+async fn in_each(
+    state: &SharedState,
+    branch: &Branch,
+    databases: Vec<String>,
+    statement: &str,
+) -> Result<(), ApiError> {
+    // Two changes of one object's privileges at a time would fail.
+    let _turn = state.process_lock(&format!("granting {}", branch.name)).lock_owned().await;
+    for database in databases {
+        match tasks::run(state, branch, &sql_in(&database, [statement.into()])).await {
+            Err(error) if error.code != ErrorCode::DatabaseNotFound => {
+                return Err(ApiError {
+                    message: format!("in the database '{database}': {error}"),
+                    ..error
+                });
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The statement that lets a role give a setting to databases, roles and functions.
+pub fn allowing(role: &str, setting: &str) -> Result<String, ApiError> {
+    let invalid = |message| ApiError::bad_request(ErrorCode::SettingInvalid, message);
+    settings::change(&mut settings::Settings::new(), setting, Some("")).map_err(invalid)?;
+    if !setting.contains('.') {
+        return Err(invalid(format!(
+            "'{setting}' is not an application's setting, such as app.tenant"
+        )));
+    }
+    let parts: Result<Vec<_>, _> = setting.trim().split('.').map(quoted).collect();
+    Ok(format!(
+        "GRANT SET ON PARAMETER {} TO {} WITH GRANT OPTION",
+        parts?.join("."),
+        quoted(role)?
+    ))
+}

@@ -1,0 +1,85 @@
+//! `varve endpoint clients`
+
+use clap::Args;
+use control::postgres::clients::ClientFilter;
+use wire::proxy::Client;
+
+use crate::cli::database_role::printable;
+use crate::cli::replica::Which;
+use crate::cli::{
+    Options, Session, confirm, duration, path_among, print, print_json, print_table, word,
+};
+
+/// Options of `varve endpoint clients`.
+#[derive(Args)]
+pub struct Clients {
+    /// The branch; --branch BRANCH says the same.
+    #[arg(default_value = "main")]
+    branch: String,
+    #[command(flatten)]
+    which: Which,
+    /// Only the clients with these ids.
+    #[arg(long, value_name = "ID,...", value_delimiter = ',')]
+    id: Vec<u32>,
+    /// Only those of this role.
+    #[arg(long, value_name = "NAME")]
+    role: Option<String>,
+    /// Only those in this database.
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
+    /// Only those with this application_name.
+    #[arg(long, value_name = "NAME")]
+    application: Option<String>,
+    /// Disconnect them, and roll their open transactions back.
+    #[arg(long)]
+    end: bool,
+    /// With --end: all clients.
+    #[arg(long, requires = "end")]
+    all: bool,
+}
+
+impl Clients {
+    /// Lists or ends the clients.
+    pub fn run(self, session: &Session, options: &Options) -> anyhow::Result<()> {
+        let Clients { branch, which, id, role, database, application, end, all } = self;
+        let ids = (!id.is_empty()).then(|| id.into_iter().collect());
+        let filter = ClientFilter { ids, role, database, application, all };
+        let path = path_among("endpoints", &options.branch(&branch))?;
+        let query = which.kind().query();
+        let mut clients: Vec<Client> = if end {
+            anyhow::ensure!(
+                filter != ClientFilter::default(),
+                "--end needs --id, --role, --database, --application or --all"
+            );
+            confirm::ask(options, || {
+                Ok(all.then(|| format!("This disconnects the clients of '{branch}'.")))
+            })?;
+            session.wait(session.api.post(&format!("{path}/clients/end?{query}"), &filter))?
+        } else {
+            session.wait(session.api.get(&format!("{path}/clients?{query}"), &[]))?
+        };
+        clients.retain(|client| filter.matches(client));
+        if options.json {
+            return print_json(&clients);
+        }
+        if end {
+            return print(format_args!("Clients that were disconnected: {}.", clients.len()));
+        }
+
+        let rows = clients.into_iter().map(|client| {
+            vec![
+                client.id.to_string(),
+                word(client.kind),
+                printable(&client.role),
+                printable(&client.database),
+                client.address.unwrap_or_default(),
+                duration::in_words(client.seconds),
+                client.state,
+                printable(&client.application),
+            ]
+        });
+        let header =
+            ["ID", "KIND", "ROLE", "DATABASE", "ADDRESS", "CONNECTED", "STATE", "APPLICATION"];
+        print_table(&header, &Vec::from_iter(rows))
+    }
+}

@@ -1,0 +1,85 @@
+//! What a project's owner may do without being a superuser, and what it still may not.
+
+use harness::{Cluster, Way, eventually, postgres_tool};
+use serde_json::json;
+
+fn way(cluster: &Cluster, options: &[&str]) -> Way {
+    Way(cluster.varve(&[&["connection-string", "shop:main"], options].concat()))
+}
+
+#[test]
+fn an_owner_administers_and_gets_no_secret() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&[
+        "project",
+        "create",
+        "shop",
+        "--extensions",
+        "pg_stat_statements,postgres_fdw",
+    ]);
+    let owner = cluster.way("shop:main");
+    owner.sql(
+        "CHECKPOINT; SELECT pg_stat_reset(); SET session_replication_role = replica;
+         CREATE EXTENSION pg_stat_statements; SELECT pg_stat_statements_reset();
+         CREATE EXTENSION postgres_fdw; CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw;
+         CREATE USER MAPPING FOR owner SERVER far OPTIONS (password 'hush');
+         CREATE TABLE early AS SELECT 1 n; CREATE TABLE guarded AS SELECT 1 n;
+         ALTER TABLE guarded ENABLE ROW LEVEL SECURITY",
+    );
+    if owner.sql("SELECT rolcreaterole FROM pg_roles WHERE rolname = user") == "t" {
+        owner.sql("CREATE ROLE made; CREATE SCHEMA AUTHORIZATION made CREATE TABLE t ()");
+    }
+
+    let api = cluster.api("/v1/projects/shop/branches/main", &["team", "--project", "shop"]);
+    api.call("POST /roles", json!({ "name": "reader", "access": "read" }));
+    api.call("POST /roles", json!({ "name": "writer", "access": "write" }));
+    let [reader, writer] = ["reader", "writer"].map(|role| way(&cluster, &["--role", role]));
+    owner.sql("GRANT pg_monitor TO reader; CREATE SCHEMA late CREATE TABLE t (n serial)");
+    writer.sql("INSERT INTO late.t DEFAULT VALUES; CREATE TABLE theirs AS TABLE early");
+    assert_eq!(reader.sql("SELECT count(*) FROM early, late.t, theirs"), "1");
+    assert_eq!(writer.sql("SELECT count(*) FROM guarded"), "0");
+    assert!(reader.psql("DELETE FROM early").unwrap_err().contains("permission denied"));
+    for role in [&owner, &reader, &writer] {
+        for secret in ["TABLE pg_authid", "TABLE pg_user_mapping", "SET ROLE varve_compute_reader"]
+        {
+            assert!(role.psql(secret).unwrap_err().contains("permission denied"), "{secret}");
+        }
+    }
+    let counted = owner.sql("SELECT query FROM pg_stat_statements");
+    assert!(counted.contains("guarded") && !counted.contains("hush") && !counted.contains("SCRAM"));
+
+    let dump = tempfile::NamedTempFile::new().unwrap();
+    let dump = dump.path().to_str().unwrap();
+    cluster.varve(&["top", "shop:main"]);
+    owner.sql("CREATE DATABASE again");
+    postgres_tool("pg_dump", &["-Fc", "-f", dump, &owner.plain().0]);
+    postgres_tool(
+        "pg_restore",
+        &["-1", "-d", &way(&cluster, &["--database", "again"]).plain().0, dump],
+    );
+    owner.sql("ALTER DATABASE again IS_TEMPLATE true; DROP TABLE theirs");
+    api.call("DELETE /databases/again", json!(null));
+    api.call("DELETE /roles/writer", json!(null));
+
+    let allow = |name| api.send("PUT /roles/owner", json!({ "allow_settings": [name] })).unwrap().0;
+    assert_eq!(["app.x", "plperl.on_init", "log_statement"].map(allow), [200, 403, 403]);
+    owner.sql("ALTER DATABASE postgres SET app.x = 'y'");
+    for (drop, expected) in [(false, "t"), (true, "")] {
+        api.call("POST /databases/postgres/publish", json!({ "name": "feed", "drop": drop }));
+        assert_eq!(owner.sql("SELECT puballtables FROM pg_publication"), expected);
+    }
+    owner.sql(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+         WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename IS NOT NULL",
+    );
+
+    // As in a project that an earlier version has made.
+    let undo = "REVOKE pg_checkpoint FROM owner; DELETE FROM pg_shdescription WHERE classoid = 1;
+        REVOKE ALL ON FOREIGN DATA WRAPPER postgres_fdw FROM pg_database_owner";
+    cluster.varve(&["psql", "shop:main", "-U", "varve_compute", "-c", undo]);
+    assert!(owner.psql("CHECKPOINT").is_err());
+    cluster.varve(&["endpoint", "restart", "shop:main"]);
+    eventually("it has its rights", || {
+        owner.psql("CHECKPOINT; CREATE SERVER s FOREIGN DATA WRAPPER postgres_fdw").is_ok()
+    });
+}

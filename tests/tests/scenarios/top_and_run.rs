@@ -1,0 +1,87 @@
+//! `varve top` and `varve run`, in a new project without any set-up.
+
+use std::process::Stdio;
+
+use harness::{Cluster, eventually, tool_with_tls};
+use serde_json::json;
+
+#[test]
+fn top_shows_costs_across_a_sleep_and_who_blocks_whom() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop", "--sleep-after", "3s"]);
+    let api = cluster.api("/v1/projects/shop/endpoints", &["team", "--project", "shop"]);
+    let way = cluster.way("shop:main");
+    way.sql(
+        "CREATE TABLE t AS SELECT generate_series(1, 5000); DELETE FROM t; SELECT pg_sleep(1) é",
+    );
+    eventually("short wakes have vacuumed", || {
+        cluster.await_sleep("shop:main");
+        way.sql("SELECT autovacuum_count FROM pg_stat_user_tables") != "0"
+    });
+    assert!(api.get("/main/top")["statements"].to_string().contains("SELECT pg_sleep($1) é"));
+    cluster.varve(&["branch", "create", "shop:dev"]);
+    cluster.varve(&["endpoint", "start", "shop:dev", "--replica"]);
+    for path in ["/dev/top?replica=true", "/dev/top"] {
+        let top = api.get(path);
+        assert_eq!([&top["statements"], &top["warning"]], [&json!([]), &json!(null)]);
+    }
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| way.psql("BEGIN; LOCK t; SELECT pg_sleep(90)").unwrap_err());
+        eventually("it has the lock", || cluster.varve(&["top", "shop:main"]).contains("PgSleep"));
+        scope.spawn(|| way.sql("TABLE t"));
+        eventually("it blocks", || {
+            cluster.varve(&["top", "shop:main"]).contains("blocks 1 session")
+        });
+        let top = api.get("/main/top");
+        let waiter =
+            top["running"].as_array().unwrap().iter().find(|one| one["query"] == "TABLE t");
+        api.call("POST /main/clients/end", json!({ "ids": waiter.unwrap()["blocked_by"] }));
+    });
+    assert_eq!(cluster.json(&["top", "shop:main", "--reset"])["statements"], json!([]));
+}
+
+#[test]
+fn a_command_gets_a_branch_that_goes_however_it_ends() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    cluster.sql(
+        "shop:main",
+        "CREATE TABLE migrations (id serial PRIMARY KEY); INSERT INTO migrations DEFAULT VALUES;
+         CREATE TABLE buyer (id int PRIMARY KEY) PARTITION BY LIST (id);
+         CREATE TABLE buyers PARTITION OF buyer DEFAULT; INSERT INTO buyer VALUES (1);
+         CREATE TABLE sale (id int REFERENCES buyer); INSERT INTO sale VALUES (1)",
+    );
+    let psql = tool_with_tls("psql").get_program().to_str().unwrap().to_owned();
+    let command = |options: &[&str], script: &str| {
+        cluster.command(
+            &[&["run", "--project", "shop"], options, &["--", "sh", "-c", script, &psql]].concat(),
+        )
+    };
+    let run = |options: &[&str], script: &str| {
+        let output = command(options, script).output().unwrap();
+        (
+            output.status.code().unwrap(),
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+        )
+    };
+    let has_branch = || cluster.varve(&["branch", "list", "--project", "shop"]).contains("run-");
+
+    let script = r#"$0 -XAtqc 'INSERT INTO migrations DEFAULT VALUES RETURNING id > 1'
+        $0 -XAt "$DATABASE_URL" -c 'SELECT count(*) FROM sale' -c 'TABLE buyer'; exit 7"#;
+    assert_eq!(
+        run(&["--schema-only", "--keep-rows", "migrations,public.buyer"], script),
+        (7, "t\n0\n1\n".into())
+    );
+    assert!(run(&["--schema-only", "--keep-rows", "sale"], "").1.contains("keep the rows of both"));
+    assert!(run(&["--schema-only", "--keep-rows", "sael"], "").1.contains("has a table 'sael'"));
+    let (code, said) =
+        run(&["--schema-only"], "$0 -Xc 'INSERT INTO sale VALUES (1)'; kill $PPID; exec sleep 99");
+    assert!(code == 143 && said.contains("violates foreign key") && !has_branch(), "{code} {said}");
+
+    let outlasting = "sleep 12; $0 -XAtc 'TABLE sale' && kill -9 $PPID";
+    let output =
+        command(&["--expires", "10s"], outlasting).stderr(Stdio::inherit()).output().unwrap();
+    assert!(output.stdout == b"1\n" && has_branch());
+    eventually("the branch expires", || !has_branch());
+}
