@@ -90,6 +90,8 @@ enum Task {
         /// Only the tests with one of these words in their names.
         names: Vec<String>,
     },
+    /// Run Django, SQLAlchemy, PostGIS and pgvector as a project's owner; needs micromamba.
+    Frameworks,
     /// Run Neon's own clients against a new cluster; needs Node.js and a psql with TLS.
     Neon {
         /// Only these: `python`, `node`, `neonctl5`, `neonctl2`.
@@ -182,6 +184,7 @@ fn main() -> ExitCode {
         Task::Kubernetes => install("vendor/kubernetes/install", &[])
             .and_then(|programs| run_release("kubernetes", &[programs])),
         Task::Long { names } => suite::long(&names),
+        Task::Frameworks => suite::build().and_then(|()| run("tests/frameworks/run", &[])),
         Task::Neon { clients } => try_neon_clients(&clients),
     };
     outcome.map_or_else(

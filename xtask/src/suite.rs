@@ -35,8 +35,8 @@ fn lint_and_build() -> anyhow::Result<()> {
 
     run("tsc", &["--project", "control_plane/control/console/jsconfig.json"])?;
     run("node", &["--check", "tests/neon/node_clients.mjs"])?;
-    run("ruff", &["check", "--no-cache", "tests/neon"])?;
-    run("ruff", &["format", "--no-cache", "--check", "tests/neon"])?;
+    run("ruff", &["check", "--no-cache", "tests/neon", "tests/frameworks"])?;
+    run("ruff", &["format", "--no-cache", "--check", "tests/neon", "tests/frameworks"])?;
     run("cargo", &["fmt", "--all", "--check"])?;
     build()
 }
