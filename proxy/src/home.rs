@@ -127,7 +127,7 @@ pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), 
         if let LoginAnswer { verifier: Some(verifier), pooler: Some(socket), .. } =
             pool.look_up().await?
         {
-            pool.await_room().await;
+            pool.await_room().await?;
             lane.kind = ClientKind::Pooled;
             address = PostgresAddress::Unix(socket.into());
             pooled = Some((pool, verifier.into()));
@@ -149,7 +149,7 @@ pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), 
     } else if login.is_optional || pooled.is_some() || startup.is_replication() {
         attempt().await?
     } else {
-        endpoint.queue.admit(&lane, attempt).await?
+        endpoint.queue.admit(&lane, attempt, || endpoint.lease.has_room()).await?
     };
 
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

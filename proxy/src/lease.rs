@@ -77,6 +77,11 @@ impl Lease {
         None
     }
 
+    /// Whether its Postgres has a free connection. In doubt a login will tell.
+    pub async fn has_room(&self) -> bool {
+        self.compute.get("/v1/room").await.unwrap_or(true)
+    }
+
     /// Succeeds if the compute runs.
     pub async fn check_running(&self) -> Result<(), Refusal> {
         self.compute.post::<bool>("/v1/lease", &LeaseRequest { asks_quorum: false }).await.map(drop)

@@ -36,12 +36,14 @@ pub struct Pool {
     verifier: Mutex<(Option<String>, Instant)>,
     checking: tokio::sync::Mutex<()>,
     answered_at: Mutex<Option<Instant>>,
+    /// Each client holds a clone of this while it is in a transaction.
+    pub in_use: Arc<()>,
 }
 
 impl Pool {
     /// Before the first login.
     pub fn new(lane: Lane, lease: Arc<Lease>, queue: Arc<Queue>) -> Pool {
-        let (checking, answered_at) = Default::default();
+        let (checking, answered_at, in_use) = Default::default();
         Pool {
             lane,
             lease,
@@ -49,6 +51,7 @@ impl Pool {
             verifier: Mutex::new((None, Instant::now())),
             checking,
             answered_at,
+            in_use,
         }
     }
 
@@ -86,20 +89,19 @@ impl Pool {
                            may no longer log in";
             return Err(Refusal::new("57P01", message).with_hint("The statement was not run"));
         }
-        self.await_room().await;
-        Ok(())
+        self.await_room().await
     }
 
-    /// Waits until the pool has a session or can get one. If that takes too long, PgBouncer
-    /// decides: the pool may have sessions that are all in long statements.
-    pub async fn await_room(&self) {
+    /// Waits until the pool has a session or can get one. PgBouncer must not try before: it would
+    /// remember the failure, and refuse its next client too.
+    pub async fn await_room(&self) -> Result<(), Refusal> {
         let attempt = || async {
-            if self.has_session() || self.lease.compute.get("/v1/room").await.unwrap_or(true) {
+            if self.has_session() || self.lease.has_room().await {
                 return Ok(());
             }
             Err(Refusal::new(TOO_MANY, "the endpoint has no free connection"))
         };
-        let _ = self.queue.admit(&self.lane, attempt).await;
+        self.queue.admit(&self.lane, attempt, || async { false }).await
     }
 
     /// Notes `bytes` that the pooler has sent to a client.
@@ -121,6 +123,9 @@ impl Pool {
 
     /// Whether the pooler cannot have closed the last session that has answered.
     fn has_session(&self) -> bool {
+        if Arc::strong_count(&self.in_use) > 1 {
+            return true;
+        }
         let Some(at) = *self.answered_at.lock() else { return false };
         let was_asked = self.queue.demanded_at().is_some_and(|asked| asked + CHECK_INTERVAL > at);
         at.elapsed() < if was_asked { BUSY_TIME } else { POOLER_IDLE_TIME / 2 }

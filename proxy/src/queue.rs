@@ -81,10 +81,17 @@ impl Queue {
         self.refused_at.lock().is_some_and(|at| at.elapsed() < REPORT_TIME)
     }
 
-    /// Repeats `attempt` while it fails with [`TOO_MANY`], for up to [`WAIT_MAX`].
-    pub async fn admit<T, F>(&self, lane: &Lane, attempt: impl Fn() -> F) -> Result<T, Refusal>
+    /// Repeats `attempt` while it fails with [`TOO_MANY`], for up to [`WAIT_MAX`]. While the
+    /// endpoint `has_room`, the limit is the role's or the database's, and no pool has to give way.
+    pub async fn admit<T, F, R>(
+        &self,
+        lane: &Lane,
+        attempt: impl Fn() -> F,
+        has_room: impl Fn() -> R,
+    ) -> Result<T, Refusal>
     where
         F: Future<Output = Result<T, Refusal>>,
+        R: Future<Output = bool>,
     {
         let line = match self.line_of(lane) {
             Some(line) => line,
@@ -110,9 +117,11 @@ impl Queue {
             if turn.is_err() || Instant::now() >= deadline {
                 break;
             }
-            *self.demanded_at.lock() = Some(Instant::now());
-            // Ignore a full channel: the next attempt asks again.
-            let _ = self.demands.try_send(self.endpoint.clone());
+            if !has_room().await {
+                *self.demanded_at.lock() = Some(Instant::now());
+                // Ignore a full channel: the next attempt asks again.
+                let _ = self.demands.try_send(self.endpoint.clone());
+            }
             let _ = timeout(RETRY_INTERVAL, freed).await;
             sleep(EXIT_TIME).await;
         }
@@ -151,7 +160,10 @@ mod tests {
                     .map(|one| one.forget())
                     .map_err(|_| Refusal::new(TOO_MANY, "full"))
             };
-            (queue.admit(&lane, attempt).await.is_ok(), start.elapsed().as_secs())
+            (
+                queue.admit(&lane, attempt, || async { false }).await.is_ok(),
+                start.elapsed().as_secs(),
+            )
         };
         let pool = async {
             assert_eq!(demanded.recv().await.unwrap(), "ep-1");

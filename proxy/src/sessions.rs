@@ -49,6 +49,8 @@ struct Peer {
     began_at: Instant,
     /// Whether it is between two transactions.
     is_idle: AtomicBool,
+    /// See [`Pool::in_use`].
+    pool_use: Mutex<Option<Arc<()>>>,
     /// Cancelled to end this session, and when the endpoint's are ended.
     closed: CancellationToken,
 }
@@ -181,8 +183,13 @@ impl Sessions {
         described: Client,
     ) -> Result<Session, Refusal> {
         let closed = endpoint.closed.child_token();
-        let peer =
-            Arc::new(Peer { described, began_at: Instant::now(), is_idle: true.into(), closed });
+        let peer = Arc::new(Peer {
+            described,
+            began_at: Instant::now(),
+            is_idle: true.into(),
+            pool_use: Mutex::default(),
+            closed,
+        });
         endpoint.clients.lock().insert(cancel_key, peer.clone());
         self.cancel_keys.lock().insert(cancel_key, address);
         let session = Session {
@@ -286,11 +293,17 @@ impl Observer for Session {
             Some((pool, verifier)) if begins && !pool.is_ready_for(verifier) => {
                 let pool = pool.clone();
                 let verifier = verifier.clone();
+                let peer = self.peer.clone();
                 let lease = self.endpoint.lease.clone();
                 Some(Box::pin(async move {
                     pool.await_ready_for(&verifier).await?;
+                    *peer.pool_use.lock() = Some(pool.in_use.clone());
                     OptionFuture::from(lease.check(now)).await.unwrap_or(Ok(()))
                 }))
+            }
+            Some((pool, _)) if begins => {
+                *self.peer.pool_use.lock() = Some(pool.in_use.clone());
+                self.endpoint.lease.check(now)
             }
             _ => self.endpoint.lease.check(now),
         }
@@ -300,6 +313,9 @@ impl Observer for Session {
         self.peer.is_idle.store(bytes.ends_with(IDLE), Ordering::Relaxed);
         if let Some((pool, _)) = &self.pooled {
             pool.note_answer(bytes);
+            if bytes.ends_with(IDLE) {
+                self.peer.pool_use.lock().take();
+            }
         }
         self.note_use();
     }

@@ -384,6 +384,10 @@ impl<'a> Launch<'a> {
                 Some(list) => format!("{list},{STATEMENTS}"),
                 None => STATEMENTS.into(),
             });
+        }
+        if self.config.project.is_some()
+            && libraries.as_ref().is_some_and(|list| list.contains(STATEMENTS))
+        {
             // Utility statements keep their constants, and so would show passwords.
             let utility = format!("{STATEMENTS}.track_utility");
             line.extend((!effective.contains_key(&utility)).then(|| format!("{utility}=off")));

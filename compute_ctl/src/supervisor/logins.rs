@@ -90,7 +90,12 @@ impl Logins {
                 return Err(ApiError::new(StatusCode::FORBIDDEN, ErrorCode::LoginRefused, message));
             }
         }
-        match self.pooler.lock().await.admit(postgres, &role, oid, verifier).await {
+        let admitting = async {
+            let mut pooler = self.pooler.lock().await;
+            pooler.note_use(postgres, database.as_deref().unwrap_or_default()).await?;
+            pooler.admit(postgres, &role, oid, verifier).await
+        };
+        match admitting.await {
             Ok(socket) => {
                 problems.clear(ProblemCode::PoolerFailed, "");
                 answer.pooler = socket;

@@ -27,11 +27,17 @@ const IN_ALL_DATABASES: &str = "DO $$DECLARE owner regrole; BEGIN
             TO %s WITH ADMIN OPTION', owner);
         EXECUTE format('GRANT SET ON PARAMETER session_replication_role, deadlock_timeout,
             track_io_timing, track_functions, log_lock_waits TO %s WITH GRANT OPTION', owner);
+        IF current_setting('server_version_num')::int >= 160000 THEN
+            EXECUTE format('ALTER ROLE %s CREATEROLE', owner);
+        END IF;
     END LOOP;
     IF to_regrole('{reader}') IS NULL THEN
         CREATE ROLE {reader} LOGIN REPLICATION IN ROLE pg_read_all_data, pg_read_all_stats;
     END IF;
     IF (SELECT rolreplication FROM pg_roles WHERE rolname = '{reader}') THEN
+        IF current_database() = 'postgres' THEN
+            GRANT CONNECT ON DATABASE postgres TO {reader};
+        END IF;
         ALTER ROLE {reader} SET log_statement = 'none';
         ALTER ROLE {reader} SET log_min_duration_statement = -1;
         ALTER ROLE {reader} SET pg_stat_statements.track = 'none';

@@ -47,6 +47,10 @@ pub struct Pooler {
     roles: BTreeMap<Vec<u8>, String>,
     /// The role that had each of those names when it came.
     oids: BTreeMap<Vec<u8>, String>,
+    /// When each database has last had a pooled client at work.
+    databases: BTreeMap<String, Instant>,
+    /// The sessions that it is closing.
+    closing: Option<PooledSessions>,
     failure: Option<(Instant, String)>,
 }
 
@@ -91,6 +95,7 @@ impl Pooler {
             {
                 anyhow::bail!("{why}");
             }
+            write(postgres, &dir, SETTINGS_FILE, settings(postgres, self).into()).await?;
             let started = start(postgres, &dir, &socket).await;
             self.failure = started.as_ref().err().map(|why| (Instant::now(), format!("{why:#}")));
             self.process = Some(started?);
@@ -104,9 +109,22 @@ impl Pooler {
         postgres: &Postgres,
         which: Option<PooledSessions>,
     ) -> anyhow::Result<()> {
+        self.closing = which;
+        self.reload(postgres).await
+    }
+
+    /// Notes a client of `database`. The databases that are in use divide the pooler's connections.
+    pub async fn note_use(&mut self, postgres: &Postgres, database: &str) -> anyhow::Result<()> {
+        let before = self.databases.len();
+        self.databases.retain(|_, at| at.elapsed() < POOLER_IDLE_TIME);
+        self.databases.insert(database.into(), Instant::now());
+        if self.databases.len() == before { Ok(()) } else { self.reload(postgres).await }
+    }
+
+    async fn reload(&mut self, postgres: &Postgres) -> anyhow::Result<()> {
         let Some(pid) = self.pid() else { return Ok(()) };
         let dir = postgres.config.local_dir.canonicalize()?.join("run");
-        write(postgres, &dir, SETTINGS_FILE, settings(postgres, which).into()).await?;
+        write(postgres, &dir, SETTINGS_FILE, settings(postgres, self).into()).await?;
         Ok(kill_process(pid, Signal::HUP)?)
     }
 
@@ -120,7 +138,6 @@ impl Pooler {
 async fn start(postgres: &Postgres, dir: &Path, socket: &Path) -> anyhow::Result<Child> {
     let Postgres { config, owner, .. } = postgres;
     let pgbouncer = config.pgbouncer.as_ref().context("there is no PgBouncer")?;
-    write(postgres, dir, SETTINGS_FILE, settings(postgres, None).into()).await?;
 
     // The shell changes the directory once the process has its view of the machine. Below that, a
     // socket has a short path however deep it lies.
@@ -149,24 +166,26 @@ async fn write(
     spawn_blocking(move || owner.impersonate(|| replace_file(&dir, name, &content))).await?
 }
 
-fn settings(Postgres { config, socket, .. }: &Postgres, closing: Option<PooledSessions>) -> String {
+fn settings(Postgres { config, socket, .. }: &Postgres, pooler: &Pooler) -> String {
     // On the socket, the first project's superuser is known by its user id and not by its password.
     let host = match config.listen_pg.rsplit_once(':') {
         Some((host, _)) if config.project.is_none() => host,
         _ => "/proc/self/cwd",
     };
-    // Some stay free for plain connections.
-    let pool_size =
-        config.limits.connections.map_or(POOL_SIZE, |all| (all / 2).clamp(1, POOL_SIZE));
-
-    // At this number the pools of one database take sessions from each other, and clients wait.
+    // A quarter stays free for other clients. The pools of one database take sessions from each
+    // other.
     let configured = config.settings.get("max_connections").and_then(|text| parse_count(text));
-    let of_database =
-        (config.limits.connections.or(configured).unwrap_or(100) / 4 * 3).max(pool_size);
+    let all = config.limits.connections.or(configured).unwrap_or(100);
+    let of_database = ((all - all.div_ceil(4)) / pooler.databases.len().max(1) as u32).max(1);
+    let usual_size =
+        config.limits.connections.map_or(POOL_SIZE, |all| (all / 2).clamp(1, POOL_SIZE));
+    let pool_size = usual_size.min(of_database);
+    // A pool that is always busy shrinks only as its sessions grow old.
+    let lifetime = if pool_size < usual_size { 30 } else { 3600 };
     // Its idle sessions end soon, because they keep the endpoint awake.
-    let (idle_time, lifetime) = match closing {
-        None => (POOLER_IDLE_TIME.as_secs_f32(), 3600),
-        Some(PooledSessions::Idle) => (0.2, 3600),
+    let (idle_time, lifetime) = match pooler.closing {
+        None => (POOLER_IDLE_TIME.as_secs_f32(), lifetime),
+        Some(PooledSessions::Idle) => (0.2, lifetime),
         Some(PooledSessions::All) => (0.2, 0),
     };
     format!(

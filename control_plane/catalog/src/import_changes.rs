@@ -14,6 +14,7 @@ use types::{Lsn, PgTimelineId, TimelineId};
 use wire::safekeeper::{Ancestor, Boundary};
 
 use crate::branch::{Branch, Stage};
+use crate::clients::Clients;
 use crate::import::{Consistent, FORMAT_WITH_IMPORTS, Import, LOST_BY_FAILOVER, Source};
 use crate::placement::SeenEndpoint;
 use crate::project::{Origin, Project};
@@ -241,7 +242,14 @@ impl Catalog {
         self.branches.change(main, |main| {
             main.set_history(old.history_seconds);
             main.sleep_after_seconds = old.sleep_after_seconds;
+            main.size = old.size;
+            main.endpoint_options.clone_from(&old.endpoint_options);
         });
+        let Clients { default_size, uses_compute_units, .. } = *self.clients_of(old.project());
+        self.change_clients(project, |new| {
+            new.default_size = default_size;
+            new.uses_compute_units = uses_compute_units;
+        })?;
         // The owner of the first project has the cluster's password, which stays in that project.
         let Some(former) = self.projects.get(old.project()).cloned() else { return Ok(()) };
         if !former.origin.has_import_owner() {
@@ -395,6 +403,10 @@ mod tests {
             password: Some(Password { verifier: "first".into(), encrypted: None }),
             owner_verifier: Some("newest".into()),
             history_seconds: Some(77),
+            size: crate::endpoint_options::Size {
+                memory_bytes: Some(1 << 30),
+                cpu_millicores: None,
+            },
             ..before.main_of("shop").unwrap().clone()
         };
 
@@ -408,7 +420,7 @@ mod tests {
         assert!(!new.origin.has_import_owner());
         let main = main_of(&catalog);
         assert_eq!((main.password, main.owner_verifier), (old.password, old.owner_verifier));
-        assert_eq!(main.history_seconds, Some(77));
+        assert_eq!((main.history_seconds, main.size), (Some(77), old.size));
 
         let mut catalog = before.clone();
         catalog.succeed("prod", before.live_branch(MAIN).unwrap()).unwrap();

@@ -50,7 +50,7 @@ function drawLoad(samples) {
     const legend = ["an hour ago", `peak: ${inWords(peak)}`, "now"].map((text) => hint(text));
     return card(title, graph, box("ends", ...legend));
   });
-  return [box("columns", ...graphs)];
+  return [box("columns graphs", ...graphs)];
 }
 
 /** @param {Top} top @param {(session: Session) => void} end */

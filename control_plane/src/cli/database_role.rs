@@ -51,7 +51,7 @@ pub enum DatabaseRole {
         /// It cannot log in, and has no password.
         #[arg(long)]
         no_login: bool,
-        /// What it may do with all tables, the future ones included. Row security still holds.
+        /// What it may do with all tables, the future ones included.
         #[arg(long, value_name = "read|write|none", value_parser = from_word::<TableAccess>)]
         access: Option<TableAccess>,
     },
@@ -61,7 +61,7 @@ pub enum DatabaseRole {
     Set {
         #[command(flatten)]
         role: Named,
-        /// What it may do with all tables, the future ones included. Row security still holds.
+        /// What it may do with all tables, the future ones included.
         #[arg(long, value_name = "read|write|none", value_parser = from_word::<TableAccess>)]
         access: Option<TableAccess>,
         /// Let it give a setting such as app.tenant to databases, roles and functions.
@@ -98,7 +98,7 @@ impl DatabaseRole {
             }
             DatabaseRole::Create { role, no_login, access } => {
                 let path = role.on.path(options, "roles", None)?;
-                let new = NewRole { name: role.name, no_login, access, administers: false };
+                let new = NewRole { name: role.name, no_login, access, creates_databases: false };
                 (session.wait(api.post(&path, &new))?, "made")
             }
             DatabaseRole::Set { role, access, allow_setting } => {

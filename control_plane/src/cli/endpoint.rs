@@ -220,7 +220,7 @@ impl Set {
                     .iter()
                     .for_each(|problem| warn(&problem.message));
             } else {
-                warn("it keeps its present size until its next start: add --now to restart it");
+                warn("it keeps its present size until its next start, or 'varve endpoint restart'");
             }
         }
         if options.json {

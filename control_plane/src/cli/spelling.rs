@@ -100,7 +100,7 @@ fn own_option(command: &Command, text: &str) -> Option<bool> {
         option.get_long().is_some_and(|long| name == format!("--{long}"))
             || option.get_short().is_some_and(|short| name == format!("-{short}"))
     })?;
-    Some(option.get_action().takes_values() && name == text)
+    Some(option.get_action().takes_values() && !option.is_require_equals_set() && name == text)
 }
 
 fn begins_with_branch(command: &Command) -> bool {

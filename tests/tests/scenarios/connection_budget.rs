@@ -93,6 +93,7 @@ fn clients_wait_briefly_and_can_be_listed_and_ended() {
         ["one", "two"].map(|name| session(&pooled.with(&format!("application_name={name}")), ""));
     let [first, second, third] = [(); 3].map(|()| session(&direct, ""));
     direct.is_refused_with("No connection was free for 3 seconds");
+    pooled.is_refused_with("No connection was free for 3 seconds");
     eventually("that is a problem", || cluster.problems().contains("waited in vain"));
     let kinds = Vec::from_iter(clients(&cluster, &[]).iter().map(|one| one["kind"].clone()));
     assert_eq!(
@@ -131,4 +132,26 @@ fn clients_wait_briefly_and_can_be_listed_and_ended() {
             answer(post(&way, "SELECT current_database()")).contains(&format!(":\"{database}\""))
         );
     }
+}
+
+#[test]
+fn busy_pools_of_two_databases_leave_a_connection_free() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop", "--max-connections", "4"]);
+    let direct = cluster.way("shop:main");
+    direct.sql("CREATE DATABASE other");
+    let pooled = Way(cluster.varve(&["connection-string", "shop:main", "--pooled"]));
+    let all = ["postgres", "other", "postgres", "other"]
+        .map(|name| session(&pooled.with(&format!("dbname={name}")), ""));
+    for psql in &all {
+        writeln!(psql.stdin.as_ref().unwrap(), "SELECT pg_sleep(5);").unwrap();
+    }
+    eventually("all are at work", || {
+        clients(&cluster, &[]).iter().filter(|one| one["state"] == "active").count() >= 6
+    });
+    assert_eq!(
+        direct.sql("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'"),
+        "2"
+    );
+    all.into_iter().for_each(leave);
 }

@@ -486,3 +486,29 @@ fn nothing_is_left_after_deleting_all(cluster: &Cluster) {
         left.is_empty()
     });
 }
+
+#[test]
+fn both_apis_name_the_same_parent_and_any_key_compares_schemas() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    cluster.varve(&["branch", "create", "shop:dev"]);
+    cluster.varve(&["branch", "create", "shop:child", "--from", "dev"]);
+    let api = cluster.api("/api/v2/projects/shop/branches", &["team", "--project", "shop"]);
+    let own = cluster.api("/v1/projects/shop", &["ci", "--project", "shop", "--own-branches"]);
+    let named = |all: &Value, name: &str| {
+        all.as_array().unwrap().iter().find(|one| one["name"] == name).unwrap().clone()
+    };
+    let branch = |name: &str| named(&api.get("")["branches"], name);
+    let check = |parent: &str| {
+        assert_eq!(branch("child")["parent_id"], branch(parent)["id"]);
+        assert_eq!(named(&own.get("/tree"), "child")["parent"], parent);
+    };
+
+    cluster.varve(&["branch", "reset", "shop:dev", "--keep-as", "first"]);
+    check("dev");
+    let request =
+        json!({ "source_branch_id": branch("main")["id"], "preserve_under_name": "second" });
+    api.call(&format!("POST /{}/restore", branch("dev")["id"].as_str().unwrap()), request);
+    check("second");
+    assert_eq!(own.get("/branches/main/diff?base=child")["diff"], "");
+}

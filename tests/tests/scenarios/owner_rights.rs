@@ -17,6 +17,14 @@ fn an_owner_administers_and_gets_no_secret() {
         "--extensions",
         "pg_stat_statements,postgres_fdw",
     ]);
+    cluster.varve(&[
+        "config",
+        "set",
+        "shared_preload_libraries",
+        "pg_stat_statements",
+        "--project",
+        "shop",
+    ]);
     let owner = cluster.way("shop:main");
     owner.sql(
         "CHECKPOINT; SELECT pg_stat_reset(); SET session_replication_role = replica;
@@ -24,7 +32,8 @@ fn an_owner_administers_and_gets_no_secret() {
          CREATE EXTENSION postgres_fdw; CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw;
          CREATE USER MAPPING FOR owner SERVER far OPTIONS (password 'hush');
          CREATE TABLE early AS SELECT 1 n; CREATE TABLE guarded AS SELECT 1 n;
-         ALTER TABLE guarded ENABLE ROW LEVEL SECURITY",
+         ALTER TABLE guarded ENABLE ROW LEVEL SECURITY; CREATE VIEW around AS TABLE guarded;
+         REVOKE CONNECT ON DATABASE postgres FROM PUBLIC",
     );
     if owner.sql("SELECT rolcreaterole FROM pg_roles WHERE rolname = user") == "t" {
         owner.sql("CREATE ROLE made; CREATE SCHEMA AUTHORIZATION made CREATE TABLE t ()");
@@ -34,11 +43,20 @@ fn an_owner_administers_and_gets_no_secret() {
     api.call("POST /roles", json!({ "name": "reader", "access": "read" }));
     api.call("POST /roles", json!({ "name": "writer", "access": "write" }));
     let [reader, writer] = ["reader", "writer"].map(|role| way(&cluster, &["--role", role]));
-    owner.sql("GRANT pg_monitor TO reader; CREATE SCHEMA late CREATE TABLE t (n serial)");
-    writer.sql("INSERT INTO late.t DEFAULT VALUES; CREATE TABLE theirs AS TABLE early");
-    assert_eq!(reader.sql("SELECT count(*) FROM early, late.t, theirs"), "1");
+    owner.sql(
+        "GRANT pg_monitor TO reader; CREATE SCHEMA late CREATE TABLE t (n serial);
+         GRANT CONNECT ON DATABASE postgres TO reader, writer",
+    );
+    writer.sql("INSERT INTO late.t DEFAULT VALUES");
+    assert_eq!(reader.sql("SELECT count(*) FROM early, late.t"), "1");
     assert_eq!(writer.sql("SELECT count(*) FROM guarded"), "0");
     assert!(reader.psql("DELETE FROM early").unwrap_err().contains("permission denied"));
+    owner.sql("REVOKE ALL ON early FROM varve_read_all_tables, varve_write_all_tables");
+    api.call("POST /databases", json!({ "name": "other" }));
+    api.call("POST /roles", json!({ "name": "third", "access": "read" }));
+    for sql in ["TABLE early", "TABLE around", "CREATE TABLE t ()", "CREATE SCHEMA owner"] {
+        assert!(writer.psql(sql).unwrap_err().contains("permission denied"), "{sql}");
+    }
     for role in [&owner, &reader, &writer] {
         for secret in ["TABLE pg_authid", "TABLE pg_user_mapping", "SET ROLE varve_compute_reader"]
         {
@@ -51,13 +69,13 @@ fn an_owner_administers_and_gets_no_secret() {
     let dump = tempfile::NamedTempFile::new().unwrap();
     let dump = dump.path().to_str().unwrap();
     cluster.varve(&["top", "shop:main"]);
-    owner.sql("CREATE DATABASE again");
+    owner.sql("CREATE DATABASE again TEMPLATE template0");
     postgres_tool("pg_dump", &["-Fc", "-f", dump, &owner.plain().0]);
     postgres_tool(
         "pg_restore",
         &["-1", "-d", &way(&cluster, &["--database", "again"]).plain().0, dump],
     );
-    owner.sql("ALTER DATABASE again IS_TEMPLATE true; DROP TABLE theirs");
+    owner.sql("ALTER DATABASE again IS_TEMPLATE true; REVOKE ALL ON DATABASE postgres FROM writer");
     api.call("DELETE /databases/again", json!(null));
     api.call("DELETE /roles/writer", json!(null));
 

@@ -44,7 +44,7 @@ fn a_client_reaches_the_endpoint_that_it_names_or_learns_why_not() {
     let unnamed = main.with("options=");
     let id = dev.endpoint();
     assert_eq!(unnamed.with(&format!("dbname=postgres%40{id}")).sql("TABLE t"), "dev");
-    unnamed.is_refused_with("names no endpoint");
+    unnamed.with("channel_binding=prefer").is_refused_with("names no endpoint");
     main.with(&format!("dbname=postgres%40{id}")).is_refused_with("names two endpoints");
     main.with("options=endpoint%3Dep-0123456789-1").is_refused_with("there is no endpoint");
     main.with("dbname=none").is_refused_with("database \"none\" does not exist");

@@ -75,6 +75,12 @@ fn one_address_spreads_clients_over_the_replicas_that_do_not_lag() {
         cluster.varve(&["endpoint", "set", "dev", replica, "--memory", memory]);
         cluster.varve(&["endpoint", "start", "dev", replica]);
     }
+    cluster.varve(&["project", "create", "unused"]);
+    assert_eq!(
+        cluster.varve(&["psql", "unused:main", "--replica", "-Atc", "SELECT pg_is_in_recovery()"]),
+        "t"
+    );
+    cluster.varve(&["project", "delete", "unused", "--now"]);
     let any = Way(cluster.varve(&["connection-string", "dev", "--any-replica"]));
     let reaches_both = || {
         let mut seen = BTreeSet::new();

@@ -50,7 +50,8 @@ fn a_command_gets_a_branch_that_goes_however_it_ends() {
         "CREATE TABLE migrations (id serial PRIMARY KEY); INSERT INTO migrations DEFAULT VALUES;
          CREATE TABLE buyer (id int PRIMARY KEY) PARTITION BY LIST (id);
          CREATE TABLE buyers PARTITION OF buyer DEFAULT; INSERT INTO buyer VALUES (1);
-         CREATE TABLE sale (id int REFERENCES buyer); INSERT INTO sale VALUES (1)",
+         CREATE TABLE sale (id int REFERENCES buyer); INSERT INTO sale VALUES (1);
+         CREATE SCHEMA old CREATE TABLE buyer ()",
     );
     let psql = tool_with_tls("psql").get_program().to_str().unwrap().to_owned();
     let command = |options: &[&str], script: &str| {
@@ -75,6 +76,7 @@ fn a_command_gets_a_branch_that_goes_however_it_ends() {
     );
     assert!(run(&["--schema-only", "--keep-rows", "sale"], "").1.contains("keep the rows of both"));
     assert!(run(&["--schema-only", "--keep-rows", "sael"], "").1.contains("has a table 'sael'"));
+    assert!(run(&["--schema-only", "--keep-rows", "buyer"], "").1.contains("several tables"));
     let (code, said) =
         run(&["--schema-only"], "$0 -Xc 'INSERT INTO sale VALUES (1)'; kill $PPID; exec sleep 99");
     assert!(code == 143 && said.contains("violates foreign key") && !has_branch(), "{code} {said}");
@@ -84,4 +86,26 @@ fn a_command_gets_a_branch_that_goes_however_it_ends() {
         command(&["--expires", "10s"], outlasting).stderr(Stdio::inherit()).output().unwrap();
     assert!(output.stdout == b"1\n" && has_branch());
     eventually("the branch expires", || !has_branch());
+}
+
+#[test]
+fn a_table_with_more_partitions_than_locks_is_emptied() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop", "--max-connections", "3"]);
+    cluster.sql(
+        "shop:main",
+        "CREATE TABLE buyer (id int PRIMARY KEY); INSERT INTO buyer VALUES (1);
+         CREATE TABLE sale (id int PRIMARY KEY, buyer int REFERENCES buyer, note text)
+             PARTITION BY LIST (id)",
+    );
+    cluster.sql(
+        "shop:main",
+        "DO $$BEGIN FOR n IN 1..600 LOOP
+             EXECUTE format('CREATE TABLE sale%s PARTITION OF sale FOR VALUES IN (%1$s)', n);
+             COMMIT;
+         END LOOP; INSERT INTO sale VALUES (7, 1); END$$",
+    );
+    cluster.varve(&["config", "set", "max_locks_per_transaction", "10", "--project", "shop"]);
+    cluster.varve(&["branch", "create", "shop:empty", "--schema-only"]);
+    assert_eq!(cluster.sql("shop:empty", "TABLE buyer; TABLE sale7"), "");
 }

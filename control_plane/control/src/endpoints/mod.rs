@@ -293,7 +293,9 @@ pub async fn write_checkpoint(state: &SharedState, name: &str) -> Result<(), Api
     let catalog = state.catalog.get().await?;
     let branch = catalog.live_branch(name)?.clone();
     catalog.check_imported(&branch)?;
-    if !branch.lacks_checkpoint() && !branch.is_in_first_start() {
+    // The safekeepers do not have the checkpoint with which `initdb` has ended.
+    let is_unused = branch.generation == Generation(0) && !branch.is_followed;
+    if !is_unused && !branch.lacks_checkpoint() && !branch.is_in_first_start() {
         return Ok(());
     }
 

@@ -125,7 +125,8 @@ pub fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiErr
     if branch.placement(kind).should_run || branch.is_startable_by_clients(kind) {
         return Ok(());
     }
-    let message = format!("the endpoint of '{}' is stopped", branch.name);
+    let what = if kind.is_replica() { "read replica" } else { "endpoint" };
+    let message = format!("the {what} of '{}' is stopped", branch.name);
     Err(ApiError::conflict(ErrorCode::EndpointStopped, message))
 }
 

@@ -2,7 +2,8 @@
 //!
 //! `pg_read_all_data` would show password hashes and user mappings. So two roles of Varve's stand
 //! for reading and for writing all tables. They have ordinary privileges on what the project's
-//! roles own, and default privileges on what those will make. Row security holds for them.
+//! roles own, and default privileges on what those will make. They may create nothing: a function
+//! in another role's `search_path` could take that role over (hazard H-P85).
 //!
 //! # Crash story
 //! Each database gets its privileges in a transaction of its own, and repeating that is harmless.
@@ -19,7 +20,9 @@ use super::tasks::{self, quoted, sql, sql_in};
 pub const GROUPS: [&str; 2] = ["varve_read_all_tables", "varve_write_all_tables"];
 
 /// `{is_ours}` says of a role `r` that a key for the project may act for it. `{maker}` is the role
-/// that gets default privileges everywhere, because it makes databases from `template1`.
+/// that gets default privileges everywhere, because it makes databases from `template1`. A view
+/// that runs with its owner's rights could lead around row security, and is left out where there is
+/// any.
 const PRIVILEGES: &str = "DO $$DECLARE
     ours oid[] := ARRAY(SELECT oid FROM pg_roles r WHERE {is_ours});
     own_database oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
@@ -30,17 +33,16 @@ BEGIN
     IF own_database = ANY (ours) OR current_database() = 'template1' THEN
         ours := ours || 'pg_database_owner'::regrole::oid;
     END IF;
-    IF own_database = ANY (ours) AND current_database() <> 'template1' THEN
-        EXECUTE format('GRANT CREATE ON DATABASE %I TO %s', current_database(), writers);
-    END IF;
     FOR one IN SELECT oid::regnamespace AS name FROM pg_namespace
         WHERE nspowner = ANY (ours) AND nspname !~ '^(pg_|information_schema$)'
-    LOOP EXECUTE format('GRANT USAGE ON SCHEMA %1$s TO %2$s; GRANT CREATE ON SCHEMA %1$s TO %3$s',
-        one.name, readers, writers);
+    LOOP EXECUTE format('GRANT USAGE ON SCHEMA %s TO %s', one.name, readers);
     END LOOP;
     FOR one IN SELECT oid::regclass AS name, relkind FROM pg_class c
         WHERE relowner = ANY (ours) AND oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
             AND relpersistence <> 't'
+            AND (relkind NOT IN ('v', 'm') OR NOT EXISTS (SELECT FROM pg_class WHERE relrowsecurity)
+                OR (SELECT option_value::bool FROM pg_options_to_table(reloptions)
+                    WHERE option_name = 'security_invoker'))
             AND NOT EXISTS (SELECT FROM aclexplode(relacl) WHERE grantee IN (readers, writers))
             AND NOT EXISTS (SELECT FROM pg_depend
                 WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
@@ -51,9 +53,8 @@ BEGIN
     FOR one IN SELECT oid::regrole AS name FROM pg_roles r
         WHERE oid = ANY (ours) AND rolname !~ '^(pg_|varve_(compute|read_all|write_all))'
             AND ({maker} OR current_database() <> 'template1' AND (oid = own_database
-                OR oid IN (SELECT member FROM pg_auth_members WHERE roleid = writers)
                 OR oid IN (SELECT nspowner FROM pg_namespace UNION SELECT relowner FROM pg_class)))
-    LOOP EXECUTE format('%1$s GRANT USAGE ON SCHEMAS TO %2$s; %1$s GRANT CREATE ON SCHEMAS TO %3$s;
+    LOOP EXECUTE format('%1$s GRANT USAGE ON SCHEMAS TO %2$s;
         %1$s GRANT SELECT ON TABLES TO %2$s; %1$s GRANT INSERT, UPDATE, DELETE ON TABLES TO %3$s;
         %1$s GRANT SELECT ON SEQUENCES TO %2$s; %1$s GRANT USAGE, UPDATE ON SEQUENCES TO %3$s',
         format('ALTER DEFAULT PRIVILEGES FOR ROLE %s', one.name), readers, writers);
@@ -91,7 +92,7 @@ pub enum TableAccess {
     None,
     /// Read them.
     Read,
-    /// Also change their rows, and make schemas and tables.
+    /// Also change their rows.
     Write,
 }
 
@@ -112,14 +113,24 @@ pub fn granting(owner: &str, role: &str, access: TableAccess) -> Result<String, 
     Ok(format!("{}; {change}", MAKE_GROUPS.replace("{maker}", &is_named(owner))))
 }
 
-/// Gives the two roles their privileges in all databases, if they exist.
-pub async fn spread(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
+/// Whether the two roles exist.
+pub async fn has_groups(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
     let [readers, writers] = GROUPS;
     let both = format!("SELECT 1 FROM pg_roles WHERE rolname IN ('{readers}', '{writers}')");
-    if tasks::run(state, branch, &sql([both])).await?.len() < GROUPS.len() {
-        return Ok(());
-    }
+    Ok(tasks::run(state, branch, &sql([both])).await?.len() == GROUPS.len())
+}
 
+/// Gives the two roles their privileges in one `database`, or in all. That includes those which SQL
+/// has revoked, so it happens only where they had none yet, or on request.
+pub async fn spread(
+    state: &SharedState,
+    branch: &Branch,
+    database: Option<&str>,
+) -> Result<(), ApiError> {
+    let databases = match database {
+        Some(name) => vec![name.into()],
+        None => tasks::open_databases(state, branch, None).await?,
+    };
     let catalog = state.catalog.get().await?;
     let owner = catalog.owner_of(branch.project());
     let maker = is_named(owner);
@@ -128,7 +139,7 @@ pub async fn spread(state: &SharedState, branch: &Branch) -> Result<(), ApiError
         false => format!("{maker} OR NOT {}", compute_ctl::exceeds_owner(owner)),
     };
     let privileges = PRIVILEGES.replace("{is_ours}", &is_ours).replace("{maker}", &maker);
-    in_each(state, branch, tasks::open_databases(state, branch, None).await?, &privileges).await
+    in_each(state, branch, databases, &privileges).await
 }
 
 /// Removes what [`spread`] has left that would keep a role from being dropped, unless something

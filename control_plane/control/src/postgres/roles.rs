@@ -77,9 +77,9 @@ pub struct NewRole {
     /// What it may do with all tables.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access: Option<TableAccess>,
-    /// It may also make databases, and watch and end sessions. Only `/api/v2` makes such roles.
+    /// It may also make databases. Only `/api/v2` makes such roles.
     #[serde(skip)]
-    pub administers: bool,
+    pub creates_databases: bool,
 }
 
 /// A change of a role's rights. What is absent stays.
@@ -195,9 +195,10 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
     if let Some(owner) = list(state, branch).await?.iter().find(|role| role.is_owner) {
         statement += &format!(" ADMIN {}", quoted(&owner.name)?);
     }
-    if new.administers {
-        statement += " CREATEDB IN ROLE pg_monitor, pg_signal_backend";
+    if new.creates_databases {
+        statement += " CREATEDB";
     }
+    let is_first = new.access.is_some() && !grants::has_groups(state, branch).await?;
     if let Some(access) = new.access {
         let catalog = state.catalog.get().await?;
         statement += &format!(
@@ -206,12 +207,11 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
         );
     }
     tasks::run(state, branch, &sql([statement])).await?;
-    let warning = match new.access {
-        Some(_) => grants::spread(state, branch).await.err().map(|error| {
-            format!("it lacks some rights until 'varve role set --access' succeeds: {error}")
-        }),
-        None => None,
-    };
+    let mut warning = None;
+    if is_first && let Err(error) = grants::spread(state, branch, None).await {
+        warning =
+            Some(format!("it lacks some rights until 'varve role set --access' succeeds: {error}"));
+    }
     let name = new.name.clone();
     let can_login = !new.no_login;
     Ok(Role { name, can_login, is_owner: false, protected: false, password, warning, stored: None })
@@ -237,7 +237,7 @@ pub async fn change(
     let statements: Result<Vec<_>, _> = settings.chain(access).collect();
     tasks::run(state, branch, &sql([statements?.join(";")])).await?;
     if change.access.is_some_and(|access| access != TableAccess::None) {
-        grants::spread(state, branch).await?;
+        grants::spread(state, branch, None).await?;
     }
     Ok(role)
 }

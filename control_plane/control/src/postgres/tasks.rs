@@ -206,8 +206,7 @@ pub async fn run_here<R: Request>(
 /// The error for a call of a compute or of its node.
 pub fn failed(error: CallError) -> ApiError {
     let CallError::Refused { status, body } = error else {
-        let message =
-            "the endpoint does not answer, and may have made the change: look, and try again";
+        let message = "the endpoint does not answer. If this was a change, it may have been made";
         return ApiError::unavailable(ErrorCode::EndpointStartFailed, message);
     };
     let mut known =

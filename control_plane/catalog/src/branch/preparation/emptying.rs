@@ -12,14 +12,15 @@ use crate::project::DatabaseSystem;
 /// The tables that `{names}` means, each with its name there. That is a list of names in
 /// hexadecimal digits, with or without their schemas. A table's partitions come with it.
 const KEPT: &str = "\
-    SELECT coalesce(relid, c.oid)::oid AS id, given \
+    SELECT coalesce(relid, c.oid)::oid AS id, c.oid AS named, given \
     FROM unnest('{names}'::text[]) given, pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
         LEFT JOIN LATERAL pg_partition_tree(CASE WHEN relkind = 'p' AND '{names}' <> '{}' \
             THEN c.oid END) ON true \
     WHERE relkind IN ('r', 'p') AND c.oid >= 16384 AND decode(given, 'hex') IN \
         (convert_to(relname, 'UTF8'), convert_to(nspname || '.' || relname, 'UTF8'))";
 
-/// Fails if a kept table has a foreign key to one that is emptied.
+/// Fails if a name means several tables, or if a kept table has a foreign key to one that is
+/// emptied.
 const CHECK_KEYS: &str = "\
     DO $$DECLARE kept oid[] := ARRAY(SELECT id FROM ({kept}) k); one record; BEGIN \
         FOR one IN SELECT conrelid::regclass AS own, confrelid::regclass AS other \
@@ -27,6 +28,10 @@ const CHECK_KEYS: &str = "\
             AND confrelid <> ALL (kept) AND NOT EXISTS (SELECT FROM pg_depend \
                 WHERE classid = 'pg_class'::regclass AND objid = confrelid AND deptype = 'e') \
         LOOP RAISE 'the table % refers to %: keep the rows of both', one.own, one.other; \
+        END LOOP; \
+        FOR one IN SELECT string_agg(DISTINCT named::regclass::text, ', ') AS tables \
+            FROM ({kept}) k GROUP BY given HAVING count(DISTINCT named) > 1 \
+        LOOP RAISE 'one name fits several tables, so give its schema too: %', one.tables; \
         END LOOP; END$$;";
 
 /// One statement a line, for each database.

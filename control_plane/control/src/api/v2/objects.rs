@@ -76,7 +76,8 @@ fn shown_settings(account: &Account, settings: &impl serde::Serialize) -> Value 
 
 fn compute_units(size: Size) -> Option<f64> {
     let of_memory = size.memory_bytes.map(|bytes| bytes as f64 / UNIT_BYTES);
-    size.cpu_millicores.map(|own| own as f64 / 1e3).or(of_memory).map(|units| units.max(0.25))
+    let of_cpu = size.cpu_millicores.map(|own| own as f64 / 1e3);
+    of_memory.into_iter().chain(of_cpu).reduce(f64::min).map(|units| units.max(0.25))
 }
 
 /// One project, both by itself and in a list.

@@ -67,7 +67,7 @@ pub async fn create(scope: InProject, Json(Request { role }): Json<Request>) -> 
         name: role.name,
         no_login: role.no_login,
         access: Some(TableAccess::Write),
-        administers: true,
+        creates_databases: true,
     };
     let made = roles::create(&scope.state, &branch, &new).await?;
     made.warning.iter().for_each(|warning| scope.warnings.add(warning));

@@ -93,10 +93,15 @@ impl ComputeUnits {
                 .add("compute units have no effect without 'varve project set --compute-units'");
             return Size::default();
         }
+        if most.is_some_and(|most| most < least.unwrap_or(0.0).max(0.25)) {
+            warnings
+                .add("autoscaling_limit_max_cu is below the minimum or 0.25, and has no effect");
+            return Size::default();
+        }
         if least.is_some() && least != most {
             warnings.add("Varve does not scale an endpoint: its size is autoscaling_limit_max_cu");
         }
-        let Some(units) = most.map(|units| units.clamp(0.25, 1000.0)) else {
+        let Some(units) = most.map(|units| units.min(1000.0)) else {
             return Size::default();
         };
 
