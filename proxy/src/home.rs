@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
 use wire::auth::read_token;
 use wire::client::Stream;
-use wire::compute::{LoginAnswer, LoginRequest, login_checks_address};
+use wire::compute::{LoginAnswer, LoginRequest, PooledSessions, login_checks_address};
 use wire::proxy::{Awake, Client, ClientKind, PostgresAddress, Refusal, Wake};
 
 use crate::backend::{self, Backend};
@@ -17,6 +17,7 @@ use crate::lease::Lease;
 use crate::messages;
 use crate::parsers::scram::Keys;
 use crate::parsers::startup::{CancelKey, Startup, cancel_packet};
+use crate::pooled::close_sessions;
 use crate::queue::{Lane, TOO_MANY};
 use crate::sessions::{Endpoint, Session, pid_in};
 use crate::shared::Proxy;
@@ -149,7 +150,12 @@ pub async fn log_in(proxy: &Proxy, login: &Login) -> Result<(Backend, Session), 
     } else if login.is_optional || pooled.is_some() || startup.is_replication() {
         attempt().await?
     } else {
-        endpoint.queue.admit(&lane, attempt, || endpoint.lease.has_room()).await?
+        let has_room = || {
+            // Idle sessions count against the limits of roles and databases too.
+            close_sessions(endpoint.lease.clone(), PooledSessions::Idle);
+            endpoint.lease.has_room()
+        };
+        endpoint.queue.admit(&lane, attempt, has_room).await?
     };
 
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -20,6 +20,8 @@ pub const AFTER_FAULTS: &[&str] = &[
     "Transport endpoint is not connected",
     "Software caused connection abort",
     "a page could not be read",
+    // Closing a file fails with another error than these if its mount has just been cut off.
+    "could not close file \"pg_replslot/",
     "WAL is not archived",
     "its storage cannot be completed",
 ];

@@ -295,13 +295,13 @@ mod tests {
         });
 
         assert!(
-            free.clone().count() == 2
+            free.clone().count() == 3
                 && free
                     .clone()
                     .all(|line| line.starts_with("local") && line.ends_with("peer map=varve")),
             "{hba}"
         );
-        assert_eq!(ident.lines().count(), 2);
+        assert_eq!(ident.lines().count(), 3);
         assert!(own_login().is_none_or(|name| !name.is_empty()));
     }
 }

@@ -223,7 +223,7 @@ async fn has_room(
 async fn close_pooled(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,
-    axum::Json(which): axum::Json<PooledSessions>,
+    Json(which): Json<PooledSessions>,
 ) -> Result<Json<bool>, ApiError> {
     claims.require_proxy()?;
     let postgres = state.postgres()?;

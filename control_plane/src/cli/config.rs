@@ -81,6 +81,7 @@ impl Config {
         let project = project_of(change.branch.as_deref(), options);
         let changed: ConfigChanged =
             session.wait(session.api.put(&path_in(&project, "config")?, &change))?;
+        changed.warning.iter().for_each(warn);
         if options.json {
             return print_json(&changed);
         }

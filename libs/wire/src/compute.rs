@@ -240,7 +240,7 @@ pub struct SqlStep {
 /// Body of `POST /v1/pooler/close`: which of its sessions the pooler is to close. Its clients stay
 /// connected, and no transaction is interrupted.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", tag = "sessions")]
 pub enum PooledSessions {
     /// The unused ones, because other clients wait for a connection.
     Idle,

@@ -512,3 +512,27 @@ fn both_apis_name_the_same_parent_and_any_key_compares_schemas() {
     check("second");
     assert_eq!(own.get("/branches/main/diff?base=child")["diff"], "");
 }
+
+#[test]
+fn a_preview_gets_passwords_and_a_reset_keeps_a_longer_expiry() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    let of_main = cluster.varve(&["role", "create", "app", "--project", "shop"]);
+    cluster.varve(&["branch", "set", "shop:main", "--protected"]);
+    let api = cluster.api("/api/v2/projects/shop/branches", &["team", "--project", "shop"]);
+    let expires_at = (jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1)).to_string();
+    let fields = json!({ "name": "preview", "expires_at": expires_at });
+    let made =
+        api.call("POST ", json!({ "branch": fields, "endpoints": [{ "type": "read_write" }] }));
+    let id = made["branch"]["id"].as_str().unwrap();
+    assert_ne!(api.get(&format!("/{id}/roles/app/reveal_password"))["password"], of_main);
+
+    cluster.varve(&["branch", "set", "shop:preview", "--expires", "30d"]);
+    let before = api.get(&format!("/{id}?include_deleted=true"));
+    assert_eq!(before["warnings"], json!(["include_deleted has no effect in Varve"]));
+    let reset = api.call(
+        &format!("POST /{id}/restore"),
+        json!({ "source_branch_id": made["branch"]["parent_id"] }),
+    );
+    assert_eq!(reset["branch"]["expires_at"], before["branch"]["expires_at"]);
+}

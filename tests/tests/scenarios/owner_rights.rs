@@ -31,8 +31,9 @@ fn an_owner_administers_and_gets_no_secret() {
          CREATE EXTENSION pg_stat_statements; SELECT pg_stat_statements_reset();
          CREATE EXTENSION postgres_fdw; CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw;
          CREATE USER MAPPING FOR owner SERVER far OPTIONS (password 'hush');
-         CREATE TABLE early AS SELECT 1 n; CREATE TABLE guarded AS SELECT 1 n;
-         ALTER TABLE guarded ENABLE ROW LEVEL SECURITY; CREATE VIEW around AS TABLE guarded;
+         CREATE TABLE early AS SELECT 1 n; CREATE TABLE guarded (n int);
+         CREATE TABLE part () INHERITS (guarded); INSERT INTO part VALUES (1);
+         CREATE VIEW around AS TABLE guarded;
          REVOKE CONNECT ON DATABASE postgres FROM PUBLIC",
     );
     if owner.sql("SELECT rolcreaterole FROM pg_roles WHERE rolname = user") == "t" {
@@ -40,6 +41,8 @@ fn an_owner_administers_and_gets_no_secret() {
     }
 
     let api = cluster.api("/v1/projects/shop/branches/main", &["team", "--project", "shop"]);
+    api.call("POST /roles", json!({ "name": "first" }));
+    api.call("PUT /roles/first", json!({ "access": "none" }));
     api.call("POST /roles", json!({ "name": "reader", "access": "read" }));
     api.call("POST /roles", json!({ "name": "writer", "access": "write" }));
     let [reader, writer] = ["reader", "writer"].map(|role| way(&cluster, &["--role", role]));
@@ -49,12 +52,22 @@ fn an_owner_administers_and_gets_no_secret() {
     );
     writer.sql("INSERT INTO late.t DEFAULT VALUES");
     assert_eq!(reader.sql("SELECT count(*) FROM early, late.t"), "1");
+    owner.sql("ALTER TABLE guarded ENABLE ROW LEVEL SECURITY");
+    api.call("PUT /roles/writer", json!({ "access": "write", "allow_settings": ["app.y"] }));
+    owner.sql("CREATE VIEW later AS TABLE guarded");
     assert_eq!(writer.sql("SELECT count(*) FROM guarded"), "0");
     assert!(reader.psql("DELETE FROM early").unwrap_err().contains("permission denied"));
     owner.sql("REVOKE ALL ON early FROM varve_read_all_tables, varve_write_all_tables");
     api.call("POST /databases", json!({ "name": "other" }));
     api.call("POST /roles", json!({ "name": "third", "access": "read" }));
-    for sql in ["TABLE early", "TABLE around", "CREATE TABLE t ()", "CREATE SCHEMA owner"] {
+    for sql in [
+        "TABLE early",
+        "TABLE around",
+        "TABLE part",
+        "TABLE later",
+        "CREATE TABLE t ()",
+        "CREATE SCHEMA owner",
+    ] {
         assert!(writer.psql(sql).unwrap_err().contains("permission denied"), "{sql}");
     }
     for role in [&owner, &reader, &writer] {

@@ -197,3 +197,18 @@ async fn no_wake_slips_through_a_restore() {
         assert!((acknowledged..=acknowledged + 1).contains(&found), "{found} of {acknowledged}");
     }
 }
+
+#[test]
+fn a_client_waits_forty_seconds_for_a_wake() {
+    let cluster = Cluster::start(&[]);
+    cluster.expect_errors(harness::AFTER_FAULTS);
+    cluster.varve(&["project", "create", "shop", "--sleep-after", "2s"]);
+    let way = cluster.way("shop:main");
+    way.sql("SELECT 1");
+    cluster.await_sleep("shop:main");
+    cluster.varve(&["down", "safekeeper-1", "safekeeper-2"]);
+    let start = std::time::Instant::now();
+    way.is_refused_with("the endpoint cannot start");
+    assert!(start.elapsed().as_secs() >= 40);
+    cluster.varve(&["up"]);
+}

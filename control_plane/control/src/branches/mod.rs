@@ -396,8 +396,10 @@ pub async fn set_expiry(
             catalog.check_dispensable(&seen)?;
             catalog.same_branch(&seen)?.check_unprotected()?;
         }
-        Ok(catalog
-            .change_branch(&seen, |branch| branch.expires_at = expiry.seconds.map(from_now))?)
+        Ok(catalog.change_branch(&seen, |branch| {
+            branch.expires_at = expiry.seconds.map(from_now);
+            branch.ttl_seconds = None;
+        })?)
     };
     let branch = state.catalog.update(set).await?;
 

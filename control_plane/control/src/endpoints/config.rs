@@ -58,6 +58,9 @@ pub struct ConfigChanged {
     /// The branches of which an endpoint was restarted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restarted: Vec<String>,
+    /// Present if some endpoint of the branch keeps a value of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// All settings of a project, or those that count for one of its branches.
@@ -145,7 +148,13 @@ pub async fn set(
         );
         needs_restart.dedup();
     }
-    Ok(ConfigChanged { previous, needs_restart, restarted: vec![] })
+    let branch = only.and_then(|only| catalog.branches.named(&only));
+    let mut options = branch.into_iter().flat_map(|branch| &branch.endpoint_options);
+    let warning =
+        (kind.is_none() && options.any(|own| own.settings.contains_key(&name))).then(|| {
+            format!("an endpoint keeps its own {name}: unset that with --primary or --replica")
+        });
+    Ok(ConfigChanged { previous, needs_restart, restarted: vec![], warning })
 }
 
 /// The endpoints that should run, and for which a `change` counts.

@@ -106,7 +106,7 @@ pub async fn create(
     let owner = new.owner.as_deref().unwrap_or(catalog.owner_of(branch.project()));
     let owner = quoted(&roles::unprotected(state, branch, owner).await?.name)?;
     tasks::run(state, branch, &sql([format!("CREATE DATABASE {name} OWNER {owner}")])).await?;
-    if grants::has_groups(state, branch).await?
+    if grants::is_spread(state, branch).await.unwrap_or(false)
         && let Err(error) = grants::spread(state, branch, Some(&new.name)).await
     {
         tracing::warn!("roles with access to all tables may lack it in a new database: {error}");

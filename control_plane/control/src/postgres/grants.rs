@@ -7,6 +7,7 @@
 //!
 //! # Crash story
 //! Each database gets its privileges in a transaction of its own, and repeating that is harmless.
+//! A comment on the first role then says that all have them.
 
 use catalog::branch::Branch;
 use catalog::settings;
@@ -26,6 +27,8 @@ pub const GROUPS: [&str; 2] = ["varve_read_all_tables", "varve_write_all_tables"
 const PRIVILEGES: &str = "DO $$DECLARE
     ours oid[] := ARRAY(SELECT oid FROM pg_roles r WHERE {is_ours});
     own_database oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
+    guarded oid[] := ARRAY(WITH RECURSIVE t (id) AS (SELECT oid FROM pg_class WHERE relrowsecurity
+        UNION SELECT inhrelid FROM pg_inherits, t WHERE inhparent = id) TABLE t);
     readers regrole := 'varve_read_all_tables';
     writers regrole := 'varve_write_all_tables';
     one record;
@@ -37,16 +40,16 @@ BEGIN
         WHERE nspowner = ANY (ours) AND nspname !~ '^(pg_|information_schema$)'
     LOOP EXECUTE format('GRANT USAGE ON SCHEMA %s TO %s', one.name, readers);
     END LOOP;
-    FOR one IN SELECT oid::regclass AS name, relkind FROM pg_class c
+    FOR one IN SELECT oid::regclass AS name, relkind,
+            NOT relrowsecurity AND oid = ANY (guarded) OR guarded <> '{}' AND relkind IN ('v', 'm')
+                AND (SELECT option_value::bool FROM pg_options_to_table(reloptions)
+                    WHERE option_name = 'security_invoker') IS NOT TRUE AS leads_around
+        FROM pg_class c
         WHERE relowner = ANY (ours) AND oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
-            AND relpersistence <> 't'
-            AND (relkind NOT IN ('v', 'm') OR NOT EXISTS (SELECT FROM pg_class WHERE relrowsecurity)
-                OR (SELECT option_value::bool FROM pg_options_to_table(reloptions)
-                    WHERE option_name = 'security_invoker'))
-            AND NOT EXISTS (SELECT FROM aclexplode(relacl) WHERE grantee IN (readers, writers))
-            AND NOT EXISTS (SELECT FROM pg_depend
+            AND relpersistence <> 't' AND NOT EXISTS (SELECT FROM pg_depend
                 WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
-    LOOP EXECUTE format('GRANT SELECT ON %1$s TO %2$s; GRANT %4$s ON %1$s TO %3$s',
+    LOOP EXECUTE format(CASE WHEN one.leads_around THEN 'REVOKE ALL ON %s FROM %s, %s'
+            ELSE 'GRANT SELECT ON %1$s TO %2$s; GRANT %4$s ON %1$s TO %3$s' END,
         one.name, readers, writers,
         CASE one.relkind WHEN 'S' THEN 'USAGE, UPDATE' ELSE 'INSERT, UPDATE, DELETE' END);
     END LOOP;
@@ -56,7 +59,8 @@ BEGIN
                 OR oid IN (SELECT nspowner FROM pg_namespace UNION SELECT relowner FROM pg_class)))
     LOOP EXECUTE format('%1$s GRANT USAGE ON SCHEMAS TO %2$s;
         %1$s GRANT SELECT ON TABLES TO %2$s; %1$s GRANT INSERT, UPDATE, DELETE ON TABLES TO %3$s;
-        %1$s GRANT SELECT ON SEQUENCES TO %2$s; %1$s GRANT USAGE, UPDATE ON SEQUENCES TO %3$s',
+        %1$s GRANT SELECT ON SEQUENCES TO %2$s; %1$s GRANT USAGE, UPDATE ON SEQUENCES TO %3$s;'
+        || CASE guarded WHEN '{}' THEN '' ELSE '%1$s REVOKE ALL ON TABLES FROM %2$s, %3$s' END,
         format('ALTER DEFAULT PRIVILEGES FOR ROLE %s', one.name), readers, writers);
     END LOOP;
 END$$";
@@ -74,13 +78,17 @@ const MAKE_GROUPS: &str = "DO $$DECLARE owner regrole; BEGIN
     END IF;
 END$$";
 
-/// Takes away the default privileges of the role `{role}` for those two.
+/// Takes away the default privileges of the role `{role}` for those two, and its settings.
 const FORGET: &str = "DO $$DECLARE one record; BEGIN
     FOR one IN SELECT r.oid::regrole AS name, g.oid::regrole AS other, kind
         FROM pg_roles r, pg_roles g, unnest('{SCHEMAS,TABLES,SEQUENCES}'::text[]) kind
         WHERE {role} AND g.rolname IN ('varve_read_all_tables', 'varve_write_all_tables')
     LOOP EXECUTE format('ALTER DEFAULT PRIVILEGES FOR ROLE %s REVOKE ALL ON %s FROM %s',
         one.name, one.kind, one.other);
+    END LOOP;
+    FOR one IN SELECT r.oid::regrole AS name, parname
+        FROM pg_parameter_acl, aclexplode(paracl), pg_roles r WHERE grantee = r.oid AND {role}
+    LOOP EXECUTE format('REVOKE ALL ON PARAMETER %I FROM %s CASCADE', one.parname, one.name);
     END LOOP;
 END$$";
 
@@ -113,11 +121,10 @@ pub fn granting(owner: &str, role: &str, access: TableAccess) -> Result<String, 
     Ok(format!("{}; {change}", MAKE_GROUPS.replace("{maker}", &is_named(owner))))
 }
 
-/// Whether the two roles exist.
-pub async fn has_groups(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
-    let [readers, writers] = GROUPS;
-    let both = format!("SELECT 1 FROM pg_roles WHERE rolname IN ('{readers}', '{writers}')");
-    Ok(tasks::run(state, branch, &sql([both])).await?.len() == GROUPS.len())
+/// Whether the two roles have ever got their privileges in all databases.
+pub async fn is_spread(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
+    let query = "SELECT shobj_description(to_regrole('varve_read_all_tables'), 'pg_authid')";
+    Ok(tasks::run(state, branch, &sql([query.into()])).await? != [[None]])
 }
 
 /// Gives the two roles their privileges in one `database`, or in all. That includes those which SQL
@@ -139,7 +146,12 @@ pub async fn spread(
         false => format!("{maker} OR NOT {}", compute_ctl::exceeds_owner(owner)),
     };
     let privileges = PRIVILEGES.replace("{is_ours}", &is_ours).replace("{maker}", &maker);
-    in_each(state, branch, databases, &privileges).await
+    in_each(state, branch, databases, &privileges).await?;
+    if !is_spread(state, branch).await? {
+        let mark = "COMMENT ON ROLE varve_read_all_tables IS 'See varve role set --access.'";
+        tasks::run(state, branch, &sql([mark.into()])).await?;
+    }
+    Ok(())
 }
 
 /// Removes what [`spread`] has left that would keep a role from being dropped, unless something
@@ -150,8 +162,9 @@ pub async fn forget(state: &SharedState, branch: &Branch, role: &str) -> Result<
         "WITH own AS (SELECT dbid, classid FROM pg_shdepend, pg_roles r
              WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid AND {role})
          SELECT encode(namesend(datname), 'hex') FROM pg_database
-         WHERE oid IN (SELECT dbid FROM own)
-             AND 'pg_default_acl'::regclass = ALL (SELECT classid FROM own)"
+         WHERE oid IN (SELECT CASE WHEN dbid = 0 AND datname = current_database() THEN oid
+                 ELSE dbid END FROM own)
+             AND ARRAY(SELECT classid::regclass FROM own) <@ '{{pg_default_acl,pg_parameter_acl}}'"
     );
     let rows = tasks::run(state, branch, &sql([query])).await?;
     let databases = rows.iter().flatten().flatten().map(|name| tasks::name_in(name)).collect();

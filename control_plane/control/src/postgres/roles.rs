@@ -198,7 +198,7 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
     if new.creates_databases {
         statement += " CREATEDB";
     }
-    let is_first = new.access.is_some() && !grants::has_groups(state, branch).await?;
+    let is_first = new.access.is_some() && !grants::is_spread(state, branch).await?;
     if let Some(access) = new.access {
         let catalog = state.catalog.get().await?;
         statement += &format!(

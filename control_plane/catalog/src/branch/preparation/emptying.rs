@@ -10,14 +10,15 @@ use crate::branch::{Branch, BranchId};
 use crate::project::DatabaseSystem;
 
 /// The tables that `{names}` means, each with its name there. That is a list of names in
-/// hexadecimal digits, with or without their schemas. A table's partitions come with it.
+/// hexadecimal digits, with or without their schemas. A table's partitions and children come with
+/// it.
 const KEPT: &str = "\
-    SELECT coalesce(relid, c.oid)::oid AS id, c.oid AS named, given \
-    FROM unnest('{names}'::text[]) given, pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-        LEFT JOIN LATERAL pg_partition_tree(CASE WHEN relkind = 'p' AND '{names}' <> '{}' \
-            THEN c.oid END) ON true \
-    WHERE relkind IN ('r', 'p') AND c.oid >= 16384 AND decode(given, 'hex') IN \
-        (convert_to(relname, 'UTF8'), convert_to(nspname || '.' || relname, 'UTF8'))";
+    WITH RECURSIVE t (id, named, given) AS (SELECT c.oid, c.oid, given \
+        FROM unnest('{names}'::text[]) given, pg_class c, pg_namespace n \
+        WHERE n.oid = relnamespace AND relkind IN ('r', 'p') AND c.oid >= 16384 \
+            AND decode(given, 'hex') IN \
+                (convert_to(relname, 'UTF8'), convert_to(nspname || '.' || relname, 'UTF8')) \
+        UNION SELECT inhrelid, named, given FROM pg_inherits, t WHERE inhparent = id) TABLE t";
 
 /// Fails if a name means several tables, or if a kept table has a foreign key to one that is
 /// emptied.

@@ -189,6 +189,9 @@ pub async fn create(scope: InProject, body: axum::body::Bytes) -> Created {
             }
         }
         let scope = scope.refreshed().await?;
+        if scope.parent(&branch).is_some_and(|parent| parent.protected) {
+            give_passwords(&scope, &branch).await?;
+        }
         endpoints::surroundings(&scope, &scope.current(&branch)?).await
     };
     match completing.await {
@@ -204,6 +207,20 @@ pub async fn create(scope: InProject, body: axum::body::Bytes) -> Created {
             Err(after_undo(error, "branch", undoing.await))
         }
     }
+}
+
+/// The roles on the child of a protected branch have lost their passwords, and get new ones.
+async fn give_passwords(scope: &InProject, branch: &Branch) -> Result<(), ApiError> {
+    if branch.placement.is_stopped {
+        scope.warnings.add("roles other than the owner have no password here until you reset it");
+        return Ok(());
+    }
+    for role in roles::list(&scope.state, branch).await? {
+        if role.can_login && !role.is_owner && !role.protected {
+            roles::reset_password(&scope.state, branch, &role.name).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn plan(scope: &InProject, request: &CreateRequest) -> Result<NewBranch, ApiError> {
@@ -275,10 +292,19 @@ pub async fn change(
         branch = branches::set_protection(state, &branch.name, Protection { protected }).await?;
     }
     if let Some(seconds) = expiry {
-        state.catalog.update_branch(branch.timeline_id, |own| own.ttl_seconds = seconds).await?;
-        branch = branches::set_expiry(state, &branch.name, Expiry { seconds }).await?;
+        branch = set_ttl(&scope, &branch, seconds).await?;
     }
     Ok(Json(json!({ "branch": objects::branch(&scope, &branch), "operations": [] })))
+}
+
+async fn set_ttl(
+    scope: &InProject,
+    branch: &Branch,
+    seconds: Option<u64>,
+) -> Result<Branch, ApiError> {
+    let branch = branches::set_expiry(&scope.state, &branch.name, Expiry { seconds }).await?;
+    scope.state.catalog.update_branch(branch.timeline_id, |own| own.ttl_seconds = seconds).await?;
+    Ok(Branch { ttl_seconds: seconds, ..branch })
 }
 
 pub async fn delete(scope: InProject) -> Answer {
@@ -320,7 +346,10 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
         passwords,
     );
     let mut restored = restoring.await?.branch;
-    if keep_as.is_some() {
+    if keep_as.is_some() && has_children(&scope, &branch) {
+        scope
+            .warnings
+            .add("its children now belong to the preserved branch, and are reset from that");
         let adopt = |catalog: &mut catalog::Catalog| {
             catalog.leave_children_with_kept_state(&branch);
             Ok(())
@@ -331,7 +360,7 @@ pub async fn restore(scope: InProject, Json(request): Json<RestoreRequest>) -> A
         && at.is_none()
         && let seconds @ Some(_) = branch.expires_at.and(branch.ttl_seconds)
     {
-        restored = branches::set_expiry(&scope.state, &branch.name, Expiry { seconds }).await?;
+        restored = set_ttl(&scope, &branch, seconds).await?;
     }
     let scope = scope.refreshed().await?;
     let mut described = objects::branch(&scope, &restored);

@@ -113,14 +113,24 @@ impl Fields {
         mut given: Settings,
     ) -> Result<(), ApiError> {
         scope.warnings.add_unread(&self.unread);
-        if let Err(error) = scope.state.require_level(FeatureLevel::SIZES) {
+        if !self.settings.units.is_empty() || self.settings.suspend_timeout_seconds.is_some() {
+            scope
+                .warnings
+                .add("compute units and the time to sleep have no effect inside settings");
+        }
+        let level = scope.state.require_level(FeatureLevel::SIZES);
+        if let Err(error) = &level {
             scope.warnings.add(format!("the endpoint's settings may have no effect yet: {error}"));
         }
         if kind == EndpointKind::Primary {
-            of_branch.extend(given.remove_entry(LIBRARIES));
+            // Earlier versions read only the settings of the branch.
+            of_branch.extend(given.extract_if(.., |name, _| name == LIBRARIES || level.is_err()));
         }
         own.settings = config::merge(own.settings.clone(), &given)?;
-        own.size = self.units.size(scope, Some(&scope.project)).or(own.size);
+        // A client that sends back the units which it was shown changes nothing.
+        if !self.units.are(objects::compute_units(own.size)) {
+            own.size = self.units.size(scope, Some(&scope.project)).or(own.size);
+        }
         if let Some(seconds) = self.suspend_timeout_seconds {
             own.sleep_after_seconds = sleep_seconds(seconds)?;
         }
@@ -145,6 +155,9 @@ impl Fields {
             }
             let mut own = branch.options(kind).clone();
             self.write(scope, (kind, &mut own), &mut branch.settings, given.clone())?;
+            if !kind.is_replica() && scope.state.require_level(FeatureLevel::SIZES).is_err() {
+                branch.sleep_after_seconds = own.sleep_after_seconds.or(branch.sleep_after_seconds);
+            }
             branch.set_options(kind, own);
             catalog.branches.put(branch.clone());
             Ok(branch)
@@ -176,6 +189,9 @@ impl Fields {
                     _ => error,
                 }
             })?;
+        if self.branch_id.is_some() {
+            scope.warnings.add("the endpoints of a new branch need no branch_id");
+        }
         let mut own = EndpointOptions::default();
         self.write(
             scope,

@@ -47,12 +47,15 @@ pub async fn shape(mut request: Request, next: Next) -> Response {
         return Response::from_parts(parts, body);
     }
 
+    warnings.add_query(uri.query().unwrap_or_default());
     let warnings = warnings.take();
     if parts.status.is_success() && !warnings.is_empty() {
         tracing::warn!(?warnings, "{method} {} was carried out only in part", uri.path());
         let bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
-        let mut answer: serde_json::Map<_, _> = serde_json::from_slice(&bytes).unwrap_or_default();
-        answer.insert("warnings".into(), json!(warnings));
+        let mut answer: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        if answer.is_object() {
+            answer["warnings"] = json!(warnings);
+        }
         body = Json(answer).into_response().into_body();
         parts.headers.remove(header::CONTENT_LENGTH);
     }

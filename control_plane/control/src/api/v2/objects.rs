@@ -74,7 +74,8 @@ fn shown_settings(account: &Account, settings: &impl serde::Serialize) -> Value 
     if account.rights.own_branches.is_some() { json!({}) } else { json!(settings) }
 }
 
-fn compute_units(size: Size) -> Option<f64> {
+/// The units that a size has in both memory and CPU.
+pub fn compute_units(size: Size) -> Option<f64> {
     let of_memory = size.memory_bytes.map(|bytes| bytes as f64 / UNIT_BYTES);
     let of_cpu = size.cpu_millicores.map(|own| own as f64 / 1e3);
     of_memory.into_iter().chain(of_cpu).reduce(f64::min).map(|units| units.max(0.25))

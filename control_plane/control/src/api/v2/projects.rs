@@ -70,9 +70,11 @@ struct Fields {
     unread: Unread,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, PartialEq)]
 #[serde(default)]
 struct FirstBranch {
+    #[serde(flatten)]
+    unread: Unread,
     name: Option<String>,
     role_name: Option<String>,
     database_name: Option<String>,
@@ -170,6 +172,7 @@ pub async fn create(account: Account, Json(Request { project: fields }): Json<Re
     let (limits, clients, settings) =
         fields.settings.translate(&fields.default_endpoint_settings, &account.warnings)?;
     account.warnings.add_unread(&fields.unread);
+    account.warnings.add_unread(&fields.branch.unread);
     let sizes = fields.sizes(&account, None);
     let database = fields.branch.database_name.as_deref().unwrap_or("neondb");
     let mut new = NewProject {
@@ -261,8 +264,9 @@ pub async fn change(scope: InProject, Json(Request { project: fields }): Json<Re
     }
     if fields.pg_version.is_some_and(|major| major != before.postgres_version)
         || fields.store_passwords == Some(false)
+        || fields.branch != FirstBranch::default()
     {
-        scope.warnings.add("pg_version and store_passwords cannot change");
+        scope.warnings.add("branch, pg_version and store_passwords cannot change");
     }
     if let Some(seconds) = fields.history_seconds() {
         retention_settings::set_for_project(state, name, Period { seconds }).await?;

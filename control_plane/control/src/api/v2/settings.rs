@@ -42,6 +42,8 @@ pub struct ProjectSettings {
 struct AllowedIps {
     ips: Option<Vec<String>>,
     protected_branches_only: bool,
+    #[serde(flatten)]
+    unread: Unread,
 }
 
 #[derive(Deserialize)]
@@ -79,13 +81,23 @@ pub struct ComputeUnits {
 }
 
 impl ComputeUnits {
+    /// Whether neither is given.
+    pub fn is_empty(&self) -> bool {
+        self.autoscaling_limit_min_cu.is_null() && self.autoscaling_limit_max_cu.is_null()
+    }
+
+    /// Whether they ask for these `units`.
+    pub fn are(&self, units: Option<f64>) -> bool {
+        units.is_some() && self.autoscaling_limit_max_cu.as_f64() == units
+    }
+
     /// The size that these ask for, as far as `project` allows it. A project that is being made is
     /// `None`, and does as the first one.
     pub fn size(&self, account: &Account, project: Option<&str>) -> Size {
         let Account { catalog, warnings, .. } = account;
         let [least, most] =
             [&self.autoscaling_limit_min_cu, &self.autoscaling_limit_max_cu].map(Value::as_f64);
-        if least.or(most).is_none() {
+        if self.is_empty() {
             return Size::default();
         }
         if !catalog.clients_of(project.unwrap_or(DEFAULT_PROJECT)).uses_compute_units {
@@ -98,8 +110,8 @@ impl ComputeUnits {
                 .add("autoscaling_limit_max_cu is below the minimum or 0.25, and has no effect");
             return Size::default();
         }
-        if least.is_some() && least != most {
-            warnings.add("Varve does not scale an endpoint: its size is autoscaling_limit_max_cu");
+        if most.is_none() || (least.is_some() && least != most) {
+            warnings.add("nothing scales: the size is the number in autoscaling_limit_max_cu");
         }
         let Some(units) = most.map(|units| units.min(1000.0)) else {
             return Size::default();
@@ -159,6 +171,7 @@ impl ProjectSettings {
         warnings: &Warnings,
     ) -> Result<(Limits, ClientRules, PgSettings), ApiError> {
         warnings.add_unread(&self.unread);
+        self.allowed_ips.iter().for_each(|own| warnings.add_unread(&own.unread));
         let has_quota = |(name, value): (&String, &u64)| *value > 0 && name != "logical_size_bytes";
         let is_partial = self.allowed_ips.as_ref().is_some_and(|own| own.protected_branches_only);
         for (is_wanted, what) in [

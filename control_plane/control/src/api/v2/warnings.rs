@@ -19,6 +19,10 @@ const USUAL: [(&str, &str); 4] = [
     ("region_id", "local"),
 ];
 
+/// Parameters that Neon has for some query, and that no handler reads.
+const UNREAD_PARAMETERS: [&str; 6] =
+    ["hard_delete", "include_deleted", "include_v1_metrics", "metrics", "org_id", "timeout"];
+
 /// The fields of an object that no handler reads.
 pub type Unread = serde_json::Map<String, Value>;
 
@@ -39,7 +43,17 @@ impl Warnings {
     pub fn add_unread(&self, fields: &Unread) {
         for (name, value) in fields {
             let is_usual = value.as_str().is_some_and(|text| USUAL.contains(&(name, text)));
-            if !is_usual && !matches!(value, Value::Null | Value::Bool(false)) {
+            let is_default = *value == (name == "use_defaults");
+            if !is_usual && !is_default && !value.is_null() {
+                self.add(format!("{name} has no effect in Varve"));
+            }
+        }
+    }
+
+    /// Adds one for each parameter of a URL's `query` that has no effect.
+    pub fn add_query(&self, query: &str) {
+        for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
+            if UNREAD_PARAMETERS.contains(&name) && !USUAL.contains(&(name, value)) {
                 self.add(format!("{name} has no effect in Varve"));
             }
         }
