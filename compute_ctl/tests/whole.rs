@@ -159,13 +159,10 @@ impl Storage {
         config["disk_reserve_bytes"] = json!(0);
 
         let stop = CancellationToken::new();
-        Safekeeper {
-            run: tokio::spawn(safekeeper::run(
-                serde_json::from_value(config).unwrap(),
-                stop.clone(),
-            )),
-            stop,
-        }
+        let running = safekeeper::run(serde_json::from_value(config).unwrap(), stop.clone());
+        // Otherwise a safekeeper that cannot start shows only as a timeout elsewhere.
+        let run = tokio::spawn(async { running.await.inspect_err(|error| eprintln!("{error:#}")) });
+        Safekeeper { run, stop }
     }
 
     fn start_pageserver(&self) {
