@@ -14,7 +14,7 @@ use wire::auth::Verifier;
 use wire::cache::{CacheShare, CacheStatus, Warming};
 use wire::compute::{
     self, Activity, Handover, HandoverRequest, LeaseRequest, LoginAnswer, LoginRequest,
-    PooledSessions, Status, Task, WarmingRequest,
+    PooledSessions, Reload, Status, Task, WarmingRequest,
 };
 use wire::http::{
     Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Query, common_routes,
@@ -79,7 +79,8 @@ struct StatusQuery {
         get_status, list_extensions, get_activity, look_up_login,
         has_room,
         close_pooled, renew_lease, put_cache, stop,
-        hand_over, run_task, warm
+        hand_over, run_task,
+        reload, warm
     ),
     modifiers(&Conventions)
 )]
@@ -108,6 +109,7 @@ pub async fn serve(
         .route("/v1/pooler/close", post(close_pooled))
         .route("/v1/lease", post(renew_lease))
         .route("/v1/tasks", post(run_task))
+        .route("/v1/reload", post(reload))
         .route("/v1/warming", post(warm))
         .route("/v1/cache", put(put_cache))
         .route("/v1/stop", post(self::stop));
@@ -264,6 +266,21 @@ async fn run_task(
     let postgres = state.postgres()?;
     let running = wire::task::spawn(async move { tasks::run(&postgres, &task).await });
     running.await.map_err(|error| ApiError::internal(error.to_string()))?.map(Json)
+}
+
+/// For the control plane: changes settings of the running Postgres until its next start.
+#[utoipa::path(
+    post,
+    path = "/v1/reload",
+    request_body = Reload,
+    responses((status = 200, body = Vec<String>), (status = 503, body = ErrorBody))
+)]
+async fn reload(
+    _: Admin,
+    State(state): State<AppState>,
+    Json(Reload { settings }): Json<Reload>,
+) -> Result<Json<Vec<String>>, ApiError> {
+    tasks::reload(&*state.postgres()?, settings).await.map(Json).map_err(unavailable)
 }
 
 /// How far this compute has come with fetching pages ahead of their use.

@@ -41,7 +41,6 @@ pub async fn run(postgres: &Postgres, task: &Task) -> Result<Vec<Row>, ApiError>
         Task::Sql { database, statements } => {
             run_sql(postgres, database.as_deref(), statements).await
         }
-        Task::Reload { settings } => reload(postgres, settings).await,
         Task::DumpSchema { database } => {
             dump_schema(postgres, database).await.map(|text| vec![vec![Some(text)]])
         }
@@ -73,14 +72,15 @@ async fn run_sql(
     Ok(rows)
 }
 
+/// Gives Postgres `new` settings, and returns the names of those that need a restart.
+///
 /// In `postgresql.conf` the last line for a setting counts. The next start writes the file anew.
-async fn reload(postgres: &Postgres, new: &Settings) -> anyhow::Result<Vec<Row>> {
+pub async fn reload(postgres: &Postgres, mut new: Settings) -> anyhow::Result<Vec<String>> {
     let mut client = postgres.connect().await?;
     let fixed = "SELECT lower(name) FROM pg_settings
         WHERE context = 'postmaster' OR source = 'command line'";
-    let mut rows = client.query(fixed).await?;
-    let mut new = new.clone();
-    rows.retain(|row| row.iter().flatten().any(|name| new.remove(name).is_some()));
+    let fixed = client.query(fixed).await?.into_iter().flatten().flatten();
+    let left = fixed.filter(|name| new.remove(name).is_some()).collect();
 
     let path = postgres.config.local_dir.join("data/postgresql.conf");
     let owner = postgres.owner;
@@ -89,7 +89,7 @@ async fn reload(postgres: &Postgres, new: &Settings) -> anyhow::Result<Vec<Row>>
     };
     wire::task::spawn_blocking(move || owner.impersonate(append)).await??;
     client.query("SELECT pg_reload_conf()").await?;
-    Ok(rows)
+    Ok(left)
 }
 
 /// `pg_dump` reads what the database's users have written, so it runs with the rights of Postgres.

@@ -207,16 +207,18 @@ pub enum Task {
         /// The statements.
         statements: Vec<String>,
     },
-    /// Gives the running Postgres these settings. Answers with those that need a restart.
-    Reload {
-        /// Values by name.
-        settings: BTreeMap<String, String>,
-    },
     /// Answers with one value: what `pg_dump --schema-only` prints.
     DumpSchema {
         /// Of this database.
         database: String,
     },
+}
+
+/// Body of `POST /v1/reload`. The answer names the settings that need a restart.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Reload {
+    /// New values for the running Postgres, by name.
+    pub settings: BTreeMap<String, String>,
 }
 
 /// Body of `POST /v1/warming`.

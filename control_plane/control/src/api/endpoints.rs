@@ -9,7 +9,7 @@ use futures::future::join_all;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::cache::Warming;
-use wire::compute::WarmingRequest;
+use wire::compute::{Reload, WarmingRequest};
 use wire::http::{Admin, ErrorBody, Json, Path, Query};
 use wire::problems::Problem;
 
@@ -123,10 +123,11 @@ pub async fn start_endpoint(
 ) -> Answer<Endpoint> {
     let start = async move {
         await_storage(&state, &branch).await?;
-        if query.standby && query.kind()?.is_replica() {
+        let kind = query.kind()?;
+        if query.standby {
             endpoints::set_standby(&state, &branch, true).await?;
         }
-        let endpoint = endpoints::start(&state, &branch, query.kind()?).await?;
+        let endpoint = endpoints::start(&state, &branch, kind).await?;
         Ok(roles::with_present_password(&state, endpoint).await)
     };
     to_the_end(start).await.map(Json)
@@ -251,10 +252,11 @@ pub async fn stop_endpoint(
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Endpoint> {
     let stop = async move {
-        if query.standby && query.kind()?.is_replica() {
+        let kind = query.kind()?;
+        if query.standby {
             endpoints::set_standby(&state, &branch, false).await?;
         }
-        endpoints::stop_on_purpose(&state, &branch, query.kind()?).await
+        endpoints::stop_on_purpose(&state, &branch, kind).await
     };
     to_the_end(stop).await.map(Json)
 }
@@ -325,6 +327,16 @@ pub async fn warm_here(
     Path(id): Path<String>,
     Json(request): Json<WarmingRequest>,
 ) -> Answer<Warming> {
+    tasks::run_here(&state, &id, &request).await.map(Json)
+}
+
+/// For the other nodes: passes new settings to an endpoint of this one.
+pub async fn reload_here(
+    _: Admin,
+    State(state): Shared,
+    Path(id): Path<String>,
+    Json(request): Json<Reload>,
+) -> Answer<Vec<String>> {
     tasks::run_here(&state, &id, &request).await.map(Json)
 }
 

@@ -82,6 +82,7 @@ fn of_cluster() -> Vec<Route> {
         get    "/v1/machine/authority"              Token   Nothing service::authority_key;
         post   "/v1/machine/endpoints/{id}/tasks"   Token   Nothing postgres::run_task;
         post   "/v1/machine/endpoints/{id}/warming" Token   Nothing endpoints::warm_here;
+        post   "/v1/machine/endpoints/{id}/reload"  Token   Nothing endpoints::reload_here;
         post   "/v1/machine/endpoints/{id}/clients" Token   Nothing activity::clients_here;
         get    "/v1/machine/endpoints/{id}/load"    Token   Nothing activity::load_here;
         get    "/v1/domain"                         Cluster Nothing service::get_domain;

@@ -21,9 +21,11 @@ use super::tasks::{self, quoted, sql, sql_in};
 pub const GROUPS: [&str; 2] = ["varve_read_all_tables", "varve_write_all_tables"];
 
 /// `{is_ours}` says of a role `r` that a key for the project may act for it. `{maker}` is the role
-/// that gets default privileges everywhere, because it makes databases from `template1`. A view
-/// that runs with its owner's rights could lead around row security, and is left out where there is
-/// any.
+/// that gets default privileges everywhere, because it makes databases from `template1`.
+///
+/// A partition of a table with row security, and a view that runs with its owner's rights, could
+/// lead around that security. They are left out in a database that has any. Such a database gets no
+/// default privileges on tables either, because those would reach new views and partitions.
 const PRIVILEGES: &str = "DO $$DECLARE
     ours oid[] := ARRAY(SELECT oid FROM pg_roles r WHERE {is_ours});
     own_database oid := (SELECT datdba FROM pg_database WHERE datname = current_database());

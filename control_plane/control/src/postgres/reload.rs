@@ -5,7 +5,7 @@ use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::settings::Settings;
 use node::shared::state::SharedState;
-use wire::compute::Task;
+use wire::compute::Reload;
 use wire::http::ApiError;
 
 use super::tasks::{self, is_awake};
@@ -45,8 +45,7 @@ pub async fn reload(
     if settings.is_empty() || !is_awake(state, branch, kind) {
         return Ok(vec![]);
     }
-    let rows = tasks::run_on(state, branch, kind, &Task::Reload { settings }).await;
-    Ok(rows.map_err(stored_anyway)?.into_iter().flatten().flatten().collect())
+    tasks::run_on(state, branch, kind, &Reload { settings }).await.map_err(stored_anyway)
 }
 
 /// Applies a stored `change`, and returns the branches of which an endpoint had to be restarted.

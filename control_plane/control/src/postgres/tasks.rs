@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use wire::cache::Warming;
 use wire::client::Row;
-use wire::compute::{Task, WarmingRequest};
+use wire::compute::{Reload, Task, WarmingRequest};
 use wire::http::{ApiError, ErrorCode};
 use wire::proxy::Wake;
 
@@ -38,6 +38,11 @@ pub trait Request: Serialize + Sync {
 impl Request for Task {
     const ROUTE: &str = "tasks";
     type Answer = Vec<Row>;
+}
+
+impl Request for Reload {
+    const ROUTE: &str = "reload";
+    type Answer = Vec<String>;
 }
 
 impl Request for WarmingRequest {

@@ -43,6 +43,7 @@ impl Warnings {
     pub fn add_unread(&self, fields: &Unread) {
         for (name, value) in fields {
             let is_usual = value.as_str().is_some_and(|text| USUAL.contains(&(name, text)));
+            // Of Neon's switches, only `use_defaults` is on by default.
             let is_default = *value == (name == "use_defaults");
             if !is_usual && !is_default && !value.is_null() {
                 self.add(format!("{name} has no effect in Varve"));
