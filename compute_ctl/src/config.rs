@@ -218,6 +218,9 @@ pub struct NewPassword {
     /// The passwords of other roles, by name. All further roles lose theirs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub others: BTreeMap<String, StoredPassword>,
+    /// The user mappings of servers that no superuser owns lose all options but the user's name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub clears_mappings: bool,
 }
 
 /// Leaves out the verifiers, which must reach no log.
@@ -379,6 +382,7 @@ mod tests {
         config.project =
             Some(Project { number: 1, owner: None, extensions: ["cube".into()].into() });
         config.new_password = Some(NewPassword {
+            clears_mappings: false,
             role: "ann".into(),
             verifier: "hidden".into(),
             others: BTreeMap::new(),

@@ -38,6 +38,7 @@ pub use config::{
     Config, Follow, Hydrate, Limits, NewPassword, Pageserver, Project, Script, Standby,
 };
 pub use configuration::access::{OWN_ROLE, READER_ROLE, exceeds_owner};
+pub use configuration::command_line::parse_megabytes;
 pub use configuration::locale::initdb_locale_options;
 pub use configuration::settings::{check as check_setting, lines as settings_as_lines};
 pub use endpoint::load::read as read_load;

@@ -1,8 +1,11 @@
 //! Gives a new branch a password of its own, so that those who use it never hold its parent's.
 //!
 //! # After a crash
-//! The work is one transaction, and can be repeated. The control plane asks for it at every start
+//! All of the work can be repeated. The control plane asks for it at every start
 //! until a compute has reported that it is committed.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
 
 use anyhow::{bail, ensure};
 use serde_json::json;
@@ -10,18 +13,36 @@ use serde_json::json;
 use super::Launch;
 use crate::config::NewPassword;
 use crate::configuration::access::{MAKE_OWN_ROLE, exceeds_owner, in_hex};
-use crate::postgres::single_user::{Locked, TOLERATE_ERRORS};
+use crate::postgres::single_user::{Locked, TOLERATE_ERRORS, select};
+
+/// The databases with a foreign server whose owner is no superuser. Postgres shows such an owner
+/// the passwords in some of that server's user mappings.
+const WITH_SERVERS: &str = "SELECT DISTINCT datname FROM pg_shdepend, pg_database d, pg_authid r \
+    WHERE classid = 'pg_foreign_server'::regclass AND deptype = 'o' AND d.oid = dbid \
+    AND datconnlimit <> -2 AND r.oid = refobjid AND NOT rolsuper";
+const CLEAR_MAPPINGS: &str = "UPDATE pg_user_mapping \
+    SET umoptions = (SELECT array_agg(one) FROM unnest(umoptions) one WHERE one LIKE 'user=%') \
+    FROM pg_foreign_server s, pg_authid r \
+    WHERE s.oid = umserver AND r.oid = srvowner AND NOT rolsuper;\n";
 
 impl Launch<'_> {
     /// Gives the roles of `password` their verifiers, and removes the password of every other role.
     pub async fn replace_passwords(&mut self, password: &NewPassword) -> anyhow::Result<()> {
-        match self.single_user(&[], &sql(password)?).await {
+        let mut statements = sql(password)?;
+        if password.clears_mappings {
+            statements += &select(WITH_SERVERS);
+        }
+        let databases = match self.single_user(&[], &statements).await {
             Err(error) if error.is::<Locked>() => bail!(
                 "a prepared transaction has changed a role, and could bring a password back: end \
                  that transaction on the parent, and create the branch again"
             ),
-            outcome => outcome.map(drop),
+            outcome => outcome?,
+        };
+        for database in databases {
+            self.single_user_in(&[OsString::from_vec(database)], CLEAR_MAPPINGS).await?;
         }
+        Ok(())
     }
 
     /// Makes the roles that imported data lacks: Varve's own, and the project's owner.
@@ -58,7 +79,7 @@ fn check_verifier(verifier: &str) -> anyhow::Result<()> {
 ///
 /// In the new data a name may belong to another role than the one whose password was kept. An owner
 /// who has made a role with the name of a superuser must not become that superuser.
-fn sql(NewPassword { role, verifier, others }: &NewPassword) -> anyhow::Result<String> {
+fn sql(NewPassword { role, verifier, others, .. }: &NewPassword) -> anyhow::Result<String> {
     let mut all = serde_json::Map::new();
     for (name, kept) in others {
         check_verifier(&kept.verifier)?;
@@ -95,7 +116,12 @@ mod tests {
     const VERIFIER: &str = "SCRAM-SHA-256$4096:c2FsdA==$c3RvcmVk:c2VydmVy";
 
     fn password(role: &str, verifier: &str) -> NewPassword {
-        NewPassword { role: role.into(), verifier: verifier.into(), others: Default::default() }
+        NewPassword {
+            role: role.into(),
+            verifier: verifier.into(),
+            others: Default::default(),
+            clears_mappings: false,
+        }
     }
 
     #[test]

@@ -20,7 +20,8 @@ const MARK: &str = "Varve has granted the rights of the owner, version 1.";
 /// a database, or 0 for all of them.
 const MARK_CLASS: u32 = 1;
 
-/// The role `{reader}` is changed only if no user can have made it.
+/// The role `{reader}` is changed only if no user can have made it. The roles for access to all
+/// tables exist in each project, because the dump of another project may name them.
 const IN_ALL_DATABASES: &str = "DO $$DECLARE owner regrole; BEGIN
     FOR owner IN SELECT oid FROM pg_roles WHERE encode(namesend(rolname), 'hex') = '{owner}' LOOP
         EXECUTE format('GRANT pg_monitor, pg_read_all_stats, pg_signal_backend, pg_checkpoint
@@ -31,6 +32,11 @@ const IN_ALL_DATABASES: &str = "DO $$DECLARE owner regrole; BEGIN
             EXECUTE format('ALTER ROLE %s CREATEROLE', owner);
         END IF;
     END LOOP;
+    IF coalesce(to_regrole('varve_read_all_tables'), to_regrole('varve_write_all_tables')) IS NULL
+    THEN
+        CREATE ROLE varve_read_all_tables;
+        CREATE ROLE varve_write_all_tables IN ROLE varve_read_all_tables;
+    END IF;
     IF to_regrole('{reader}') IS NULL THEN
         CREATE ROLE {reader} LOGIN REPLICATION IN ROLE pg_read_all_data, pg_read_all_stats;
     END IF;
@@ -44,6 +50,15 @@ const IN_ALL_DATABASES: &str = "DO $$DECLARE owner regrole; BEGIN
         IF current_setting('event_triggers', true) IS NOT NULL THEN
             ALTER ROLE {reader} SET event_triggers = off;
         END IF;
+    END IF;
+END$$;";
+
+/// Earlier versions let Postgres count statements such as `CREATE ROLE`, with their passwords.
+const FORGET_STATEMENTS: &str = "DO $$BEGIN
+    IF EXISTS (SELECT FROM pg_settings WHERE name = 'pg_stat_statements.max') THEN
+        CREATE FUNCTION pg_temp.forget() RETURNS void
+            LANGUAGE c AS '$libdir/pg_stat_statements', 'pg_stat_statements_reset';
+        PERFORM pg_temp.forget();
     END IF;
 END$$;";
 
@@ -80,14 +95,20 @@ async fn try_grant(compute: &Compute, started: &Started) -> anyhow::Result<()> {
         mark += &format!(" {name}");
         in_each += &granting(name, grants);
     }
-    let in_all =
+    let mut in_all =
         IN_ALL_DATABASES.replace("{owner}", &in_hex(owner)).replace("{reader}", READER_ROLE);
+    if !started.is_new_project {
+        in_all += FORGET_STATEMENTS;
+    }
+    // A new list of extensions must not bring back what an administrator has taken from the owner.
+    let mark_of = |id: &str| format!("CASE {id} WHEN 0 THEN '{MARK}' ELSE '{mark}' END");
 
     let unmarked = format!(
         "SELECT * FROM (SELECT 0::oid, NULL UNION ALL
              SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2) d (id)
          WHERE NOT EXISTS (SELECT FROM pg_shdescription
-             WHERE (objoid, classoid, description) = (id, {MARK_CLASS}, '{mark}'))"
+             WHERE (objoid, classoid, description) = (id, {MARK_CLASS}, {}))",
+        mark_of("id")
     );
     let postgres = compute.running.get()?;
     let session = if started.is_new_project {
@@ -109,7 +130,8 @@ async fn try_grant(compute: &Compute, started: &Started) -> anyhow::Result<()> {
             "SET lock_timeout = '5s'; {sql}
              DELETE FROM pg_shdescription WHERE classoid = {MARK_CLASS} AND (objoid = {id}
                  OR objoid <> 0 AND objoid NOT IN (SELECT oid FROM pg_database));
-             INSERT INTO pg_shdescription VALUES ({id}, {MARK_CLASS}, '{mark}')"
+             INSERT INTO pg_shdescription VALUES ({id}, {MARK_CLASS}, {})",
+            mark_of(id)
         );
         client.query(&transaction).await?;
     }

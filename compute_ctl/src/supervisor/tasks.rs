@@ -82,6 +82,16 @@ pub async fn reload(postgres: &Postgres, mut new: Settings) -> anyhow::Result<Ve
     let fixed = client.query(fixed).await?.into_iter().flatten().flatten();
     let left = fixed.filter(|name| new.remove(name).is_some()).collect();
 
+    // Postgres would take a file's other value for a change that waits for a restart.
+    let overridden = "SELECT name, setting FROM pg_settings
+        WHERE (context, source, vartype) = ('postmaster', 'command line', 'integer')
+            AND name IN (SELECT name FROM pg_file_settings)";
+    for row in client.query(overridden).await? {
+        if let [Some(name), Some(value)] = &row[..] {
+            new.insert(name.clone(), value.clone());
+        }
+    }
+
     let path = postgres.config.local_dir.join("data/postgresql.conf");
     let owner = postgres.owner;
     let append = move || {

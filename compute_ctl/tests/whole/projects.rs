@@ -77,6 +77,7 @@ async fn shell(admin: &Client, script: &str) -> String {
 async fn a_new_password_replaces_all_others_and_survives_a_crash() {
     let storage = project_storage().await;
     let password = NewPassword {
+        clears_mappings: false,
         role: "owner".into(),
         verifier: BRANCH_VERIFIER.into(),
         others: Default::default(),

@@ -4,7 +4,7 @@ use clap::{ArgGroup, Subcommand};
 use control::postgres::databases::{self, ChangeDatabase, NewDatabase, Publication};
 
 use crate::cli::database_role::{OnBranch, printable};
-use crate::cli::{Options, Session, confirm, print, print_json, print_table};
+use crate::cli::{Options, Session, confirm, print, print_json, print_table, warn};
 
 /// Subcommands of `varve database`.
 #[derive(Subcommand)]
@@ -76,8 +76,9 @@ impl Database {
                 .wait(api.put(&path(on, Some(&name))?, &ChangeDatabase { name: rename, owner }))?,
             Database::Publish { name, publication, drop, on } => {
                 let publication = Publication { name: publication, drop };
-                let database =
+                let database: databases::Database =
                     session.wait(api.post(&(path(on, Some(&name))? + "/publish"), &publication))?;
+                database.warning.iter().for_each(|warning| warn(printable(warning)));
                 if !options.json {
                     let done = if drop { "dropped" } else { "made" };
                     return print(format_args!(

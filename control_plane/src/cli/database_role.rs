@@ -139,7 +139,11 @@ fn list(roles: &[Role], options: &Options) -> anyhow::Result<()> {
         } else if role.protected {
             "only SQL can change it"
         } else {
-            ""
+            match role.access {
+                Some(TableAccess::Write) => "reads and writes all tables",
+                Some(TableAccess::Read) => "reads all tables",
+                _ => "",
+            }
         };
         vec![printable(&role.name), if role.can_login { "yes" } else { "no" }.into(), note.into()]
     };

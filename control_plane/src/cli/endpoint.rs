@@ -244,7 +244,8 @@ impl Set {
     }
 }
 
-fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
+/// Prints the endpoints of the project.
+pub fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
     let path = path_in(options.project(), "endpoints")?;
     let endpoints: Vec<EndpointRecord> = session.wait(session.api.get(&path, &[]))?;
     if options.json {

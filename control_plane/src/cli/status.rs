@@ -5,11 +5,14 @@ use std::collections::BTreeSet;
 use catalog::roles;
 use catalog::roster::NodeState;
 use control::endpoints::sleep::SleepStatus;
+use control::status::findings::ClusterProblem;
 use control::status::nodes::NodeStatus;
 use control::status::proxy::ProxyStatus;
 use control::status::{BranchStatus, ClusterStatus};
+use node::processes::api_client::CallError;
 use types::{Lsn, NodeId};
 use wire::cache::ProcessCache;
+use wire::http::ErrorCode;
 
 use crate::cli::{Options, Session, import_state, print, print_json, print_table};
 
@@ -19,8 +22,14 @@ const PLAN_LINES_MAX: usize = 20;
 /// Prints processes, timelines, caches, the plan and problems.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     let session = Session::connect(options)?;
-    let status: ClusterStatus =
-        session.wait(session.api.get(&super::path_in(options.project(), "status")?, &[]))?;
+    let path = super::path_in(options.project(), "status")?;
+    let is_refused = |error: &CallError| error.has_code(ErrorCode::Authentication);
+    let status: ClusterStatus = match session.wait(session.api.get(&path, &[])) {
+        Err(error) if error.downcast_ref().is_some_and(is_refused) => {
+            return of_project(&session, options).map_err(|_| error);
+        }
+        status => status?,
+    };
     if options.json {
         return print_json(&status);
     }
@@ -117,6 +126,19 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         print(format_args!("\nNote on {}: {}", as_typed(&notice.process), notice.problem.message))?;
     }
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {}", as_typed(problem))))
+}
+
+/// Prints what a key for the project may see.
+fn of_project(session: &Session, options: &Options) -> anyhow::Result<()> {
+    let path = super::path_in(options.project(), "problems")?;
+    let problems: Vec<ClusterProblem> = session.wait(session.api.get(&path, &[]))?;
+    if options.json {
+        return print_json(&serde_json::json!({ "problem_details": problems }));
+    }
+    super::endpoint::list(session, options)?;
+    problems.iter().try_for_each(|ClusterProblem { process, problem, .. }| {
+        print(format_args!("\n! {}: {}", as_typed(process), problem.message))
+    })
 }
 
 /// The name of a process with the colon that its file name cannot have. Commands take both forms.

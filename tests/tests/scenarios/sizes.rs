@@ -21,6 +21,9 @@ fn a_projects_key_sets_sizes_and_settings_below_the_ceilings() {
         403
     );
     assert_eq!(put("/config", json!({ "name": "session_preload_libraries", "value": "x" })), 403);
+    for value in ["2GB", "262144", "0x40000"] {
+        assert_eq!(put("/config", json!({ "name": "shared_buffers", "value": value })), 403);
+    }
     assert_eq!(put("/endpoints/main", json!({ "memory_bytes": 2_u64 << 30, "now": true })), 200);
     assert_eq!(main.sql(BUFFERS), "512MB");
     cluster.varve(&["branch", "create", "shop:feat(api)/x"]);
@@ -64,6 +67,25 @@ fn a_projects_key_sets_sizes_and_settings_below_the_ceilings() {
         assert_eq!(put("", json!({ "sizes": { "compute_units": true } })), 200);
     }
     assert_eq!(api.get(&format!("{route}/{}", main.endpoint()))["endpoint"], primary);
+}
+
+#[test]
+fn a_change_that_counts_at_once_says_whether_it_has_worked() {
+    let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["shared_buffers"]);
+    cluster.varve(&["project", "create", "shop", "--max-connections", "5"]);
+    let api = cluster.api("/v1/projects/shop", &["team", "--project", "shop"]);
+    let set =
+        |name, value| api.call("PUT /config", json!({ "name": name, "value": value, "now": true }));
+    let main = cluster.way("shop:main");
+    main.sql("SELECT 1");
+    set("work_mem", "9MB");
+    eventually("it is reloaded", || main.sql("SHOW work_mem") == "9MB");
+    assert_eq!(main.sql("SELECT name FROM pg_settings WHERE pending_restart"), "");
+
+    assert!(set("shared_buffers", "7TB")["warning"].to_string().contains("shared_buffers"));
+    assert_eq!(api.get("/problems")[0]["code"], "setting-left-out");
+    assert_eq!(cluster.api("/v1", &["first", "--project", "default"]).get("/problems"), json!([]));
 }
 
 #[test]

@@ -96,7 +96,11 @@ fn a_table_with_more_partitions_than_locks_is_emptied() {
         "shop:main",
         "CREATE TABLE buyer (id int PRIMARY KEY); INSERT INTO buyer VALUES (1);
          CREATE TABLE sale (id int PRIMARY KEY, buyer int REFERENCES buyer, note text)
-             PARTITION BY LIST (id)",
+             PARTITION BY LIST (id);
+         CREATE EXTENSION unaccent; CREATE TABLE word AS SELECT 'é' AS a;
+         CREATE FUNCTION plain(text) RETURNS text IMMUTABLE LANGUAGE sql
+             AS $$SELECT public.unaccent('public.unaccent', $1)$$;
+         CREATE INDEX ON word (plain(a))",
     );
     cluster.sql(
         "shop:main",
@@ -107,5 +111,5 @@ fn a_table_with_more_partitions_than_locks_is_emptied() {
     );
     cluster.varve(&["config", "set", "max_locks_per_transaction", "10", "--project", "shop"]);
     cluster.varve(&["branch", "create", "shop:empty", "--schema-only"]);
-    assert_eq!(cluster.sql("shop:empty", "TABLE buyer; TABLE sale7"), "");
+    assert_eq!(cluster.sql("shop:empty", "TABLE buyer; TABLE sale7; TABLE word"), "");
 }

@@ -74,7 +74,8 @@ pub async fn get_top(
     State(state): Shared,
     Query(query): Query<TopQuery>,
 ) -> Answer<Top> {
-    let kind = kind_of(query.replica, query.number)?;
+    // The clients of a branch that follows its source are on its replica.
+    let kind = kind_of(query.replica || branch.is_followed, query.number)?;
     top::read(&state, &branch, kind, query.sort, query.limit.unwrap_or(10)).await.map(Json)
 }
 

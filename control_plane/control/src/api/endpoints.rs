@@ -6,12 +6,13 @@ use catalog::branch::Branch;
 use catalog::branch_name;
 use catalog::roles::EndpointKind;
 use futures::future::join_all;
+use node::shared::state::SharedState;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use wire::cache::Warming;
 use wire::compute::{Reload, WarmingRequest};
 use wire::http::{Admin, ErrorBody, Json, Path, Query};
-use wire::problems::Problem;
+use wire::problems::{Problem, ProblemCode};
 
 use super::access::called_host;
 use super::permissions::{Need, Resource, Rights};
@@ -25,6 +26,7 @@ use crate::endpoints::options::{self, ChangeEndpoint, kind_of};
 use crate::endpoints::sleep::{self, SetSleep};
 use crate::endpoints::{self, Endpoint, EndpointState, Login};
 use crate::postgres::{databases, reload, roles, tasks};
+use crate::status::findings::ClusterProblem;
 use crate::status::machine_status;
 
 /// Which way to an endpoint is wanted.
@@ -375,11 +377,32 @@ pub async fn endpoint_problems(
     state.catalog.get().await?.branch(&branch)?;
     let id = query.kind()?.process_id(&branch);
 
-    // Among nodes, a process is called "ID on NODE".
-    let status = machine_status::collect_all(&state).await;
-    let all = status.problems.into_iter().chain(status.notices);
-    let own = all.filter(|found| found.process.split(' ').next() == Some(id.as_str()));
-    Ok(Json(own.map(|found| found.problem).collect()))
+    let all = problems_in(&state, branch_name::project(&branch)).await.into_iter();
+    Ok(Json(all.filter(|found| process_of(found) == id).map(|found| found.problem).collect()))
+}
+
+/// What is wrong with the computes of a project. Unlike the status, a key for the project may read
+/// this.
+#[utoipa::path(get, path = "/v1/problems", responses((status = 200, body = Vec<ClusterProblem>)))]
+pub async fn list_problems(
+    InProject(project): InProject,
+    State(state): Shared,
+) -> Answer<Vec<ClusterProblem>> {
+    Ok(Json(problems_in(&state, &project).await))
+}
+
+async fn problems_in(state: &SharedState, project: &str) -> Vec<ClusterProblem> {
+    let status = machine_status::collect_all(state).await;
+    let is_own = |found: &ClusterProblem| {
+        EndpointKind::of_process(process_of(found))
+            .is_some_and(|(_, branch)| branch_name::project(&branch) == project)
+    };
+    status.problems.into_iter().chain(status.notices).filter(is_own).collect()
+}
+
+/// Among nodes, a process is called "ID on NODE".
+fn process_of(found: &ClusterProblem) -> &str {
+    found.process.split(' ').next().unwrap_or_default()
 }
 
 /// Postgres's settings that are set for the project and for branches. Those in a host's files and
@@ -417,8 +440,8 @@ pub async fn set_config(
     rights: Rights,
     Json(change): Json<SetConfig>,
 ) -> Answer<ConfigChanged> {
-    rights.check_setting(&change.name)?;
     let catalog = state.catalog.get().await?;
+    rights.check_setting(catalog.system(&project), &change.name, change.value.as_deref())?;
     let branch = change
         .branch
         .as_ref()
@@ -432,6 +455,14 @@ pub async fn set_config(
         if change.now {
             changed.restarted = reload::apply(&state, &project, &change).await?;
             changed.needs_restart.clear();
+        }
+        if !changed.restarted.is_empty() {
+            let name = config::normalize(&change.name);
+            let mut problems = problems_in(&state, &project).await.into_iter();
+            let left_out = problems.find(|ClusterProblem { problem, .. }| {
+                problem.code == ProblemCode::SettingLeftOut && problem.subject == name
+            });
+            changed.warning = left_out.map(|found| found.problem.message).or(changed.warning);
         }
         Ok(changed)
     };

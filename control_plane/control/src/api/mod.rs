@@ -127,6 +127,7 @@ type Answer<T> = Result<Json<T>, ApiError>;
         endpoints::warm_endpoint,
         endpoints::get_warming,
         endpoints::endpoint_problems,
+        endpoints::list_problems,
         endpoints::endpoint_log,
         endpoints::endpoint_connection,
         endpoints::set_sleep,

@@ -1,7 +1,13 @@
 //! What the holder of an API key may do, in both APIs (hazard H-V12). No IO.
 
 use axum::http::StatusCode;
+use catalog::Catalog;
+use catalog::branch::Branch;
+use catalog::project::DatabaseSystem;
+use catalog::settings;
 use wire::http::{ApiError, ErrorCode};
+
+use crate::endpoints::config;
 
 /// What a caller may do. The default is an administrator's rights.
 #[derive(Clone, Default)]
@@ -45,9 +51,39 @@ impl Rights {
             .map_err(|error| ApiError { message: format!("{what}: {error}"), ..error })
     }
 
-    /// Fails unless a key with these rights may change this setting of Postgres.
-    pub fn check_setting(&self, name: &str) -> Result<(), ApiError> {
-        if catalog::settings::is_for_owners(name) { Ok(()) } else { self.require_cluster(name) }
+    /// Fails unless a key with these rights may give a setting of Postgres this `value` in a
+    /// project.
+    pub fn check_setting(
+        &self,
+        system: &DatabaseSystem,
+        name: &str,
+        value: Option<&str>,
+    ) -> Result<(), ApiError> {
+        if !settings::is_for_owners(name) {
+            return self.require_cluster(&format!(
+                "{name} is misspelled, or is not among the settings that a project's key may change"
+            ));
+        }
+        if config::exceeds_memory(name, value, system.limits.memory_bytes) {
+            return self.require_cluster(&format!("{name} exceeds the project's limit on memory"));
+        }
+        // The script runs with the branch's settings, and may depend on them.
+        if self.own_branches.is_some() && system.branch_script.is_some() {
+            let message = "in a project with a branch script, settings need a key for the whole \
+                           project";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, ErrorCode::Authentication, message));
+        }
+        Ok(())
+    }
+
+    /// Fails unless a key with these rights may read the schema of a branch of its project. Any key
+    /// could make a branch with the same schema, unless the branch script changes that.
+    pub fn check_schema(&self, catalog: &Catalog, branch: &Branch) -> Result<(), ApiError> {
+        let has_script = catalog.system_of(branch).branch_script.is_some();
+        self.authorize(
+            if has_script { Need::Creator } else { Need::Member },
+            Resource { project: Some(branch.project()), created_by: branch.created_by.as_deref() },
+        )
     }
 
     /// Fails unless a key with these rights is what `need` asks for.

@@ -193,13 +193,20 @@ pub async fn delete_database(
 pub async fn publish(
     InBranch(branch, name): InBranch,
     State(state): Shared,
+    rights: Rights,
     Json(publication): Json<Publication>,
 ) -> Answer<Database> {
-    databases::publish(&state, &branch, &name, &publication).await.map(Json)
+    let may_harm = |table: &str| {
+        rights.require_cluster(&format!(
+            "the publication would stop updates of an administrator's table {table}, which has no \
+             replica identity"
+        ))
+    };
+    databases::publish(&state, &branch, &name, &publication, may_harm).await.map(Json)
 }
 
-/// How the schema of a database differs from that on another branch, or at another moment. Any key
-/// of the project may compare any two, since it could make branches of its own with their schemas.
+/// How the schema of a database differs from that on another branch, or at another moment. In a
+/// project with a branch script, a key for own branches may compare only those.
 #[utoipa::path(
     get, path = "/v1/branches/{name}/diff", params(DiffQuery),
     responses((status = 200, body = Diff), (status = 410, body = ErrorBody))
@@ -207,10 +214,13 @@ pub async fn publish(
 pub async fn diff(
     InBranch(branch, _): InBranch,
     State(state): Shared,
+    rights: Rights,
     Query(query): Query<DiffQuery>,
 ) -> Answer<Diff> {
     let catalog = state.catalog.get().await?;
     let base = catalog.live_branch(&branch_name::full(branch.project(), &query.base))?;
+    rights.check_schema(&catalog, &branch)?;
+    rights.check_schema(&catalog, base)?;
     let base = (base, query.base_at.as_deref());
     let own = (&branch, query.at.as_deref());
     let database = query.database.as_deref().unwrap_or(catalog.database_of(branch.project()));

@@ -134,6 +134,7 @@ fn of_project() -> Vec<Route> {
         get    "/history"   Member  Nothing history::cluster_history;
         put    "/history"   Cluster Body    history::set_cluster_history;
         get    "/endpoints" Project Keys    endpoints::list_endpoints;
+        get    "/problems"  Project Nothing endpoints::list_problems;
         get    "/config"    Project Nothing endpoints::list_config;
         put    "/config"    Member  Body    endpoints::set_config;
         get    "/tree"      Member  Nothing cluster::branch_tree;

@@ -58,7 +58,7 @@ pub struct ConfigChanged {
     /// The branches of which an endpoint was restarted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restarted: Vec<String>,
-    /// Present if some endpoint of the branch keeps a value of its own.
+    /// Present if some endpoint keeps another value, or cannot work with this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -148,13 +148,45 @@ pub async fn set(
         );
         needs_restart.dedup();
     }
-    let branch = only.and_then(|only| catalog.branches.named(&only));
-    let mut options = branch.into_iter().flat_map(|branch| &branch.endpoint_options);
-    let warning =
-        (kind.is_none() && options.any(|own| own.settings.contains_key(&name))).then(|| {
-            format!("an endpoint keeps its own {name}: unset that with --primary or --replica")
-        });
+    let warning = warning_for(&catalog, project, change);
     Ok(ConfigChanged { previous, needs_restart, restarted: vec![], warning })
+}
+
+fn warning_for(catalog: &Catalog, project: &str, change: &SetConfig) -> Option<String> {
+    let name = normalize(&change.name);
+    let is_too_small = |(branch, kind): &(&Branch, EndpointKind)| {
+        exceeds_memory(&name, change.value.as_deref(), catalog.size_of(branch, *kind).memory_bytes)
+    };
+    if let Some((branch, _)) = concerned(catalog, project, change).find(is_too_small) {
+        return Some(format!(
+            "an endpoint of '{}' has less memory than that, and will run out of it: lower {name}, \
+             or raise the size with 'varve endpoint set'",
+            branch.short_name()
+        ));
+    }
+
+    let only = change.branch.as_ref().map(|branch| branch_name::full(project, branch));
+    let has_own = |branch: &&Branch| {
+        only.as_ref().is_none_or(|only| *only == branch.name)
+            && change.endpoint.is_none()
+            && branch.endpoint_options.iter().any(|own| own.settings.contains_key(&name))
+    };
+    let branch = catalog.live_branches_of(project).find(has_own)?.short_name();
+    Some(format!(
+        "an endpoint of '{branch}' keeps its own {name}: unset that with --primary or --replica"
+    ))
+}
+
+/// Whether a setting has Postgres take all of `memory_bytes` for its buffers.
+pub fn exceeds_memory(name: &str, value: Option<&str>, memory_bytes: Option<u64>) -> bool {
+    let Some((value, memory_bytes)) = value.zip(memory_bytes) else { return false };
+    // A bare number counts pages of 8 KiB, and Postgres also reads hexadecimal ones.
+    let pages = match value.trim().to_ascii_lowercase().strip_prefix("0x") {
+        Some(digits) => Some(u64::from_str_radix(digits, 16).unwrap_or(u64::MAX) as f64),
+        None => value.trim().parse::<f64>().ok(),
+    };
+    let megabytes = pages.map(|pages| pages / 128.0).or(compute_ctl::parse_megabytes(value));
+    normalize(name) == "shared_buffers" && megabytes >= Some((memory_bytes >> 20) as f64)
 }
 
 /// The endpoints that should run, and for which a `change` counts.

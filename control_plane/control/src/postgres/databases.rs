@@ -12,6 +12,15 @@ const LIST: &str = "\
 SELECT oid, encode(namesend(datname), 'hex'), encode(namesend(pg_get_userbyid(datdba)), 'hex')
 FROM pg_database WHERE datname NOT IN ('template0', 'template1') ORDER BY oid";
 
+/// The tables that refuse `UPDATE` and `DELETE` once they are published, and whether a key for the
+/// project may act for the role `r` that owns them.
+const WITHOUT_IDENTITY: &str = "\
+SELECT encode(textsend(c.oid::regclass::text), 'hex'), {is_ours}
+FROM pg_class c JOIN pg_roles r ON r.oid = relowner
+WHERE c.oid >= 16384 AND relkind = 'r' AND relpersistence = 'p' AND relreplident <> 'f'
+    AND pg_get_replica_identity_index(c.oid) IS NULL
+ORDER BY 2, c.oid LIMIT 10";
+
 /// One database.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Database {
@@ -21,6 +30,9 @@ pub struct Database {
     pub name: String,
     /// The role that owns it.
     pub owner: String,
+    /// What a change has done beside what was asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// What a new database should be.
@@ -51,7 +63,8 @@ pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Database>,
     let rows = tasks::read(state, branch, None, &sql([LIST.into()])).await?;
     let databases = rows.iter().filter_map(|row| {
         let [Some(id), Some(name), Some(owner)] = &row[..] else { return None };
-        Some(Database { id: id.parse().ok()?, name: name_in(name), owner: name_in(owner) })
+        let id = id.parse().ok()?;
+        Some(Database { id, name: name_in(name), owner: name_in(owner), warning: None })
     });
     Ok(databases.collect())
 }
@@ -189,15 +202,17 @@ pub struct Publication {
     pub drop: bool,
 }
 
-/// Makes or drops such a publication in the database `name`.
+/// Makes or drops such a publication in the database `name`. `may_harm` is asked before an
+/// administrator's table begins to refuse updates.
 pub async fn publish(
     state: &SharedState,
     branch: &Branch,
     name: &str,
     publication: &Publication,
+    may_harm: impl Fn(&str) -> Result<(), ApiError>,
 ) -> Result<Database, ApiError> {
     const MARK: &str = "Made by varve database publish.";
-    let database = unprotected(state, branch, name).await?;
+    let mut database = unprotected(state, branch, name).await?;
     let own = quoted(&publication.name)?;
     let statement = if publication.drop {
         let digits = hex::encode(&publication.name);
@@ -209,6 +224,24 @@ pub async fn publish(
              END$$; DROP PUBLICATION {own}"
         )
     } else {
+        let is_ours = grants::is_ours(&*state.catalog.get().await?, branch);
+        let query = sql_in(name, [WITHOUT_IDENTITY.replace("{is_ours}", &is_ours)]);
+        let mut tables = Vec::new();
+        for row in tasks::run(state, branch, &query).await? {
+            let [Some(table), Some(is_ours)] = &row[..] else { continue };
+            let table = name_in(table);
+            if is_ours != "t" {
+                may_harm(&table)?;
+            }
+            tables.push(table);
+        }
+        database.warning = (!tables.is_empty()).then(|| {
+            format!(
+                "published tables refuse UPDATE and DELETE until they have a primary key or \
+                 REPLICA IDENTITY FULL. That concerns at least: {}",
+                tables.join(", ")
+            )
+        });
         format!("CREATE PUBLICATION {own} FOR ALL TABLES; COMMENT ON PUBLICATION {own} IS '{MARK}'")
     };
     tasks::run(state, branch, &sql_in(name, [statement])).await.map(|_| database)

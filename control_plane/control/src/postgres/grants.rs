@@ -9,10 +9,12 @@
 //! Each database gets its privileges in a transaction of its own, and repeating that is harmless.
 //! A comment on the first role then says that all have them.
 
+use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::settings;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
+use wire::client::Row;
 use wire::http::{ApiError, ErrorCode};
 
 use super::tasks::{self, quoted, sql, sql_in};
@@ -21,16 +23,21 @@ use super::tasks::{self, quoted, sql, sql_in};
 pub const GROUPS: [&str; 2] = ["varve_read_all_tables", "varve_write_all_tables"];
 
 /// `{is_ours}` says of a role `r` that a key for the project may act for it. `{maker}` is the role
-/// that gets default privileges everywhere, because it makes databases from `template1`.
+/// that gets default privileges everywhere, because it makes databases from `template1`. Unless
+/// `{grants}` is true, nothing is granted.
 ///
-/// A partition of a table with row security, and a view that runs with its owner's rights, could
-/// lead around that security. They are left out in a database that has any. Such a database gets no
-/// default privileges on tables either, because those would reach new views and partitions.
+/// The partitions and parents of a table with row security, and views that run with their owners'
+/// rights, could lead around that security. They are taken away in a database that has any. Such a
+/// database loses the default privileges on tables too, because those would reach new views and
+/// partitions. The answer then has a row.
 const PRIVILEGES: &str = "DO $$DECLARE
     ours oid[] := ARRAY(SELECT oid FROM pg_roles r WHERE {is_ours});
     own_database oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
-    guarded oid[] := ARRAY(WITH RECURSIVE t (id) AS (SELECT oid FROM pg_class WHERE relrowsecurity
-        UNION SELECT inhrelid FROM pg_inherits, t WHERE inhparent = id) TABLE t);
+    guarded oid[] := ARRAY(WITH RECURSIVE
+        below (id) AS (SELECT oid FROM pg_class WHERE relrowsecurity
+            UNION SELECT inhrelid FROM pg_inherits, below WHERE inhparent = id),
+        above (id) AS (TABLE below
+            UNION SELECT inhparent FROM pg_inherits, above WHERE inhrelid = id) TABLE above);
     readers regrole := 'varve_read_all_tables';
     writers regrole := 'varve_write_all_tables';
     one record;
@@ -39,7 +46,7 @@ BEGIN
         ours := ours || 'pg_database_owner'::regrole::oid;
     END IF;
     FOR one IN SELECT oid::regnamespace AS name FROM pg_namespace
-        WHERE nspowner = ANY (ours) AND nspname !~ '^(pg_|information_schema$)'
+        WHERE {grants} AND nspowner = ANY (ours) AND nspname !~ '^(pg_|information_schema$)'
     LOOP EXECUTE format('GRANT USAGE ON SCHEMA %s TO %s', one.name, readers);
     END LOOP;
     FOR one IN SELECT oid::regclass AS name, relkind,
@@ -50,7 +57,8 @@ BEGIN
         WHERE relowner = ANY (ours) AND oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
             AND relpersistence <> 't' AND NOT EXISTS (SELECT FROM pg_depend
                 WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
-    LOOP EXECUTE format(CASE WHEN one.leads_around THEN 'REVOKE ALL ON %s FROM %s, %s'
+    LOOP CONTINUE WHEN NOT ({grants} OR one.leads_around);
+        EXECUTE format(CASE WHEN one.leads_around THEN 'REVOKE ALL ON %s FROM %s, %s'
             ELSE 'GRANT SELECT ON %1$s TO %2$s; GRANT %4$s ON %1$s TO %3$s' END,
         one.name, readers, writers,
         CASE one.relkind WHEN 'S' THEN 'USAGE, UPDATE' ELSE 'INSERT, UPDATE, DELETE' END);
@@ -59,20 +67,25 @@ BEGIN
         WHERE oid = ANY (ours) AND rolname !~ '^(pg_|varve_(compute|read_all|write_all))'
             AND ({maker} OR current_database() <> 'template1' AND (oid = own_database
                 OR oid IN (SELECT nspowner FROM pg_namespace UNION SELECT relowner FROM pg_class)))
-    LOOP EXECUTE format('%1$s GRANT USAGE ON SCHEMAS TO %2$s;
+    LOOP EXECUTE format(CASE WHEN {grants} THEN '%1$s GRANT USAGE ON SCHEMAS TO %2$s;
         %1$s GRANT SELECT ON TABLES TO %2$s; %1$s GRANT INSERT, UPDATE, DELETE ON TABLES TO %3$s;
         %1$s GRANT SELECT ON SEQUENCES TO %2$s; %1$s GRANT USAGE, UPDATE ON SEQUENCES TO %3$s;'
+        ELSE '' END
         || CASE guarded WHEN '{}' THEN '' ELSE '%1$s REVOKE ALL ON TABLES FROM %2$s, %3$s' END,
         format('ALTER DEFAULT PRIVILEGES FOR ROLE %s', one.name), readers, writers);
     END LOOP;
-END$$";
+END$$;
+SELECT true FROM pg_class WHERE relrowsecurity LIMIT 1";
 
-/// Makes the two roles, with `{maker}` as their administrator.
+/// Makes the two roles if they are missing. Before their first use, `{maker}` becomes their
+/// administrator.
 const MAKE_GROUPS: &str = "DO $$DECLARE owner regrole; BEGIN
     PERFORM pg_advisory_xact_lock('pg_authid'::regclass::int, 0);
     IF to_regrole('varve_read_all_tables') IS NULL THEN CREATE ROLE varve_read_all_tables; END IF;
     IF to_regrole('varve_write_all_tables') IS NULL THEN
         CREATE ROLE varve_write_all_tables IN ROLE varve_read_all_tables;
+    END IF;
+    IF shobj_description(to_regrole('varve_read_all_tables'), 'pg_authid') IS NULL THEN
         FOR owner IN SELECT oid FROM pg_roles r WHERE {maker} LOOP
             EXECUTE format('GRANT varve_read_all_tables, varve_write_all_tables TO %s
                 WITH ADMIN OPTION', owner);
@@ -129,31 +142,61 @@ pub async fn is_spread(state: &SharedState, branch: &Branch) -> Result<bool, Api
     Ok(tasks::run(state, branch, &sql([query.into()])).await? != [[None]])
 }
 
+/// A condition of SQL: a key for the branch's project may act for the role `r`.
+pub fn is_ours(catalog: &Catalog, branch: &Branch) -> String {
+    let owner = catalog.owner_of(branch.project());
+    if catalog.has_superuser(branch.project()) {
+        return "true".into();
+    }
+    format!("({} OR NOT {})", is_named(owner), compute_ctl::exceeds_owner(owner))
+}
+
 /// Gives the two roles their privileges in one `database`, or in all. That includes those which SQL
-/// has revoked, so it happens only where they had none yet, or on request.
+/// has revoked, so it happens only where they had none yet, or on request. Returns a warning if
+/// they do not get all tables.
 pub async fn spread(
     state: &SharedState,
     branch: &Branch,
     database: Option<&str>,
-) -> Result<(), ApiError> {
+) -> Result<Option<String>, ApiError> {
+    let warning = adjust(state, branch, database, &PRIVILEGES.replace("{grants}", "true")).await?;
+    if !is_spread(state, branch).await? {
+        let mark = "COMMENT ON ROLE varve_read_all_tables IS 'See varve role set --access.'";
+        tasks::run(state, branch, &sql([mark.into()])).await?;
+    }
+    Ok(warning)
+}
+
+/// Takes from the two roles what leads around row security, and returns the same warning.
+pub async fn restrict(state: &SharedState, branch: &Branch) -> Result<Option<String>, ApiError> {
+    adjust(state, branch, None, &PRIVILEGES.replace("{grants}", "false")).await
+}
+
+async fn adjust(
+    state: &SharedState,
+    branch: &Branch,
+    database: Option<&str>,
+    privileges: &str,
+) -> Result<Option<String>, ApiError> {
     let databases = match database {
         Some(name) => vec![name.into()],
         None => tasks::open_databases(state, branch, None).await?,
     };
     let catalog = state.catalog.get().await?;
-    let owner = catalog.owner_of(branch.project());
-    let maker = is_named(owner);
-    let is_ours = match catalog.has_superuser(branch.project()) {
-        true => "true".into(),
-        false => format!("{maker} OR NOT {}", compute_ctl::exceeds_owner(owner)),
-    };
-    let privileges = PRIVILEGES.replace("{is_ours}", &is_ours).replace("{maker}", &maker);
-    in_each(state, branch, databases, &privileges).await?;
-    if !is_spread(state, branch).await? {
-        let mark = "COMMENT ON ROLE varve_read_all_tables IS 'See varve role set --access.'";
-        tasks::run(state, branch, &sql([mark.into()])).await?;
-    }
-    Ok(())
+    let privileges = privileges
+        .replace("{is_ours}", &is_ours(&catalog, branch))
+        .replace("{maker}", &is_named(catalog.owner_of(branch.project())));
+    let answers = in_each(state, branch, databases, &privileges).await?;
+    let guarded = answers.into_iter().filter(|(_, rows)| !rows.is_empty());
+    let guarded = Vec::from_iter(guarded.map(|(database, _)| database));
+    Ok((!guarded.is_empty()).then(|| {
+        format!(
+            "there is row security in '{}'. So the access there leaves out the views and \
+             partitions that would lead around it, and later tables need 'varve role set --access' \
+             again",
+            guarded.join("', '")
+        )
+    }))
 }
 
 /// Removes what [`spread`] has left that would keep a role from being dropped, unless something
@@ -170,7 +213,7 @@ pub async fn forget(state: &SharedState, branch: &Branch, role: &str) -> Result<
     );
     let rows = tasks::run(state, branch, &sql([query])).await?;
     let databases = rows.iter().flatten().flatten().map(|name| tasks::name_in(name)).collect();
-    in_each(state, branch, databases, &FORGET.replace("{role}", &role)).await
+    in_each(state, branch, databases, &FORGET.replace("{role}", &role)).await.map(drop)
 }
 
 async fn in_each(
@@ -178,21 +221,21 @@ async fn in_each(
     branch: &Branch,
     databases: Vec<String>,
     statement: &str,
-) -> Result<(), ApiError> {
+) -> Result<Vec<(String, Vec<Row>)>, ApiError> {
     // Two changes of one object's privileges at a time would fail.
     let _turn = state.process_lock(&format!("granting {}", branch.name)).lock_owned().await;
+    let mut answers = Vec::new();
     for database in databases {
         match tasks::run(state, branch, &sql_in(&database, [statement.into()])).await {
-            Err(error) if error.code != ErrorCode::DatabaseNotFound => {
-                return Err(ApiError {
-                    message: format!("in the database '{database}': {error}"),
-                    ..error
-                });
+            Ok(rows) => answers.push((database, rows)),
+            Err(error) if error.code == ErrorCode::DatabaseNotFound => {}
+            Err(error) => {
+                let message = format!("in the database '{database}': {error}");
+                return Err(ApiError { message, ..error });
             }
-            _ => {}
         }
     }
-    Ok(())
+    Ok(answers)
 }
 
 /// The statement that lets a role give a setting to databases, roles and functions.

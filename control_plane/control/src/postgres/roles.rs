@@ -37,7 +37,9 @@ const LIST: &str = "\
 SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpassword), 'hex'),
        {exceeds_owner}, rolsuper,
        CASE WHEN rolvaliduntil < 'infinity'
-            THEN least(greatest(extract(epoch FROM rolvaliduntil), 0), 253402300799)::bigint END
+            THEN least(greatest(extract(epoch FROM rolvaliduntil), 0), 253402300799)::bigint END,
+       (SELECT max(roleid::regrole::text) FROM pg_auth_members
+        WHERE member = r.oid AND roleid::regrole::text ~ '^varve_(read|write)_all_tables$')
 FROM pg_authid r
 WHERE rolname !~ '^pg_'
         AND rolname !~ '^varve_(compute|compute_reader|(read|write)_all_tables)$' ORDER BY oid";
@@ -55,10 +57,13 @@ pub struct Role {
     pub is_owner: bool,
     /// It may have rights that the owner lacks, so only SQL can change it.
     pub protected: bool,
+    /// What it may do with all tables, if anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<TableAccess>,
     /// Its password, if that has just been made or asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
-    /// What has gone wrong after it was made.
+    /// Which rights it has not got, of those that were asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     #[serde(skip)]
@@ -100,34 +105,33 @@ pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, Api
     let has_superuser = catalog.has_superuser(branch.project());
     let query = sql([LIST.replace("{exceeds_owner}", &compute_ctl::exceeds_owner(owner))]);
     let rows = tasks::read(state, branch, None, &query).await?;
-    let roles =
-        rows.iter().filter_map(|row| {
-            let [
-                Some(name),
-                Some(can_login),
-                verifier,
-                Some(exceeds_owner),
-                is_superuser,
-                valid_until,
-            ] = &row[..]
-            else {
-                return None;
-            };
-            let name = name_in(name);
-            Some(Role {
-                can_login: can_login == "t",
-                is_owner: name == owner,
-                protected: exceeds_owner == "t" && !has_superuser && name != owner,
-                password: None,
-                warning: None,
-                stored: verifier.as_deref().map(|verifier| StoredPassword {
-                    verifier: name_in(verifier),
-                    valid_until: valid_until.as_ref().and_then(|seconds| seconds.parse().ok()),
-                    is_trusted: has_superuser || is_superuser.as_deref() == Some("t"),
-                }),
-                name,
-            })
-        });
+    let roles = rows.iter().filter_map(|row| {
+        let [Some(name), Some(can_login), verifier, Some(exceeds_owner), rest @ ..] = &row[..]
+        else {
+            return None;
+        };
+        let [is_superuser, valid_until, group] = rest else { return None };
+        let name = name_in(name);
+        let [_, writers] = grants::GROUPS;
+        let access = |group: &str| match group == writers {
+            true => TableAccess::Write,
+            false => TableAccess::Read,
+        };
+        Some(Role {
+            can_login: can_login == "t",
+            is_owner: name == owner,
+            protected: exceeds_owner == "t" && !has_superuser && name != owner,
+            access: group.as_deref().map(access),
+            password: None,
+            warning: None,
+            stored: verifier.as_deref().map(|verifier| StoredPassword {
+                verifier: name_in(verifier),
+                valid_until: valid_until.as_ref().and_then(|seconds| seconds.parse().ok()),
+                is_trusted: has_superuser || is_superuser.as_deref() == Some("t"),
+            }),
+            name,
+        })
+    });
     Ok(roles.collect())
 }
 
@@ -199,7 +203,12 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
         statement += " CREATEDB";
     }
     let is_first = new.access.is_some() && !grants::is_spread(state, branch).await?;
+    let mut warning = None;
     if let Some(access) = new.access {
+        // Row security may have come since the last role was made.
+        if !is_first {
+            warning = grants::restrict(state, branch).await?;
+        }
         let catalog = state.catalog.get().await?;
         statement += &format!(
             "; {}",
@@ -207,14 +216,21 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
         );
     }
     tasks::run(state, branch, &sql([statement])).await?;
-    let mut warning = None;
-    if is_first && let Err(error) = grants::spread(state, branch, None).await {
-        warning =
-            Some(format!("it lacks some rights until 'varve role set --access' succeeds: {error}"));
+    if is_first {
+        warning = grants::spread(state, branch, None).await.unwrap_or_else(|error| {
+            Some(format!("it lacks some rights until 'varve role set --access' succeeds: {error}"))
+        });
     }
-    let name = new.name.clone();
-    let can_login = !new.no_login;
-    Ok(Role { name, can_login, is_owner: false, protected: false, password, warning, stored: None })
+    Ok(Role {
+        name: new.name.clone(),
+        can_login: !new.no_login,
+        is_owner: false,
+        protected: false,
+        access: new.access.filter(|access| *access != TableAccess::None),
+        password,
+        warning,
+        stored: None,
+    })
 }
 
 /// Changes the rights of a role.
@@ -236,10 +252,11 @@ pub async fn change(
     let settings = change.allow_settings.iter().map(|setting| grants::allowing(name, setting));
     let statements: Result<Vec<_>, _> = settings.chain(access).collect();
     tasks::run(state, branch, &sql([statements?.join(";")])).await?;
+    let mut warning = None;
     if change.access.is_some_and(|access| access != TableAccess::None) {
-        grants::spread(state, branch, None).await?;
+        warning = grants::spread(state, branch, None).await?;
     }
-    Ok(role)
+    Ok(Role { warning, ..get(state, branch, name).await? })
 }
 
 /// Drops a role that owns nothing and has no privileges.

@@ -198,7 +198,13 @@ async fn prepare(
                 ));
             }
         }
-        if attempt > 0 {
+        if branch.is_followed {
+            return Ok(Some(
+                "nothing can be prepared on a branch that follows its source, so its statements \
+                 are not listed. Query pg_stat_statements there, or use a branch of it"
+                    .into(),
+            ));
+        } else if attempt > 0 {
             tokio::time::sleep(REPLAY_INTERVAL).await;
         } else if let Err(error) = tasks::run(state, branch, &sql([FUNCTIONS.into()])).await {
             return Ok(Some(format!("the primary has to prepare the list of statements: {error}")));

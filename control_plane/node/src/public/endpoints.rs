@@ -115,9 +115,11 @@ pub async fn replicas(state: &SharedState, id: &str) -> Result<Vec<String>, Refu
     let mut kinds = Vec::from_iter(branch.open_replicas());
     if kinds.is_empty() {
         let hint = "'varve endpoint start BRANCH --replica' starts one";
-        return Err(
-            Refusal::new(Refusal::NOT_NOW, "the branch has no read replica").with_hint(hint)
-        );
+        return Err(Refusal::new(
+            Refusal::NOT_NOW,
+            "the branch has no read replica, or all are stopped",
+        )
+        .with_hint(hint));
     }
     let view = state.node.view();
     let is_down = |kind| branch.placement(kind).should_run && !view.is_serving(&branch, kind);

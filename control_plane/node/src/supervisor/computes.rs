@@ -256,6 +256,7 @@ fn new_password(
         role,
         verifier,
         others: branch.preparation.passwords.kept.clone(),
+        clears_mappings: branch.created_by.is_some(),
     })
 }
 
@@ -269,7 +270,12 @@ fn new_owner(catalog: &Catalog, branch: &Branch) -> Option<compute_ctl::NewPassw
     }
     let verifier = branch.password.as_ref()?.verifier.clone();
     let role = catalog.owner_of(branch.project()).into();
-    Some(compute_ctl::NewPassword { role, verifier, others: Default::default() })
+    Some(compute_ctl::NewPassword {
+        role,
+        verifier,
+        others: Default::default(),
+        clears_mappings: false,
+    })
 }
 
 /// The branch script that the next start has to make sure of, if any.

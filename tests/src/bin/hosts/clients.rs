@@ -20,7 +20,7 @@ with psycopg.connect(os.environ["URL"]) as session:
 const ASYNCPG: &str = r#"
 import asyncio, asyncpg, os
 async def visit() -> None:
-    session = await asyncpg.connect(os.environ["URL"].replace("&channel_binding=require", ""))
+    session = await asyncpg.connect(os.environ["URL"])
     await session.execute(os.environ["VISIT"] + "($1)", "asyncpg")
     await session.close()
 asyncio.run(visit())

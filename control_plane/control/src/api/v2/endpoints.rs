@@ -94,13 +94,11 @@ impl Fields {
     /// Postgres's settings, if the caller may have them.
     async fn checked_settings(&self, scope: &InProject) -> Result<Settings, ApiError> {
         let given = self.settings.for_postgres(&scope.warnings)?;
-        given.keys().try_for_each(|name| scope.rights.check_setting(name))?;
-        config::check_all(
-            &scope.state,
-            scope.catalog.system(&scope.project).postgres_version,
-            &given,
-        )
-        .await?;
+        let system = scope.catalog.system(&scope.project);
+        for (name, value) in &given {
+            scope.rights.check_setting(system, name, Some(value))?;
+        }
+        config::check_all(&scope.state, system.postgres_version, &given).await?;
         config::merge(Settings::new(), &given)
     }
 
@@ -128,8 +126,14 @@ impl Fields {
         }
         own.settings = config::merge(own.settings.clone(), &given)?;
         // A client that sends back the units which it was shown changes nothing.
+        let size = self.units.size(scope, Some(&scope.project)).or(own.size);
         if !self.units.are(objects::compute_units(own.size)) {
-            own.size = self.units.size(scope, Some(&scope.project)).or(own.size);
+            own.size = size;
+        } else if size != own.size {
+            scope.warnings.add(
+                "the endpoint keeps its size, which counts as this number of compute units \
+                 already: 'varve endpoint set' changes it",
+            );
         }
         if let Some(seconds) = self.suspend_timeout_seconds {
             own.sleep_after_seconds = sleep_seconds(seconds)?;

@@ -1,5 +1,4 @@
-//! Routes to the schema of a database. Any key of the project may read those, since it could make a
-//! branch of its own with the same schema.
+//! Routes to the schema of a database.
 
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -26,6 +25,7 @@ pub struct SchemaQuery {
 
 pub async fn get(scope: InProject, Query(query): Query<SchemaQuery>) -> Answer {
     let branch = scope.branch()?;
+    scope.rights.check_schema(&scope.catalog, &branch)?;
     let at = moment(query.lsn, query.timestamp)?;
     let state = &scope.state;
     let version = (&branch, at.as_deref());
@@ -45,6 +45,8 @@ pub async fn compare(scope: InProject, Query(query): Query<SchemaQuery>) -> Answ
         Some(id) => scope.branch_with(id)?,
         None => scope.parent(&branch).unwrap_or(&branch).clone(),
     };
+    scope.rights.check_schema(&scope.catalog, &branch)?;
+    scope.rights.check_schema(&scope.catalog, &base)?;
     let base_at = moment(query.base_lsn, query.base_timestamp)?;
     let base = (&base, base_at.as_deref());
     let own = (&branch, at.as_deref());
