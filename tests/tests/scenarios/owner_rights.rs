@@ -90,6 +90,7 @@ fn an_owner_administers_and_gets_no_secret() {
     cluster.varve(&["top", "shop:main"]);
     postgres_tool("pg_dump", &["-Fc", "-f", dump, &owner.plain().0]);
     cluster.varve(&["project", "create", "next", "--extensions", EXTENSIONS]);
+    cluster.varve(&["role", "create", "made", "--project", "next"]);
     postgres_tool("pg_restore", &["-1O", "-d", &cluster.way("next:main").plain().0, dump]);
     owner.sql("CREATE DATABASE again TEMPLATE template0");
     let again = way(&cluster, &["--database", "again"]);

@@ -161,8 +161,8 @@ type Answer<T> = Result<Json<T>, ApiError>;
 struct ApiDoc;
 
 /// What the paths within a project begin with.
-pub const PROJECT_PATHS: [&str; 7] =
-    ["status", "tree", "branches", "space", "history", "endpoints", "config"];
+pub const PROJECT_PATHS: [&str; 8] =
+    ["status", "tree", "branches", "space", "history", "endpoints", "config", "problems"];
 
 /// Describes the routes of the first project once more, for any project.
 struct ForEachProject;
