@@ -67,7 +67,7 @@ enum Command {
     /// goes on if this command is interrupted.
     Import(cli::import::Import),
     /// End following, so that the 'main' of an imported project can be written.
-    Promote(cli::import::Promote),
+    Promote(cli::promote::Promote),
     /// Write a branch out as a data directory for stock Postgres.
     Export(cli::operations::export::Export),
     /// Make a new project from a branch, on a later major of Postgres.

@@ -24,6 +24,7 @@ pub mod base_backup;
 pub mod needs;
 pub mod session;
 
+pub mod dump_survey;
 pub mod slot;
 pub mod survey;
 

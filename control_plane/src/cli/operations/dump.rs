@@ -18,7 +18,7 @@ use control::imports::{NewImport, Server, address_of};
 use control::operations::OperationInfo;
 use control::projects::ProjectState;
 use import::address::Address;
-use import::survey;
+use import::dump_survey;
 use node::directory::private_files::write_private;
 use node::directory::settings::postgres_for;
 use node::processes::api_client::CallError;
@@ -120,7 +120,7 @@ impl ImportDump {
 
         let number;
         (number, begun.database) =
-            worker.session.block_on(interrupt::wait(survey::check_for_dump(address)))??;
+            worker.session.block_on(interrupt::wait(dump_survey::check_for_dump(address)))??;
         let major = oldest_major_for(&worker.session, number)?;
         check_connection(&programs(worker, major)?, address)?;
         let new = NewImport { name: project.clone(), dump: Some(major), ..NewImport::default() };
