@@ -5,21 +5,25 @@ use catalog::DEFAULT_PROJECT;
 use clap::Args;
 use control::imports::{ImportInfo, ImportState, NewImport, Server};
 use control::operations::OperationInfo;
+use import::dump_selection::Selection;
 
 use crate::cli::import_progress::await_copy;
 use crate::cli::import_state::{in_words, is_stopped};
 use crate::cli::operations::dump;
+use crate::cli::operations::dump_file::{self, ImportDumpFile};
 use crate::cli::operations::files::ImportFiles;
 use crate::cli::operations::watch::{self, Until};
 use crate::cli::{Options, Session, print, print_json, size, source_server, warn};
+
+const ONLY_DUMPS: &str = "--jobs and --skip-unsupported need --dump, or a dump's file";
 
 /// Options of `varve import`.
 #[derive(Args)]
 pub struct Import {
     /// A running server as postgresql://ROLE@HOST/DATABASE, with its password in PGPASSWORD; a data
-    /// directory that is not in use; or the base.tar of pg_basebackup [default: wait for the import
-    /// that the project has, and show where it is]
-    #[arg(value_name = "URL|DIR|TAR")]
+    /// directory that is not in use; the base.tar of pg_basebackup; or an archive of pg_dump
+    /// [default: wait for the import that the project has, and show where it is]
+    #[arg(value_name = "URL|DIR|FILE")]
     source: Option<String>,
     /// Go on following the server, as a standby does, until 'varve promote'.
     #[arg(long, requires = "source")]
@@ -39,6 +43,59 @@ pub struct Import {
     /// Import it even if this host sorts text in another way. Its indexes then need REINDEX.
     #[arg(long, requires = "source")]
     accept_collations: bool,
+    #[command(flatten)]
+    of_dump: DumpOptions,
+}
+
+/// Options of the import of a dump.
+#[derive(Args)]
+#[command(next_help_heading = "Options for a dump")]
+struct DumpOptions {
+    /// Also copy these databases.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    database: Vec<String>,
+    /// Copy all databases to which the role may connect.
+    #[arg(long, requires = "dump", conflicts_with = "database")]
+    all_databases: bool,
+    /// Copy only these schemas.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    schema: Vec<String>,
+    /// Leave these schemas out.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    exclude_schema: Vec<String>,
+    /// Copy only these tables and views, each named as TABLE or SCHEMA.TABLE.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    table: Vec<String>,
+    /// Leave these tables and views out.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    exclude_table: Vec<String>,
+    /// Leave these tables empty.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    exclude_table_data: Vec<String>,
+    /// How many tables and indexes are worked on at once [default: the host's cores, from 2 to 4]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    jobs: Option<u16>,
+    /// Leave out the objects that cannot be made here, such as a provider's own extensions.
+    #[arg(long)]
+    skip_unsupported: bool,
+}
+
+impl From<DumpOptions> for dump::Options {
+    fn from(given: DumpOptions) -> dump::Options {
+        dump::Options {
+            databases: given.database,
+            all_databases: given.all_databases,
+            selection: Selection {
+                schemas: given.schema,
+                exclude_schemas: given.exclude_schema,
+                tables: given.table,
+                exclude_tables: given.exclude_table,
+                exclude_rows: given.exclude_table_data,
+            },
+            jobs: given.jobs,
+            skip_unsupported: given.skip_unsupported,
+        }
+    }
 }
 
 /// The project of an import, which is never the first one.
@@ -58,43 +115,10 @@ impl Import {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let project = named_project(options)?;
         let session = Session::open(options)?;
-        let until = Until::of(self.no_wait);
-        let server = self.source.as_deref().map(source_server::read).transpose()?.flatten();
-        let server = server.map(|server| Server {
-            follow: self.follow,
-            lasting_slot: self.lasting_slot,
-            rate: self.max_rate,
-            accept_collations: self.accept_collations,
-            ..server
-        });
-        match (server, &self.source) {
-            (Some(server), _) if self.dump => {
-                name_if_running(&dump::import(&session, project, &server, until)?);
-            }
-            (Some(server), _) => {
-                let new = NewImport {
-                    name: project.into(),
-                    server: Some(server),
-                    ..NewImport::default()
-                };
-                let begun: ImportInfo = session.wait(session.api.post("/v1/imports", &new))?;
-                begun.warnings.iter().for_each(warn);
-            }
-            (None, Some(path)) => {
-                ensure!(
-                    !self.follow && self.max_rate.is_none(),
-                    "--follow and --max-rate need a running server"
-                );
-                let files = ImportFiles {
-                    path: std::path::absolute(path)?,
-                    accept_collations: self.accept_collations,
-                };
-                name_if_running(&watch::run(&session, project, &files, None, until)?);
-            }
-            (None, None) => {}
-        }
+        let no_wait = self.no_wait;
+        self.begin(&session, project)?;
 
-        let info = await_copy(&session, project, self.no_wait)?;
+        let info = await_copy(&session, project, no_wait)?;
         if !info.damaged_pages.is_empty() {
             warn(format_args!(
                 "the source has pages with a wrong checksum, and reading them is an error here \
@@ -124,5 +148,46 @@ impl Import {
                 "It cannot connect to other servers before 'varve promote --project {project}'."
             ),
         })
+    }
+
+    fn begin(self, session: &Session, project: &str) -> anyhow::Result<()> {
+        let Import { follow, lasting_slot, max_rate: rate, accept_collations, .. } = self;
+        let options = dump::Options::from(self.of_dump);
+        let until = Until::of(self.no_wait);
+        let Some(source) = &self.source else { return Ok(()) };
+
+        if let Some(server) = source_server::read(source)? {
+            let server = Server { follow, lasting_slot, rate, accept_collations, ..server };
+            if self.dump {
+                name_if_running(&dump::import(session, project, &server, &options, until)?);
+                return Ok(());
+            }
+            ensure!(options.is_usual(), ONLY_DUMPS);
+            let new =
+                NewImport { name: project.into(), server: Some(server), ..NewImport::default() };
+            let begun: ImportInfo = session.wait(session.api.post("/v1/imports", &new))?;
+            begun.warnings.iter().for_each(warn);
+            return Ok(());
+        }
+
+        ensure!(
+            !follow && rate.is_none() && !self.dump,
+            "--follow, --max-rate and --dump need a running server"
+        );
+        let path = std::path::absolute(source)?;
+        let operation = if dump_file::format_of(&path)?.is_some() {
+            let dump::Options { jobs, skip_unsupported, .. } = options;
+            watch::run(
+                session,
+                project,
+                &ImportDumpFile { path, jobs, skip_unsupported },
+                None,
+                until,
+            )
+        } else {
+            ensure!(options.is_usual(), ONLY_DUMPS);
+            watch::run(session, project, &ImportFiles { path, accept_collations }, None, until)
+        };
+        operation.map(|operation| name_if_running(&operation))
     }
 }

@@ -1,29 +1,104 @@
 //! Asks a running source for all that decides whether it can be dumped. It only reads.
 
-use anyhow::ensure;
+use anyhow::{Context as _, bail, ensure};
 use futures::future::try_join_all;
 use wire::client::Client;
 
 use crate::address::Address;
 use crate::connection::{self, Purpose, row, rows};
+use crate::dump_selection::{Contents, Extent, Relation, Selection};
 use crate::session;
 
-/// The tables and sequences that `pg_dump` would fail on, and whether row security is the reason.
-/// Of an extension's tables it mostly reads nothing.
-const UNREADABLE: &str = "\
-SELECT DISTINCT ON (2) c.oid::regclass, relkind = 'r' AND row_security_active(c.oid)
+/// The columns of a [`Relation`], after its oid. Of an extension's tables, `pg_dump` reads only
+/// those that hold its configuration.
+const RELATIONS: &str = "\
+SELECT c.oid, nspname, relname,
+    coalesce((SELECT min(inhparent) FROM pg_inherits WHERE inhrelid = c.oid),
+        (SELECT min(refobjid) FROM pg_depend WHERE relkind = 'S' AND objid = c.oid
+            AND classid = 'pg_class'::regclass AND refclassid = classid)),
+    array_to_string(ARRAY(SELECT confrelid FROM pg_constraint
+                          WHERE conrelid = c.oid AND contype = 'f'), ' '),
+    relkind = 'S',
+    relkind IN ('r', 'p', 'S')
+        AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE')),
+    relkind = 'r' AND row_security_active(c.oid),
+    (SELECT 8192 * sum(relpages) FROM pg_class WHERE oid IN (c.oid, c.reltoastrelid))
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't' AND c.oid >= 16384
+WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND c.oid >= 16384
   AND nspname <> 'information_schema'
-  AND NOT EXISTS (SELECT FROM pg_depend
-                  WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
-  AND (NOT has_table_privilege(c.oid, 'SELECT') OR NOT has_schema_privilege(n.oid, 'USAGE')
-       OR (relkind = 'r' AND row_security_active(c.oid)))
-ORDER BY 2";
+  AND (c.oid IN (SELECT unnest(extconfig) FROM pg_extension) OR NOT EXISTS (
+      SELECT FROM pg_depend
+      WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e'))";
+const SCHEMAS: &str =
+    "SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'";
+const DATABASES: &str = "SELECT datname, has_database_privilege(oid, 'CONNECT') FROM pg_database \
+    WHERE datallowconn AND NOT datistemplate ORDER BY 1";
+/// The server's version, the database's name and size, and whether it has pg_cron.
+const FACTS: &str = "\
+SELECT current_setting('server_version_num'), current_database(), pg_database_size(oid),
+    EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron')
+FROM pg_database WHERE datname = current_database()";
+/// What `pg_dump` leaves out without a word, each with a query for the names.
+const OMISSIONS: [(&str, &str); 4] = [
+    (
+        "these subscriptions are not copied",
+        "SELECT subname FROM pg_subscription, pg_database d
+         WHERE d.oid = subdbid AND datname = current_database()",
+    ),
+    (
+        "the contents of these tablespaces move to the default one",
+        "SELECT spcname FROM pg_tablespace
+         WHERE oid >= 16384 AND oid IN (SELECT reltablespace FROM pg_class)",
+    ),
+    (
+        "the role sees no options in user mappings for these servers, so none are copied",
+        "SELECT DISTINCT srvname FROM pg_user_mappings
+         WHERE umoptions IS NULL AND NOT current_setting('is_superuser')::bool",
+    ),
+    (
+        "these unlogged tables stay empty, since a standby has no rows of them",
+        "SELECT relname FROM pg_class
+         WHERE relkind = 'r' AND relpersistence = 'u' AND pg_is_in_recovery()",
+    ),
+];
 /// Fails if a large object cannot be read. It tries one of each kind.
 const READ_LARGE_OBJECTS: &str = "\
 SELECT count(lo_get(oid, 0, 0))
 FROM (SELECT min(oid) AS oid FROM pg_largeobject_metadata GROUP BY lomowner, lomacl::text) kinds";
+
+/// Which databases a dump copies, beside the one that the source's address names.
+#[derive(Clone, Copy)]
+pub enum Further<'a> {
+    /// These.
+    Named(&'a [String]),
+    /// All to which the role may connect, except for templates.
+    All,
+}
+
+/// What a dump will copy.
+pub struct Survey {
+    /// The number of the source's major.
+    pub major: u32,
+    /// The databases. The first is the one that the address names.
+    pub databases: Vec<Database>,
+    /// What it leaves out, although nobody has asked for that.
+    pub warnings: Vec<String>,
+}
+
+/// One database that is to be copied.
+pub struct Database {
+    /// Leads to it.
+    pub address: Address,
+    /// Its own name. A pooler may know it by another.
+    pub name: String,
+    /// What `pg_dump` is to leave out.
+    pub options: Vec<String>,
+    /// The size that it will roughly have here.
+    pub bytes: u64,
+    /// Whether it has the extension pg_cron.
+    pub has_cron: bool,
+    contents: Contents,
+}
 
 /// Opens a session on the first host that lets us in. `pg_dump` may choose another, so this fails
 /// if any of them is a pooler.
@@ -42,29 +117,140 @@ async fn open_for_dump(address: &Address) -> anyhow::Result<Client> {
     session::open(address, database).await
 }
 
-/// Fails if `pg_dump` could not read all rows, or would change sessions that other clients share.
-/// Returns the number of the source's major, and the database's name: a pooler may know it by
-/// another.
-pub async fn check_for_dump(address: &Address) -> anyhow::Result<(u32, String)> {
-    let mut client = open_for_dump(address).await?;
-    let user = &address.user;
-    let role = address.user.replace('"', "\"\"");
-    let mut lacks = Vec::new();
-    for [table, has_row_security] in rows(&mut client, UNREADABLE).await? {
-        lacks.push(match has_row_security.as_str() {
-            "t" => format!("all rows of {table}. On the source: ALTER ROLE \"{role}\" BYPASSRLS"),
-            _ => format!(
-                "{table}. It needs SELECT on all tables and sequences. From PostgreSQL 14 on, a \
-                 role with INHERIT gets that by: GRANT pg_read_all_data TO \"{role}\""
-            ),
-        });
+/// Fails if `pg_dump` could not read all chosen rows, or would change sessions that other clients
+/// share. It has one session at a time.
+pub async fn survey(
+    address: &Address,
+    further: Further<'_>,
+    selection: &Selection,
+) -> anyhow::Result<Survey> {
+    let mut survey = Survey { major: 0, databases: Vec::new(), warnings: Vec::new() };
+    let mut others = survey.add(address, selection).await?;
+    others.retain(|[name, _]| *name != survey.databases[0].name);
+    let mut chosen = match further {
+        Further::Named(names) => names.to_vec(),
+        Further::All => {
+            others.iter().filter(|[_, may]| may == "t").map(|[name, _]| name.clone()).collect()
+        }
+    };
+    chosen.sort();
+    chosen.dedup();
+    chosen.retain(|name| *name != survey.databases[0].name && *name != address.database);
+    for database in chosen.clone() {
+        let own = Address { database: database.clone(), ..address.clone() };
+        survey.add(&own, selection).await.with_context(|| {
+            format!("cannot copy the database '{database}' (--database chooses which are copied)")
+        })?;
     }
-    if let Err(error) = rows::<1>(&mut client, READ_LARGE_OBJECTS).await {
-        lacks.push(format!("all large objects ({error}): grant it the roles that own them"));
-    }
-    ensure!(lacks.is_empty(), "'{user}' may not read {}", lacks.join("\nIt may not read "));
 
-    let sql = "SELECT current_setting('server_version_num'), current_database()";
-    let [version, database] = row(&mut client, sql).await?;
-    Ok((version.parse::<u32>()? / 10_000, database))
+    let all = Vec::from_iter(survey.databases.iter().map(|one| &one.contents));
+    if let Some(unknown) = selection.unknown_name(&all) {
+        bail!("the source has no {unknown}: write its name as it is stored, without quotes");
+    }
+    let left = others.iter().map(|[name, _]| name.as_str());
+    let left = Vec::from_iter(left.filter(|name| !chosen.iter().any(|one| one == name)));
+    if !left.is_empty() {
+        let advice = match further {
+            Further::Named(_) => "--database or --all-databases adds them",
+            Further::All => "the role may not connect to them",
+        };
+        survey
+            .warnings
+            .push(format!("these databases are not copied: {} ({advice})", left.join(", ")));
+    }
+    Ok(survey)
+}
+
+impl Survey {
+    /// Adds one database. Returns the names of all, each with whether the role may connect.
+    async fn add(
+        &mut self,
+        address: &Address,
+        selection: &Selection,
+    ) -> anyhow::Result<Vec<[String; 2]>> {
+        let mut client = open_for_dump(address).await?;
+        let contents = read_contents(&mut client).await?;
+        let mut lacks = lacks_of(&address.user, &contents, selection);
+        if let Err(error) = rows::<1>(&mut client, READ_LARGE_OBJECTS).await {
+            lacks.push(format!("all large objects ({error}): grant it the roles that own them"));
+        }
+        let Address { user, database, .. } = address;
+        let lacks = lacks.join("\nIt may not read ");
+        ensure!(lacks.is_empty(), "in '{database}', '{user}' may not read {lacks}");
+
+        if let Some([from, to]) = selection.broken_reference(&contents) {
+            bail!("{to} cannot stay empty, since {from} refers to it: leave that empty too");
+        }
+
+        let [version, name, bytes, has_cron] = row(&mut client, FACTS).await?;
+        for (words, query) in OMISSIONS {
+            // PostgreSQL 9 lacks the catalog of subscriptions.
+            let names = rows::<1>(&mut client, query).await.unwrap_or_default().concat();
+            if !names.is_empty() {
+                self.warnings.push(format!("in '{name}', {words}: {}", names.join(", ")));
+            }
+        }
+        let all = rows(&mut client, DATABASES).await?;
+        connection::close(client).await;
+        ensure!(
+            name != "template1",
+            "a dump cannot replace template1: name the database with your data in the URL"
+        );
+
+        let is_left = |one: &&Relation| selection.extent(&contents, one) != Extent::Rows;
+        let left: u64 = contents.relations.values().filter(is_left).map(|one| one.bytes).sum();
+        self.major = version.parse::<u32>()? / 10_000;
+        self.databases.push(Database {
+            address: address.clone(),
+            name,
+            options: selection.options(&contents),
+            bytes: bytes.parse::<u64>()?.saturating_sub(left),
+            has_cron: has_cron == "t",
+            contents,
+        });
+        Ok(all)
+    }
+}
+
+async fn read_contents(client: &mut Client) -> anyhow::Result<Contents> {
+    let schemas = rows::<1>(client, SCHEMAS).await?.into_iter().flatten().collect();
+    let mut contents = Contents { schemas, ..Contents::default() };
+    for [oid, schema, name, parent, references, is_sequence, is_unreadable, hides_rows, bytes] in
+        rows(client, RELATIONS).await?
+    {
+        let relation = Relation {
+            schema,
+            name,
+            parent: parent.parse().ok(),
+            references: references.split(' ').filter_map(|oid| oid.parse().ok()).collect(),
+            is_sequence: is_sequence == "t",
+            is_unreadable: is_unreadable == "t",
+            hides_rows: hides_rows == "t",
+            // A partitioned table has -1 pages.
+            bytes: bytes.parse().unwrap_or_default(),
+        };
+        contents.relations.insert(oid.parse()?, relation);
+    }
+    Ok(contents)
+}
+
+/// One example of each right that `user` lacks, with the way to give it.
+fn lacks_of(user: &str, contents: &Contents, selection: &Selection) -> Vec<String> {
+    let role = user.replace('"', "\"\"");
+    let all = || contents.relations.values().map(|one| (one, selection.extent(contents, one)));
+    let unreadable = all().find(|(one, extent)| one.is_unreadable && *extent != Extent::Nothing);
+    let hidden = all().find(|(one, extent)| one.hides_rows && *extent == Extent::Rows);
+    let unreadable = unreadable.map(|(table, _)| {
+        format!(
+            "{table}. It needs SELECT on all tables and sequences that are copied. From PostgreSQL \
+             14 on, a role with INHERIT gets that by: GRANT pg_read_all_data TO \"{role}\""
+        )
+    });
+    let hidden = hidden.map(|(table, _)| {
+        format!(
+            "all rows of {table}. Leave them out with --exclude-table-data, or run on the source: \
+             ALTER ROLE \"{role}\" BYPASSRLS"
+        )
+    });
+    unreadable.into_iter().chain(hidden).collect()
 }

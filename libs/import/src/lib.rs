@@ -7,6 +7,8 @@
 // From the bottom up: a module uses only those in its own paragraph and above it.
 pub mod address;
 pub mod course;
+pub mod dump_archive;
+pub mod dump_selection;
 pub mod files;
 mod manifest;
 pub mod records;

@@ -8,6 +8,7 @@ mod connection_budget;
 mod console;
 mod directories;
 mod disposable;
+mod dumps;
 mod durability;
 mod exports;
 mod far_reads;

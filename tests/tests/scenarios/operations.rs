@@ -69,6 +69,7 @@ fn a_key_begins_a_dump_that_outlasts_a_stop_of_the_cluster_and_it_names_no_files
     for (kind, subject, parameters) in [
         ("export", &*dir, json!({ "branch": "main" })),
         ("import-files", "new", json!({ "path": dir })),
+        ("import-dump-file", "new", json!({ "path": dir })),
         ("upgrade", "new", json!({ "branch": "main", "to": 19, "postgres_dir": dir })),
     ] {
         let id = begin(json!({ "kind": kind, "subject": subject, "parameters": parameters }));

@@ -1,48 +1,49 @@
-//! `varve import --dump`: copies one database with stock `pg_dump`, from a server that gives no
-//! base backup. It only reads there (hazard H-I19).
+//! `varve import --dump`: copies databases with stock `pg_dump`, from a server that gives no base
+//! backup. It only reads there (hazard H-I19).
+//!
+//! The schemas of all databases are tried before any row is copied. Each database is then dumped
+//! to this host's disk and restored from there, both with several jobs, so the source is free while
+//! it is restored. Without room for that, the rows flow directly from `pg_dump` to `pg_restore`.
 //!
 //! # Crash story
-//! The import counts as unfinished until all is restored. A repeated step drops the database, and
-//! restores it again.
+//! The import counts as unfinished until all is restored. A repeated step drops the databases, and
+//! restores them again.
 
 use std::fs::File;
-use std::io::{self, PipeReader, Read, Seek as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
-use std::thread::{self, JoinHandle};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use catalog::roles::CONTROL_PLANE;
-use control::imports::{NewImport, Server, address_of};
+use control::imports::{NewImport, Server, address_of, checks};
 use control::operations::OperationInfo;
 use control::projects::ProjectState;
 use import::address::Address;
-use import::dump_survey;
+use import::dump_selection::Selection;
+use import::dump_survey::{self, Database, Further, Survey};
 use node::directory::private_files::write_private;
 use node::directory::settings::postgres_for;
 use node::processes::api_client::CallError;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 use types::Major;
 use wire::http::ErrorCode;
 use wire::import::Progress;
 
-use super::dump_target::Target;
+use super::dump_restore::{self, Restorer, Trial};
+use super::dump_target::{self, Target};
 use super::own_import::{OwnImport, find_project};
 use super::watch::Until;
-use super::worker::{Kind, Step, Worker};
+use super::worker::{Kind, Step, Temporary, Worker};
+use crate::cli::database_role::printable;
 use crate::cli::{Session, interrupt, warn};
 
-/// Subscriptions would come with the names of production's slots (hazard H-I1).
-const DATA: &[&str] =
-    &["--create", "--clean", "--if-exists", "--no-subscriptions", "--no-tablespaces"];
+/// What stays free on this host's disk beside a dump.
+const RESERVE_BYTES: u64 = 4 << 30;
+/// The files of one database, in the worker's directory.
+const ARCHIVE: &str = "dump";
 /// Few roles may read passwords.
 const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
-/// How far `pg_dump` may be ahead of the restore. The statements that follow the rows fit in, even
-/// with 100,000 indexes, so `pg_dump` ends and frees its locks before the indexes are built.
-const AHEAD_BYTES: usize = 64 << 20;
-const CHUNK_BYTES: usize = 64 << 10;
 
 /// The operation. Its subject is the new project.
 #[derive(Serialize, Deserialize)]
@@ -50,6 +51,31 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub struct ImportDump {
     /// A private file that says how to log in to the source, if the catalog cannot keep that.
     source_file: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Options::is_usual")]
+    options: Options,
+}
+
+/// What is copied, and how.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Options {
+    /// Further databases.
+    pub databases: Vec<String>,
+    /// All further databases.
+    pub all_databases: bool,
+    /// The parts of each.
+    pub selection: Selection,
+    /// How many tables and indexes are worked on at once.
+    pub jobs: Option<u16>,
+    /// Leave out what cannot be made here.
+    pub skip_unsupported: bool,
+}
+
+impl Options {
+    /// Whether nothing is chosen. Earlier versions know no options.
+    pub fn is_usual(&self) -> bool {
+        *self == Options::default()
+    }
 }
 
 /// Begins the operation, and waits for it. If no node has a key to encrypt the source's password,
@@ -58,10 +84,12 @@ pub fn import(
     session: &Session,
     project: &str,
     source: &Server,
+    options: &Options,
     until: Until,
 ) -> anyhow::Result<OperationInfo> {
     let run = |source_file, source| {
-        super::watch::run(session, project, &ImportDump { source_file }, source, until)
+        let dump = ImportDump { source_file, options: options.clone() };
+        super::watch::run(session, project, &dump, source, until)
     };
     let lacks_key = |error: &CallError| error.has_code(ErrorCode::PasswordUnknown);
     let cluster = match (run(None, Some(source.clone())), session.cluster()) {
@@ -100,29 +128,26 @@ impl Kind for ImportDump {
 
     fn clean_up(&self, worker: &Worker, begun: &Begun) -> anyhow::Result<()> {
         self.forget_source(worker);
+        remove_archive(worker)?;
         begun.import.tell_if_unfinished(worker, "begins the import again")
     }
 }
 
 impl ImportDump {
     fn make_project(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
-        let address = &self.source_for_libpq(worker)?;
         let project = &worker.operation.subject;
-        ensure!(
-            address.database != "template1",
-            "a dump cannot replace template1: name the database with your data in the URL"
-        );
         // The name comes first, so that nobody grants rights on the source in vain.
         ensure!(
             find_project(worker)?.is_none_or(|found| found.state == ProjectState::Importing),
             "the project '{project}' exists: choose another name, or delete it with --now"
         );
 
-        let number;
-        (number, begun.database) =
-            worker.session.block_on(interrupt::wait(dump_survey::check_for_dump(address)))??;
-        let major = oldest_major_for(&worker.session, number)?;
-        check_connection(&programs(worker, major)?, address)?;
+        let Survey { major, databases, warnings } = self.survey(worker)?;
+        let first = databases.first().context("the source has no database")?;
+        begun.database.clone_from(&first.name);
+        let major = dump_restore::oldest_major_for(&worker.session, major)?;
+        check_connection(worker, &programs(worker, major)?, &first.address)?;
+        warnings.iter().for_each(|warning| warn(printable(warning)));
         let new = NewImport { name: project.clone(), dump: Some(major), ..NewImport::default() };
         begun.import.begin(worker, &new)
     }
@@ -130,34 +155,39 @@ impl ImportDump {
     fn restore(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
         let session = &worker.session;
         begun.import.fill(worker, |progress, storage| {
-            let address = &self.source_for_libpq(worker)?;
+            let Survey { databases, .. } = self.survey(worker)?;
+            if let Some(database) = databases.iter().find(|one| one.has_cron) {
+                dump_restore::load_cron(worker, &storage, &database.name)?;
+            }
             let bin = programs(worker, storage.postgres_version)?;
             let target = Target::lock(session, &worker.operation.subject, storage.restorer)?;
             warn("copying the roles, without their passwords");
-            target
-                .run(dump_roles(session, dumper(&bin.join("pg_dumpall"), address), address)?, "")?;
-            warn(format_args!("copying the database '{}'", begun.database));
-            copy_database(
-                session,
-                &target,
-                dumper(&bin.join("pg_dump"), address),
-                progress.clone(),
-            )?;
-            target.end(&begun.database)
+            let address = &self.source(worker)?;
+            let dumper = dumper(worker, &bin.join("pg_dumpall"), address)?;
+            target.run(dump_roles(session, dumper, address)?, "")?;
+
+            let jobs = dump_restore::jobs(self.options.jobs);
+            let restorer = Restorer { target, bin, jobs, progress };
+            warn("trying the schema");
+            let trials = databases.iter().map(|one| try_schema(worker, &restorer, one));
+            let trials = trials.collect::<anyhow::Result<Vec<_>>>()?;
+            dump_restore::check_trials(&trials, self.options.skip_unsupported)?;
+            for (database, trial) in databases.iter().zip(&trials) {
+                copy_database(worker, &restorer, database, trial)?;
+            }
+            remove_archive(worker)?;
+            restorer.target.end(&begun.database)
         })?;
         self.forget_source(worker);
         Ok(())
     }
 
-    /// The source, with its certificate authorities in a file that libpq can read.
-    fn source_for_libpq(&self, worker: &Worker) -> anyhow::Result<Address> {
-        let mut address = self.source(worker)?;
-        if let Some(authorities) = &address.authorities {
-            let file = worker.dir.file("authorities.pem");
-            write_private(&file, authorities)?;
-            address.authorities_file = Some(file.display().to_string());
-        }
-        Ok(address)
+    fn survey(&self, worker: &Worker) -> anyhow::Result<Survey> {
+        let Options { databases, all_databases, selection, .. } = &self.options;
+        let further = if *all_databases { Further::All } else { Further::Named(databases) };
+        let address = self.source(worker)?;
+        let surveying = Box::pin(dump_survey::survey(&address, further, selection));
+        worker.session.block_on(interrupt::wait(surveying))?
     }
 
     fn source(&self, worker: &Worker) -> anyhow::Result<Address> {
@@ -193,18 +223,9 @@ fn programs(worker: &Worker, major: Major) -> anyhow::Result<PathBuf> {
     Ok(bin)
 }
 
-/// The oldest major on this host that can take a dump of the major `number`.
-fn oldest_major_for(session: &Session, number: u32) -> anyhow::Result<Major> {
-    let settings = &session.cluster()?.settings;
-    let mut majors = Major::ALL.into_iter().filter(|major| u32::from(*major) >= number);
-    majors.find(|major| postgres_for(settings, *major).is_ok()).with_context(|| {
-        format!("the source runs PostgreSQL {number}: install postgresql-{number} on this host")
-    })
-}
-
 /// `pg_dumpall` would not say why it cannot connect.
-fn check_connection(bin: &Path, address: &Address) -> anyhow::Result<()> {
-    let mut trial = dumper(&bin.join("psql"), address);
+fn check_connection(worker: &Worker, bin: &Path, address: &Address) -> anyhow::Result<()> {
+    let mut trial = dumper(worker, &bin.join("psql"), address)?;
     let trial = trial.args(["-Xc", ""]).env("LC_ALL", "C").output().context("cannot run psql")?;
     let said = String::from_utf8_lossy(&trial.stderr);
     ensure!(
@@ -227,23 +248,112 @@ fn lacks_ssl(said: &str) -> bool {
         || said.split("FATAL").nth(1).is_some_and(demands_ssl)
 }
 
-fn dumper(program: &Path, address: &Address) -> Command {
+fn dumper(worker: &Worker, program: &Path, address: &Address) -> anyhow::Result<Command> {
+    let mut address = address.clone();
+    if let Some(authorities) = &address.authorities {
+        let file = worker.dir.file("authorities.pem");
+        write_private(&file, authorities)?;
+        address.authorities_file = Some(file.display().to_string());
+    }
     let mut command = Command::new(program);
     command.env_remove("PGSERVICE").env_remove("PGHOSTADDR").envs(address.environment());
     command.arg("--no-password").stdin(Stdio::null()).stdout(Stdio::piped());
-    command
+    Ok(command)
+}
+
+fn pg_dump(
+    worker: &Worker,
+    restorer: &Restorer<'_>,
+    database: &Database,
+) -> anyhow::Result<Command> {
+    let mut command = dumper(worker, &restorer.bin.join("pg_dump"), &database.address)?;
+    command.arg("--create").args(dump_restore::LEFT_OUT).args(&database.options);
+    // Its messages are read.
+    command.env("LC_ALL", "C");
+    Ok(command)
+}
+
+/// Removes the files of the last dump, and returns the place for the next.
+fn remove_archive(worker: &Worker) -> anyhow::Result<PathBuf> {
+    let archive = worker.dir.file(ARCHIVE);
+    match std::fs::remove_dir_all(&archive) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(archive),
+    }
+}
+
+fn try_schema(
+    worker: &Worker,
+    restorer: &Restorer<'_>,
+    database: &Database,
+) -> anyhow::Result<Trial> {
+    let archive = remove_archive(worker)?;
+    let mut command = pg_dump(worker, restorer, database)?;
+    dump_restore::run(
+        command.args(["--schema-only", "--format=directory", "--file"]).arg(&archive),
+    )?;
+    restorer.try_schema(&archive, &database.name)
+}
+
+fn copy_database(
+    worker: &Worker,
+    restorer: &Restorer<'_>,
+    database: &Database,
+    trial: &Trial,
+) -> anyhow::Result<()> {
+    let Database { name, bytes, .. } = database;
+    let archive = remove_archive(worker)?;
+    let mut command = pg_dump(worker, restorer, database)?;
+    let free = checks::free_bytes(&worker.dir.file("")).unwrap_or(u64::MAX);
+    // A dump is compressed and has no indexes, so it rarely has the size of its database.
+    let needed = bytes + RESERVE_BYTES.min(*bytes * 4);
+    if restorer.jobs == 1 || free < needed {
+        if restorer.jobs > 1 {
+            warn(format_args!(
+                "this host has no room for a dump of '{name}', so one job copies its rows"
+            ));
+        }
+        warn(format_args!("copying the database '{name}'"));
+        return stream(restorer, command, trial, *bytes);
+    }
+
+    warn(format_args!("dumping the database '{name}'"));
+    command.args(["--format=directory", "--compress=1", &format!("--jobs={}", restorer.jobs)]);
+    let progress = &restorer.progress;
+    let report = || {
+        let files = std::fs::read_dir(&archive).into_iter().flatten().flatten();
+        let copied_bytes = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+        progress.send_replace(Progress { copied_bytes, ..Progress::default() });
+    };
+    std::thread::scope(|scope| {
+        let _reporting = dump_target::repeat(scope, report);
+        dump_restore::run(command.arg("--file").arg(&archive))
+    })
+    .map_err(explain_parallel_dump)?;
+    warn(format_args!("restoring the database '{name}'"));
+    restorer.restore(&archive, trial, *bytes)
+}
+
+/// Adds the next step to the errors that only a dump with several jobs has.
+fn explain_parallel_dump(error: anyhow::Error) -> anyhow::Error {
+    let said = error.to_string();
+    let is_full = ["too many c", "remaining connection slots", "max clients"];
+    if said.contains("could not obtain lock") {
+        // A job gives up if a statement such as ALTER TABLE waits for the dump.
+        Temporary(said).into()
+    } else if is_full.iter().any(|words| said.contains(words)) {
+        anyhow!("{said}\nWith --jobs 1, the dump needs only one connection to the source")
+    } else {
+        error
+    }
 }
 
 /// A script that makes the source's roles. Its errors are not fatal: a role may have a setting that
 /// only its service knows.
 fn dump_roles(session: &Session, mut dumper: Command, address: &Address) -> anyhow::Result<File> {
-    // It takes a name with this sign for a connection string.
-    let database = match &address.database {
-        name if name.contains('=') => {
-            format!("dbname='{}'", name.replace('\\', "\\\\").replace('\'', "\\'"))
-        }
-        name => name.clone(),
-    };
+    // It takes only a name with this sign for a connection string.
+    let name = &address.database;
+    let database = if name.contains('=') { dump_target::dbname(name) } else { name.clone() };
     let mut dumped = tempfile::tempfile()?;
     let mut bytes = Vec::new();
     dumper.args(ROLES).args(["--database", &database]).stdout(dumped.try_clone()?);
@@ -274,47 +384,23 @@ fn dump_roles(session: &Session, mut dumper: Command, address: &Address) -> anyh
     Ok(file)
 }
 
-fn copy_database(
-    session: &Session,
-    target: &Target<'_>,
+/// Passes the output of `pg_dump` straight on to `pg_restore`.
+fn stream(
+    restorer: &Restorer<'_>,
     mut dumper: Command,
-    progress: watch::Sender<Progress>,
+    trial: &Trial,
+    bytes: u64,
 ) -> anyhow::Result<()> {
-    let mut child = interrupt::spawn_dependent(dumper.args(DATA))?;
+    let mut child = interrupt::spawn_dependent(dumper.args(["--format=custom", "--compress=0"]))?;
     let output = child.stdout.take().context("pg_dump has no output")?;
-    let (script, reading) = read_ahead(output, progress)?;
-    let restored = target.run(script, compute_ctl::ANALYZE_ALL);
-    let dumped = session.block_on(interrupt::wait_for_child(&mut child))?;
-    // If psql gives up first, pg_dump ends by a signal.
-    ensure!(dumped.code().is_none_or(|code| code == 0), "pg_dump has failed, and has said why");
-    restored?;
-    ensure!(dumped.success(), "pg_dump was killed");
-    let read = reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    read.context("cannot pass the dump on to psql")
-}
-
-/// A pipe with the bytes of `input`, which is read up to [`AHEAD_BYTES`] ahead. The pipe also ends
-/// after an error, so only the thread's result tells whether it has had all bytes.
-fn read_ahead(
-    mut input: impl Read + Send + 'static,
-    progress: watch::Sender<Progress>,
-) -> io::Result<(PipeReader, JoinHandle<io::Result<()>>)> {
-    let (pipe, mut output) = io::pipe()?;
-    let (sender, chunks) = mpsc::sync_channel::<Vec<u8>>(AHEAD_BYTES / CHUNK_BYTES);
-    let writing = thread::spawn(move || chunks.iter().try_for_each(|own| output.write_all(&own)));
-    let reading = thread::spawn(move || {
-        loop {
-            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-            input.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
-            progress.send_modify(|progress| progress.copied_bytes += chunk.len() as u64);
-            if chunk.is_empty() || sender.send(chunk).is_err() {
-                break;
-            }
-        }
-        drop((input, sender));
-        writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    });
-    Ok((pipe, reading))
+    let restored = restorer.restore_stream(output, trial, bytes);
+    // After a failure of the restore, pg_dump ends with this worker.
+    let status = if restored.is_ok() { Some(child.wait()?) } else { child.try_wait()? };
+    ensure!(
+        status.and_then(|status| status.code()).is_none_or(|code| code == 0),
+        "pg_dump has failed, and has said why"
+    );
+    restored
 }
 
 #[cfg(test)]

@@ -6,12 +6,15 @@
 //!
 //! # Crash story
 //! If the worker dies, its sessions end and the lock is free. If Postgres restarts, the lock is
-//! lost together with all sessions, and each further psql first checks that it is still held.
+//! lost together with all sessions, and that is checked before a database is dropped or filled.
 //! Another worker may then take it, and drop what the first has restored. So each holder enters
 //! itself in the catalog, which takes the import's end only from the last.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Child, Stdio};
+use std::io::{BufRead as _, BufReader, Seek as _, Write as _};
+use std::path::Path;
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::Mutex;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -27,6 +30,11 @@ const APPLICATION: &str = "varve import";
 const LOCK_KEY: i64 = i64::from_be_bytes(*b"varvedmp");
 /// psql's exit code after an error in a script.
 const STATEMENT_FAILED: i32 = 3;
+/// A dump brings the settings of its database along, which may have been made read-only for its
+/// move.
+const OPTIONS: &str = "-c default_transaction_read_only=off -c statement_timeout=0 \
+                       -c lock_timeout=0 -c idle_session_timeout=0";
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The `main` of a project, into which only this worker restores.
@@ -41,6 +49,33 @@ pub struct Target<'a> {
     holder: String,
     /// That session's psql, which ends when its input is closed.
     _psql: (Child, Route),
+    pipes: Mutex<Pipes>,
+}
+
+/// The input and the output of a psql.
+struct Pipes(ChildStdin, BufReader<ChildStdout>);
+
+impl Pipes {
+    /// Runs a query that answers with one line.
+    fn ask(&mut self, sql: &str) -> anyhow::Result<String> {
+        writeln!(self.0, "{sql};")?;
+        Ok((&mut self.1).lines().next().ok_or_else(broken_off)??)
+    }
+}
+
+/// A text as a constant in SQL, whatever Postgres's settings are.
+pub fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+/// A name in SQL.
+pub fn identifier(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// The value of an option `--dbname`. A bare name could be taken for a connection string.
+pub fn dbname(name: &str) -> String {
+    format!("dbname='{}'", name.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 
 impl<'a> Target<'a> {
@@ -59,11 +94,12 @@ impl<'a> Target<'a> {
         let mut psql =
             interrupt::spawn_dependent(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
 
-        let (input, output) = psql.stdin.as_mut().zip(psql.stdout.as_mut()).context("no pipes")?;
-        writeln!(input, "SET idle_session_timeout = 0; SELECT pg_try_advisory_lock({LOCK_KEY});")?;
-        let answer = BufReader::new(output).lines().next();
+        let (input, output) = psql.stdin.take().zip(psql.stdout.take()).context("no pipes")?;
+        let mut pipes = Pipes(input, BufReader::new(output));
+        let locking =
+            format!("SET idle_session_timeout = 0; SELECT pg_try_advisory_lock({LOCK_KEY})");
         ensure!(
-            answer.ok_or_else(broken_off)?? == "t",
+            pipes.ask(&locking)? == "t",
             Temporary(format!(
                 "another process is restoring a dump into '{project}'. If its host is lost, run \
                  'varve endpoint restart --project {project}'"
@@ -71,7 +107,15 @@ impl<'a> Target<'a> {
         );
         let restoring = Restoring { restorer, previous };
         session.wait(session.api.post::<()>(&format!("{path}/begin"), &restoring))?;
-        Ok(Target { session, branch, path, restorer, holder, _psql: (psql, route) })
+        Ok(Target {
+            session,
+            branch,
+            path,
+            restorer,
+            holder,
+            _psql: (psql, route),
+            pipes: pipes.into(),
+        })
     }
 
     /// Records that the dump is restored as `database`. Since that may have taken hours, this waits
@@ -94,6 +138,71 @@ impl<'a> Target<'a> {
         })
     }
 
+    /// The `program` in the directory `bin`, with the variables that lead it to the project.
+    pub fn command(&self, bin: &Path, program: &str) -> anyhow::Result<(Command, Route)> {
+        let (psql, route) = self.psql()?;
+        let mut command = Command::new(bin.join(program));
+        for (name, value) in psql.get_envs() {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        // Its messages are read.
+        command.env("LC_ALL", "C").stdin(Stdio::null());
+        Ok((command, route))
+    }
+
+    fn psql(&self) -> anyhow::Result<(Command, Route)> {
+        let (mut command, route) = psql::for_template(self.session, &self.branch)?;
+        let mut options = command.get_envs().filter(|(name, _)| *name == "PGOPTIONS");
+        let options = options.find_map(|(_, value)| value).unwrap_or_default().display();
+        let options = format!("{options} {OPTIONS}");
+        command.env("PGAPPNAME", APPLICATION).env("PGOPTIONS", options);
+        Ok((command, route))
+    }
+
+    /// Calls `report` with the size of a database again and again, until the returned value is
+    /// dropped. The size is asked for on a thread of `scope`.
+    pub fn watch_size<'scope>(
+        &'scope self,
+        scope: &'scope std::thread::Scope<'scope, '_>,
+        database: &str,
+        report: impl Fn(u64) + Send + 'scope,
+    ) -> mpsc::Sender<()> {
+        let sql = format!(
+            "SELECT coalesce(max(pg_database_size(oid)), 0) FROM pg_database WHERE datname = {}",
+            literal(database)
+        );
+        let pipes = &self.pipes;
+        repeat(scope, move || {
+            // The restore itself notices a broken connection.
+            let answer = pipes.lock().ok().and_then(|mut pipes| pipes.ask(&sql).ok());
+            answer.and_then(|bytes| bytes.parse().ok()).into_iter().for_each(&report);
+        })
+    }
+
+    /// Drops a database if it is there. Fails if this worker has lost its lock.
+    pub fn drop_database(&self, name: &str) -> anyhow::Result<()> {
+        // The dump may have made it a template.
+        let sql = format!(
+            "SET client_min_messages = warning;
+             UPDATE pg_database SET datistemplate = false WHERE datname = {} AND datistemplate;
+             DROP DATABASE IF EXISTS {} WITH (FORCE);",
+            literal(name),
+            identifier(name)
+        );
+        self.run_text(&sql)
+    }
+
+    /// Runs statements, each in a transaction of its own.
+    pub fn run_text(&self, sql: &str) -> anyhow::Result<()> {
+        let mut file = tempfile::tempfile()?;
+        file.write_all(sql.as_bytes())?;
+        file.rewind()?;
+        self.run(file, "")
+    }
+
     /// Runs the SQL in `input`, and then the statement `last`. psql prints errors itself.
     pub fn run(&self, input: impl Into<Stdio>, last: &str) -> anyhow::Result<()> {
         // The session of a killed worker lasts until its statement ends.
@@ -107,9 +216,9 @@ impl<'a> Target<'a> {
              END $$",
             self.holder
         );
-        let (mut command, _route) = psql::for_template(self.session, &self.branch)?;
+        let (mut command, _route) = self.psql()?;
         command.args(["-v", "ON_ERROR_STOP=1", "-c", &check, "-f", "-", "-c", last]);
-        command.env("PGAPPNAME", APPLICATION).stdin(input).stdout(Stdio::null());
+        command.stdin(input).stdout(Stdio::null());
         let mut psql = interrupt::spawn_dependent(&mut command)?;
 
         let ending = interrupt::wait_for_child(&mut psql);
@@ -120,6 +229,20 @@ impl<'a> Target<'a> {
             _ => bail!(broken_off()),
         }
     }
+}
+
+/// Calls `work` each second on a thread of `scope`, until the returned value is dropped.
+pub fn repeat<'scope>(
+    scope: &'scope std::thread::Scope<'scope, '_>,
+    work: impl Fn() + Send + 'scope,
+) -> mpsc::Sender<()> {
+    let (sender, end) = mpsc::channel();
+    scope.spawn(move || {
+        while end.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            work();
+        }
+    });
+    sender
 }
 
 fn broken_off() -> Temporary {

@@ -12,7 +12,10 @@ mod own_import;
 mod pg_upgrade;
 pub mod watch;
 
+mod dump_restore;
+
 pub mod dump;
+pub mod dump_file;
 pub mod export;
 pub mod files;
 
@@ -55,6 +58,7 @@ pub enum Operation {
 fn work(worker: Worker) -> anyhow::Result<()> {
     worker.run(&[
         worker::kind::<dump::ImportDump>(),
+        worker::kind::<dump_file::ImportDumpFile>(),
         worker::kind::<export::ExportBranch>(),
         worker::kind::<files::ImportFiles>(),
         worker::kind::<upgrade::UpgradeBranch>(),

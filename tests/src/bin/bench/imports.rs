@@ -1,12 +1,13 @@
-//! What an import and its follower cost, beside `pg_basebackup` and a stock standby.
+//! What an import and its follower cost, beside Postgres's own programs and a stock standby.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::source::Source;
-use harness::{Cluster, SlowStore, as_postgres};
+use harness::{Cluster, SlowStore, as_postgres, postgres_tool, query};
 
+use crate::stock::Stock;
 use crate::table::{Bench, Goal, Work};
 use crate::{cpu, milliseconds, pgbench, proxy};
 
@@ -109,6 +110,68 @@ fn follow(bench: &Bench, source: &Source, cluster: &Cluster) {
     bench.state(name, "ms", Goal::AtMost(1000.0), |round| runs[round].0);
 }
 
+/// `--dump` beside `pg_dump` and `pg_restore`, with the same jobs and the same compression.
+pub fn dump(bench: &Bench, is_tiny: bool) {
+    const JOBS: &str = "--jobs=2";
+    let source =
+        Source::new("shared_buffers = 128MB\nlog_disconnections = on\nlog_line_prefix = '%n '");
+    let scale = format!("--scale={}", if is_tiny { 1 } else { SCALE_OF_GB });
+    postgres_tool("pgbench", &["-iq", "--partitions=8", &scale, &source.admin()]);
+    source.sql("GRANT pg_read_all_data TO mover; CHECKPOINT");
+    let cluster = Cluster::start(&[]);
+    let stock = Stock::start();
+    let url = source.url();
+    let archive = source.path("archive");
+
+    let log = || std::fs::read_to_string(source.path("log")).expect("a log");
+    let measure = |work: &dyn Fn() -> String| {
+        let before = log().len();
+        [seconds_of(bench, work), seconds_with_sessions(&log()[before..])]
+    };
+    let run = |round| {
+        let project = format!("copy-{round}");
+        let ours =
+            measure(&|| cluster.varve(&["import", &url, "--project", &project, "--dump", JOBS]));
+        cluster.varve(&["project", "delete", &project, "--now"]);
+        let peer = measure(&|| {
+            postgres_tool("pg_dump", &["-Fd", "-Z1", JOBS, "-f", &archive, &url]);
+            postgres_tool("pg_restore", &["-CO", JOBS, "-d", &stock.url, &archive])
+        });
+        query(&stock.url, "DROP DATABASE app");
+        std::fs::remove_dir_all(&archive).expect("an archive");
+        (ours, peer)
+    };
+    let runs = Vec::from_iter((0..bench.size.rounds).map(run));
+
+    let rows = [
+        ("--dump of a gigabyte with two jobs", "pg_dump and pg_restore", 1.3),
+        ("the time for which it holds the source", "pg_dump", 1.2),
+    ];
+    for (index, (name, peer, ratio)) in rows.into_iter().enumerate() {
+        let work = Work { name: name.into(), unit: "s", peer, goal: Goal::RatioAtMost(ratio) };
+        bench.compare(work, |round| runs[round].0[index], |round| runs[round].1[index]);
+    }
+}
+
+/// For how long a server has had any session, by these lines of its log.
+fn seconds_with_sessions(log: &str) -> f64 {
+    let number = |text: &str| text.parse::<f64>().expect("a number");
+    let mut sessions = Vec::from_iter(log.lines().filter_map(|line| {
+        let length = line.split_once("session time: ")?.1.split(' ').next()?;
+        let length = length.split(':').fold(0.0, |sum, part| 60.0 * sum + number(part));
+        let end = number(line.split(' ').next()?);
+        Some((end - length, end))
+    }));
+    sessions.sort_by(|one, other| one.0.total_cmp(&other.0));
+    let mut counted_until = 0.0_f64;
+    let mut seconds = 0.0;
+    for (start, end) in sessions {
+        seconds += (end - start.max(counted_until)).max(0.0);
+        counted_until = counted_until.max(end);
+    }
+    seconds
+}
+
 /// What the latency of an object store costs.
 pub fn into_slow_store(bench: &Bench, is_tiny: bool) {
     let source = loaded_source(if is_tiny { 1 } else { 3 * SCALE_OF_GB });
@@ -129,7 +192,7 @@ pub fn memory(is_tiny: bool) {
     for gigabytes in if is_tiny { vec![1] } else { vec![1, 10] } {
         for copy in std::mem::replace(&mut copies, gigabytes)..gigabytes {
             let sql = format!("CREATE DATABASE copy{copy} TEMPLATE app STRATEGY file_copy");
-            harness::query(&source.url_of("admin", "postgres"), &sql);
+            query(&source.url_of("admin", "postgres"), &sql);
         }
         let cluster = Cluster::start(&[]);
         let resident = || {

@@ -125,6 +125,8 @@ enum Part {
     ImportMemory,
     /// An import into an object store that is slow to answer.
     ImportLatency,
+    /// An import with `--dump` beside a parallel `pg_dump` and `pg_restore`.
+    ImportDump,
     /// How costs grow in a test suite that restores its database before each test.
     Restores,
 }
@@ -198,6 +200,7 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         Part::Import => imports::run(bench, is_tiny),
         Part::ImportMemory => imports::memory(is_tiny),
         Part::ImportLatency => imports::into_slow_store(bench, is_tiny),
+        Part::ImportDump => imports::dump(bench, is_tiny),
         Part::Far => far::reads(bench, is_tiny),
         Part::Failover => far::failover(bench, is_tiny),
         Part::Nodes => replicated::three_nodes(bench, Duration::ZERO),

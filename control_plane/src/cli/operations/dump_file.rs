@@ -1,0 +1,134 @@
+//! `varve import FILE`: restores an archive of `pg_dump`, in any format that `pg_restore` reads.
+//!
+//! # Crash story
+//! The import counts as unfinished until all is restored. A repeated step drops the database, and
+//! restores it again.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use control::imports::NewImport;
+use node::directory::settings::postgres_for;
+use serde::{Deserialize, Serialize};
+use types::Major;
+
+use super::dump_restore::{self, Restorer, Trial};
+use super::dump_target::Target;
+use super::own_import::OwnImport;
+use super::worker::{Kind, Step, Worker};
+use crate::cli::database_role::printable;
+use crate::cli::warn;
+
+/// The operation. Its subject is the new project.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImportDumpFile {
+    /// The archive.
+    pub path: PathBuf,
+    /// How many tables and indexes are worked on at once.
+    #[serde(default)]
+    pub jobs: Option<u16>,
+    /// Leave out what cannot be made here.
+    #[serde(default)]
+    pub skip_unsupported: bool,
+}
+
+/// The formats in which `pg_dump` writes an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// The custom format, or a directory.
+    Parallel,
+    /// A tar file, which only one job can read.
+    Tar,
+}
+
+/// The format of the archive at `path`; `None` if it is something else. A script of SQL is refused.
+pub fn format_of(path: &Path) -> anyhow::Result<Option<Format>> {
+    let file = if path.is_dir() { path.join("toc.dat") } else { path.into() };
+    let mut start = Vec::new();
+    // The import of files says why it cannot read them.
+    let _ = File::open(file).and_then(|file| file.take(512).read_to_end(&mut start));
+    if start.starts_with(b"--") && String::from_utf8_lossy(&start).contains("PostgreSQL database") {
+        bail!(
+            "{0} is a script of SQL. Run it in a new project: 'varve project create NAME \
+             --superuser', and then 'varve psql NAME:main -f {0}'",
+            path.display()
+        );
+    }
+    let formats = [(&b"PGDMP"[..], Format::Parallel), (b"toc.dat\0", Format::Tar)];
+    Ok(formats.into_iter().find(|(first, _)| start.starts_with(first)).map(|(_, format)| format))
+}
+
+impl Kind for ImportDumpFile {
+    const NAME: &str = "import-dump-file";
+    const STEPS: &[Step<Self>] =
+        &[("checking the dump", Self::make_project), ("restoring the dump", Self::restore)];
+    const RUNS_AS_CALLER: bool = true;
+    type Made = OwnImport;
+
+    fn clean_up(&self, worker: &Worker, import: &OwnImport) -> anyhow::Result<()> {
+        import.tell_if_unfinished(worker, "begins the import again")
+    }
+}
+
+impl ImportDumpFile {
+    fn make_project(&self, worker: &Worker, import: &mut OwnImport) -> anyhow::Result<()> {
+        worker.check_local_user()?;
+        // Only the newest program is sure to read the archive.
+        let settings = &worker.session.cluster()?.settings;
+        let newest = Major::ALL.into_iter().rev().find_map(|own| postgres_for(settings, own).ok());
+        let bin = newest.context("this host has no PostgreSQL")?.join("bin");
+        let listing = dump_restore::list(&bin, &self.path)?;
+        ensure!(
+            !["template0", "template1"].contains(&&*listing.database),
+            "a dump cannot replace {}",
+            listing.database
+        );
+
+        let dump = Some(dump_restore::oldest_major_for(&worker.session, listing.major)?);
+        let name = worker.operation.subject.clone();
+        import.begin(worker, &NewImport { name, dump, ..NewImport::default() })
+    }
+
+    fn restore(&self, worker: &Worker, import: &mut OwnImport) -> anyhow::Result<()> {
+        let session = &worker.session;
+        import.fill(worker, |progress, storage| {
+            let settings = &session.cluster()?.settings;
+            let bin = postgres_for(settings, storage.postgres_version)?.join("bin");
+            let listing = dump_restore::list(&bin, &self.path)?;
+            let has = |words| listing.entries.iter().any(|entry| entry.is(words));
+            if has("EXTENSION - pg_cron") {
+                dump_restore::load_cron(worker, &storage, &listing.database)?;
+            }
+            if has("SUBSCRIPTION") {
+                warn("the dump's subscriptions are not restored");
+            }
+
+            let is_tar = format_of(&self.path)? == Some(Format::Tar);
+            let jobs = if is_tar { 1 } else { dump_restore::jobs(self.jobs) };
+            let target = Target::lock(session, &worker.operation.subject, storage.restorer)?;
+            let restorer = Restorer { target, bin, jobs, progress };
+            let trial = self.try_with_roles(&restorer, &listing.database)?;
+            dump_restore::check_trials(std::slice::from_ref(&trial), self.skip_unsupported)?;
+            restorer.restore(&self.path, &trial, 0)?;
+            restorer.target.end(&listing.database)
+        })
+    }
+
+    /// An archive names roles, and does not have them. So the trial is repeated with those that it
+    /// has missed.
+    fn try_with_roles(&self, restorer: &Restorer<'_>, database: &str) -> anyhow::Result<Trial> {
+        loop {
+            let trial = restorer.try_schema(&self.path, database)?;
+            let roles = trial.missing_roles();
+            if roles.is_empty() {
+                return Ok(trial);
+            }
+            restorer.make_roles(&roles)?;
+            let names = printable(&Vec::from_iter(roles).join(", "));
+            warn(format_args!("the dump names roles, which are made without a login: {names}"));
+        }
+    }
+}

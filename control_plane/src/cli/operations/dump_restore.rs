@@ -1,0 +1,380 @@
+//! Restores an archive of `pg_dump` into a project: first its schema as a trial, and then all of it
+//! with several jobs. `import::dump_archive` decides what is restored.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, PipeWriter, Read, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use control::endpoints::config::{ConfigChanged, SetConfig};
+use control::imports::Storage;
+use import::dump_archive::{Failure, Listing, Passes};
+use node::directory::postgres;
+use node::directory::settings::postgres_for;
+use tempfile::NamedTempFile;
+use tokio::sync::watch;
+use types::Major;
+use wire::import::Progress;
+
+use super::dump_target::{Target, dbname, identifier};
+use super::worker::Worker;
+use crate::cli::database_role::printable;
+use crate::cli::{Session, interrupt, path_in, warn};
+
+/// Subscriptions would come with the names of production's slots (hazard H-I1).
+pub const LEFT_OUT: [&str; 2] = ["--no-subscriptions", "--no-tablespaces"];
+/// The limit of `--jobs`, which holds for the API too.
+const JOBS_MAX: u16 = 64;
+/// More jobs than this would take too many of a source's connections, unless the user asks for it.
+const USUAL_JOBS_MAX: u16 = 4;
+/// How many lines of a failed program's messages its error has.
+const MESSAGE_LINES_MAX: usize = 10;
+const CHUNK_BYTES: usize = 64 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const RELATIONS: &str = r"SELECT translate(nspname || ' ' || relname, E'\n\r', '  ')
+    FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+    WHERE relkind IN ('r', 'p', 'm', 'f', 'S')";
+const READ_ONLY: &str = "SELECT 'yes' FROM pg_catalog.pg_db_role_setting, pg_catalog.pg_database d
+    WHERE d.oid = setdatabase AND setrole = 0 AND datname = current_database()
+        AND setconfig::text ~* 'default_transaction_read_only=(on|t|y|1)'";
+
+/// Restores archives into one project.
+pub struct Restorer<'a> {
+    /// The project's `main`.
+    pub target: Target<'a>,
+    /// The directory with the programs of its major.
+    pub bin: PathBuf,
+    /// How many tables and indexes are worked on at once.
+    pub jobs: u16,
+    /// Takes how far the present database has come.
+    pub progress: watch::Sender<Progress>,
+}
+
+/// What the trial of one database has found.
+pub struct Trial {
+    database: String,
+    failures: Vec<Failure>,
+    relations: BTreeSet<String>,
+}
+
+impl Trial {
+    /// The roles that the dump names, and that do not exist.
+    pub fn missing_roles(&self) -> BTreeSet<String> {
+        self.failures.iter().filter_map(Failure::missing_role).map(String::from).collect()
+    }
+}
+
+/// The number of jobs, if the user has `given` this one or none.
+pub fn jobs(given: Option<u16>) -> u16 {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let usual = u16::try_from(cores).unwrap_or(u16::MAX).clamp(2, USUAL_JOBS_MAX);
+    given.unwrap_or(usual).clamp(1, JOBS_MAX)
+}
+
+/// The oldest major on this host that can take a dump of the major `number`.
+pub fn oldest_major_for(session: &Session, number: u32) -> anyhow::Result<Major> {
+    let settings = &session.cluster()?.settings;
+    let mut majors = Major::ALL.into_iter().filter(|major| u32::from(*major) >= number);
+    majors.find(|major| postgres_for(settings, *major).is_ok()).with_context(|| {
+        format!("the dump needs PostgreSQL {number}: install postgresql-{number} on this host")
+    })
+}
+
+/// Names all that the `trials` could not make, and fails unless that is to be `skipped`.
+pub fn check_trials(trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
+    let mut count = 0;
+    for Trial { database, failures, .. } in trials {
+        for failure in failures.iter().filter(|failure| !failure.needs_superuser()) {
+            let verdict = if is_skipped { "is left out" } else { "cannot be made" };
+            warn(printable(&format!("in '{database}', this {verdict}: {failure}")));
+            count += 1;
+        }
+    }
+    ensure!(
+        count == 0 || is_skipped,
+        "no row was copied, because some objects cannot be made here ({count}). Install what they \
+         need, or repeat the command with --skip-unsupported to leave them out"
+    );
+    Ok(())
+}
+
+/// Has the project load pg_cron for `database`, if this host has it. Otherwise the extension cannot
+/// be created. This restarts the project's Postgres.
+pub fn load_cron(worker: &Worker, storage: &Storage, database: &str) -> anyhow::Result<()> {
+    const LIBRARIES: &str = "shared_preload_libraries";
+    let session = &worker.session;
+    let installation = postgres_for(&session.cluster()?.settings, storage.postgres_version)?;
+    let loaded = storage.settings.get(LIBRARIES).map_or("", String::as_str);
+    if loaded.contains("pg_cron")
+        || !postgres::extensions(&installation).is_some_and(|all| all.contains("pg_cron"))
+    {
+        return Ok(());
+    }
+    warn("the project now loads pg_cron. Its jobs do not run before 'varve promote'");
+    let libraries = format!("{loaded},pg_cron").trim_start_matches(',').into();
+    for (name, value) in [("cron.database_name", database.into()), (LIBRARIES, libraries)] {
+        let now = name == LIBRARIES;
+        let change =
+            SetConfig { name: name.into(), value: Some(value), now, ..SetConfig::default() };
+        let path = path_in(&worker.operation.subject, "config")?;
+        session.wait(session.api.put::<ConfigChanged>(&path, &change))?;
+    }
+    Ok(())
+}
+
+/// Runs a program to its end. If it fails, the error has the last of its messages.
+pub fn run(command: &mut Command) -> anyhow::Result<String> {
+    let output = interrupt::output(command)?;
+    ensure!(output.status.success(), "{}", last_messages(command, &output));
+    Ok(String::from_utf8_lossy(&output.stdout).into())
+}
+
+fn last_messages(command: &Command, Output { status, stderr, .. }: &Output) -> String {
+    let said = String::from_utf8_lossy(stderr);
+    let lines = Vec::from_iter(said.lines().filter(|line| !line.is_empty()).map(printable));
+    let last = lines[lines.len().saturating_sub(MESSAGE_LINES_MAX)..].join("\n");
+    let program = Path::new(command.get_program()).file_name().unwrap_or_default();
+    format!("{} has failed ({status}):\n{last}", program.display())
+}
+
+/// As [`run`], while `feed` writes the program's input on a thread. After a failure that thread is
+/// left behind, since it may be waiting for a source.
+fn run_with_input<T: Send + 'static>(
+    mut command: Command,
+    feed: impl FnOnce(PipeWriter) -> io::Result<T> + Send + 'static,
+) -> anyhow::Result<(String, T)> {
+    let (input, pipe) = io::pipe()?;
+    let feeding = std::thread::spawn(|| feed(pipe));
+    let output = run(command.stdin(input))?;
+    // The command holds the pipe open.
+    drop(command);
+    while !feeding.is_finished() {
+        ensure!(interrupt::signal().is_none(), "the command was interrupted");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    let fed = feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    Ok((output, fed.context("cannot pass the dump on to pg_restore")?))
+}
+
+fn lister(bin: &Path) -> Command {
+    let mut command = Command::new(bin.join("pg_restore"));
+    command.args(["--list", "--create"]).env("LC_ALL", "C");
+    command
+}
+
+/// The entries of an archive, as the `pg_restore` in `bin` lists them.
+pub fn list(bin: &Path, archive: &Path) -> anyhow::Result<Listing> {
+    Ok(Listing::parse(&run(lister(bin).arg(archive))?))
+}
+
+/// Has `pg_restore` restore only these `entries`, as long as the returned file exists.
+fn use_list(command: &mut Command, entries: &str) -> io::Result<NamedTempFile> {
+    let file = NamedTempFile::new()?;
+    std::fs::write(&file, entries)?;
+    command.arg("--use-list").arg(file.path());
+    Ok(file)
+}
+
+impl Restorer<'_> {
+    /// Restores the schema of `database` from an archive, and notes what Postgres refuses.
+    pub fn try_schema(&self, archive: &Path, database: &str) -> anyhow::Result<Trial> {
+        let listing = list(&self.bin, archive)?;
+        self.target.drop_database(database)?;
+        let options = ["--create", "--schema-only", "--dbname=template1"];
+        let failures = self.restore_what_can_be(&listing, archive, None, &options)?;
+        let relations = self.query(database, RELATIONS)?.lines().map(String::from).collect();
+        Ok(Trial { database: database.into(), failures, relations })
+    }
+
+    /// Makes roles that cannot log in.
+    pub fn make_roles(&self, names: &BTreeSet<String>) -> anyhow::Result<()> {
+        let statements = names.iter().map(|name| format!("CREATE ROLE {};\n", identifier(name)));
+        self.target.run_text(&String::from_iter(statements))
+    }
+
+    /// Restores all of an archive that its `trial` has allowed. The database will have about
+    /// `bytes`, or an unknown size if that is 0.
+    pub fn restore(&self, archive: &Path, trial: &Trial, bytes: u64) -> anyhow::Result<()> {
+        let listing = list(&self.bin, archive)?;
+        let passes = self.make_database(&listing, archive, trial)?;
+        self.restore_first(&passes, trial, bytes, |mut command| {
+            run(command.arg(format!("--jobs={}", self.jobs)).arg(archive)).map(drop)
+        })?;
+        self.restore_last(&listing, archive, &passes, trial)
+    }
+
+    /// As [`Restorer::restore`], for an archive in the custom format that is never stored. All of
+    /// `input` is read before the first index is built, which frees the source.
+    pub fn restore_stream(
+        &self,
+        mut input: impl Read + Send + 'static,
+        trial: &Trial,
+        bytes: u64,
+    ) -> anyhow::Result<()> {
+        // The archive begins with all statements. That much is kept, for the passes without rows.
+        let head = NamedTempFile::new()?;
+        let mut kept = head.reopen()?;
+        let (listed, mut input) = run_with_input(lister(&self.bin), move |mut pipe| {
+            let mut chunk = vec![0; CHUNK_BYTES];
+            loop {
+                let len = input.read(&mut chunk)?;
+                kept.write_all(&chunk[..len])?;
+                if len == 0 || pipe.write_all(&chunk[..len]).is_err() {
+                    return Ok(input);
+                }
+            }
+        })?;
+        let listing = Listing::parse(&listed);
+        let passes = self.make_database(&listing, head.path(), trial)?;
+
+        let kept = head.reopen()?;
+        let feed = move |mut pipe| match io::copy(&mut kept.chain(&mut input), &mut pipe) {
+            // The last rows may be left out.
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+                io::copy(&mut input, &mut io::sink())
+            }
+            outcome => outcome,
+        };
+        self.restore_first(&passes, trial, bytes, |mut command| {
+            command.args(["--section=pre-data", "--section=data"]);
+            run_with_input(command, feed).map(drop)
+        })?;
+        self.restore_first(&passes, trial, bytes, |mut command| {
+            command.arg("--section=post-data").arg(format!("--jobs={}", self.jobs));
+            run(command.arg(head.path())).map(drop)
+        })?;
+        self.restore_last(&listing, head.path(), &passes, trial)
+    }
+
+    /// Replaces the trial's database with an empty one, and returns what is still to be restored.
+    fn make_database(
+        &self,
+        listing: &Listing,
+        archive: &Path,
+        trial: &Trial,
+    ) -> anyhow::Result<Passes> {
+        let database = &trial.database;
+        let passes = listing.passes(&trial.failures, &trial.relations);
+        for entry in &passes.without_place {
+            warn(printable(&format!("in '{database}', this is left out too: {entry}")));
+        }
+        self.target.drop_database(database)?;
+        // No list keeps pg_restore from trying the database's settings again.
+        let options = ["--create", "--dbname=template1"];
+        let failures =
+            self.restore_what_can_be(listing, archive, Some(&passes.database), &options)?;
+        for failure in failures {
+            let is_known = trial.failures.iter().any(|known| known.reason == failure.reason);
+            ensure!(is_known, "in '{database}', Postgres has refused {failure}");
+        }
+        Ok(passes)
+    }
+
+    /// Gives `run` a `pg_restore` for the entries that have to succeed, and reports its progress.
+    fn restore_first(
+        &self,
+        passes: &Passes,
+        Trial { database, .. }: &Trial,
+        bytes: u64,
+        run: impl FnOnce(Command) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let (mut command, _route) = self.target.command(&self.bin, "pg_restore")?;
+        command.args(LEFT_OUT).args(["--exit-on-error", "--dbname", &dbname(database)]);
+        let _list = use_list(&mut command, &passes.first)?;
+        let progress = &self.progress;
+        let report = |copied_bytes| {
+            let total_bytes = if bytes == 0 { 0 } else { bytes.max(copied_bytes) };
+            progress.send_replace(Progress { copied_bytes, total_bytes, ..Progress::default() });
+        };
+        self.target.run_text("")?;
+        self.unless_lock_is_lost(std::thread::scope(|scope| {
+            let _watching = self.target.watch_size(scope, database, report);
+            run(command)
+        }))
+    }
+
+    fn restore_last(
+        &self,
+        listing: &Listing,
+        archive: &Path,
+        passes: &Passes,
+        trial: &Trial,
+    ) -> anyhow::Result<()> {
+        let database = &trial.database;
+        if !passes.last.is_empty() {
+            let options = ["--no-owner", "--dbname", &dbname(database)];
+            for failure in
+                self.restore_what_can_be(listing, archive, Some(&passes.last), &options)?
+            {
+                let is_view = failure.entry.is("MATERIALIZED VIEW DATA");
+                ensure!(is_view, "in '{database}', Postgres has refused {failure}");
+                warn(printable(&format!("in '{database}', this view stays empty: {failure}")));
+            }
+        }
+        if trial.failures.iter().any(Failure::needs_superuser) {
+            warn(format_args!(
+                "the event triggers in '{database}' belong to the project's owner, since only a \
+                 superuser may own one"
+            ));
+        }
+        self.complete(database)
+    }
+
+    /// Gathers the statistics of a database that has all its rows.
+    pub fn complete(&self, database: &str) -> anyhow::Result<()> {
+        self.query(database, compute_ctl::ANALYZE_ALL)?;
+        if !self.query(database, READ_ONLY)?.is_empty() {
+            warn(format_args!(
+                "'{database}' is read-only by default, as on its source. To change that: SET \
+                 default_transaction_read_only = off, and then ALTER DATABASE … RESET it"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Runs one job of `pg_restore` that goes on after errors, and returns those.
+    fn restore_what_can_be(
+        &self,
+        listing: &Listing,
+        archive: &Path,
+        entries: Option<&str>,
+        options: &[&str],
+    ) -> anyhow::Result<Vec<Failure>> {
+        let (mut command, _route) = self.target.command(&self.bin, "pg_restore")?;
+        let _list = entries.map(|entries| use_list(&mut command, entries)).transpose()?;
+        let output =
+            interrupt::output(command.args(LEFT_OUT).args(options).arg("--verbose").arg(archive))?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        let failures = listing.failures(&said);
+        if !output.status.success() {
+            self.target.run_text("")?;
+            let is_fatal =
+                |one: &&Failure| one.entry.is("DATABASE -") && one.missing_role().is_none();
+            if let Some(Failure { reason, .. }) = failures.iter().find(is_fatal) {
+                bail!(
+                    "the database '{}' cannot be made: {}. If the hosts lack its locale, install \
+                     that and repeat the command",
+                    printable(&listing.database),
+                    printable(reason)
+                );
+            }
+            // Only a run that has reached its end counts its errors.
+            let is_whole = said.lines().last().is_some_and(|line| line.contains("errors ignored"));
+            ensure!(is_whole && !failures.is_empty(), "{}", last_messages(&command, &output));
+        }
+        Ok(failures)
+    }
+
+    fn query(&self, database: &str, sql: &str) -> anyhow::Result<String> {
+        let (mut command, _route) = self.target.command(&self.bin, "psql")?;
+        command.args(["-XqAt", "-d", &dbname(database), "-c", sql]);
+        self.unless_lock_is_lost(run(&mut command))
+    }
+
+    /// A restart of the project's Postgres ends the lock too. The step is then repeated.
+    fn unless_lock_is_lost<T>(&self, outcome: anyhow::Result<T>) -> anyhow::Result<T> {
+        outcome.or_else(|error| self.target.run_text("").and(Err(error)))
+    }
+}

@@ -1,0 +1,208 @@
+//! Reads what `pg_restore` says about an archive of `pg_dump`, and decides which of its entries are
+//! restored when. No IO.
+//!
+//! A *trial* restores the schema without rows, and so finds all that cannot be made here. The real
+//! restore gets a list without those entries, and stops at any error.
+
+use std::collections::BTreeSet;
+
+/// One object in an archive, or its rows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Its number in this archive.
+    id: u32,
+    /// Its oids, kind, schema, name and owner. They are the same in each dump of its database.
+    key: String,
+}
+
+/// What `pg_restore --list` prints.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The database that was dumped.
+    pub database: String,
+    /// The major of the `pg_dump` that has written it.
+    pub major: u32,
+    /// In the order of their restore.
+    pub entries: Vec<Entry>,
+}
+
+/// An entry that Postgres has refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The entry.
+    pub entry: Entry,
+    /// What Postgres has said first.
+    pub reason: String,
+}
+
+/// The lists for `pg_restore --use-list`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Passes {
+    /// The privileges, comments and labels of the database, which need `--create`.
+    pub database: String,
+    /// All else that has to succeed.
+    pub first: String,
+    /// Event triggers whose owners are no superusers, and the rows of materialized views.
+    pub last: String,
+    /// The tables and sequences whose contents are left out with them.
+    pub without_place: Vec<String>,
+}
+
+impl Entry {
+    /// Its kind, schema, name and owner.
+    pub fn description(&self) -> &str {
+        self.key.splitn(3, ' ').nth(2).unwrap_or_default()
+    }
+
+    /// Whether its description begins with these words.
+    pub fn is(&self, words: &str) -> bool {
+        self.after(words).is_some()
+    }
+
+    fn after(&self, words: &str) -> Option<&str> {
+        self.description().strip_prefix(words)?.strip_prefix(' ')
+    }
+}
+
+impl Failure {
+    /// The role without which the entry cannot be made, if that is the reason.
+    pub fn missing_role(&self) -> Option<&str> {
+        self.reason.strip_prefix("role \"")?.strip_suffix("\" does not exist")
+    }
+
+    /// Whether it can be made with a superuser as its owner. Managed services let others own one.
+    pub fn needs_superuser(&self) -> bool {
+        self.entry.is("EVENT TRIGGER")
+            && self.reason.starts_with("permission denied to change owner")
+    }
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.entry.description().trim_end(), self.reason)
+    }
+}
+
+impl Listing {
+    /// Reads the output of `pg_restore --list`.
+    pub fn parse(text: &str) -> Listing {
+        let header = |name: &str| {
+            let mut lines = text.lines().filter_map(|line| line.strip_prefix(';'));
+            lines.find_map(|line| line.trim_start().strip_prefix(name)).unwrap_or_default()
+        };
+        let version = header("Dumped by pg_dump version: ");
+        let digits = version.split(|letter: char| !letter.is_ascii_digit()).next();
+        let entries = text.lines().filter_map(|line| {
+            let (id, key) = line.split_once("; ")?;
+            Some(Entry { id: id.parse().ok()?, key: key.into() })
+        });
+        Listing {
+            database: header("dbname: ").into(),
+            major: digits.and_then(|digits| digits.parse().ok()).unwrap_or_default(),
+            entries: entries.collect(),
+        }
+    }
+
+    /// The failures in the `messages` of one job of `pg_restore --verbose` on this archive.
+    pub fn failures(&self, messages: &str) -> Vec<Failure> {
+        let mut failures = Vec::new();
+        let mut failing = None;
+        for line in messages.lines().filter_map(|line| line.strip_prefix("pg_restore: ")) {
+            if let Some(rest) = line.strip_prefix("from TOC entry ") {
+                let id = rest.split(';').next().and_then(|id| id.parse().ok());
+                failing = self.entries.iter().find(|entry| Some(entry.id) == id);
+            } else if let Some(error) = line.strip_prefix("error: ")
+                && let Some(entry) = failing.take()
+            {
+                let reason = error.split_once("ERROR:  ").map_or(error, |(_, reason)| reason);
+                failures.push(Failure { entry: entry.clone(), reason: reason.into() });
+            }
+        }
+        failures
+    }
+
+    /// Divides the entries, after a trial with these `failures` has made these `relations`. Each
+    /// is named by its schema, a space and its name.
+    pub fn passes(&self, failures: &[Failure], relations: &BTreeSet<String>) -> Passes {
+        let failed = |is_late: bool| {
+            let own = failures.iter().filter(|failure| failure.needs_superuser() == is_late);
+            BTreeSet::from_iter(own.map(|failure| &failure.entry.key))
+        };
+        let [left_out, ownerless] = [false, true].map(failed);
+        let taken = || self.entries.iter().filter(|entry| !left_out.contains(&entry.key));
+        let kinds = ["TABLE", "SEQUENCE", "MATERIALIZED VIEW"];
+        let defined = taken().filter_map(|entry| kinds.iter().find_map(|kind| entry.after(kind)));
+        let defined = BTreeSet::from_iter(defined);
+        // An extension's tables have no entries. The owner's name follows that of the relation, and
+        // each name may have spaces.
+        let exists = |names: &str| {
+            defined.contains(names)
+                || names.match_indices(' ').any(|(end, _)| relations.contains(&names[..end]))
+        };
+
+        let mut passes = Passes::default();
+        // Statistics are gathered anew.
+        for entry in taken().filter(|entry| !entry.is("STATISTICS DATA")) {
+            let kinds = ["TABLE DATA", "SEQUENCE SET", "MATERIALIZED VIEW DATA"];
+            let filled = kinds.into_iter().find_map(|kind| entry.after(kind));
+            if !left_out.is_empty() && filled.is_some_and(|names| !exists(names)) {
+                passes.without_place.push(entry.description().trim_end().into());
+                continue;
+            }
+            let is_about = |kind: &str| {
+                let mut starts = ["", "ACL - ", "COMMENT - ", "SECURITY LABEL - "].iter();
+                starts.any(|start| entry.is(&format!("{start}{kind}")))
+            };
+            let is_late = entry.is("MATERIALIZED VIEW DATA")
+                || (!ownerless.is_empty() && is_about("EVENT TRIGGER"));
+            let pass = if is_about("DATABASE") {
+                &mut passes.database
+            } else if is_late {
+                &mut passes.last
+            } else {
+                &mut passes.first
+            };
+            *pass += &format!("{};\n", entry.id);
+        }
+        passes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SCHEMA: &str = ";\n;     dbname: my shop\n;     Dumped by pg_dump version: 16.4 (Debian)
+2; 3079 20 EXTENSION - rds_tools \n3; 1259 21 TABLE public odd one app
+4; 1259 22 TABLE public odd app\n5; 3466 23 EVENT TRIGGER - tell app\n";
+    const MESSAGES: &str = "pg_restore: creating EXTENSION \"rds_tools\"
+pg_restore: from TOC entry 2; 3079 20 EXTENSION rds_tools (no owner)
+pg_restore: error: could not execute query: ERROR:  extension \"rds_tools\" is not available
+pg_restore: from TOC entry 4; 1259 22 TABLE odd app
+pg_restore: error: could not execute query: ERROR:  type \"rds\" does not exist
+pg_restore: error: could not execute query: ERROR:  relation \"odd\" does not exist
+pg_restore: from TOC entry 5; 3466 23 EVENT TRIGGER tell app
+pg_restore: error: could not execute query: ERROR:  permission denied to change owner of event";
+
+    #[test]
+    fn what_the_trial_could_not_make_is_left_out_of_another_dump_with_its_rows() {
+        let trial = Listing::parse(SCHEMA);
+        assert_eq!((&*trial.database, trial.major), ("my shop", 16));
+        let failures = trial.failures(MESSAGES);
+        assert_eq!(failures.len(), 3);
+        assert_eq!(failures[1].to_string(), "TABLE public odd app: type \"rds\" does not exist");
+
+        let whole = Listing::parse(
+            "12; 3079 20 EXTENSION - rds_tools \n13; 1259 21 TABLE public odd one app
+14; 1259 22 TABLE public odd app\n15; 0 21 TABLE DATA public odd one app
+16; 0 22 TABLE DATA public odd app\n17; 3466 23 EVENT TRIGGER - tell app
+18; 1259 24 TABLE public newer app\n19; 0 24 TABLE DATA public newer app
+20; 0 0 ACL - DATABASE \"my shop\" app\n21; 0 0 STATISTICS DATA public odd \n",
+        );
+        let passes = whole.passes(&failures, &["public odd one".into()].into());
+        let lists = [passes.database, passes.first, passes.last];
+        assert_eq!(lists, ["20;\n", "13;\n15;\n18;\n19;\n", "17;\n"]);
+        assert_eq!(passes.without_place, ["TABLE DATA public odd app"]);
+        assert_eq!(whole.passes(&[], &BTreeSet::new()).first.lines().count(), 8);
+    }
+}

@@ -1,0 +1,95 @@
+//! A database is imported with `pg_dump`, from a server or from a file, in whole or in part.
+
+use harness::source::Source;
+use harness::{Cluster, postgres_tool};
+
+/// What a managed service may have: an extension that is missing here with a table that needs it,
+/// an event trigger of a role that is no superuser, and a view of a foreign table that cannot be
+/// read from here.
+const OF_PROVIDER: &str = "
+    CREATE ROLE app SUPERUSER; CREATE EXTENSION hstore; CREATE EXTENSION postgres_fdw;
+    UPDATE pg_extension SET extname = 'of_provider' WHERE extname = 'hstore';
+    CREATE TABLE tags (id serial, tags hstore); INSERT INTO tags DEFAULT VALUES;
+    CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '{port}',
+        dbname 'app');
+    CREATE USER MAPPING FOR admin SERVER far OPTIONS (user 'admin');
+    CREATE FOREIGN TABLE remote (a int) SERVER far OPTIONS (table_name 't');
+    CREATE MATERIALIZED VIEW of_remote AS TABLE remote;
+    ALTER FOREIGN TABLE remote OPTIONS (SET table_name 'gone');
+    CREATE SCHEMA auth CREATE TABLE users (a int); GRANT SELECT ON auth.users TO mover;
+    CREATE TABLE log (a int) PARTITION BY LIST (a); CREATE TABLE log_1 PARTITION OF log DEFAULT;
+    INSERT INTO log VALUES (1); CREATE MATERIALIZED VIEW copied AS TABLE t;
+    CREATE FUNCTION tell() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END';
+    CREATE EVENT TRIGGER tell ON sql_drop EXECUTE FUNCTION tell();
+    ALTER EVENT TRIGGER tell OWNER TO app; ALTER ROLE app NOSUPERUSER;
+    COMMENT ON DATABASE app IS 'ours';
+    CREATE SUBSCRIPTION feed CONNECTION '' PUBLICATION news WITH (connect = false)";
+const COUNTS: &str = "SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM log),
+    (SELECT count(*) FROM copied), (SELECT count(*) FROM pg_event_trigger), to_regclass('t_pkey'),
+    to_regclass('tags'), to_regclass('auth.users'), shobj_description(oid, 'pg_database')
+    FROM pg_database WHERE datname = current_database()";
+
+fn import(cluster: &Cluster, arguments: &[&str]) -> (bool, String) {
+    let output = cluster.output(&[&["import"], arguments].concat());
+    (output.status.success(), String::from_utf8_lossy(&output.stderr).into())
+}
+
+#[test]
+fn what_cannot_be_made_is_named_before_any_row_is_copied() {
+    let source = Source::new("log_statement = all");
+    source.sql(&OF_PROVIDER.replace("{port}", &source.port.to_string()));
+    source.sql("CREATE DATABASE second");
+    let archive = source.path("app.dump");
+    postgres_tool("pg_dump", &["-Fc", "-f", &archive, &source.admin()]);
+    source.sql("ALTER DATABASE app SET default_transaction_read_only = on");
+    let copies = || std::fs::read_to_string(source.path("log")).unwrap().matches("COPY ").count();
+    let before = copies();
+
+    let cluster = Cluster::start(&[]);
+    let dump = [&source.admin(), "--project", "prod", "--dump"];
+    let (_, said) = import(&cluster, &[&dump[..], &["--exclude-table", "tgas"]].concat());
+    assert!(said.contains("has no table 'tgas'"), "{said}");
+    let (is_done, said) = import(&cluster, &dump);
+    for words in ["postgres, second", "copied: feed", "of_provider", "TABLE public tags", "--skip"]
+    {
+        assert!(!is_done && said.contains(words), "{words}: {said}");
+    }
+    assert_eq!(copies(), before);
+
+    // With one job, the dump is never stored.
+    let choice = "--skip-unsupported --exclude-schema auth --exclude-table-data log --project";
+    for (rest, way) in [("prod --database second", "dumping"), ("direct --jobs=1", "copying")] {
+        let command = format!("{} --dump {choice} {rest}", source.admin());
+        let (is_done, said) = import(&cluster, &Vec::from_iter(command.split(' ')));
+        let way = format!("{way} the database 'app'");
+        for words in [&way, "DATA public tags", "stays empty", "event triggers", "read-only"] {
+            assert!(is_done && said.contains(words), "{words}: {said}");
+        }
+    }
+    cluster.varve(&["branch", "create", "prod:test"]);
+    for branch in ["prod:test", "direct:main"] {
+        assert_eq!(cluster.sql(branch, COUNTS), "1|0|1|1|t_pkey|||ours");
+    }
+    assert!(cluster.varve(&["database", "list", "--project", "prod"]).contains("second"));
+
+    let (is_done, said) = import(&cluster, &[&archive, "--project", "file", "--skip-unsupported"]);
+    assert!(is_done && said.contains("made without a login: admin"), "{said}");
+    assert_eq!(cluster.sql("file:main", COUNTS), "1|1|1|1|t_pkey||auth.users|ours");
+}
+
+#[test]
+fn each_format_of_a_file_is_known() {
+    let source = Source::new("");
+    let cluster = Cluster::start(&[]);
+    for format in ["directory", "tar", "plain"] {
+        let path = source.path(format);
+        postgres_tool("pg_dump", &["-F", format, "-f", &path, &source.admin()]);
+        let (is_done, said) = import(&cluster, &[&path, "--project", format]);
+        if format == "plain" {
+            assert!(!is_done && said.contains("is a script of SQL"), "{said}");
+        } else {
+            assert!(is_done, "{said}");
+            assert_eq!(cluster.sql(&format!("{format}:main"), "TABLE t"), "1");
+        }
+    }
+}
