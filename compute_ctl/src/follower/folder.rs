@@ -156,7 +156,11 @@ fn read_files(
         return Ok(());
     }
     for (path, len) in folder.files() {
+        if sender.is_closed() {
+            return Ok(());
+        }
         if done.contains(path) {
+            folder.pass_over(path)?;
             advance(len);
             continue;
         }

@@ -28,6 +28,7 @@ const DEFAULT_TABLESPACE: Oid = 1663;
 pub fn needs_of(folder: &Folder, settings: &Settings) -> anyhow::Result<Needs> {
     let mut needs =
         Needs { bytes: folder.files().map(|(_, len)| len).sum(), ..Needs::of(settings) };
+    let mut directories = Vec::new();
     for (oid, name, fields) in named_rows(&mapped_catalog(folder, "global", PG_DATABASE)?) {
         needs.collations.extend(collations(fields));
         needs.databases.extend((fields.get(ALLOWS_CLIENTS_AT) == Some(&1)).then(|| name.clone()));
@@ -35,6 +36,12 @@ pub fn needs_of(folder: &Folder, settings: &Settings) -> anyhow::Result<Needs> {
             DEFAULT_TABLESPACE => format!("base/{oid}"),
             own => format!("pg_tblspc/{own}/{}/{oid}", tablespace_directory(folder.control.major)),
         };
+        directories.push((directory, name));
+    }
+    // Each step backwards in a compressed archive would unpack it again.
+    directories
+        .sort_by_cached_key(|(directory, _)| folder.rank(&format!("{directory}/PG_VERSION")));
+    for (directory, name) in directories {
         match extensions(folder, &directory) {
             Ok(names) => needs.extensions.extend(names),
             // A backup may have met it while it was made or dropped.

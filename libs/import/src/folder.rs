@@ -24,16 +24,23 @@ use crate::manifest::{self, Manifest};
 use crate::records::{self, MINIMAL};
 use crate::recovery::{self, Mode};
 use crate::settings::{self, Settings};
+pub use crate::tar_file::Watch;
+use crate::tar_file::{self, Cursors, Stream};
 use crate::{Fatal, course};
 
 const CONFIGURATION_FILE: &str = "postgresql.conf";
-const TAR_BLOCK_BYTES: u64 = 512;
+const LABEL_FILE: &str = "backup_label";
 /// How much WAL is read at a time.
 const WAL_BYTES: u64 = 1 << 20;
 /// No configuration file, label or history is longer.
 const TEXT_BYTES_MAX: u64 = 16 << 20;
 /// `pg_tblspc/OID/VERSION/DATABASE/FILE` is the deepest that is needed.
 const DEPTH_MAX: usize = 5;
+/// Few configuration files are longer.
+const SMALL_BYTES_MAX: u64 = 256 << 10;
+/// How much of the small files in compressed archives stays in memory, and how much of their
+/// catalogs. The latter is enough for a thousand plain databases.
+const KEPT_BYTES_MAX: [u64; 2] = [32 << 20, 128 << 20];
 
 /// Where the bytes of a file are.
 struct Place {
@@ -42,6 +49,10 @@ struct Place {
     len: u64,
     /// The [`version`] that `file` had when it was listed.
     version: Version,
+    /// Whether `offset` counts the bytes that `file` is unpacked to.
+    is_compressed: bool,
+    /// See [`is_kept`].
+    kept: Option<Bytes>,
 }
 
 type Version = (u64, i64, i64);
@@ -56,6 +67,9 @@ fn version(metadata: &fs::Metadata) -> Version {
 struct Index {
     files: BTreeMap<String, Place>,
     tablespaces: BTreeSet<String>,
+    cursors: Cursors,
+    /// See [`KEPT_BYTES_MAX`].
+    kept_bytes: [u64; 2],
 }
 
 /// A source that has been checked.
@@ -78,12 +92,31 @@ pub struct Folder {
     pub end_lsn: Lsn,
 }
 
+/// Whether a file in a compressed archive stays in memory, because the checks are likely to read
+/// it. Any other file costs them another pass over the archive.
+fn is_kept(path: &str, len: u64, kept_bytes: &mut [u64; 2]) -> bool {
+    let kind = match path.rsplit('/').next().unwrap_or(path) {
+        // These come last, when the room may be used up.
+        _ if path == CONTROL_FILE => return len <= SMALL_BYTES_MAX,
+        _ if path == manifest::FILE => 1,
+        // `pg_class`, `pg_database` and `pg_extension`, unless they were rewritten.
+        "1259" | "1262" | "3079" => 1,
+        "pg_internal.init" => return false,
+        _ if len > SMALL_BYTES_MAX || pagefs::parse(path).is_some() => return false,
+        _ => 0,
+    };
+    let has_room = len <= KEPT_BYTES_MAX[kind] - kept_bytes[kind];
+    kept_bytes[kind] += if has_room { len } else { 0 };
+    has_room
+}
+
 impl Index {
     fn add_file(&mut self, path: String, file: PathBuf) -> anyhow::Result<()> {
         let metadata = file.metadata()?;
         let len = metadata.len();
         let version = version(&metadata);
-        self.files.insert(path, Place { file, offset: 0, len, version });
+        let place = Place { file, offset: 0, len, version, is_compressed: false, kept: None };
+        self.files.insert(path, place);
         Ok(())
     }
 
@@ -112,36 +145,17 @@ impl Index {
         Ok(())
     }
 
-    fn add_tar(&mut self, opened: File, file: &Path, prefix: &str) -> anyhow::Result<()> {
-        let metadata = opened.metadata()?;
-        let version = version(&metadata);
-        let mut end = 0;
-        let mut archive = tar::Archive::new(opened);
-        for entry in archive.entries_with_seek()? {
-            let entry = entry?;
-            let path =
-                format!("{prefix}{}", entry.path()?.to_string_lossy().trim_start_matches("./"));
-            ensure!(!entry.header().entry_type().is_gnu_sparse(), "{path} is sparse");
-            let offset = entry.raw_file_position();
-            let len = entry.size();
-            end = offset.saturating_add(len);
-            if entry.header().entry_type().is_file() {
-                self.files.insert(path, Place { file: file.into(), offset, len, version });
-            }
-        }
-        // Without the block of zeros at its end, whole files may be missing.
-        ensure!(metadata.len().saturating_sub(end) >= TAR_BLOCK_BYTES, "it is cut off");
-        Ok(())
-    }
-
-    /// The errors of a file that is no tar would quote its bytes.
     fn add_archive(&mut self, file: &Path, prefix: &str) -> anyhow::Result<()> {
-        let opened = File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
-        ensure!(
-            self.add_tar(opened, file, prefix).is_ok(),
-            "{} is no plain tar file, or is cut off. If it is compressed or sparse, unpack it",
-            file.display()
-        );
+        let stream = Stream::open(file, self.cursors.watch.clone())?;
+        let version = version(&file.metadata()?);
+        let is_compressed = stream.is_compressed();
+        let entries = stream.list(|name, len| {
+            is_compressed && is_kept(&format!("{prefix}{name}"), len, &mut self.kept_bytes)
+        })?;
+        for tar_file::Entry { name, offset, len, content: kept } in entries {
+            let place = Place { file: file.into(), offset, len, version, is_compressed, kept };
+            self.files.insert(format!("{prefix}{name}"), place);
+        }
         Ok(())
     }
 
@@ -156,21 +170,39 @@ impl Index {
         let map = self.text("tablespace_map").unwrap_or_default();
         self.tablespaces
             .extend(map.lines().filter_map(|line| Some(line.split_once(' ')?.0.into())));
-        let has_wal = base.with_file_name("pg_wal.tar").exists();
-        let names = self.tablespaces.iter().map(String::as_str).chain(has_wal.then_some("pg_wal"));
-        for name in Vec::from_iter(names.map(|name| format!("{name}.tar"))) {
-            let file = base.with_file_name(&name);
-            self.add_archive(&file, &files::prefix_of(&name))?;
+        let directory = base.parent().unwrap_or(base);
+        for oid in self.tablespaces.clone() {
+            let file = tar_file::find(directory, &oid).with_context(|| {
+                format!(
+                    "the backup has a tablespace whose archive is missing: put {oid}.tar, \
+                     compressed or not, beside {}",
+                    base.display()
+                )
+            })?;
+            self.add_archive(&file, &files::prefix_of(&oid))?;
         }
-        Ok(())
+        let wal = tar_file::find(directory, "pg_wal");
+        wal.map_or(Ok(()), |file| self.add_archive(&file, &files::prefix_of("pg_wal")))
     }
 
     /// At most `len` bytes of a file, from `offset` on.
     fn read(&self, path: &str, offset: u64, len: u64) -> anyhow::Result<Bytes> {
         let place = self.files.get(path).with_context(|| format!("{path} is missing"))?;
         let mut bytes = vec![0; len.min(place.len.saturating_sub(offset)) as usize];
-        let read = File::open(&place.file)
-            .and_then(|file| file.read_exact_at(&mut bytes, place.offset + offset));
+        let offset = offset.min(place.len);
+        let read = match &place.kept {
+            Some(kept) => {
+                let len = bytes.len();
+                bytes.copy_from_slice(&kept[offset as usize..][..len]);
+                Ok(())
+            }
+            None if place.is_compressed => {
+                self.cursors.read(&place.file, place.offset + offset, &mut bytes)
+            }
+            None => File::open(&place.file)
+                .and_then(|file| file.read_exact_at(&mut bytes, place.offset + offset))
+                .map_err(Into::into),
+        };
         // Files of different times would show parts of transactions.
         if place.file.metadata().is_ok_and(|now| version(&now) != place.version) {
             let file = place.file.display();
@@ -193,11 +225,19 @@ fn in_label<'a>(label: &'a str, name: &str) -> anyhow::Result<&'a str> {
 }
 
 impl Folder {
-    /// Opens a data directory, `base.tar`, or the directory in which that lies. Reads all its WAL.
+    /// Opens a data directory, the base archive of a backup, or the directory in which that lies.
+    /// Reads all its WAL.
     pub fn open(path: &Path) -> anyhow::Result<Folder> {
+        Folder::open_watched(path, None)
+    }
+
+    /// As [`Folder::open`]. Until [`Folder::prepare_copy`] has ended, `watch` is told how far the
+    /// reading of a compressed archive is.
+    pub fn open_watched(path: &Path, watch: Option<Watch>) -> anyhow::Result<Folder> {
         let mut index = Index::default();
-        match [path.to_owned(), path.join("base.tar")].iter().find(|file| file.is_file()) {
-            Some(base) => index.add_backup(base)?,
+        index.cursors.watch = watch;
+        match path.is_file().then(|| path.into()).or_else(|| tar_file::find(path, "base")) {
+            Some(base) => index.add_backup(&base)?,
             None => index.add_directory(path, "")?,
         }
         let control = index.read(CONTROL_FILE, 0, TEXT_BYTES_MAX);
@@ -211,14 +251,17 @@ impl Folder {
             path.display()
         );
 
-        let label = index.text("backup_label");
+        let label = index.text(LABEL_FILE);
+        ensure!(
+            !label.as_ref().is_some_and(|label| label.contains("INCREMENTAL FROM"))
+                && !index.files.keys().any(|path| path.contains("/INCREMENTAL.")),
+            "{} is an incremental backup, which has only the pages that have changed. Combine it \
+             with the earlier backups by pg_combinebackup, and import the result",
+            path.display()
+        );
         let checkpoint = &control.check_point;
         let (start_lsn, timeline) = match &label {
             Some(label) => {
-                ensure!(
-                    !label.contains("INCREMENTAL FROM"),
-                    "it is incremental: use pg_combinebackup"
-                );
                 let timeline = PgTimelineId(in_label(label, "START TIMELINE")?.parse()?);
                 (in_label(label, "START WAL LOCATION")?.parse()?, timeline)
             }
@@ -257,7 +300,8 @@ impl Folder {
             return Ok(());
         }
         let read = || {
-            Manifest::parse(&self.index.read(manifest::FILE, 0, manifest::BYTES_MAX)?, start_lsn)
+            let bytes = self.index.read(manifest::FILE, 0, manifest::BYTES_MAX)?;
+            Manifest::parse(&bytes, self.control.system_id, start_lsn)
         };
         let Some(manifest) = self.is_backup.then(read).transpose()?.flatten() else {
             let reason = if self.is_backup {
@@ -272,6 +316,17 @@ impl Folder {
             ));
             return Ok(());
         };
+        let mut check = manifest.check_of(LABEL_FILE);
+        check.feed(&self.read(LABEL_FILE)?);
+        check.finish(LABEL_FILE)?;
+        let all = self.files().map(|(path, _)| path);
+        if let [first, others @ ..] = &Vec::from_iter(all.filter(|path| !manifest.lists(path)))[..]
+        {
+            let more = if others.is_empty() { "" } else { " and more" };
+            let warning =
+                format!("files that {} does not list are imported: {first}{more}", manifest::FILE);
+            self.warnings.push(warning);
+        }
         self.manifest = manifest;
         self.manifest.check_lengths(
             |path| files::is_imported(path, self.control.major),
@@ -356,15 +411,47 @@ impl Folder {
         Ok(())
     }
 
-    /// Some WAL from `at` on, which may go beyond [`Folder::end_lsn`]. Empty if there is none.
-    pub fn wal(&self, at: Lsn) -> anyhow::Result<Bytes> {
+    /// The file with the WAL at `at`, if there is one, and the offset in it.
+    fn wal_place(&self, at: Lsn) -> Option<(String, u64)> {
         let size = self.control.segment_size();
         let path =
             format!("pg_wal/{}", segment::file_name(self.timeline, at.segment_number(size), size));
-        if !self.index.files.contains_key(&path) {
-            return Ok(Bytes::new());
+        self.index.files.contains_key(&path).then(|| (path, at.segment_offset(size).into()))
+    }
+
+    /// Some WAL from `at` on, which may go beyond [`Folder::end_lsn`]. Empty if there is none.
+    pub fn wal(&self, at: Lsn) -> anyhow::Result<Bytes> {
+        let Some((path, offset)) = self.wal_place(at) else { return Ok(Bytes::new()) };
+        self.index.read(&path, offset, WAL_BYTES)
+    }
+
+    /// Whether opening it has unpacked an archive.
+    pub fn is_compressed(&self) -> bool {
+        self.index.files.values().any(|place| place.is_compressed)
+    }
+
+    /// Goes to the beginning of its WAL, which may lie at the end of a compressed archive. No
+    /// server should wait for that.
+    pub fn prepare_copy(&mut self) -> anyhow::Result<()> {
+        if let Some((path, offset)) = self.wal_place(self.start.lsn) {
+            self.index.read(&path, offset, 0)?;
         }
-        self.index.read(&path, at.segment_offset(size).into(), WAL_BYTES)
+        self.index.cursors.watch = None;
+        Ok(())
+    }
+
+    /// Goes past a file that is not needed, so that the time which that takes counts for it.
+    pub fn pass_over(&self, path: &str) -> anyhow::Result<()> {
+        if self.rank(path).is_some() {
+            self.index.read(path, u64::MAX, 0)?;
+        }
+        Ok(())
+    }
+
+    /// Files are read fastest in the order of this key. Only compressed ones have any.
+    pub fn rank(&self, path: &str) -> Option<(&Path, u64)> {
+        let place = self.index.files.get(path).filter(|place| place.is_compressed)?;
+        Some((&place.file, place.offset))
     }
 
     /// The timelines before its own.
@@ -413,18 +500,21 @@ impl Folder {
         Ok(all)
     }
 
-    /// The files that are imported, with their lengths. Unlogged tables come empty.
+    /// The files that are imported, with their lengths, in the order in which they are read
+    /// fastest. Unlogged tables come empty.
     pub fn files(&self) -> impl Iterator<Item = (&str, u64)> {
         let all = || self.index.files.iter().map(|(path, place)| (path.as_str(), place.len));
         let tag = |path: &str| pagefs::parse(path).map(|(file, _)| file);
         let inits = all().filter_map(|(path, _)| tag(path)).filter(|file| file.fork == Fork::Init);
         let inits = BTreeSet::from_iter(inits);
-        all().filter(move |(path, _)| {
+        let mut files = Vec::from_iter(all().filter(move |(path, _)| {
             let is_emptied = tag(path).is_some_and(|file| {
                 file.fork != Fork::Init && inits.contains(&file.with_fork(Fork::Init))
             });
             files::is_imported(path, self.control.major) && !is_emptied
-        })
+        }));
+        files.sort_by_cached_key(|(path, _)| self.rank(path));
+        files.into_iter()
     }
 
     /// See [`wire::import::NewBackup::files_checksum`].
@@ -453,13 +543,13 @@ impl Folder {
         len: u64,
     ) -> anyhow::Result<impl Iterator<Item = anyhow::Result<FilePart>>> {
         let step = files::part_len(path, len)?;
-        let mut checksum = 0;
+        let mut check = self.manifest.check_of(path);
         Ok((0..len.max(1)).step_by(step).map(move |offset| {
             let bytes = self.index.read(path, offset, step as u64)?;
-            checksum = crc32c::crc32c_append(checksum, &bytes);
+            check.feed(&bytes);
             let is_last = offset + step as u64 >= len;
             if is_last {
-                self.manifest.check_content(path, checksum)?;
+                check.finish(path)?;
             }
             Ok(FilePart { path: path.into(), offset, is_last, bytes })
         }))
@@ -486,20 +576,12 @@ mod tests {
     }
 
     #[test]
-    fn a_tar_file_is_refused_wherever_it_is_cut_off() {
-        let mut archive = tar::Builder::new(Vec::new());
-        let mut header = tar::Header::new_ustar();
-        header.set_size(600);
-        for name in ["a", "b"] {
-            archive.append_data(&mut header, name, &[7; 600][..]).unwrap();
-        }
-        let bytes = archive.into_inner().unwrap();
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let is_taken = |len: usize| {
-            fs::write(&file, &bytes[..len]).unwrap();
-            Index::default().add_archive(file.path(), "").is_ok()
-        };
-        assert!(is_taken(bytes.len()));
-        assert_eq!((0..=bytes.len() - 1024).step_by(64).find(|len| is_taken(*len)), None);
+    fn what_the_checks_read_stays_in_memory_within_a_limit() {
+        let mut kept_bytes = [0; 2];
+        let mut keeps = |path, len| is_kept(path, len, &mut kept_bytes);
+        assert!(keeps("conf.d/own", 100) && keeps("base/5/pg_filenode.map", 512));
+        assert!(!keeps("base/5/16384", 8192) && !keeps("log/monday", 1 << 20));
+        assert!(keeps("base/5/1259", 100 << 20) && !keeps("base/6/1259", 100 << 20));
+        assert!(!keeps("base/7/1259", u64::MAX) && keeps(CONTROL_FILE, 8192));
     }
 }

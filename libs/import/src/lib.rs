@@ -13,6 +13,7 @@ pub mod files;
 mod manifest;
 pub mod records;
 pub mod settings;
+mod tar_file;
 mod tls;
 
 mod recovery;

@@ -134,30 +134,16 @@ fn a_server_as_debian_lays_it_out_is_followed_over_tls() {
     cluster.varve(&["import", &url(&certificate), "--project", "dumped", "--dump"]);
 }
 
-/// Spoils the directory `backup` of tar files in several ways, each of which must be named.
-fn check_refusals_of_backup(cluster: &Cluster, backup: &str) {
-    let assert_refused = |words: &str| {
-        let (_, refusal) = cluster.refused(&["import", backup, "--project", "spoilt"]);
-        assert!(refusal.contains(words), "{refusal}");
-    };
-    let path = format!("{backup}/backup_manifest");
-    let manifest = fs::read_to_string(&path).expect("a manifest");
-    let entry = manifest.lines().find(|line| line.contains("\"base/1/1259\"")).expect("pg_class");
-    let change = |old: &str, new: &str| {
-        fs::write(&path, manifest.replace(entry, &entry.replace(old, new))).expect("room");
-    };
-    change("\"Size\": ", "\"Size\": 1");
-    assert_refused("base/1/1259 has");
-    change("\"Checksum\": ", "\"Checksum\": \"00000000\", \"Former\": ");
-    assert_refused("base/1/1259 does not match");
-
+/// Sets the directory `backup` of tar files up for a recovery that Varve cannot run.
+fn check_refusal_of_recovery_target(cluster: &Cluster, backup: &str) {
     let target = "recovery_target_name = 'before'";
     fs::write(format!("{backup}/postgresql.auto.conf"), target).expect("room");
     fs::write(format!("{backup}/recovery.signal"), "").expect("room");
     let mut tar = Command::new("tar");
     tar.args(["-rf", "base.tar", "postgresql.auto.conf", "recovery.signal"]).current_dir(backup);
     assert!(tar.status().expect("tar runs").success());
-    assert_refused("recovery.signal and recovery_target_name");
+    let (_, refusal) = cluster.refused(&["import", backup, "--project", "spoilt"]);
+    assert!(refusal.contains("recovery.signal and recovery_target_name"), "{refusal}");
 }
 
 /// Hazards H-I7, H-I16, H-I17 and H-I19.
@@ -196,7 +182,7 @@ fn files_and_dumps_are_imported_as_postgres_has_left_them() {
     );
     cluster.varve(&["import", &format!("{backup}/base.tar"), "--project", "tar"]);
     assert_eq!(cluster.sql("tar:main", ROWS), "1");
-    check_refusals_of_backup(&cluster, &backup);
+    check_refusal_of_recovery_target(&cluster, &backup);
 
     // VACUUM leaves empty segments. A crash tears pages, and leaves commits in the WAL alone.
     source.sql("CREATE TABLE rotten AS SELECT 1 AS a; CHECKPOINT; INSERT INTO t VALUES (2)");

@@ -4,6 +4,7 @@
 mod api_keys;
 mod branches;
 mod command_line;
+mod compressed_backups;
 mod connection_budget;
 mod console;
 mod directories;

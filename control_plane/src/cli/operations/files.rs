@@ -6,11 +6,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::ensure;
 use catalog::{MAIN, branch_name};
 use control::imports::{Files, NewImport, checks};
-use import::folder::Folder;
+use control::projects::ProjectState;
+use import::folder::{Folder, Watch};
 use import::settings::Settings;
 use node::directory::settings::postgres_for;
+use node::supervisor::workers::WorkerDir;
 use serde::{Deserialize, Serialize};
 use wire::auth::Scope;
 
@@ -23,7 +26,7 @@ use crate::cli::{Session, interrupt, psql, waiting, warn};
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ImportFiles {
-    /// The directory, or `base.tar`.
+    /// The directory, or the base archive of a backup.
     pub path: PathBuf,
     /// Import it even if this host sorts text in another way.
     #[serde(default)]
@@ -37,6 +40,9 @@ pub struct Begun {
     #[serde(flatten)]
     pub import: OwnImport,
     bytes: u64,
+    /// A compressed backup as the checks have listed it, which saves the copy one pass over it.
+    #[serde(skip)]
+    listed: Option<Folder>,
 }
 
 /// The branch from which an upgrade has made a data directory.
@@ -67,6 +73,16 @@ impl ImportFiles {
         self.make_project(worker, begun, None)
     }
 
+    /// Shows the progress in compressed archives, and gives up at a signal.
+    fn open(&self, worker: &Worker) -> anyhow::Result<Folder> {
+        let dir = WorkerDir::of(&worker.session.cluster()?.dir, &worker.operation.id);
+        let watch: Watch = Arc::new(move |done_bytes, total_bytes| {
+            dir.note_progress(done_bytes, total_bytes);
+            check_signal()
+        });
+        Folder::open_watched(&self.path, Some(watch))
+    }
+
     /// Checks that this host can run the files, and makes an empty project for them.
     pub(super) fn make_project(
         &self,
@@ -74,7 +90,7 @@ impl ImportFiles {
         begun: &mut Begun,
         upgraded: Option<&Upgraded<'_>>,
     ) -> anyhow::Result<()> {
-        let folder = Folder::open(&self.path)?;
+        let folder = self.open(worker)?;
         folder.warnings.iter().for_each(warn);
         if !folder.has_configuration() {
             warn(format_args!(
@@ -115,16 +131,23 @@ impl ImportFiles {
             upgrades_branch: upgraded.map(|old| branch_name::short(old.branch).into()),
             ..NewImport::default()
         };
+        // After a signal, settings and catalogs may have been left unread.
+        check_signal()?;
         begun.bytes = needs.bytes;
+        begun.listed = folder.is_compressed().then_some(folder);
         begun.import.begin(worker, &new)
     }
 
     /// Fills that project.
     pub(super) fn copy(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
         let session = &worker.session;
+        if begun.import.state(worker)? == Some(ProjectState::Active) {
+            return Ok(());
+        }
+        let mut folder = begun.listed.take().map_or_else(|| self.open(worker), Ok)?;
+        folder.prepare_copy()?;
         begun.import.fill(worker, |progress, _| {
             progress.send_modify(|progress| progress.total_bytes = begun.bytes);
-            let folder = Arc::new(Folder::open(&self.path)?);
             let main = branch_name::full(&worker.operation.subject, MAIN);
             let (config, _token) = storage::open(session, &main, Scope::Compute)?;
             let mut seen = progress.subscribe();
@@ -137,7 +160,7 @@ impl ImportFiles {
             let importing = compute_ctl::import_folder(
                 &config,
                 &session.cluster()?.settings.api,
-                folder,
+                Arc::new(folder),
                 progress.clone(),
             );
             let importing = waiting::with_reports(&session.api, |line| warn(line), importing);
@@ -146,6 +169,11 @@ impl ImportFiles {
             }))?
         })
     }
+}
+
+fn check_signal() -> anyhow::Result<()> {
+    ensure!(interrupt::signal().is_none(), "the command was interrupted");
+    Ok(())
 }
 
 /// Prints a statement for each subscription that Varve has disabled on the `main` of `project`.
