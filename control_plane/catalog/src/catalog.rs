@@ -269,6 +269,7 @@ impl Catalog {
             ancestor: Some(Position { timeline_id: ancestor, lsn: start.lsn }),
             stage: Stage::Incomplete,
             project_history_seconds: project.map(|project| project.history_seconds),
+            may_connect_out: import.is_some_and(|import| import.branches_connect_out),
             ..Branch::new(name.into(), id, self.pg_timeline_id_last, start, now)
         }
     }

@@ -1,5 +1,7 @@
 //! What the catalog knows of a project that was imported.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, PgTimelineId};
@@ -38,6 +40,13 @@ pub struct Import {
     /// Pages that had a wrong checksum, and that no image has replaced by then.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged_pages: Vec<String>,
+    /// New branches may connect to other servers, as in the project that this one upgrades.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub branches_connect_out: bool,
+    /// The settings of a source that is followed, as of the last comparison. Where the project has
+    /// other values, a user has set those.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub source_settings: BTreeMap<String, String>,
 }
 
 impl Import {
@@ -52,6 +61,8 @@ impl Import {
             history,
             consistent: None,
             damaged_pages: Vec::new(),
+            branches_connect_out: false,
+            source_settings: BTreeMap::new(),
         }
     }
 }

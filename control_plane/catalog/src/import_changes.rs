@@ -14,12 +14,11 @@ use types::{Lsn, PgTimelineId, TimelineId};
 use wire::safekeeper::{Ancestor, Boundary};
 
 use crate::branch::{Branch, Stage};
-use crate::clients::Clients;
 use crate::import::{Consistent, FORMAT_WITH_IMPORTS, Import, LOST_BY_FAILOVER, Source};
 use crate::placement::SeenEndpoint;
-use crate::project::{Origin, Project};
+use crate::project::Project;
 use crate::roles::EndpointKind;
-use crate::{Catalog, CatalogError, MAIN, branch_name};
+use crate::{Catalog, CatalogError, branch_name};
 
 impl Catalog {
     /// How a project was imported, if it was.
@@ -32,6 +31,11 @@ impl Catalog {
     pub fn is_importing(&self, branch: &Branch) -> bool {
         branch.is_followed
             && self.import_of(branch.project()).is_some_and(|own| own.consistent.is_none())
+    }
+
+    /// Whether a branch's Postgres is kept from connecting to other servers (hazard H-I2).
+    pub fn is_cut_off(&self, branch: &Branch) -> bool {
+        self.import_of(branch.project()).is_some() && !branch.may_connect_out
     }
 
     /// Fails unless a branch can be read.
@@ -235,36 +239,6 @@ impl Catalog {
         self.change_project(main.project(), |project| _ = project.import.as_mut().map(change))
     }
 
-    /// Makes a project that has just been added the successor of the branch `old`, whose upgraded
-    /// data it imports. Connection strings keep their role, its rights and its password.
-    pub fn succeed(&mut self, project: &str, old: &Branch) -> Result<(), CatalogError> {
-        let main = self.live_branch(&branch_name::full(project, MAIN))?.timeline_id;
-        self.branches.change(main, |main| {
-            main.set_history(old.history_seconds);
-            main.sleep_after_seconds = old.sleep_after_seconds;
-            main.size = old.size;
-            main.endpoint_options.clone_from(&old.endpoint_options);
-        });
-        let Clients { default_size, uses_compute_units, .. } = *self.clients_of(old.project());
-        self.change_clients(project, |new| {
-            new.default_size = default_size;
-            new.uses_compute_units = uses_compute_units;
-        })?;
-        // The owner of the first project has the cluster's password, which stays in that project.
-        let Some(former) = self.projects.get(old.project()).cloned() else { return Ok(()) };
-        if !former.origin.has_import_owner() {
-            self.branches.change(main, |main| {
-                main.password.clone_from(&old.password);
-                main.owner_verifier.clone_from(&old.owner_verifier);
-            });
-        }
-        self.change_project(project, |new| {
-            new.origin = Origin { data_checksums: new.origin.data_checksums, ..former.origin };
-            new.extensions = former.extensions;
-            new.first_system_id = former.first_system_id.or(Some(former.system.system_id));
-        })
-    }
-
     /// Makes the `main` of a project that has just been added wait for its import.
     pub(crate) fn begin_import(&mut self, id: TimelineId, import: &Import) {
         self.format_min = self.format_min.max(Some(FORMAT_WITH_IMPORTS));
@@ -279,8 +253,7 @@ impl Catalog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::branch::Password;
-    use crate::import::{OWNER, TIMELINE_GAP};
+    use crate::import::TIMELINE_GAP;
     use crate::testing::{add_import, add_project, catalog};
 
     const ROOT: TimelineId = TimelineId([10; 16]);
@@ -387,44 +360,5 @@ mod tests {
             assert_eq!((main.timeline_id, main.pg_timeline_id), (next, PgTimelineId(4)));
             assert_eq!(catalog.live_branches_of("prod").count(), branches);
         }
-    }
-
-    #[test]
-    fn an_upgraded_project_keeps_its_owner_and_never_gets_the_clusters_password() {
-        let mut before = copying(false);
-        let as_imported = |project: &mut Project| {
-            project.origin.owner = OWNER.into();
-            project.origin.owner_is_superuser = true;
-        };
-        before.change_project("prod", as_imported).unwrap();
-        add_project(&mut before, "shop", TimelineId([11; 16])).unwrap();
-        before.change_project("shop", |shop| shop.extensions = ["rare".into()].into()).unwrap();
-        let old = Branch {
-            password: Some(Password { verifier: "first".into(), encrypted: None }),
-            owner_verifier: Some("newest".into()),
-            history_seconds: Some(77),
-            size: crate::endpoint_options::Size {
-                memory_bytes: Some(1 << 30),
-                cpu_millicores: None,
-            },
-            ..before.main_of("shop").unwrap().clone()
-        };
-
-        let mut catalog = before.clone();
-        catalog.succeed("prod", &old).unwrap();
-        catalog
-            .note_consistent(&main_of(&catalog), (at(2000), vec![]), TimelineId([12; 16]), NOW)
-            .unwrap();
-        let [new, shop] = ["prod", "shop"].map(|name| catalog.live_project(name).unwrap());
-        assert_eq!((&new.origin, &new.extensions), (&shop.origin, &shop.extensions));
-        assert!(!new.origin.has_import_owner());
-        let main = main_of(&catalog);
-        assert_eq!((main.password, main.owner_verifier), (old.password, old.owner_verifier));
-        assert_eq!((main.history_seconds, main.size), (Some(77), old.size));
-
-        let mut catalog = before.clone();
-        catalog.succeed("prod", before.live_branch(MAIN).unwrap()).unwrap();
-        assert!(catalog.live_project("prod").unwrap().origin.has_import_owner());
-        assert_eq!(main_of(&catalog).password, main_of(&before).password);
     }
 }

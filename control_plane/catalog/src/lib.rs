@@ -29,6 +29,7 @@ pub mod recovery;
 pub mod roster;
 mod service;
 pub mod settings;
+mod upgrade;
 
 pub mod store;
 

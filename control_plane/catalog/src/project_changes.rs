@@ -193,7 +193,9 @@ impl Catalog {
         purge_at: Timestamp,
     ) -> Result<(), CatalogError> {
         self.change_project(name, |project| project.deleted_at = Some(now))?;
-        if let Some(branch) = self.live_branches_of(name).find(|branch| branch.protected) {
+        // An upgrade that fails deletes its project, whose `main` has no data to protect yet.
+        let is_protected = |branch: &&Branch| branch.protected && !self.is_importing(branch);
+        if let Some(branch) = self.live_branches_of(name).find(is_protected) {
             return Err(CatalogError::ProtectedInProject(branch.name.clone()));
         }
         self.set_purge_time(name, Some(purge_at))

@@ -111,4 +111,11 @@ fn an_upgraded_project_has_the_same_owner_settings_and_protection() {
     cluster.way("next:main").sql("ALTER EXTENSION citext UPDATE");
     assert_eq!(old.split('@').next(), new.split('@').next());
     assert!(cluster.refused(&["project", "delete", "next"]).1.contains("protected"));
+    let [before, after] = ["shop", "next"].map(|project| {
+        let all = cluster.json(&["config", "list", "--project", project]);
+        let own = all.as_array().unwrap().iter().find(|own| own["name"] == "temp_file_limit");
+        own.cloned().unwrap()
+    });
+    assert_eq!(before, after);
+    assert_eq!(cluster.json(&["import", "--project", "next"])["may_connect_out"], true);
 }

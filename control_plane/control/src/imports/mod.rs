@@ -15,7 +15,6 @@ pub mod server_copy;
 use std::collections::BTreeMap;
 
 use catalog::branch::Branch;
-use catalog::clients::Clients;
 use catalog::feature_level::FeatureLevel;
 use catalog::import::{FORMAT_WITH_IMPORTS, Import, OWNER, Source};
 use catalog::project::{DatabaseSystem, Project};
@@ -55,11 +54,11 @@ pub struct NewImport {
     #[serde(default)]
     #[schema(value_type = Option<u32>)]
     pub dump: Option<Major>,
-    /// The project whose branch script, limits, retention period and rules for clients it gets.
+    /// The project whose settings, branch script, limits and other rules it gets.
     #[serde(default)]
     pub upgrades: Option<String>,
     /// The branch of that project which `files` were made from. The new project then also gets the
-    /// owner with its password, and the allowed extensions.
+    /// owner with its password and the allowed extensions, and `main` all that this branch has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrades_branch: Option<String>,
 }
@@ -271,7 +270,6 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     }
     if let Some(old) = &new.upgrades {
         catalog.check_project(old)?;
-        take_rules(state, &catalog, old, &mut project);
     }
     // The name first: the other checks take a while.
     Catalog::clone(&catalog).add_project(project.clone(), timeline_id, password.clone())?;
@@ -305,9 +303,8 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
         if catalog.import_of(&name).is_some_and(|import| import.source.is_some()) {
             catalog.check_no_operation_on(&name)?;
         }
-        if let Some(old) = &upgraded {
-            let old = catalog.live_branch(old)?.clone();
-            catalog.succeed(&name, &old)?;
+        if let Some(old) = &new.upgrades {
+            catalog.succeed(&name, old, upgraded.as_deref())?;
         }
         describe(state, catalog, &name)
     };
@@ -334,17 +331,6 @@ pub fn address_of(server: &Server) -> Result<Address, ApiError> {
         return Err(refused("give the content of sslrootcert as 'authorities'"));
     }
     Ok(address)
-}
-
-/// Gives `project` the script, the limits, the retention period and the rules for clients of `old`.
-fn take_rules(state: &SharedState, catalog: &Catalog, old: &str, project: &mut Project) {
-    let DatabaseSystem { branch_script, limits, .. } = catalog.system(old).clone();
-    (project.system.branch_script, project.system.limits) = (branch_script, limits);
-    // The old project's branches are not in the new one.
-    project.clients = Clients { default_branch: None, ..catalog.clients_of(old).clone() };
-    let of_cluster = state.node.roster.get().history_seconds;
-    project.history_seconds =
-        catalog.projects.get(old).map_or(of_cluster, |old| old.history_seconds);
 }
 
 fn plan_for_dump(project: &mut Project, major: Major) {

@@ -174,7 +174,7 @@ async fn spawn_compute(
             owner: (!project.origin.owner_is_superuser).then(|| project.origin.owner.clone()),
         }),
         is_imported: catalog.import_of(branch.project()).is_some(),
-        is_cut_off: catalog.import_of(branch.project()).is_some() && !branch.may_connect_out,
+        is_cut_off: catalog.is_cut_off(branch),
         new_owner: new_owner(catalog, branch),
         script: script(catalog, branch, kind)?,
         follow: if kind == EndpointKind::Primary {

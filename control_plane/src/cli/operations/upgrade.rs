@@ -81,10 +81,7 @@ impl Upgrade {
                 "has_later_wal": has_later_commits,
             }));
         }
-        print(format_args!(
-            "Project '{name}' has '{branch}' as of {lsn}, on PostgreSQL {to}.\nIt cannot connect \
-             to other servers before 'varve promote --project {name}'."
-        ))
+        print(format_args!("Project '{name}' has '{branch}' as of {lsn}, on PostgreSQL {to}."))
     }
 }
 
@@ -130,12 +127,7 @@ impl Kind for UpgradeBranch {
             Some(ProjectState::Importing) => {
                 session.wait(session.api.delete(&format!("{}?now=true", project_path(name)?)))?
             }
-            Some(ProjectState::Active) => {
-                warn(format_args!("'{name}' has all data, and stays"));
-                if let Err(error) = copy_protection(session, &self.branch, name) {
-                    warn(format_args!("its main is not protected: {error:#}"));
-                }
-            }
+            Some(ProjectState::Active) => warn(format_args!("'{name}' has all data, and stays")),
             _ => {}
         }
         Ok(())
@@ -258,8 +250,8 @@ fn files_of(worker: &Worker, made: &Made) -> anyhow::Result<ImportFiles> {
     Ok(ImportFiles { path: scratch_of(worker, made)?.dir.join("new"), accept_collations: true })
 }
 
-/// Protects the `main` of `project` if `old` is protected. This comes last, since a protected
-/// branch would keep a failed upgrade from deleting its project.
+/// Protects the `main` of `project` if `old` is protected. A node in control that runs an earlier
+/// version has not done that when it made the project.
 fn copy_protection(session: &Session, old: &str, project: &str) -> anyhow::Result<()> {
     let Branch { protected, .. } = session.wait(session.api.get(&path_of(old)?, &[]))?;
     if protected {
