@@ -17,6 +17,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 use futures::future::LocalBoxFuture;
 use import::files::CONTROL_FILE;
+use pgformat::control;
 use tokio::sync::watch;
 use types::{Lsn, Major, Term};
 use wire::problems::Problems;
@@ -73,6 +74,7 @@ async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow
     // The data needs the room that the last start has had.
     let mut all = parameters::last_values(&boot.control.settings);
     all.extend(own.clone());
+    add_room_for_prepared(&mut all, &boot.control.settings);
     let mut kept = import::settings::kept_by(&config.postgres_dir, all)?;
     kept.extend(import::settings::room_for_wal(boot.segment_size()));
     let configuration = [
@@ -103,6 +105,18 @@ async fn write(config: &Config, lsn: Lsn, target: &Path, place: &Path) -> anyhow
         }
     }
     sync().map(|()| own)
+}
+
+/// Varve makes room for prepared transactions and their locks, whatever the settings say. Stock
+/// Postgres would not start without it.
+fn add_room_for_prepared(all: &mut Settings, last: &control::Settings) {
+    if last.max_prepared_transactions > 0 {
+        let room = [
+            ("max_prepared_transactions", last.max_prepared_transactions),
+            ("max_locks_per_transaction", last.max_locks_per_transaction),
+        ];
+        all.extend(room.map(|(name, value)| (name.into(), value.to_string())));
+    }
 }
 
 /// The `configured` settings, overridden by those that `ALTER SYSTEM` has `altered`. Of the latter,

@@ -80,6 +80,8 @@ pub struct Follower<'a> {
     troubles: RefCell<BTreeMap<Work, (String, bool)>>,
     /// Absent before the first connection, and after a failure.
     slot: Mutex<Option<(Address, Slot)>>,
+    /// When the slot was last found to be gone.
+    slot_vanished_at: Cell<Option<Instant>>,
     /// The host of the source that has last been chosen.
     host: RefCell<Option<Address>>,
     /// See [`wire::import::Progress::has_seen_end`].
@@ -104,6 +106,7 @@ pub async fn live(config: &Config, follow: &Follow, board: &Board) -> anyhow::Re
         attempts: Cell::default(),
         troubles: RefCell::default(),
         slot: Mutex::default(),
+        slot_vanished_at: Cell::default(),
         host: RefCell::default(),
         has_seen_end: Cell::new(false),
         is_streaming: Cell::new(false),

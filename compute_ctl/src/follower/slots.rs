@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use import::overlap::COMPARED_BYTES;
 use import::slot::{self, Lasting, Slot};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use types::Lsn;
+use wire::problems::ProblemCode;
 
 use super::{Follower, RETRY_DELAY, Work};
 use crate::proposer::Leader;
@@ -18,6 +19,10 @@ const AWAY_MAX: Duration = Duration::from_secs(60);
 const SLOT_INTERVAL: Duration = Duration::from_secs(5);
 /// How often slots are dropped on the hosts that the follower has left.
 const OTHER_SLOTS_INTERVAL: Duration = Duration::from_secs(20);
+/// Patroni drops the slots that it does not know in each of its rounds, by default every 10 s.
+const DROPS_TIME: Duration = Duration::from_secs(120);
+/// The slot of a follower that keeps up is no further than this behind the source.
+const NEAR_BYTES: u64 = 64 << 20;
 
 impl Follower<'_> {
     pub(super) async fn keep_moving_slot(&self, leader: &Leader) -> Infallible {
@@ -77,8 +82,37 @@ impl Follower<'_> {
             return slot.remove().await;
         }
 
-        slot.keep_from(lsn).await.with_context(|| format!("the slot {name} cannot be moved"))?;
+        let failure = || format!("the slot {name} cannot be moved");
+        let has_vanished = slot.keep_from(lsn).await.with_context(failure)?;
+        self.note_drops(has_vanished);
+        // A new slot begins at the source's last checkpoint, and would not keep what we still lack.
+        let is_behind =
+            self.samples.borrow().back().is_some_and(|(end, _)| end.0 > lsn.0 + NEAR_BYTES);
+        if slot.is_outdated() && (slot.is_lasting() || !is_behind) {
+            slot.remove().await.with_context(failure)?;
+            slot = Slot::connect(&host, name, lasting).await?;
+            slot.keep_from(lsn).await.with_context(failure)?;
+        }
         *place = Some((host, slot));
         Ok(())
+    }
+
+    /// A slot also vanishes at a failover, so it is a problem only if that happens again soon.
+    fn note_drops(&self, has_vanished: bool) {
+        let is_recent = self.slot_vanished_at.get().is_some_and(|at| at.elapsed() < DROPS_TIME);
+        if !is_recent {
+            self.board.problems.clear(ProblemCode::SlotDropped, "");
+        } else if has_vanished {
+            let message = format!(
+                "something on {} keeps dropping Varve's slot, so a break can make a new import \
+                 necessary. If that is Patroni, run 'patronictl edit-config', and add this to \
+                 ignore_slots: {{name: {}, type: physical}}",
+                self.follow.source, self.follow.slot
+            );
+            self.board.problems.set(ProblemCode::SlotDropped, "", message);
+        }
+        if has_vanished {
+            self.slot_vanished_at.set(Some(Instant::now()));
+        }
     }
 }

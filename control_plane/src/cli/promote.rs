@@ -1,7 +1,9 @@
 //! `varve promote`
 
+use anyhow::ensure;
 use clap::Args;
 use control::imports::promotion::{self, Promoted};
+use control::postgres::promotion_findings::{PromotionCheck, PromotionEffect, PromotionFinding};
 
 use crate::cli::import::named_project;
 use crate::cli::operations::files::tell_subscriptions;
@@ -17,6 +19,41 @@ pub struct Promote {
     /// behind.
     #[arg(long)]
     force: bool,
+    /// Only say what would break, while the source still runs. The exit code is 1 if
+    /// something would, or could not be checked.
+    #[arg(long, conflicts_with = "force")]
+    check: bool,
+    /// With --check: findings that you have dealt with, and that count as notes.
+    #[arg(long, value_name = "CODE", value_delimiter = ',', requires = "check")]
+    accept: Vec<String>,
+}
+
+fn check(session: &Session, project: &str, accepted: &[String], json: bool) -> anyhow::Result<()> {
+    let path = format!("{}/promote/check", project_path(project)?);
+    let check: PromotionCheck = session.wait(session.api.post(&path, &()))?;
+    let check = check.accepting(accepted);
+    if json {
+        print_json(&check)?;
+    } else {
+        for finding in &check.findings {
+            let label = match finding.effect {
+                PromotionEffect::Breaks => "BREAKS",
+                PromotionEffect::Unknown => "UNKNOWN",
+                PromotionEffect::Note => "note",
+            };
+            let PromotionFinding { code, message, advice, .. } = finding;
+            print(format_args!("{label:8}{code}: {message}.\n{:8}{advice}.", ""))?;
+        }
+        if check.is_ready {
+            print(format_args!("Nothing was found that a promotion of '{project}' would break."))?;
+        }
+    }
+    ensure!(
+        check.is_ready,
+        "a promotion of '{project}' would break something, or could not be checked fully. Each \
+         finding says what to do, and --accept CODE sets one aside"
+    );
+    Ok(())
 }
 
 impl Promote {
@@ -24,6 +61,9 @@ impl Promote {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let project = self.name.as_deref().map_or_else(|| named_project(options), Ok)?;
         let session = Session::open(options)?;
+        if self.check {
+            return check(&session, project, &self.accept, options.json);
+        }
         let path = format!("{}/promote", project_path(project)?);
         let how = promotion::Promote { force: self.force };
         let promoted: Promoted = session.wait(session.api.post(&path, &how))?;

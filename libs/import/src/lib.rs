@@ -24,11 +24,14 @@ pub mod folder;
 pub mod overlap;
 
 pub mod base_backup;
+pub mod configuration;
 pub mod needs;
 pub mod session;
 
 pub mod dump_survey;
 pub mod slot;
+
+pub mod inspection;
 pub mod survey;
 
 /// A failure that another attempt would only repeat.

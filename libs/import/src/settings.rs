@@ -1,5 +1,5 @@
 //! Which of a source's settings a project takes over: those that change results or make room, and
-//! none for archiving, recovery, replication, TLS, logs or paths (hazards H-I12 and H-I17).
+//! none for archiving, recovery, standbys, TLS, logs or paths (hazards H-I12 and H-I17).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,19 +21,45 @@ const CATEGORIES: [&str; 7] = [
     "Version and Platform Compatibility",
 ];
 /// Kept settings of other categories.
-const ALSO: [&str; 12] = [
+const ALSO: [&str; 24] = [
     "hash_mem_multiplier",
+    "logical_decoding_work_mem",
     "maintenance_work_mem",
+    "max_active_replication_origins",
     "max_connections",
+    "max_logical_replication_workers",
+    "max_parallel_apply_workers_per_subscription",
+    "max_parallel_maintenance_workers",
+    "max_parallel_workers",
+    "max_parallel_workers_per_gather",
     "max_prepared_transactions",
+    "max_replication_slots",
     "max_stack_depth",
+    "max_sync_workers_per_subscription",
+    "max_wal_senders",
     "max_worker_processes",
+    "parallel_leader_participation",
     "password_encryption",
     "temp_buffers",
+    "temp_file_limit",
     "track_commit_timestamp",
     "wal_compression",
     "wal_level",
     "work_mem",
+];
+/// The units of memory in bytes, and those of time in microseconds.
+const UNITS: [(&str, f64); 11] = [
+    ("B", 1.0),
+    ("kB", 1024.0),
+    ("MB", 1_048_576.0),
+    ("GB", 1_073_741_824.0),
+    ("TB", 1_099_511_627_776.0),
+    ("us", 1.0),
+    ("ms", 1e3),
+    ("s", 1e6),
+    ("min", 6e7),
+    ("h", 3.6e9),
+    ("d", 8.64e10),
 ];
 /// How deep configuration files may include each other, as in Postgres.
 const DEPTH_MAX: u32 = 10;
@@ -45,6 +71,28 @@ pub fn is_kept(name: &str, category: &str) -> bool {
     !is_path
         && !["lc_messages", "client_encoding"].contains(&name)
         && (ALSO.contains(&name) || CATEGORIES.iter().any(|kept| category.starts_with(kept)))
+}
+
+/// Whether two spellings mean the same value of a setting, whose `unit` is as in `pg_settings`.
+pub fn is_same_value(one: &str, other: &str, unit: &str) -> bool {
+    let plain = |value: &str| match value.to_ascii_lowercase().as_str() {
+        "on" | "true" | "yes" => "1".to_owned(),
+        "off" | "false" | "no" => "0".to_owned(),
+        _ => value.to_owned(),
+    };
+    let base = amount(unit, 1.0).or_else(|| amount(&format!("1{unit}"), 1.0)).unwrap_or(1.0);
+    let amounts = amount(one, base).zip(amount(other, base));
+    plain(one) == plain(other) || amounts.is_some_and(|(one, other)| one.total_cmp(&other).is_eq())
+}
+
+/// A number with one of [`UNITS`], or without one in multiples of `base`.
+fn amount(text: &str, base: f64) -> Option<f64> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let factor = match &text[number.len()..] {
+        "" => base,
+        unit => UNITS.iter().find(|(name, _)| *name == unit)?.1,
+    };
+    Some(number.trim().parse::<f64>().ok()? * factor)
 }
 
 /// The settings without which Postgres does not start with WAL segments of this size.
@@ -143,6 +191,21 @@ mod tests {
         let mut found = Settings::new();
         read_file(Path::new("main.conf"), &read, &list, 0, &mut found).unwrap();
         assert_eq!(format!("{found:?}"), r#"{"b": "2", "c": "a'#", "timezone": "It's"}"#);
+    }
+
+    #[test]
+    fn a_value_is_known_in_any_unit() {
+        for (one, other, unit) in [
+            ("5min", "300000", "ms"),
+            ("1 GB", "131072", "8kB"),
+            ("True", "on", ""),
+            ("4", "4.0", ""),
+        ] {
+            assert!(is_same_value(one, other, unit), "{one}");
+        }
+        for (one, other, unit) in [("5s", "5", "ms"), ("UTC", "GMT", ""), ("1x", "1", "kB")] {
+            assert!(!is_same_value(one, other, unit), "{one}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! lasting slot gets a short session for each move, and the session of a temporary one ends when
 //! a shutdown of the source waits for it. Both keep out of the application's database if they can.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use futures::future::join_all;
 use types::Lsn;
 use wire::client::Client;
@@ -25,6 +25,8 @@ const MAINTENANCE_DATABASE: &str = "postgres";
 /// Finds a client that is not Varve. Only roles with `pg_read_all_stats` see those of other roles.
 const OTHER_CLIENT: &str = "SELECT pid FROM pg_stat_activity \
     WHERE backend_type = 'client backend' AND application_name <> 'varve' LIMIT 1";
+const LIMIT: &str = "SELECT pg_catalog.current_setting('max_slot_wal_keep_size')";
+const NO_LIMIT: &str = "-1";
 
 /// A slot, and the way to move it.
 pub struct Slot {
@@ -37,6 +39,11 @@ pub struct Slot {
     /// Of letters, digits and underscores.
     name: String,
     is_lasting: bool,
+    lasting: Lasting,
+    /// Whether the host had `max_slot_wal_keep_size` at the last look.
+    is_limited: bool,
+    /// Whether [`Slot::keep_from`] has left it on its host.
+    was_made: bool,
 }
 
 /// When a slot outlasts its session.
@@ -48,6 +55,17 @@ pub enum Lasting {
     IfLimited,
     /// On any host.
     Always,
+}
+
+impl Lasting {
+    fn applies(self, is_limited: bool) -> bool {
+        self == Lasting::Always || (self == Lasting::IfLimited && is_limited)
+    }
+}
+
+/// Whether a server limits the WAL that a slot holds back.
+pub async fn is_limited(client: &mut Client) -> anyhow::Result<bool> {
+    Ok(connection::row(client, LIMIT).await? != [NO_LIMIT])
 }
 
 /// What people can do about a slot that may be left on the source `name`.
@@ -96,10 +114,12 @@ impl Slot {
             is_claimed: false,
             name: name.into(),
             is_lasting: false,
+            lasting,
+            is_limited: false,
+            was_made: false,
         };
-        let limit = slot.value("SHOW max_slot_wal_keep_size").await?;
-        slot.is_lasting =
-            lasting == Lasting::Always || (lasting == Lasting::IfLimited && limit != "-1");
+        slot.is_limited = slot.value(LIMIT).await? != NO_LIMIT;
+        slot.is_lasting = lasting.applies(slot.is_limited);
         Ok(slot)
     }
 
@@ -153,9 +173,9 @@ impl Slot {
     }
 
     /// Lets the slot keep the WAL from `lsn` on, or from where it stands if that is later. One that
-    /// is missing, or has lost its WAL, is made again. After an error the caller must drop this
-    /// value, which ends its session.
-    pub async fn keep_from(&mut self, lsn: Lsn) -> anyhow::Result<()> {
+    /// is missing, or has lost its WAL, is made again. Returns whether it had vanished since the
+    /// last call. After an error the caller must drop this value, which ends its session.
+    pub async fn keep_from(&mut self, lsn: Lsn) -> anyhow::Result<bool> {
         let mut useless = "restart_lsn IS NULL OR wal_status = 'lost'".to_owned();
         if !self.is_lasting {
             self.check_session().await?;
@@ -168,12 +188,22 @@ impl Slot {
         let is_temporary = !self.is_lasting;
         let own = self.own_row();
         let sql = format!(
-            "SELECT pg_drop_replication_slot(slot_name) {own} AND ({useless}); \
+            "{LIMIT}; SELECT count(*) {own}; \
+             SELECT pg_drop_replication_slot(slot_name) {own} AND ({useless}); \
              SELECT pg_create_physical_replication_slot('{name}', true, {is_temporary}) \
              WHERE NOT EXISTS (SELECT {own}); \
              SELECT pg_replication_slot_advance(slot_name, '{lsn}') {own} AND restart_lsn < '{lsn}'"
         );
-        self.run::<0>(&sql).await.map(drop)
+        let [[limit], [count], ..] = &self.run::<1>(&sql).await?[..] else {
+            bail!("the source has answered with too few rows");
+        };
+        self.is_limited = limit != NO_LIMIT;
+        Ok(std::mem::replace(&mut self.was_made, true) && count == "0")
+    }
+
+    /// Whether it is of the wrong kind, because its host has set or removed its limit.
+    pub fn is_outdated(&self) -> bool {
+        self.is_lasting != self.lasting.applies(self.is_limited)
     }
 
     /// When its server has started. That tells servers apart, under whatever name they are reached.

@@ -7,11 +7,12 @@ use wire::client::Client;
 
 use crate::address::Address;
 use crate::collation::{Collation, SAMPLE};
+use crate::configuration::Configuration;
 use crate::connection::{self, Purpose, row, rows};
 use crate::course::Identity;
 use crate::needs::Needs;
 use crate::session;
-use crate::settings::{self, Settings};
+use crate::settings::Settings;
 
 /// What Postgres must have been built with, in the units of `pg_settings`.
 const BUILD: [(&str, &str); 4] = [
@@ -26,13 +27,9 @@ SELECT rolsuper OR rolreplication, pg_has_role('pg_read_all_settings', 'USAGE'),
        (SELECT rolname FROM pg_roles WHERE oid = 10), current_setting('server_version_num')
 FROM pg_roles WHERE rolname = current_user";
 
-/// This session has set its own `search_path`, which hides where the other value comes from.
-const SETTINGS: &str = "\
-RESET search_path;
-SELECT name, setting, category, source FROM pg_catalog.pg_settings;
-SET search_path = pg_catalog";
-/// Values from elsewhere belong to this role or this database, and are not the server's.
-const OWN_SOURCES: [&str; 2] = ["configuration file", "command line"];
+/// The recommended role may not read `pg_authid`.
+const PASSWORDS_UNSEEN: &str = "a role with an old MD5 password cannot log in to Varve. After the \
+    copy, 'varve promote --check' names such roles";
 
 /// The default collation, those of indexes, and the locales without which a database lets nobody
 /// in. The name of the column for other providers' locales differs between majors.
@@ -84,8 +81,7 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
     let mut client = session::open(address, &address.database).await?;
     let (major, superuser) = check_role(&mut client, &address.user).await?;
 
-    let mut all: Vec<[String; 4]> = rows(&mut client, SETTINGS).await?;
-    all.iter_mut().for_each(|[name, ..]| name.make_ascii_lowercase());
+    let all: Vec<[String; 2]> = rows(&mut client, "SELECT name, setting FROM pg_settings").await?;
     let value =
         |name: &str| all.iter().find(|[own, ..]| own == name).map_or("", |[_, value, ..]| value);
     for (name, usual) in BUILD {
@@ -113,16 +109,12 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
 
     let replication = connection::connect(address, Purpose::Replication).await;
     let mut replication = replication.context("pg_hba.conf needs a line for 'replication'")?;
-    let is_kept = |[name, _, category, source]: &&[String; 4]| {
-        OWN_SOURCES.contains(&source.as_str()) && settings::is_kept(name, category)
-    };
     let identity = connection::identify(&mut replication).await?;
-    let kept = all.iter().filter(is_kept).map(|[name, value, ..]| (name.clone(), value.clone()));
-    let mut settings = Settings::from_iter(kept);
-    let warnings = [
-        add_custom_settings(&mut settings, &mut client).await?,
-        check_passwords(&mut client).await?,
-    ];
+    let mut configuration = Configuration::read(&mut client, &mut replication).await?;
+    let mut warnings = configuration.warnings();
+    warnings.extend(configuration.keep_jobs_running());
+    warnings.extend(check_passwords(&mut client).await?);
+    let settings = configuration.kept;
 
     let mut needs = Needs::of(&settings);
     let [is_intel] = row(&mut client, "SELECT version() ~ ' on (x86_64|amd64|i.86)'").await?;
@@ -142,7 +134,7 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
         superuser,
         settings,
         needs,
-        warnings: warnings.into_iter().flatten().collect(),
+        warnings,
     })
 }
 
@@ -157,27 +149,6 @@ async fn choose_host(address: &Address) -> anyhow::Result<Option<Address>> {
     Ok(Some(host.address))
 }
 
-/// Adds the settings that applications have made up, or returns a warning. Only one view has them,
-/// and few roles may read that.
-async fn add_custom_settings(
-    settings: &mut Settings,
-    client: &mut Client,
-) -> anyhow::Result<Option<String>> {
-    let may_read = "SELECT has_table_privilege('pg_file_settings', 'SELECT') \
-                    AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')";
-    if row(client, may_read).await? != ["t"] {
-        let warning = "the role may not read pg_file_settings. If postgresql.conf has settings of \
-                       your own, such as app.tenant, set them with 'varve config set'";
-        return Ok(Some(warning.into()));
-    }
-
-    let sql = "SELECT lower(name), setting FROM pg_file_settings WHERE applied AND name ~ '[.]'";
-    for [name, value] in rows(client, sql).await? {
-        settings.entry(name).or_insert(value);
-    }
-    Ok(None)
-}
-
 /// Returns a warning if roles have MD5 passwords, as far as our role can tell.
 async fn check_passwords(client: &mut Client) -> anyhow::Result<Option<String>> {
     let sql = "SELECT has_table_privilege('pg_authid', 'SELECT'), \
@@ -186,7 +157,7 @@ async fn check_passwords(client: &mut Client) -> anyhow::Result<Option<String>> 
     let [roles] = match (may_read.as_str(), method.as_str()) {
         ("t", _) => row(client, MD5_ROLES).await?,
         (_, "md5") => ["the source's roles".into()],
-        _ => return Ok(None),
+        _ => return Ok(Some(PASSWORDS_UNSEEN.into())),
     };
     Ok((!roles.is_empty()).then(|| {
         format!(

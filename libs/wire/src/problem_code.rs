@@ -44,6 +44,16 @@ problem_codes! {
         SourceLost = "source-lost":
             "the source's WAL does not continue what was imported. Existing branches stay",
             "name a server that continues that WAL, or import it as a new project";
+        SourceDiffers = "source-differs":
+            "a source has changed since its import in a way that Varve cannot take over",
+            "[do what the message says](import.md#when-the-source-changes)";
+        SlotDropped = "slot-dropped":
+            "something on a source keeps dropping Varve's replication slot",
+            "[tell Patroni to leave it alone](import.md#patroni)";
+        SlotLeft = "slot-left":
+            "a source has failed over behind one address, and its earlier primary may still have \
+             Varve's slot. This is listed among the notices for a week",
+            "drop the slot there, with the statement in the message";
         ImportStopped = "import-stopped":
             "an import of files or of a dump is not complete, and no operation works on it",
             "repeat that command, or delete the project";

@@ -45,6 +45,7 @@ mod retention;
 mod scrub;
 mod sizes;
 mod sleep;
+mod source_changes;
 mod sql_over_http;
 mod standbys;
 mod starts;

@@ -21,6 +21,8 @@ use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
 use crate::imports::{
     self, ImportInfo, ImportState, NewImport, Restored, Restoring, Storage, progress, script,
 };
+use crate::postgres::promotion_check;
+use crate::postgres::promotion_findings::PromotionCheck;
 
 /// A follower reports its progress this often.
 const COPY_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -84,6 +86,20 @@ pub async fn promote(
     Json(how): Json<Promote>,
 ) -> Answer<Promoted> {
     to_the_end(async move { promotion::promote(&state, &name, how).await }).await.map(Json)
+}
+
+/// What would break after a promotion, and what to do about it. It compares the project with its
+/// source, and reads the data on a temporary branch.
+#[utoipa::path(
+    post,
+    path = "/v1/projects/{project}/promote/check",
+    responses((status = 200, body = PromotionCheck), (status = 409, body = ErrorBody))
+)]
+pub async fn check_promotion(
+    InProject(name): InProject,
+    State(state): Shared,
+) -> Answer<PromotionCheck> {
+    to_the_end(async move { promotion_check::check(&state, &name).await }).await.map(Json)
 }
 
 /// Lets a branch of an imported project connect to other servers, or not. Its endpoints restart;

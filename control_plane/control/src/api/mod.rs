@@ -77,6 +77,7 @@ type Answer<T> = Result<Json<T>, ApiError>;
         imports::begin_import,
         imports::get_import,
         imports::promote,
+        imports::check_promotion,
         imports::set_connect_out,
         imports::get_branch_script,
         imports::set_branch_script,

@@ -115,6 +115,7 @@ fn of_named_project() -> Vec<Route> {
         post   "/storage"       Cluster Nothing projects::make_storage;
         get    "/import"        Project Nothing imports::get_import;
         post   "/promote"       Cluster Body    imports::promote;
+        post   "/promote/check" Cluster Nothing imports::check_promotion;
         post   "/import/begin"  Cluster Body    imports::begin_dump;
         post   "/import/end"    Cluster Body    imports::end_dump;
         get    "/branch-script" Project Nothing imports::get_branch_script;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::import::Source;
 use import::{connection, slot};
@@ -129,10 +130,24 @@ async fn await_source(state: &SharedState, branch: &Branch) -> anyhow::Result<()
     }
 }
 
+/// After a failover behind one address, the earlier primary still has the lasting slot, and Varve
+/// has no way to reach it. Returns what people can do about that.
+pub fn slot_left_behind(state: &SharedState, catalog: &Catalog, source: &Source) -> Option<String> {
+    let (project, import) = catalog.projects.all().find_map(|project| {
+        let import = project.import.as_ref()?;
+        (import.source.as_ref()?.slot == source.slot).then_some((project, import))
+    })?;
+    let has_failed_over = catalog.main_of(&project.name)?.pg_timeline_id != import.timeline;
+    let has_one_host = state.node.address_of(source).ok()?.hosts.len() == 1;
+    (source.has_lasting_slot && has_failed_over && has_one_host).then(|| {
+        slot::how_to_drop("the source has failed over, and its earlier primary", &source.slot)
+    })
+}
+
 /// Drops the lasting slot on a source that is no longer followed. If that fails, returns how people
 /// can do it (hazard H-I4).
 pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
-    let advice = match state.node.address_of(source) {
+    let mut advice = match state.node.address_of(source) {
         _ if !source.has_lasting_slot => Vec::new(),
         Ok(address) => slot::drop_everywhere(&address, &source.slot).await,
         Err(_) => vec![
@@ -142,6 +157,9 @@ pub async fn drop_slot(state: &SharedState, source: &Source) -> Vec<String> {
                 .into(),
         ],
     };
+    if let Ok(catalog) = state.catalog.get().await {
+        advice.extend(slot_left_behind(state, &catalog, source));
+    }
     // The answer is lost if the control plane dies.
     advice.iter().for_each(|advice| tracing::warn!("{advice}"));
     advice

@@ -20,6 +20,7 @@ use wire::http::ApiError;
 use wire::problems::ProblemCode;
 use wire::request_id::RequestId;
 
+use crate::imports::comparison;
 use crate::startup::up;
 use crate::usage;
 
@@ -77,6 +78,7 @@ pub async fn run(state: Arc<SharedState>) {
         tokio::select! {
             () = node.until(|view| (!view.is_in_control()).then_some(())) => {}
             () = observer::run(&state) => unreachable!("observing never ends"),
+            () = Box::pin(comparison::run(&state)) => unreachable!("comparing never ends"),
             error = executor.follow_plan() => {
                 // Actions are cancelled only when the process ends.
                 if error.is_panic() {
@@ -101,7 +103,7 @@ pub async fn run(state: Arc<SharedState>) {
 }
 
 /// The problems that only the node in control can know to be over.
-const CONTROLLERS_PROBLEMS: [ProblemCode; 7] = [
+const CONTROLLERS_PROBLEMS: [ProblemCode; 8] = [
     ProblemCode::MoveFailed,
     ProblemCode::QuorumUnfinished,
     ProblemCode::BranchExpired,
@@ -109,6 +111,7 @@ const CONTROLLERS_PROBLEMS: [ProblemCode; 7] = [
     ProblemCode::Deletion,
     ProblemCode::GarbageCollection,
     ProblemCode::HistoryPending,
+    ProblemCode::SourceDiffers,
 ];
 
 impl Executor {

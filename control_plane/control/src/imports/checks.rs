@@ -93,7 +93,7 @@ pub fn free_bytes(folder: &Path) -> Option<u64> {
 }
 
 /// The extensions and the libraries that the Postgres in `dir` lacks.
-fn missing_in(dir: &Path, needs: &Needs) -> Vec<String> {
+pub(crate) fn missing_in(dir: &Path, needs: &Needs) -> Vec<String> {
     let installed = postgres::extensions(dir).unwrap_or_else(|| needs.extensions.clone());
     let extensions = needs.extensions.difference(&installed);
 

@@ -6,6 +6,7 @@
 //! it is recorded.
 
 pub mod checks;
+pub mod comparison;
 pub mod progress;
 pub mod promotion;
 mod repetition;
@@ -351,6 +352,9 @@ fn plan_for_files(
             "Varve cannot work with this size of WAL segments, or with this timeline",
         ));
     }
+    let (source, follows) = source.unzip();
+    let follows = follows == Some(true);
+    let source_settings = if follows { settings.clone() } else { BTreeMap::new() };
     settings.extend(import::settings::room_for_wal(wal_segment_size));
 
     project.system = DatabaseSystem {
@@ -361,9 +365,8 @@ fn plan_for_files(
         ..project.system.clone()
     };
     (project.origin.data_checksums, project.database) = (files.data_checksums, files.database);
-    let (source, follows) = source.unzip();
     let import = Import::new(files.pg_timeline_id, files.history);
-    project.import = Some(Import { source, follows: follows == Some(true), ..import });
+    project.import = Some(Import { source, follows, source_settings, ..import });
     Ok(())
 }
 
@@ -393,7 +396,8 @@ async fn plan_for_server(
     if server.follow && !has_lasting_slot {
         warnings.push(
             "the source has no max_slot_wal_keep_size, so it keeps no WAL for Varve while Varve is \
-             away. Even a short break can then make a new import necessary"
+             away. Even a short break can then make a new import necessary. Set it there: Varve \
+             notices that within minutes"
                 .into(),
         );
     }

@@ -6,10 +6,11 @@ use import::connection::{self, Purpose};
 use node::shared::state::SharedState;
 use wire::http::ApiError;
 
-use super::{ImportInfo, Server, address_of, describe, refused};
+use super::{ImportInfo, ImportState, Server, address_of, comparison, describe, refused};
 
 /// Checks that `server` is the same database system, and starts the project's follower again with
-/// it. A follower that is sound and gets nothing new is left alone.
+/// it. A follower that is sound and gets nothing new is left alone, and the project is
+/// compared with its source at once.
 pub async fn repeat(
     state: &SharedState,
     name: &str,
@@ -34,6 +35,7 @@ pub async fn repeat(
             host.address, host.identity.timeline, main.pg_timeline_id
         )));
     }
+    connection::close(host.client).await;
     // The slot is moved over SQL.
     connection::connect(&host.address, Purpose::Sql(&address.database)).await.map_err(refused)?;
 
@@ -60,7 +62,12 @@ pub async fn repeat(
     let info = describe(state, &catalog, name)?;
     let is_sound = info.progress.as_ref().is_some_and(|progress| progress.trouble.is_none());
     if is_sound && source == *old && old_address.as_ref() == Some(&address) {
-        return Ok(ImportInfo { warnings, ..info });
+        if info.state == ImportState::Following
+            && let Err(error) = Box::pin(comparison::compare(state, name)).await
+        {
+            warnings.push(format!("settings and extensions were not compared: {error:#}"));
+        }
+        return Ok(ImportInfo { warnings, ..describe(state, &*state.catalog.get().await?, name)? });
     }
 
     let encrypted_address = state.node.encrypt_address(&address).map_err(refused)?;

@@ -5,12 +5,14 @@
 //! Each change is one transaction in Postgres. A view of the past is an ephemeral branch with a
 //! lease, which the planner deletes if its request does not.
 
+pub mod promotion_findings;
 pub mod tasks;
 
 pub mod clients;
 pub mod databases;
 pub mod grants;
 pub mod kept_rows;
+pub mod promotion_check;
 pub mod reload;
 pub mod roles;
 pub mod schemas;

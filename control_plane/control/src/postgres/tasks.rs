@@ -115,11 +115,21 @@ pub async fn read(
     at: Option<&str>,
     task: &Task,
 ) -> Result<Vec<Row>, ApiError> {
+    with_readable(state, branch, at, |own| async move { run(state, &own, task).await }).await
+}
+
+/// The same for any number of such tasks: `reading` gets the branch on which to [`run`] them.
+pub async fn with_readable<T, F: Future<Output = Result<T, ApiError>>>(
+    state: &SharedState,
+    branch: &Branch,
+    at: Option<&str>,
+    reading: impl FnOnce(Branch) -> F,
+) -> Result<T, ApiError> {
     if at.is_none()
         && !branch.is_followed
         && placement::check_startable(branch, EndpointKind::Primary).is_ok()
     {
-        return run(state, branch, task).await;
+        return reading(branch.clone()).await;
     }
 
     let new = NewBranch {
@@ -138,7 +148,7 @@ pub async fn read(
         }
     };
     let outcome = tokio::select! {
-        outcome = run(state, &view, task) => outcome,
+        outcome = reading(view.clone()) => outcome,
         never = renewing => never,
     };
     // After a failure its lease ends.

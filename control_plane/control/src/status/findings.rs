@@ -13,11 +13,12 @@ use types::Message;
 use wire::problems::{Problem, ProblemCode};
 
 /// The problems whose subject is the name of a branch.
-const ABOUT_A_BRANCH: [ProblemCode; 4] = [
+const ABOUT_A_BRANCH: [ProblemCode; 5] = [
     ProblemCode::BranchExpired,
     ProblemCode::BranchIncomplete,
     ProblemCode::HistoryPending,
     ProblemCode::LostByFailover,
+    ProblemCode::SourceDiffers,
 ];
 
 /// One thing that is wrong, and who says so.

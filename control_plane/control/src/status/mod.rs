@@ -19,6 +19,7 @@ use catalog::roles::{CONTROL_PLANE, EndpointKind, pageserver_id, safekeeper_id};
 use catalog::{Catalog, MAIN, branch_name};
 use consensus::Member;
 use futures::future::join_all;
+use jiff::{SignedDuration, Timestamp};
 use node::directory::advice::Deployment;
 use node::processes::Process;
 use node::shared::jobs::JobStatus;
@@ -36,6 +37,7 @@ use wire::http::ApiError;
 use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
 
+use crate::branches::followed;
 use crate::endpoints::sleep::{self, SleepStatus};
 use crate::imports::{ImportInfo, progress};
 use crate::operations::{self, OperationInfo};
@@ -295,7 +297,7 @@ async fn collect_with(
         }
 
         check_timelines(&timelines, &mut findings);
-        check_followers(catalog, &mut findings, &mut notices);
+        check_followers(state, catalog, &mut findings, &mut notices);
         check_lags(state, catalog, &timelines, &mut findings);
         check_import_commands(state, catalog, &mut findings);
         findings.excuse_recoveries(catalog);
@@ -597,8 +599,16 @@ fn check_missing_wal(
     }
 }
 
+/// For this long after a failover of a source, a notice names the slot on its earlier primary.
+const SLOT_NOTICE_TIME: SignedDuration = SignedDuration::from_hours(7 * 24);
+
 /// A follower that runs reports its own problems.
-fn check_followers(catalog: &Catalog, findings: &mut Findings, notices: &mut Findings) {
+fn check_followers(
+    state: &SharedState,
+    catalog: &Catalog,
+    findings: &mut Findings,
+    notices: &mut Findings,
+) {
     for project in catalog.projects.all().filter(|project| project.deleted_at.is_none()) {
         let Some(import) = &project.import else { continue };
         let Some(main) = catalog.main_of(&project.name) else { continue };
@@ -611,6 +621,14 @@ fn check_followers(catalog: &Catalog, findings: &mut Findings, notices: &mut Fin
                  it has rows that you need, save them. Then delete that branch"
             );
             notices.add(&process, ProblemCode::LostByFailover, name, message);
+        }
+        // Nothing tells Varve when people have dropped it.
+        let is_recent = |at: Timestamp| Timestamp::now().duration_since(at) < SLOT_NOTICE_TIME;
+        if main.restored_at.is_some_and(is_recent)
+            && let Some(source) = &import.source
+            && let Some(advice) = followed::slot_left_behind(state, catalog, source)
+        {
+            notices.add(&process, ProblemCode::SlotLeft, "", advice);
         }
         if let Some(reason) = progress::why_not_run(import, main) {
             let message = format!("the source is not followed, because {reason}");
