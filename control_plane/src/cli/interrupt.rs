@@ -14,6 +14,8 @@ use libc::{SIG_DFL, SIG_IGN, SIGHUP, SIGINT, SIGTERM, c_int, sighandler_t};
 const INTERRUPTED: &str = "the command was interrupted";
 /// How often a wait looks for a signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a wait looks for the end of a program. An import runs dozens of short ones.
+const PROGRAM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// After a signal, a cluster that hangs holds the command for no longer.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -104,7 +106,7 @@ pub fn output(command: &mut Command) -> anyhow::Result<Output> {
             unsafe { libc::killpg(group, signal) };
             break;
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(PROGRAM_POLL_INTERVAL);
     }
 
     let output = waiting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -131,7 +133,7 @@ pub async fn wait_for_child(child: &mut Child) -> anyhow::Result<ExitStatus> {
         ensure!(signal().is_none(), INTERRUPTED);
         match status {
             Some(status) => return Ok(status),
-            None => tokio::time::sleep(POLL_INTERVAL).await,
+            None => tokio::time::sleep(PROGRAM_POLL_INTERVAL).await,
         }
     }
 }
