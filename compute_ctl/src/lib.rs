@@ -49,6 +49,7 @@ pub use files::fuse::{available as fuse_available, try_mount as try_fuse_mount};
 pub use files::seal::{LOGGED as SEALED_PAGES, UNLOGGED as SEALED_UNLOGGED_TABLES};
 pub use follower::folder::import_folder;
 pub use follower::needs::needs_of;
+pub use launch::cron::HOLD as HOLD_CRON_JOBS;
 pub use postgres::abilities::{HostAbilities, host_abilities};
 pub use postgres::isolation::cut_off;
 pub use postgres::local_dir::{abort_mount, clean_up_after, unmount_below};

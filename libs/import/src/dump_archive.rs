@@ -103,6 +103,11 @@ impl Listing {
         }
     }
 
+    /// Whether the database has the extension pg_cron.
+    pub fn has_cron(&self) -> bool {
+        self.entries.iter().any(|entry| entry.is("EXTENSION - pg_cron"))
+    }
+
     /// The failures in the `messages` of one job of `pg_restore --verbose` on this archive.
     pub fn failures(&self, messages: &str) -> Vec<Failure> {
         let mut failures = Vec::new();

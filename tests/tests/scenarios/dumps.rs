@@ -1,7 +1,7 @@
 //! A database is imported with `pg_dump`, from a server or from a file, in whole or in part.
 
 use harness::source::Source;
-use harness::{Cluster, postgres_tool};
+use harness::{Cluster, eventually, postgres_tool};
 
 /// What a managed service may have: an extension that is missing here with a table that needs it,
 /// an event trigger of a role that is no superuser, and a view of a foreign table that cannot be
@@ -9,7 +9,9 @@ use harness::{Cluster, postgres_tool};
 const OF_PROVIDER: &str = "
     CREATE ROLE app SUPERUSER; CREATE EXTENSION hstore; CREATE EXTENSION postgres_fdw;
     UPDATE pg_extension SET extname = 'of_provider' WHERE extname = 'hstore';
-    CREATE TABLE tags (id serial, tags hstore); INSERT INTO tags DEFAULT VALUES;
+    CREATE TABLE tags (id serial, tags hstore);
+    INSERT INTO tags (tags) SELECT hstore('a', repeat('b', 999)) FROM generate_series(1, 999);
+    INSERT INTO t SELECT generate_series(2, 50000);
     CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '{port}',
         dbname 'app');
     CREATE USER MAPPING FOR admin SERVER far OPTIONS (user 'admin');
@@ -56,7 +58,7 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
     }
     assert_eq!(copies(), before);
 
-    // With one job, the dump is never stored.
+    // With one job, the dump is never stored. Its rows do not fit into a pipe.
     let choice = "--skip-unsupported --exclude-schema auth --exclude-table-data log --project";
     for (rest, way) in [("prod --database second", "dumping"), ("direct --jobs=1", "copying")] {
         let command = format!("{} --dump {choice} {rest}", source.admin());
@@ -68,13 +70,13 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
     }
     cluster.varve(&["branch", "create", "prod:test"]);
     for branch in ["prod:test", "direct:main"] {
-        assert_eq!(cluster.sql(branch, COUNTS), "1|0|1|1|t_pkey|||ours");
+        assert_eq!(cluster.sql(branch, COUNTS), "50000|0|50000|1|t_pkey|||ours");
     }
     assert!(cluster.varve(&["database", "list", "--project", "prod"]).contains("second"));
 
     let (is_done, said) = import(&cluster, &[&archive, "--project", "file", "--skip-unsupported"]);
     assert!(is_done && said.contains("made without a login: admin"), "{said}");
-    assert_eq!(cluster.sql("file:main", COUNTS), "1|1|1|1|t_pkey||auth.users|ours");
+    assert_eq!(cluster.sql("file:main", COUNTS), "50000|1|50000|1|t_pkey||auth.users|ours");
 }
 
 #[test]
@@ -92,4 +94,27 @@ fn each_format_of_a_file_is_known() {
             assert_eq!(cluster.sql(&format!("{format}:main"), "TABLE t"), "1");
         }
     }
+}
+
+#[test]
+fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
+    const JOBS: &str = "SELECT string_agg(command, ',') FROM cron.job";
+    const LAUNCHERS: &str =
+        "SELECT count(*) FROM pg_stat_activity WHERE backend_type ~ 'pg_cron' AND datname = 'app'";
+    let source = Source::new("shared_preload_libraries = pg_cron\ncron.database_name = app");
+    source.sql("CREATE EXTENSION pg_cron; SELECT cron.schedule('0 0 1 1 *', 'TABLE t')");
+    source.sql("GRANT pg_read_all_data TO mover");
+    let cluster = Cluster::start(&[]);
+    let dump = [&source.url(), "--project", "prod", "--dump"];
+    let (_, said) = import(&cluster, &dump);
+    assert!(said.contains("may not read all rows of cron.job"), "{said}");
+
+    source.sql("ALTER ROLE mover BYPASSRLS");
+    let (is_done, said) = import(&cluster, &dump);
+    assert!(is_done, "{said}");
+    assert_eq!([JOBS, LAUNCHERS].map(|sql| cluster.sql("prod:main", sql)), ["TABLE t", "0"]);
+    cluster.varve(&["promote", "--project", "prod"]);
+    eventually("pg_cron runs", || cluster.sql("prod:main", LAUNCHERS) == "1");
+    let is_here = "SELECT active AND nodeport = current_setting('port')::int FROM cron.job";
+    assert_eq!(cluster.sql("prod:main", is_here), "t");
 }

@@ -98,11 +98,10 @@ impl ImportDumpFile {
             let settings = &session.cluster()?.settings;
             let bin = postgres_for(settings, storage.postgres_version)?.join("bin");
             let listing = dump_restore::list(&bin, &self.path)?;
-            let has = |words| listing.entries.iter().any(|entry| entry.is(words));
-            if has("EXTENSION - pg_cron") {
+            if listing.has_cron() {
                 dump_restore::load_cron(worker, &storage, &listing.database)?;
             }
-            if has("SUBSCRIPTION") {
+            if listing.entries.iter().any(|entry| entry.is("SUBSCRIPTION")) {
                 warn("the dump's subscriptions are not restored");
             }
 

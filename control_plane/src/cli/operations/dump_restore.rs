@@ -36,6 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RELATIONS: &str = r"SELECT translate(nspname || ' ' || relname, E'\n\r', '  ')
     FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
     WHERE relkind IN ('r', 'p', 'm', 'f', 'S')";
+const CRON_DATABASE: &str =
+    "SELECT name || '=' || setting FROM pg_settings WHERE name = 'cron.database_name'";
 const READ_ONLY: &str = "SELECT 'yes' FROM pg_catalog.pg_db_role_setting, pg_catalog.pg_database d
     WHERE d.oid = setdatabase AND setrole = 0 AND datname = current_database()
         AND setconfig::text ~* 'default_transaction_read_only=(on|t|y|1)'";
@@ -181,9 +183,10 @@ impl Restorer<'_> {
     /// Restores the schema of `database` from an archive, and notes what Postgres refuses.
     pub fn try_schema(&self, archive: &Path, database: &str) -> anyhow::Result<Trial> {
         let listing = list(&self.bin, archive)?;
-        self.target.drop_database(database)?;
-        let options = ["--create", "--schema-only", "--dbname=template1"];
-        let failures = self.restore_what_can_be(&listing, archive, None, &options)?;
+        let all = listing.passes(&[], &BTreeSet::new());
+        let mut failures = self.replace_database(&listing, archive, &all, database)?;
+        let options = ["--schema-only", "--dbname", &dbname(database)];
+        failures.extend(self.restore_what_can_be(&listing, archive, None, &options)?);
         let relations = self.query(database, RELATIONS)?.lines().map(String::from).collect();
         Ok(Trial { database: database.into(), failures, relations })
     }
@@ -260,16 +263,52 @@ impl Restorer<'_> {
         for entry in &passes.without_place {
             warn(printable(&format!("in '{database}', this is left out too: {entry}")));
         }
-        self.target.drop_database(database)?;
         // No list keeps pg_restore from trying the database's settings again.
-        let options = ["--create", "--dbname=template1"];
-        let failures =
-            self.restore_what_can_be(listing, archive, Some(&passes.database), &options)?;
-        for failure in failures {
+        for failure in self.replace_database(listing, archive, &passes, database)? {
             let is_known = trial.failures.iter().any(|known| known.reason == failure.reason);
             ensure!(is_known, "in '{database}', Postgres has refused {failure}");
         }
         Ok(passes)
+    }
+
+    /// Makes `database` anew, with its settings and privileges.
+    fn replace_database(
+        &self,
+        listing: &Listing,
+        archive: &Path,
+        passes: &Passes,
+        database: &str,
+    ) -> anyhow::Result<Vec<Failure>> {
+        self.target.drop_database(database)?;
+        let options = ["--create", "--dbname=template1"];
+        let failures =
+            self.restore_what_can_be(listing, archive, Some(&passes.database), &options)?;
+        if listing.has_cron() {
+            self.create_cron(database)?;
+        }
+        Ok(failures)
+    }
+
+    /// pg_cron can be created only in the database that `cron.database_name` names. Until a
+    /// promotion that is a database which does not exist, so that no job runs. The empty `database`
+    /// takes that name for a moment. After a crash, the next attempt drops it under either name.
+    fn create_cron(&self, database: &str) -> anyhow::Result<()> {
+        let setting = self.query("template1", CRON_DATABASE)?;
+        if setting.trim_end() != compute_ctl::HOLD_CRON_JOBS {
+            return Ok(());
+        }
+        let held = setting.trim_end().rsplit('=').next().unwrap_or_default();
+        let own = identifier(database);
+        self.target.drop_database(held)?;
+        self.target.run_text(&format!("ALTER DATABASE {own} RENAME TO {held}"))?;
+        self.query(held, "CREATE EXTENSION pg_cron SCHEMA pg_catalog")?;
+        // pg_cron's launcher may have connected meanwhile.
+        self.target.run_text(&format!(
+            "ALTER DATABASE {held} ALLOW_CONNECTIONS false;
+             SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{held}';
+             ALTER DATABASE {held} RENAME TO {own};
+             ALTER DATABASE {own} ALLOW_CONNECTIONS true;"
+        ))
     }
 
     /// Gives `run` a `pg_restore` for the entries that have to succeed, and reports its progress.
