@@ -66,13 +66,18 @@ enum Command {
     /// It checks first, and changes nothing there but one replication slot. The copy of a server
     /// goes on if this command is interrupted.
     Import(cli::import::Import),
+    /// Give the 'main' of an imported project a new copy of its source, now or on a schedule.
+    ///
+    /// The copy becomes 'main' only when it is whole. Other branches, keys, passwords and
+    /// connection strings stay.
+    Refresh(cli::refresh::Refresh),
     /// End following, so that the 'main' of an imported project can be written.
     Promote(cli::promote::Promote),
     /// Write a branch out as a data directory for stock Postgres.
     Export(cli::operations::export::Export),
     /// Make a new project from a branch, on a later major of Postgres.
     Upgrade(cli::operations::upgrade::Upgrade),
-    /// List, wait for and cancel imports, exports and upgrades.
+    /// List, wait for and cancel imports, refreshes, exports and upgrades.
     #[command(subcommand)]
     Operation(cli::operations::Operation),
     /// Make, list, restore and delete branches.
@@ -267,6 +272,7 @@ fn main() -> ExitCode {
         Command::Scrub(scrub) => return cli::exit_with(scrub.run(&options)),
         Command::Project(project) => project.run(&options),
         Command::Import(import) => import.run(&options),
+        Command::Refresh(refresh) => refresh.run(&options),
         Command::Promote(promote) => promote.run(&options),
         Command::Export(export) => export.run(&options),
         Command::Upgrade(upgrade) => upgrade.run(&options),

@@ -17,6 +17,7 @@ use self::preparation::Preparation;
 use crate::branch_name::{self, DEFAULT_PROJECT, MAIN};
 use crate::endpoint_options::{EndpointOptions, Size};
 use crate::error::CatalogError;
+use crate::import::FormerImport;
 use crate::roles::EndpointKind;
 
 /// Marks the names of hidden branches. No name that a user can choose contains this character.
@@ -158,7 +159,7 @@ pub struct Branch {
     #[schema(value_type = u32)]
     pub pg_timeline_id: PgTimelineId,
     /// Where its timeline leaves another one: its parent's, or after a restore its own earlier one.
-    /// Absent for the first timeline.
+    /// Absent for the first timeline of a project, or of a refresh.
     pub ancestor: Option<Position>,
     /// Where its own WAL begins.
     #[schema(value_type = String)]
@@ -299,6 +300,10 @@ pub struct Branch {
     /// Its Postgres may connect to other servers, although its project was imported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_connect_out: bool,
+    /// Present on the first timeline of a copy that a refresh has replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore, value_type = Object)]
+    pub former_import: Option<FormerImport>,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten, deserialize_with = "preparation::other_fields")]
     #[schema(ignore, value_type = Object)]
@@ -366,6 +371,7 @@ impl Branch {
             annotations: BTreeMap::new(),
             is_followed: false,
             may_connect_out: false,
+            former_import: None,
             unknown: serde_json::Map::new(),
         }
     }

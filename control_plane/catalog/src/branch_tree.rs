@@ -256,6 +256,7 @@ impl BranchTree {
             timeline.start_lsn = older.start_lsn;
             timeline.prev_record_lsn = older.prev_record_lsn;
             timeline.created_at = older.created_at;
+            timeline.former_import.clone_from(&older.former_import);
         }
 
         self.put(timeline);

@@ -305,6 +305,7 @@ impl Catalog {
             preparation: draft.preparation.clone(),
             restored_at: Some(draft.created_at),
             is_followed: draft.is_followed,
+            former_import: None,
             ..old.clone()
         };
         new.note_retention(draft.known_retention());

@@ -157,6 +157,25 @@ pub enum CatalogError {
          {0}' tells more"
     )]
     Importing(String),
+    /// A project cannot get a new copy of its source.
+    #[error("'{project}' cannot be refreshed: {reason}")]
+    NoRefresh {
+        /// The project.
+        project: String,
+        /// Why, and what to do.
+        reason: String,
+    },
+    /// A refresh would destroy what people have done on a project's `main`.
+    #[error(
+        "a refresh replaces the branch 'main' of '{project}', which {reason}. 'varve refresh \
+         --project {project} --keep-as NAME' keeps its present state as another branch"
+    )]
+    MainHasWork {
+        /// The project.
+        project: String,
+        /// What shows that.
+        reason: String,
+    },
     /// The command that restores a dump is not the project's last.
     #[error(
         "another command has taken over the import into '{0}': 'varve import --project {0}' tells \
@@ -214,9 +233,17 @@ impl CatalogError {
             Error::BadProjectName(_) => (StatusCode::BAD_REQUEST, Code::ProjectInvalid),
             Error::Followed(_) => conflict(Code::BranchFollowed),
             Error::Importing(_) => conflict(Code::ImportUnfinished),
-            Error::ImportTakenOver(_) => conflict(Code::ImportRefused),
+            Error::ImportTakenOver(_) | Error::NoRefresh { .. } => conflict(Code::ImportRefused),
+            Error::MainHasWork { .. } => conflict(Code::MainHasWork),
             Error::FirstProject => conflict(Code::ProjectIsFirst),
         }
+    }
+}
+
+impl CatalogError {
+    /// See [`CatalogError::MainHasWork`].
+    pub fn has_work(project: &str, reason: impl Into<String>) -> CatalogError {
+        CatalogError::MainHasWork { project: project.into(), reason: reason.into() }
     }
 }
 

@@ -21,8 +21,10 @@ impl FeatureLevel {
     /// Endpoints have sizes and settings of their own, a branch has several replicas, and a
     /// schema-only branch can keep rows.
     pub const SIZES: FeatureLevel = FeatureLevel(5);
+    /// An imported project can get a new copy of its source, and a masked copy.
+    pub const REFRESH: FeatureLevel = FeatureLevel(6);
     /// The level of this program.
-    pub const OWN: FeatureLevel = FeatureLevel::SIZES;
+    pub const OWN: FeatureLevel = FeatureLevel::REFRESH;
 
     /// The level of a node that has last started with `version`.
     pub(crate) fn of(version: &str, recorded: Option<&RecordedLevel>) -> FeatureLevel {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use types::{Lsn, PgTimelineId};
+use types::{Lsn, PgTimelineId, TimelineId};
 use wire::safekeeper::Ancestor;
 
 /// The format of a catalog that has had an imported project. Earlier versions would start a primary
@@ -31,7 +31,7 @@ pub struct Import {
     /// The random number of the last command that has begun to restore that dump.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restorer: Option<u32>,
-    /// The source's Postgres timeline when the import began.
+    /// The source's Postgres timeline when the import began; after a refresh, the highest so far.
     pub timeline: PgTimelineId,
     /// The timelines before that one.
     pub history: Vec<Ancestor>,
@@ -47,6 +47,22 @@ pub struct Import {
     /// other values, a user has set those.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub source_settings: BTreeMap<String, String>,
+    /// When the source had this data; absent for a base backup of a server, which has it at its
+    /// end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_time: Option<Timestamp>,
+    /// Where the WAL that has restored a dump, or a refresh's copy, ends in `main`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end: Option<(TimelineId, Lsn)>,
+}
+
+/// What the branches that descend from an import need to know of it, also after a refresh.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerImport {
+    /// See [`Import::history`].
+    pub history: Vec<Ancestor>,
+    /// See [`Import::consistent`].
+    pub consistent: Option<Consistent>,
 }
 
 impl Import {
@@ -63,6 +79,8 @@ impl Import {
             damaged_pages: Vec::new(),
             branches_connect_out: false,
             source_settings: BTreeMap::new(),
+            data_time: None,
+            end: None,
         }
     }
 }

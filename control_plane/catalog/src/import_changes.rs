@@ -46,9 +46,11 @@ impl Catalog {
         Ok(())
     }
 
-    /// Fails while a project has only a part of its dump.
+    /// Fails while a project has only a part of its dump, and for the temporary one of a refresh.
     pub fn check_restored(&self, project: &str) -> Result<(), CatalogError> {
-        if self.import_of(project).is_some_and(|own| own.is_dump && own.consistent.is_none()) {
+        if self.import_of(project).is_some_and(|own| own.is_dump && own.consistent.is_none())
+            || self.projects.get(project).is_some_and(|own| own.copy_for.is_some())
+        {
             return Err(CatalogError::Importing(project.into()));
         }
         Ok(())
@@ -56,8 +58,7 @@ impl Catalog {
 
     /// The Postgres timelines that a branch's has come from, oldest first.
     pub fn pg_history(&self, branch: &Branch) -> Vec<Ancestor> {
-        let before =
-            self.import_of(branch.project()).into_iter().flat_map(|own| own.history.clone());
+        let before = self.import_at_root(branch).into_iter().flat_map(|own| own.history);
         let mut history = Vec::from_iter(before.chain(self.branches.history(branch)));
         // After a recovery of the quorum, a followed timeline goes on under the same number.
         history.reverse();
@@ -125,19 +126,23 @@ impl Catalog {
         })
     }
 
-    /// Records that the dump of a project is restored, as `database`. It can be repeated. The
-    /// command of an earlier version names no `restorer`.
+    /// Records that the dump of a project is restored, as `database`, with WAL up to `end`. It can
+    /// be repeated. The command of an earlier version names no `restorer`.
     pub fn end_dump(
         &mut self,
         project: &str,
         restorer: Option<u32>,
         database: &str,
+        end: Option<(TimelineId, Lsn)>,
         now: Timestamp,
     ) -> Result<(), CatalogError> {
         let import = self.live_project(project)?.import.clone();
         let import = import.filter(|import| import.is_dump && import.restorer == restorer);
         let mut import = import.ok_or_else(|| CatalogError::ImportTakenOver(project.into()))?;
-        import.consistent.get_or_insert(Consistent { lsn: Lsn::INVALID, time: now });
+        if import.consistent.is_none() {
+            import.consistent = Some(Consistent { lsn: Lsn::INVALID, time: now });
+            import.end = end;
+        }
         self.change_project(project, |project| {
             (project.import, project.database) = (Some(import), Some(database.into()));
         })
@@ -284,7 +289,7 @@ mod tests {
         catalog.change_project("prod", |project| project.import = Some(import)).unwrap();
         let can_end = |catalog: &Catalog| {
             [None, Some(1), Some(2)]
-                .map(|own| catalog.clone().end_dump("prod", own, "a", NOW).is_ok())
+                .map(|own| catalog.clone().end_dump("prod", own, "a", None, NOW).is_ok())
         };
         assert_eq!(can_end(&catalog), [true, false, false]);
 
@@ -292,7 +297,7 @@ mod tests {
         catalog.begin_dump("prod", Some(1), 2).unwrap();
         assert!(catalog.begin_dump("prod", None, 1).is_err());
         assert_eq!(can_end(&catalog), [false, false, true]);
-        catalog.end_dump("prod", Some(2), "a", NOW).unwrap();
+        catalog.end_dump("prod", Some(2), "a", None, NOW).unwrap();
         assert!(catalog.begin_dump("prod", Some(2), 3).is_err());
         assert_eq!(can_end(&catalog), [false, false, true]);
     }

@@ -8,6 +8,7 @@ pub mod endpoint_options;
 pub mod feature_level;
 pub mod import;
 pub mod operation;
+pub mod refresh;
 
 pub mod clients;
 mod error;
@@ -26,6 +27,7 @@ mod operation_changes;
 pub mod placement;
 mod project_changes;
 pub mod recovery;
+pub mod refresh_changes;
 pub mod roster;
 mod service;
 pub mod settings;

@@ -2,8 +2,8 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use crate::operation::{Event, Operation};
-use crate::{Catalog, CatalogError};
+use crate::operation::{Event, Operation, OperationState};
+use crate::{Catalog, CatalogError, refresh};
 
 /// Each version of the catalog has all operations, so only few stay for long after their end.
 const ENDED_MAX: usize = 8;
@@ -43,10 +43,18 @@ impl Catalog {
 
     /// Passes an event to an operation. Returns whether that has changed anything.
     pub fn step_operation(&mut self, id: &str, event: Event, now: Timestamp) -> bool {
-        self.operations.iter_mut().find(|operation| operation.id == id).is_some_and(|operation| {
-            let before = operation.clone();
-            operation.step(event, now);
-            *operation != before
-        })
+        let Some(index) = self.operations.iter().position(|one| one.id == id) else { return false };
+        let before = self.operations[index].clone();
+        let is_refresh = before.kind == refresh::KIND;
+        if is_refresh && event == Event::Cancelled && self.has_switched(&before) {
+            return false;
+        }
+
+        self.operations[index].step(event, now);
+        let after = self.operations[index].clone();
+        if is_refresh && before.state == OperationState::Running && after.state != before.state {
+            self.note_refresh_stopped(&after, now);
+        }
+        after != before
     }
 }

@@ -16,6 +16,7 @@ use types::{Major, PageserverId};
 use crate::clients::{Clients, is_default};
 use crate::endpoint_options::Size;
 use crate::import::{Import, OWNER};
+use crate::refresh::Refresh;
 
 /// Longest name of a project. With the name of a branch it still fits into a label of a host name.
 const NAME_LEN_MAX: usize = 40;
@@ -196,6 +197,12 @@ pub struct Project {
     /// Present if that data is imported. See [`Origin::has_import_owner`] for its owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<Import>,
+    /// How it gets a new copy of its source; absent after a promotion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refresh: Option<Refresh>,
+    /// Present if it is only there until a refresh gives its data to the project with this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_for: Option<String>,
     /// The system identifier before its first upgrade of Postgres, if it was made by one. The
     /// passwords that Varve generates follow from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -245,6 +252,8 @@ pub struct Projects {
     by_name: OrdMap<Arc<str>, Arc<Project>>,
     /// How many of them each pageserver has.
     counts: OrdMap<PageserverId, usize>,
+    /// See [`Projects::watched`].
+    watched: OrdMap<Arc<str>, Arc<Project>>,
     /// Put or removed since [`Projects::take_changed`].
     changed: BTreeSet<String>,
 }
@@ -255,13 +264,19 @@ impl Projects {
         self.remove(&project.name);
         self.changed.insert(project.name.clone());
         *self.counts.entry(project.pageserver).or_default() += 1;
-        self.by_name.insert(project.name.as_str().into(), Arc::new(project));
+        let project = Arc::new(project);
+        if project.copy_for.is_some() || project.refresh.as_ref().is_some_and(Refresh::is_automatic)
+        {
+            self.watched.insert(project.name.as_str().into(), project.clone());
+        }
+        self.by_name.insert(project.name.as_str().into(), project);
     }
 
     /// Forgets a project, if it is there.
     pub fn remove(&mut self, name: &str) {
         let Some(project) = self.by_name.remove(name) else { return };
         self.changed.insert(name.to_owned());
+        self.watched.remove(name);
         if let Some(others) = self.counts.remove(&project.pageserver).filter(|count| *count > 1) {
             self.counts.insert(project.pageserver, others - 1);
         }
@@ -294,6 +309,11 @@ impl Projects {
     /// All of them.
     pub fn all(&self) -> impl Iterator<Item = &Project> {
         self.by_name.values().map(Arc::as_ref)
+    }
+
+    /// Those that are refreshed without a command, and the temporary projects of refreshes.
+    pub fn watched(&self) -> impl Iterator<Item = &Project> {
+        self.watched.values().map(Arc::as_ref)
     }
 
     /// Those whose names sort at or after `first`.

@@ -10,8 +10,9 @@ use wire::safekeeper::Boundary;
 use crate::CatalogError;
 use crate::branch::Password;
 use crate::branch::{Branch, BranchId, Position, Stage};
-use crate::import::{Import, Source};
+use crate::import::{Import, OWNER, Source};
 use crate::project::{DatabaseSystem, Origin, Project};
+use crate::refresh::{self, Refresh};
 use crate::roster::{NewNode, NodeRole, Roster};
 use crate::{Catalog, MAIN};
 
@@ -90,6 +91,8 @@ pub fn add_project_on(
         system: system(),
         origin,
         import: None,
+        refresh: None,
+        copy_for: None,
         first_system_id: None,
         database: None,
         history_seconds: 3600,
@@ -123,6 +126,42 @@ pub fn add_import(
     add_project(catalog, name, main)?;
     catalog.begin_import(main, &import);
     catalog.change_project(name, |project| project.import = Some(import))
+}
+
+/// As [`add_import`], with all that a refresh needs.
+pub fn add_refreshable(
+    catalog: &mut Catalog,
+    name: &str,
+    main: TimelineId,
+    follows: bool,
+) -> Result<(), CatalogError> {
+    add_import(catalog, name, main, follows)?;
+    catalog.change_project(name, |project| {
+        project.origin.owner = OWNER.into();
+        project.origin.owner_is_superuser = true;
+        project.refresh = Some(Refresh::default());
+    })
+}
+
+/// Adds the temporary project of the refresh `id`, unless it is there.
+pub fn add_copy(
+    catalog: &mut Catalog,
+    id: &str,
+    main: TimelineId,
+    follows: bool,
+    now: Timestamp,
+) -> Result<(), CatalogError> {
+    let target = catalog.live_project(&catalog.running_refresh(id)?.subject)?.clone();
+    let name = refresh::copy_name(id);
+    if catalog.projects.get(&name).is_some() {
+        return Ok(());
+    }
+    add_refreshable(catalog, &name, main, follows)?;
+    let mut copy = catalog.live_project(&name)?.clone();
+    copy.become_copy_for(&target)?;
+    copy.refresh = Some(Refresh { copied_at: now, ..Refresh::default() });
+    catalog.projects.put(copy);
+    Ok(())
 }
 
 /// Adds a draft for a restore, whose timeline id consists of the byte `id`.

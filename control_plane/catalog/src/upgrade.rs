@@ -62,6 +62,9 @@ fn project_after(old: Project, fresh: &Project) -> Project {
         pageserver: fresh.pageserver,
         created_at: fresh.created_at,
         import: fresh.import.clone(),
+        // Its source has the old major.
+        refresh: None,
+        copy_for: None,
         // The files say what they are, and which databases they have.
         system: DatabaseSystem {
             system_id: fresh.system.system_id,
@@ -106,6 +109,7 @@ fn main_after(old: &Branch, fresh: &Branch, project: &Project) -> Branch {
         quorum_term: fresh.quorum_term,
         recovery: None,
         former_ids: Vec::new(),
+        former_import: None,
         branched_at: None,
         restored_at: None,
         has_own_passwords: false,

@@ -30,6 +30,8 @@ pub mod postgres;
 pub mod projects;
 pub mod startup;
 
+pub mod refresh;
+
 mod console;
 pub mod status;
 

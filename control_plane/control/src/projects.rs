@@ -424,6 +424,8 @@ pub(crate) fn plan_project(
         system,
         origin,
         import: None,
+        refresh: None,
+        copy_for: None,
         first_system_id: None,
         database,
         history_seconds: new

@@ -88,6 +88,8 @@ pub enum CatalogChange {
     AbortQuorumChange(Configuration),
     /// See [`Catalog::step_operation`].
     Operation(String, Event, Timestamp),
+    /// See [`Catalog::begin_due_refresh`].
+    BeginRefresh(String, Timestamp, Timestamp),
 }
 
 /// When the compute of a new placement starts.
@@ -138,6 +140,8 @@ pub enum StorageWork {
     Branch(TimelineId, Step),
     /// Deletes a branch whose time is over.
     Expire(BranchId),
+    /// Deletes the temporary project of a refresh that has failed, with its slot on the source.
+    DeleteCopy(String),
     /// Tells the pageserver how much history each timeline needs.
     SetRetention,
     /// Deletes the WAL of a deleted parent whose pages its children have now.
@@ -205,6 +209,9 @@ impl CatalogChange {
             CatalogChange::ConfirmFirstStart(seen, lsn) => catalog.confirm_first_start(seen, *lsn),
             CatalogChange::Operation(id, event, now) => {
                 return Ok(catalog.step_operation(id, event.clone(), *now));
+            }
+            CatalogChange::BeginRefresh(project, due, now) => {
+                return Ok(catalog.begin_due_refresh(project, *due, *now));
             }
             CatalogChange::BeginQuorumChange(seen, successors) => {
                 let is_same = catalog.quorum == *seen;

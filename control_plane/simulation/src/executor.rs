@@ -217,6 +217,7 @@ impl World {
             }
             StorageWork::Branch(timeline_id, step) => self.take_step(id, *timeline_id, *step),
             StorageWork::Expire(branch_id) => self.expire(id, *branch_id),
+            StorageWork::DeleteCopy(name) => self.delete_copy(id, name),
             StorageWork::SetRetention => {
                 let catalog = catalog?;
                 let seconds = cluster_retention(&self.node(id)?.view);

@@ -709,5 +709,6 @@ impl World {
             .or(waits.map(|obstacle| obstacle.why_not.clone()));
         let Some(catalog) = &self.catalog else { return Some("there is no catalog".into()) };
         left.or_else(|| Some(format!("operation {}", catalog.active_operations().next()?.id)))
+            .or_else(|| crate::refreshes::copy_left(catalog))
     }
 }

@@ -22,7 +22,8 @@ use crate::world::{Disk, Host, OTHER_MAJOR, OTHER_MAJOR_PREFIX, Restore, World, 
 const NODES_MAX: usize = 9;
 /// A restore waits no longer for its endpoints to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);
-const START: Boundary = Boundary { lsn: Lsn(1000), prev_record_lsn: Lsn(992) };
+/// Where the WAL of each project begins.
+pub const START: Boundary = Boundary { lsn: Lsn(1000), prev_record_lsn: Lsn(992) };
 
 #[derive(Clone, Copy, Debug)]
 enum Command {
@@ -42,6 +43,7 @@ enum Command {
     GoOnWithImport,
     Recover,
     Operation,
+    Refresh,
 }
 
 const COMMANDS: [Command; 24] = {
@@ -124,6 +126,9 @@ impl World {
     }
 
     fn choose_command(&mut self) -> Option<Command> {
+        if self.has_refreshes && self.random.random_ratio(1, 6) {
+            return Some(Command::Refresh);
+        }
         let mut command = *COMMANDS.choose(&mut self.random)?;
         if self.memory_bytes.is_some()
             && let Command::Start(kind) | Command::Stop(kind) = &mut command
@@ -165,6 +170,7 @@ impl World {
                 self.change_catalog(id, |catalog| Ok(catalog.recover_project(branch.project())?))
             }
             Command::Operation => self.begin_or_cancel_operation(id),
+            Command::Refresh => self.make_refresh_due(id),
             Command::Import => self.import(id),
             Command::GoOnWithImport => self.go_on_with_import(id, &catalog),
             Command::Create | Command::Start(EndpointKind::Replica(_))
@@ -172,6 +178,7 @@ impl World {
             {
                 None
             }
+            Command::Create if catalog.check_restored(branch.project()).is_err() => None,
             Command::Restore if branch.is_followed => None,
             Command::Create => self.create_branch(id, branch),
             Command::Delete if branch.short_name() == MAIN => None,
@@ -328,7 +335,8 @@ impl World {
         Some(())
     }
 
-    fn release(
+    /// Takes an endpoint from its node.
+    pub fn release(
         &mut self,
         id: NodeId,
         branch: &Branch,

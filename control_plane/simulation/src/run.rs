@@ -20,6 +20,8 @@ use crate::world::{Disk, Ledger, TENANT, World};
 
 /// From this seed on, endpoints have sizes and branches have several replicas.
 pub const FIRST_SEED_WITH_SIZES: u64 = 1 << 32;
+/// From this seed on, an imported project is refreshed too.
+pub const FIRST_SEED_WITH_REFRESHES: u64 = 1 << 33;
 /// In one step, each node gets one heartbeat from each other, and acts once.
 const STEP: Duration = Duration::from_millis(250);
 /// The step after one in which nothing happened.
@@ -105,6 +107,7 @@ impl World {
         let mut world = World {
             capacity,
             memory_bytes: (seed >= FIRST_SEED_WITH_SIZES).then_some(4 << 30),
+            has_refreshes: seed >= FIRST_SEED_WITH_REFRESHES,
             // The search for another flaw takes longer with it.
             has_sleep: flaw.map_or(seed % 4 == 3, |flaw| flaw == Flaw::SleepIsUnseen),
             store_delay: Duration::ZERO,
@@ -154,6 +157,10 @@ impl World {
             for _ in 0..self.random.random_range(1..=4) {
                 self.create_project(NodeId(1));
             }
+        }
+
+        if self.has_refreshes {
+            self.add_refreshed_project(NodeId(1));
         }
 
         self.run_until(8 * STEP, |_| false);

@@ -6,6 +6,7 @@ use catalog::operation::{Event, Failure, Operation, OperationState};
 use rand::Rng as _;
 use types::NodeId;
 
+use crate::refreshes::is_refreshing;
 use crate::rules::Invariant;
 use crate::world::World;
 
@@ -42,6 +43,11 @@ impl World {
         // A worker goes by what it was last told, even if another has taken over since.
         let (known, event) = match node.worker.clone().filter(|(known, _)| known.id == placed.id) {
             Some((_, since)) if self.now < since + STEP_TIME => return None,
+            Some((known, _)) if is_refreshing(&known) => {
+                let through = node.view.node_for_commands();
+                (self.is_admitted(id, through) && !self.hangs(through)).then_some(())?;
+                (known.clone(), self.refresh_step(through, &known))
+            }
             Some((known, _)) => (known.clone(), self.next_report(&known)),
             None => {
                 let steps = vec![String::new(); STEPS];

@@ -184,6 +184,8 @@ pub struct World {
     pub capacity: Option<usize>,
     /// The memory of each host, in a world whose endpoints have sizes.
     pub memory_bytes: Option<u64>,
+    /// Whether it has a project that is refreshed.
+    pub has_refreshes: bool,
     /// Whether endpoints sleep now and then.
     pub has_sleep: bool,
     /// How long the object store takes for each read.

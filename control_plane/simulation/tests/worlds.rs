@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use simulation::{FIRST_SEED_WITH_SIZES, Flaw, Invariant, simulate};
+use simulation::{FIRST_SEED_WITH_REFRESHES, FIRST_SEED_WITH_SIZES, Flaw, Invariant, simulate};
 
 /// Worlds in an ordinary run.
 const SEEDS: u64 = 2000;
@@ -64,6 +64,17 @@ fn worlds_with_sizes_and_several_replicas_keep_all_invariants() {
     for seed in (FIRST_SEED_WITH_SIZES..).take(SEEDS as usize / 4) {
         assert_eq!(simulate(seed, None).violations, [], "world {seed}");
     }
+}
+
+#[test]
+fn worlds_with_refreshes_keep_all_invariants() {
+    let mut switches = 0;
+    for seed in (FIRST_SEED_WITH_REFRESHES..).take(SEEDS as usize / 4) {
+        let run = simulate(seed, None);
+        assert_eq!(run.violations, [], "world {seed}");
+        switches += run.log.iter().filter(|line| line.contains("has a new copy")).count();
+    }
+    assert!(switches > SEEDS as usize / 16, "only {switches} refreshes have succeeded");
 }
 
 /// Each of these has shown a fault of the planner that an ordinary run is too short to find. They

@@ -65,6 +65,10 @@ pub enum Branch {
         /// Do not run the project's branch script on it.
         #[arg(long)]
         without_script: bool,
+        /// Fail if the data of its parent, the 'main' of an imported project, is older than this,
+        /// such as 36h.
+        #[arg(long, value_name = "DURATION", value_parser = duration::seconds, conflicts_with = "at")]
+        max_age: Option<u64>,
         #[command(flatten)]
         settings: Settings,
     },
@@ -121,6 +125,10 @@ pub enum Branch {
         /// for good.
         #[arg(long, value_name = "OLD")]
         keep_as: Option<String>,
+        /// Fail if the data of its parent, the 'main' of an imported project, is older than this,
+        /// such as 36h.
+        #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+        max_age: Option<u64>,
     },
     /// Give a branch another name; its endpoints restart, and its connection string stays.
     Rename {
@@ -173,6 +181,7 @@ impl Branch {
                 schema_only,
                 keep_rows,
                 without_script,
+                max_age,
                 settings,
             } => {
                 let name = options.branch(&name);
@@ -182,6 +191,7 @@ impl Branch {
                     schema_only,
                     keep_rows,
                     without_script,
+                    max_age_seconds: max_age,
                     ..NewBranch::default()
                 };
                 create(&session, &name, &from, at, new, &settings, options)
@@ -208,8 +218,9 @@ impl Branch {
             Branch::Restore { name, at, keep_as } => {
                 restore(&session, &options.branch(&name), At::read(Some(&at))?, keep_as, options)
             }
-            Branch::Reset { name, keep_as } => {
-                reset(&session, &options.branch(&name), keep_as, options)
+            Branch::Reset { name, keep_as, max_age } => {
+                let how = Reset { keep_as, max_age_seconds: max_age };
+                reset(&session, &options.branch(&name), &how, options)
             }
             Branch::Rename { old, new } => {
                 let done = format!("Branch '{old}' is called '{new}' now.");
@@ -362,12 +373,8 @@ fn restore(
     finish_switch(session, name, switched, &done, options.json)
 }
 
-fn reset(
-    session: &Session,
-    name: &str,
-    keep_as: Option<String>,
-    options: &Options,
-) -> anyhow::Result<()> {
+fn reset(session: &Session, name: &str, how: &Reset, options: &Options) -> anyhow::Result<()> {
+    let keep_as = &how.keep_as;
     if keep_as.is_none() {
         confirm_for(session, name, options, || {
             // The API refuses a branch without a parent.
@@ -385,7 +392,7 @@ fn reset(
 
     let done = format!("Branch '{name}' is as its parent is now.{}", remarks(keep_as.as_deref()));
     let path = format!("{}/reset", path_of(name)?);
-    let switched = session.wait(session.api.post(&path, &Reset { keep_as }))?;
+    let switched = session.wait(session.api.post(&path, how))?;
     finish_switch(session, name, switched, &done, options.json)
 }
 

@@ -39,6 +39,9 @@ pub struct Run {
     /// As it was at this LSN or time.
     #[arg(long, value_name = "LSN|TIME")]
     at: Option<String>,
+    /// Fail if its data, that of an imported project's 'main', is older than this, such as 36h.
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds, conflicts_with = "at")]
+    max_age: Option<u64>,
     /// Empty its tables first.
     #[arg(long)]
     schema_only: bool,
@@ -80,6 +83,7 @@ impl Run {
             new_passwords: true,
             schema_only: self.schema_only,
             keep_rows: self.keep_rows.clone(),
+            max_age_seconds: self.max_age,
             ..NewBranch::default()
         };
 

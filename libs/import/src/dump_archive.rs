@@ -22,6 +22,8 @@ pub struct Listing {
     pub database: String,
     /// The major of the `pg_dump` that has written it.
     pub major: u32,
+    /// When that was, as a date and a time of day.
+    pub created_at: String,
     /// In the order of their restore.
     pub entries: Vec<Entry>,
 }
@@ -99,6 +101,7 @@ impl Listing {
         Listing {
             database: header("dbname: ").into(),
             major: digits.and_then(|digits| digits.parse().ok()).unwrap_or_default(),
+            created_at: header("Archive created at ").chars().take(19).collect(),
             entries: entries.collect(),
         }
     }

@@ -15,6 +15,7 @@ pub mod records;
 pub mod settings;
 mod tar_file;
 mod tls;
+pub mod writes;
 
 mod recovery;
 

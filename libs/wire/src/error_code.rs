@@ -62,6 +62,10 @@ error_codes! {
     ImportUnfinished = "import_unfinished" => "'varve import --project PROJECT' tells more",
     /// The source may have commits that Varve lacks.
     SourceAhead = "source_ahead" => "stop the source cleanly, or give --force",
+    /// A refresh would replace a `main` that is protected, promoted or was written to.
+    MainHasWork = "main_has_work" => "give --keep-as",
+    /// The data is older than the request allows.
+    DataTooOld = "data_too_old" => "'varve refresh' makes a new copy",
     /// That cannot be a domain.
     DomainInvalid = "domain_invalid",
     /// The endpoint was stopped on purpose, so no client starts it.

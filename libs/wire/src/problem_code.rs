@@ -43,7 +43,7 @@ problem_codes! {
             "the message says why; the follower keeps trying";
         SourceLost = "source-lost":
             "the source's WAL does not continue what was imported. Existing branches stay",
-            "name a server that continues that WAL, or import it as a new project";
+            "name a server that continues that WAL, or make a new copy with 'varve refresh'";
         SourceDiffers = "source-differs":
             "a source has changed since its import in a way that Varve cannot take over",
             "[do what the message says](import.md#when-the-source-changes)";
@@ -54,6 +54,9 @@ problem_codes! {
             "a source has failed over behind one address, and its earlier primary may still have \
              Varve's slot. This is listed among the notices for a week",
             "drop the slot there, with the statement in the message";
+        RefreshFailed = "refresh-failed":
+            "a refresh that begins by itself has failed, and the project keeps its previous copy",
+            "the message says why, and when the next attempt is; 'varve refresh' tries at once";
         ImportStopped = "import-stopped":
             "an import of files or of a dump is not complete, and no operation works on it",
             "repeat that command, or delete the project";

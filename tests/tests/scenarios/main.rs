@@ -39,6 +39,7 @@ mod pages;
 mod postgres;
 mod projects;
 mod proxy;
+mod refreshes;
 mod released;
 mod restore;
 mod retention;

@@ -17,6 +17,7 @@ use wire::safekeeper::Boundary;
 
 use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
+use crate::branches::history;
 use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
 use crate::imports::{
     self, ImportInfo, ImportState, NewImport, Restored, Restoring, Storage, progress, script,
@@ -186,10 +187,12 @@ pub async fn end_dump(
     State(state): Shared,
     Json(Restored { database, restorer }): Json<Restored>,
 ) -> Answer<()> {
-    let end = |catalog: &mut Catalog| {
-        Ok(catalog.end_dump(&name, restorer, &database, Timestamp::now())?)
+    let main = imports::find(&*state.catalog.get().await?, &name)?.1.clone();
+    let end = Some((main.timeline_id, history::position_at(&state, &main, None).await?.lsn));
+    let note = |catalog: &mut Catalog| {
+        Ok(catalog.end_dump(&name, restorer, &database, end, Timestamp::now())?)
     };
-    state.catalog.update(end).await.map(Json)
+    state.catalog.update(note).await.map(Json)
 }
 
 /// For the commands that import and export files.

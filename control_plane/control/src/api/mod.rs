@@ -11,6 +11,7 @@ mod operations;
 mod permissions;
 mod postgres;
 mod projects;
+mod refresh;
 mod routes;
 mod safekeepers;
 mod scope;
@@ -83,6 +84,8 @@ type Answer<T> = Result<Json<T>, ApiError>;
         imports::set_branch_script,
         imports::remove_branch_script,
         operations::list_operations,
+        refresh::get_refresh,
+        refresh::schedule_refresh,
         operations::begin_operation,
         operations::get_operation,
         operations::cancel_operation,

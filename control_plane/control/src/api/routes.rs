@@ -9,7 +9,7 @@ use super::permissions::Need;
 use super::scope::PROJECT_PREFIX;
 use super::{
     AppState, activity, branches, cluster, endpoints, history, imports, operations, postgres,
-    projects, safekeepers, service, v2,
+    projects, refresh, safekeepers, service, v2,
 };
 
 struct Route {
@@ -72,6 +72,8 @@ fn of_cluster() -> Vec<Route> {
         get    "/v1/operations/{id}/output"         Cluster Nothing operations::operation_output;
         get    "/v1/operations/{id}/worker"         Token   Nothing operations::get_assignment;
         post   "/v1/operations/{id}/worker"         Token   Nothing operations::record_event;
+        post   "/v1/operations/{id}/copy"           Token   Nothing refresh::begin_copy;
+        post   "/v1/operations/{id}/switch"         Token   Body    refresh::switch_to_copy;
         get    "/v1/machine/operations/{id}/output" Token   Nothing operations::output_here;
         post   "/v1/timelines/{id}/findings"        Cluster Nothing imports::record_finding;
         put    "/v1/timelines/{id}/follower"        Cluster Nothing imports::note_progress;
@@ -116,6 +118,8 @@ fn of_named_project() -> Vec<Route> {
         get    "/import"        Project Nothing imports::get_import;
         post   "/promote"       Cluster Body    imports::promote;
         post   "/promote/check" Cluster Nothing imports::check_promotion;
+        get    "/refresh"       Project Nothing refresh::get_refresh;
+        put    "/refresh"       Cluster Body    refresh::schedule_refresh;
         post   "/import/begin"  Cluster Body    imports::begin_dump;
         post   "/import/end"    Cluster Body    imports::end_dump;
         get    "/branch-script" Project Nothing imports::get_branch_script;

@@ -66,7 +66,7 @@ pub async fn position_at(
     let end =
         state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
 
-    let consistent = catalog.import_of(branch.project()).and_then(|import| import.consistent);
+    let consistent = catalog.import_at_root(branch).and_then(|import| import.consistent);
     let lsn = match at {
         None => end,
         Some(moment) if consistent.is_some_and(|consistent| is_before(moment, consistent)) => {
@@ -113,7 +113,7 @@ pub async fn extent(
 ) -> Result<History, ApiError> {
     let mut history =
         state.storage.pageserver_of(catalog, branch).history(branch.timeline_id).await?;
-    let consistent = catalog.import_of(branch.project()).and_then(|import| import.consistent);
+    let consistent = catalog.import_at_root(branch).and_then(|import| import.consistent);
     if let Some(end) = consistent.filter(|end| history.oldest_lsn < end.lsn) {
         (history.oldest_lsn, history.oldest_time) = (end.lsn, Some(end.time.to_string()));
     }

@@ -3,6 +3,7 @@
 //! The catalog is written before storage is made, and forgets a branch after its data is gone: so
 //! nothing is left in storage that the catalog does not know.
 
+pub(crate) mod age;
 pub(crate) mod branch_reconciler;
 pub(crate) mod expiry;
 pub(crate) mod fence;
@@ -91,6 +92,10 @@ pub struct NewBranch {
     /// a key for own branches.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub without_script: bool,
+    /// The request fails if the data of its parent, the `main` of an imported project, is older
+    /// than this number of seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age_seconds: Option<u64>,
     /// What no request below `/v1` can give.
     #[serde(skip)]
     pub extras: Extras,
@@ -178,6 +183,10 @@ pub async fn create(
         state.catalog.get().await?.branches.named(&from).filter(|own| own.is_followed)
     {
         warning = followed::catch_up(state, parent, moment).await?.1;
+    }
+    if new.max_age_seconds.is_some() {
+        let parent = state.catalog.get().await?.live_branch(&from)?.clone();
+        age::check(state, &parent, (moment, warning.as_deref()), new.max_age_seconds).await?;
     }
 
     let _changing = state.locks.project(project).await;

@@ -34,7 +34,7 @@ use wire::safekeeper::Boundary;
 
 use crate::branches::followed;
 use crate::branches::history::{self, Moment};
-use crate::branches::{branch_reconciler, fence};
+use crate::branches::{age, branch_reconciler, fence};
 use crate::endpoints::Paused;
 
 /// Where a branch is to go back to.
@@ -57,6 +57,10 @@ pub struct Reset {
     /// are deleted.
     #[serde(default)]
     pub keep_as: Option<String>,
+    /// The request fails if the data of its parent, the `main` of an imported project, is older
+    /// than this number of seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age_seconds: Option<u64>,
 }
 
 /// What a branch is to be called.
@@ -149,6 +153,10 @@ pub async fn reset(
         ApiError::conflict(ErrorCode::BranchHasNoParent, message)
     })?;
 
+    if reset.max_age_seconds.is_some() {
+        let (parent, staleness) = followed::catch_up(state, &parent, None).await?;
+        age::check(state, &parent, (None, staleness.as_deref()), reset.max_age_seconds).await?;
+    }
     replace_timeline(state, &branch, &parent, None, reset.keep_as.as_deref(), passwords).await
 }
 

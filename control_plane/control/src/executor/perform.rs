@@ -8,9 +8,9 @@ use wire::http::ApiError;
 use wire::problems::ProblemCode;
 
 use crate::branches::{branch_reconciler, expiry, fence, garbage, retention_reconciler};
-use crate::endpoints;
 use crate::safekeepers::{copies, handover, membership};
 use crate::startup::{bootstrap, up};
+use crate::{endpoints, refresh};
 
 /// Makes those of `changes` that still fit the newest catalog, in one put.
 pub async fn change_catalog(
@@ -75,6 +75,7 @@ pub async fn work(state: &SharedState, work: StorageWork) -> Result<(), ApiError
             branch_reconciler::attempt_in_background(state, id, step).await
         }
         StorageWork::Expire(id) => expiry::delete(state, id).await,
+        StorageWork::DeleteCopy(name) => refresh::delete_copy(state, &name).await,
         StorageWork::SetRetention => {
             let _changing = state.locks.retention.lock().await;
             retention_reconciler::reconcile_and_report(state).await
@@ -105,13 +106,14 @@ pub fn problem_code(action: &Action) -> ProblemCode {
             | Work::Repair
             | Work::FillGaps,
         ) => ProblemCode::QuorumUnfinished,
+        Action::Catalog(CatalogChange::BeginRefresh(..)) => ProblemCode::RefreshFailed,
         Action::Catalog(_)
         | Action::Roster(_)
         | Action::Storage(Work::Fence(_) | Work::WriteCheckpoint(_)) => ProblemCode::MoveFailed,
         Action::Storage(Work::Branch(_, Step::Complete | Step::Recover)) => {
             ProblemCode::BranchIncomplete
         }
-        Action::Storage(Work::Branch(..)) => ProblemCode::Deletion,
+        Action::Storage(Work::Branch(..) | Work::DeleteCopy(_)) => ProblemCode::Deletion,
         Action::Storage(Work::Expire(_)) => ProblemCode::BranchExpired,
         Action::Storage(Work::SetRetention) => ProblemCode::HistoryPending,
         Action::Storage(Work::DeleteDroppedParent(_) | Work::RemoveTombstones) => {

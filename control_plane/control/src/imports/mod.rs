@@ -9,6 +9,7 @@ pub mod checks;
 pub mod comparison;
 pub mod progress;
 pub mod promotion;
+pub mod recipe;
 mod repetition;
 pub mod script;
 pub mod server_copy;
@@ -55,6 +56,10 @@ pub struct NewImport {
     #[serde(default)]
     #[schema(value_type = Option<u32>)]
     pub dump: Option<Major>,
+    /// When the source had the data of `files` or a `dump`; now if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub data_time: Option<Timestamp>,
     /// The project whose settings, branch script, limits and other rules it gets.
     #[serde(default)]
     pub upgrades: Option<String>,
@@ -227,12 +232,22 @@ pub(crate) fn find<'a>(
 /// Checks a source, and makes its project. The planner starts the follower of a server. An import
 /// of the same files, or of a dump, that has not ended goes on.
 pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, ApiError> {
+    let address = new.server.as_ref().map(address_of).transpose()?;
+    begin_at(state, new, address).await
+}
+
+/// The same, with the `address` of its server.
+pub(crate) async fn begin_at(
+    state: &SharedState,
+    new: NewImport,
+    address: Option<Address>,
+) -> Result<ImportInfo, ApiError> {
     let upgraded = upgraded_branch(&new)?;
     if upgraded.is_some() {
         state.require_level(FeatureLevel::KEPT_ROLES)?;
     }
     let catalog = state.catalog.get().await?;
-    let name = new.name;
+    let name = new.name.clone();
     let plain = NewProject {
         name: name.clone(),
         owner: Some(OWNER.into()),
@@ -243,31 +258,8 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     let timeline_id = TimelineId(rand::random());
     let (_, password) = state.node.generate_password().map_err(internal)?;
 
-    let is_same = |(import, _): (&Import, _)| {
-        let system_id = new.files.as_ref().map(|files| files.system_id);
-        import.source.is_none()
-            && import.consistent.is_none()
-            && if import.is_dump {
-                new.dump.is_some()
-            } else {
-                system_id == Some(catalog.system(&name).system_id)
-            }
-    };
-    if find(&catalog, &name).is_ok_and(is_same) {
-        return describe(state, &catalog, &name);
-    }
-    if let Ok((import @ Import { source: Some(source), .. }, _)) = find(&catalog, &name)
-        && let Some(server) = &new.server
-    {
-        return repetition::repeat(state, &name, (import, source), server).await;
-    }
     if let Ok((import, _)) = find(&catalog, &name) {
-        let state = match import.consistent {
-            Some(_) => "is imported already",
-            None => "has an unfinished import from another source",
-        };
-        let message = format!("'{name}' {state}: choose another name, or delete that project");
-        return Err(ApiError::conflict(ErrorCode::ProjectExists, message));
+        return begin_again(state, &catalog, import, &new).await;
     }
     if let Some(old) = &new.upgrades {
         catalog.check_project(old)?;
@@ -275,7 +267,8 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     // The name first: the other checks take a while.
     Catalog::clone(&catalog).add_project(project.clone(), timeline_id, password.clone())?;
 
-    let warnings = match (new.server, new.files, new.dump) {
+    let options = new.server.as_ref().map(recipe::options_of);
+    let warnings = match (new.server.zip(address), new.files, new.dump) {
         (Some(server), None, None) => {
             plan_for_server(state, &mut project, server, timeline_id).await?
         }
@@ -295,11 +288,18 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
     let add = |catalog: &mut Catalog| {
         state.raise_format(catalog, FORMAT_WITH_IMPORTS)?;
         let pageserver = state.pageserver_for_new_project(catalog);
-        catalog.add_project(
-            Project { pageserver, ..project.clone() },
-            timeline_id,
-            password.clone(),
-        )?;
+        let mut project = Project { pageserver, ..project.clone() };
+        let mut password = password.clone();
+        if new.upgrades.is_none() {
+            recipe::prepare(
+                state,
+                catalog,
+                (&mut project, &mut password),
+                options.as_ref(),
+                new.data_time,
+            )?;
+        }
+        catalog.add_project(project, timeline_id, password)?;
         // Files and dumps are imported by the very operation that has the name.
         if catalog.import_of(&name).is_some_and(|import| import.source.is_some()) {
             catalog.check_no_operation_on(&name)?;
@@ -310,6 +310,35 @@ pub async fn begin(state: &SharedState, new: NewImport) -> Result<ImportInfo, Ap
         describe(state, catalog, &name)
     };
     Ok(ImportInfo { warnings, ..state.catalog.update(add).await? })
+}
+
+/// Answers a request for a project that has an `import` already.
+async fn begin_again(
+    state: &SharedState,
+    catalog: &Catalog,
+    import: &Import,
+    new: &NewImport,
+) -> Result<ImportInfo, ApiError> {
+    let name = &new.name;
+    let system_id = new.files.as_ref().map(|files| files.system_id);
+    let is_same = match import.is_dump {
+        true => new.dump.is_some(),
+        false => system_id == Some(catalog.system(name).system_id),
+    };
+    let reason = match (&import.source, &new.server, import.consistent) {
+        (None, _, None) if is_same => return describe(state, catalog, name),
+        (Some(source), Some(server), _) => {
+            return repetition::repeat(state, name, (import, source), server).await;
+        }
+        (_, _, Some(_)) => {
+            "is imported already: 'varve refresh' makes a new copy. Or choose another name"
+        }
+        (_, _, None) => {
+            "has an unfinished import from another source: choose another name, or delete that \
+             project"
+        }
+    };
+    Err(ApiError::conflict(ErrorCode::ProjectExists, format!("'{name}' {reason}")))
 }
 
 /// The full name of [`NewImport::upgrades_branch`].
@@ -374,10 +403,9 @@ fn plan_for_files(
 async fn plan_for_server(
     state: &SharedState,
     project: &mut Project,
-    server: Server,
+    (server, address): (Server, Address),
     id: TimelineId,
 ) -> Result<Vec<String>, ApiError> {
-    let address = address_of(&server)?;
     let survey = Box::pin(survey::survey(&address)).await.map_err(refused)?;
     let postgres_dir = checks::check_major(state, survey.major).await?;
     let settings = state.cluster.settings.clone();

@@ -88,6 +88,8 @@ pub async fn promote(
     catalog.check_imported(main)?;
     catalog.check_restored(project)?;
     let Some(source) = &import.source else {
+        let end = |catalog: &mut Catalog| Ok(catalog.end_refreshes(project, Timestamp::now())?);
+        state.catalog.update(end).await?;
         drop(changing);
         let warnings = set_connect_out(state, &main.name, ConnectOut { allowed: true }).await?;
         return Ok(Promoted {
@@ -131,7 +133,7 @@ async fn switch(
     let promote = |catalog: &mut Catalog| {
         catalog.promote(&main, end, id, Timestamp::now())?;
         catalog.branches.change(id, |main| main.may_connect_out = true);
-        Ok(())
+        Ok(catalog.end_refreshes(main.project(), Timestamp::now())?)
     };
     state.catalog.update(promote).await?;
     branch_reconciler::complete(state, id).await.map(|()| (end, advice))
@@ -225,9 +227,15 @@ pub async fn leave_sources(state: &SharedState) -> Result<Vec<String>, ApiError>
             let reason = "the cluster was restored on another machine".into();
             operation.step(catalog::operation::Event::Abandoned(reason), Timestamp::now());
         }
-        Ok(catalog.leave_sources(rand::random())?)
+        Ok((catalog.leave_sources(rand::random())?, catalog.end_schedules()))
     };
-    let left = state.catalog.update(leave).await?;
+    let (left, unscheduled) = state.catalog.update(leave).await?;
+    let unscheduled = unscheduled.into_iter().map(|(project, seconds)| {
+        format!(
+            "'{project}' is not refreshed before 'varve refresh --project {project} --every \
+             {seconds}s'"
+        )
+    });
     let advice = |(project, source): &(String, Source)| {
         let start = format!(
             "'{project}' does not follow {} before 'varve endpoint start --project {project}'",
@@ -239,7 +247,7 @@ pub async fn leave_sources(state: &SharedState) -> Result<Vec<String>, ApiError>
         });
         [start].into_iter().chain(slot)
     };
-    Ok(left.iter().flat_map(advice).collect())
+    Ok(left.iter().flat_map(advice).chain(unscheduled).collect())
 }
 
 /// Restarts the endpoints that run. Returns why some do not start.

@@ -13,7 +13,8 @@ use wire::import::Progress;
 use super::progress;
 use crate::projects;
 
-fn id_of(project: &Project) -> String {
+/// The id of the operation that shows the copy for `project`.
+pub fn id_of(project: &Project) -> String {
     format!("import-{}", project.number)
 }
 

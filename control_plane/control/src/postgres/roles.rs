@@ -324,13 +324,25 @@ pub async fn present_passwords(
     if let Err(error) = state.require_level(FeatureLevel::KEPT_ROLES) {
         return Ok(Passwords::Unknown(error.message));
     }
-    let Ok(Ok(roles)) = timeout(PASSWORDS_TIMEOUT, list(state, branch)).await else {
-        return Ok(Passwords::Unknown("it did not answer".into()));
-    };
+    Ok(passwords_if_it_answers(state, branch).await)
+}
 
+/// The same, whatever the new data has.
+pub async fn passwords_if_it_answers(state: &SharedState, branch: &Branch) -> Passwords {
+    match timeout(PASSWORDS_TIMEOUT, passwords(state, branch)).await {
+        Ok(Ok((owner, others))) => Passwords::Known { owner, others },
+        _ => Passwords::Unknown("it did not answer".into()),
+    }
+}
+
+/// The verifier of a branch's owner, and the passwords of its other roles.
+pub async fn passwords(
+    state: &SharedState,
+    branch: &Branch,
+) -> Result<(Option<String>, BTreeMap<String, StoredPassword>), ApiError> {
     let mut owner = None;
     let mut others = BTreeMap::new();
-    for Role { name, is_owner, stored, .. } in roles {
+    for Role { name, is_owner, stored, .. } in list(state, branch).await? {
         let stored = stored.and_then(|stored| {
             Some(StoredPassword { verifier: in_plain_form(stored.verifier)?, ..stored })
         });
@@ -343,7 +355,7 @@ pub async fn present_passwords(
             others.insert(name, stored);
         }
     }
-    Ok(Passwords::Known { owner, others })
+    Ok((owner, others))
 }
 
 /// A verifier as a compute takes it. Any role can store its own, and Postgres accepts odd

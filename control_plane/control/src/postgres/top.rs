@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
+use import::writes::OWN_TRANSACTION;
 use node::shared::blocking;
 use node::shared::state::SharedState;
 use serde::de::DeserializeOwned;
@@ -184,6 +185,11 @@ async fn prepare(
     branch: &Branch,
     kind: EndpointKind,
 ) -> Result<Option<String>, ApiError> {
+    let mut functions = FUNCTIONS.to_owned();
+    if state.catalog.get().await?.import_of(branch.project()).is_some() {
+        // A refresh must not take the functions for somebody's work.
+        functions += &format!("; SELECT pg_logical_emit_message(true, '{OWN_TRANSACTION}', '')");
+    }
     for attempt in 0..REPLAY_ATTEMPTS {
         let answers = tasks::run_on(state, branch, kind, &sql([READINESS.into()])).await?.concat();
         match Vec::from_iter(answers.iter().map(|one| one.as_deref() == Some("t")))[..] {
@@ -206,7 +212,7 @@ async fn prepare(
             ));
         } else if attempt > 0 {
             tokio::time::sleep(REPLAY_INTERVAL).await;
-        } else if let Err(error) = tasks::run(state, branch, &sql([FUNCTIONS.into()])).await {
+        } else if let Err(error) = tasks::run(state, branch, &sql([functions.clone()])).await {
             return Ok(Some(format!("the primary has to prepare the list of statements: {error}")));
         }
     }

@@ -300,6 +300,7 @@ async fn collect_with(
         check_followers(state, catalog, &mut findings, &mut notices);
         check_lags(state, catalog, &timelines, &mut findings);
         check_import_commands(state, catalog, &mut findings);
+        check_refreshes(catalog, &mut findings);
         findings.excuse_recoveries(catalog);
         findings.name_projects(catalog);
     }
@@ -643,6 +644,21 @@ fn check_import_commands(state: &SharedState, catalog: &Catalog, findings: &mut 
             let process = EndpointKind::Primary.process_id(&branch_name::full(&project, MAIN));
             let message = format!("the project '{project}' is not complete: {trouble}");
             findings.add(&process, ProblemCode::ImportStopped, "", message);
+        }
+    }
+}
+
+fn check_refreshes(catalog: &Catalog, findings: &mut Findings) {
+    for project in catalog.projects.watched() {
+        let failure = project.refresh.as_ref().and_then(|refresh| refresh.failure.as_ref());
+        if let Some((failure, next)) = failure.zip(catalog.refresh_due(project)) {
+            let name = &project.name;
+            let process = EndpointKind::Primary.process_id(&branch_name::full(name, MAIN));
+            let message = format!(
+                "the refresh of '{name}' has failed at {:.0}, and is tried again at {next:.0}: {}",
+                failure.at, failure.message
+            );
+            findings.add(&process, ProblemCode::RefreshFailed, "", message);
         }
     }
 }

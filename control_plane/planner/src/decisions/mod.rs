@@ -5,6 +5,7 @@ pub mod moves;
 pub mod operations;
 pub mod placement;
 pub mod quorum;
+pub mod refreshes;
 pub mod retention;
 pub mod steps;
 
@@ -23,5 +24,8 @@ pub fn plan(view: &View, history: &History, storage: &StorageReport, now: Now) -
     quorum::plan(view, history, storage, now, &mut plan);
     branches::plan(view, history, storage, &mut plan);
     operations::plan(view, history, now, &mut plan);
+    if let Some(catalog) = &view.catalog {
+        refreshes::plan(catalog, now.clock, &mut plan);
+    }
     plan
 }

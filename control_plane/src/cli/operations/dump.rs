@@ -71,6 +71,12 @@ pub struct Options {
     pub skip_unsupported: bool,
 }
 
+impl From<Options> for ImportDump {
+    fn from(options: Options) -> ImportDump {
+        ImportDump { source_file: None, options }
+    }
+}
+
 impl Options {
     /// Whether nothing is chosen. Earlier versions know no options.
     pub fn is_usual(&self) -> bool {

@@ -89,7 +89,11 @@ impl ImportDumpFile {
 
         let dump = Some(dump_restore::oldest_major_for(&worker.session, listing.major)?);
         let name = worker.operation.subject.clone();
-        import.begin(worker, &NewImport { name, dump, ..NewImport::default() })
+        // An archive has no time zone.
+        let created = listing.created_at.parse::<jiff::civil::DateTime>();
+        let created = created.and_then(|time| time.to_zoned(jiff::tz::TimeZone::system()));
+        let data_time = created.ok().map(|time| time.timestamp());
+        import.begin(worker, &NewImport { name, dump, data_time, ..NewImport::default() })
     }
 
     fn restore(&self, worker: &Worker, import: &mut OwnImport) -> anyhow::Result<()> {

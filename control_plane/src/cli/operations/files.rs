@@ -127,6 +127,7 @@ impl ImportFiles {
         let new = NewImport {
             name: worker.operation.subject.clone(),
             files: Some(files),
+            data_time: jiff::Timestamp::from_second(control.time).ok(),
             upgrades: upgraded.map(|old| branch_name::project(old.branch).into()),
             upgrades_branch: upgraded.map(|old| branch_name::short(old.branch).into()),
             ..NewImport::default()

@@ -18,6 +18,7 @@ pub mod dump;
 pub mod dump_file;
 pub mod export;
 pub mod files;
+mod refresh;
 
 pub mod upgrade;
 
@@ -61,6 +62,7 @@ fn work(worker: Worker) -> anyhow::Result<()> {
         worker::kind::<dump_file::ImportDumpFile>(),
         worker::kind::<export::ExportBranch>(),
         worker::kind::<files::ImportFiles>(),
+        worker::kind::<control::refresh::Request>(),
         worker::kind::<upgrade::UpgradeBranch>(),
     ])
 }

@@ -3,14 +3,16 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use catalog::branch_name;
 use catalog::operation::OperationState;
+use catalog::{branch_name, refresh};
 use control::imports::Server;
 use control::operations::{NewOperation, OperationInfo};
+use control::refresh::{Copying, NewRecipe};
 use indicatif::BinaryBytes;
 use node::peers::founding;
 use node::processes::{CLUSTER, Processes};
 use node::supervisor::workers::{self, Output};
+use serde::Deserialize as _;
 use tokio::time::{sleep, timeout};
 
 use super::worker::Kind;
@@ -53,19 +55,30 @@ pub fn run<K: Kind>(
     source: Option<Server>,
     until: Until,
 ) -> anyhow::Result<OperationInfo> {
-    let is_apart = session.cluster().is_ok_and(|own| !workers::shares_files_with(&own.dir));
     let new = NewOperation {
         kind: K::NAME.into(),
         subject: subject.into(),
         parameters: serde_json::from_value(serde_json::to_value(kind)?)?,
         source,
         node: session.cluster().ok().map(founding::own_node).transpose()?.map(|(_, name)| name),
-        user: (K::RUNS_AS_CALLER && is_apart).then(workers::own_user),
+        user: user_for::<K>(session),
     };
     let _signals = interrupt::defer();
     let first = session.wait_despite_signal(session.api.post("/v1/operations", &new))?;
     let last = follow(session, first, until)?;
     check_success(&last).map(|()| last)
+}
+
+/// This command's user, if the node could not do the steps of a `K` in its place.
+fn user_for<K: Kind>(session: &Session) -> Option<u32> {
+    let is_apart = session.cluster().is_ok_and(|own| !workers::shares_files_with(&own.dir));
+    (K::RUNS_AS_CALLER && is_apart).then(workers::own_user)
+}
+
+/// An operation as the import of a refresh.
+pub fn recipe_of<K: Kind>(session: &Session, kind: &K) -> anyhow::Result<NewRecipe> {
+    let parameters = serde_json::from_value(serde_json::to_value(kind)?)?;
+    Ok(NewRecipe { kind: K::NAME.into(), parameters, user: user_for::<K>(session) })
 }
 
 /// Fails if an operation has failed or was cancelled.
@@ -171,12 +184,17 @@ impl Watcher<'_> {
 
     /// A node cannot start a worker that needs this user's rights or mounts.
     fn start_own_worker(&self) -> anyhow::Result<()> {
-        let user = workers::own_user();
+        let (id, user) = match Copying::deserialize(&self.info.result) {
+            Ok(import) if self.info.kind == refresh::KIND && self.info.steps_done == 1 => {
+                (import.import_operation, import.import_user)
+            }
+            _ => (self.info.id.clone(), self.info.user),
+        };
         if let Ok(cluster) = self.session.cluster()
-            && self.info.user == Some(user)
+            && user == Some(workers::own_user())
             && !Processes::new(&cluster.dir).is_stopped(CLUSTER)
         {
-            workers::start(&cluster.dir, &self.info.id, founding::own_node(cluster)?.0)?;
+            workers::start(&cluster.dir, &id, founding::own_node(cluster)?.0)?;
         }
         Ok(())
     }

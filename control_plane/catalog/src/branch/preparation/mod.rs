@@ -200,6 +200,12 @@ impl Preparation {
         }
     }
 
+    /// Where the WAL of the first start on `pg_timeline_id` ends, if it has changed the data.
+    pub fn end_lsn(&self, pg_timeline_id: PgTimelineId) -> Option<Lsn> {
+        let own = self.first_start.filter(|start| start.pg_timeline_id == pg_timeline_id);
+        own.map(|start| start.end_lsn)
+    }
+
     /// The part that the management API shows.
     pub fn shown(mut self) -> Preparation {
         self.first_start = None;

@@ -1,0 +1,73 @@
+//! Notes with a new project how it is imported, so that a refresh can do the same again.
+
+use catalog::branch::Password;
+use catalog::project::Project;
+use catalog::refresh::{Recipe, Refresh, SERVER_KIND};
+use catalog::{Catalog, CatalogError};
+use jiff::Timestamp;
+use node::shared::state::SharedState;
+use serde_json::{Value, json};
+
+use super::Server;
+use crate::branches::age;
+
+/// What was chosen for the import of `server`, without its login.
+pub fn options_of(server: &Server) -> Value {
+    let Server { follow, lasting_slot, rate, accept_collations, .. } = server;
+    json!({
+        "follow": follow,
+        "lasting_slot": lasting_slot,
+        "rate": rate,
+        "accept_collations": accept_collations,
+    })
+}
+
+/// Completes a project that is about to be added. A server's import has `options`, and any other is
+/// the operation that has the project's name.
+pub fn prepare(
+    state: &SharedState,
+    catalog: &Catalog,
+    (project, password): (&mut Project, &mut Password),
+    options: Option<&Value>,
+    data_time: Option<Timestamp>,
+) -> Result<(), CatalogError> {
+    if let Some(refresh) = catalog.refresh_with_copy(&project.name) {
+        let target = &catalog.running_refresh(&refresh.id)?.subject;
+        project.become_copy_for(catalog.live_project(target)?)?;
+        if let Some(own) = catalog.main_of(target).and_then(|main| main.password.as_ref()) {
+            password.clone_from(own);
+        }
+    }
+
+    let Some(import) = &mut project.import else { return Ok(()) };
+    let operation = catalog.active_operations().find(|one| one.subject == project.name).cloned();
+    let recipe = match import.source.as_ref().zip(options) {
+        Some((source, options)) => Some(Recipe {
+            kind: SERVER_KIND.into(),
+            parameters: options.clone(),
+            encrypted_source: Some(source.encrypted_address.clone()),
+            ..Recipe::default()
+        }),
+        None => operation.map(|operation| Recipe {
+            kind: operation.kind,
+            parameters: operation.parameters,
+            encrypted_source: operation.encrypted_source,
+            is_remote: operation.is_remote,
+            node_id: if operation.has_local_files { operation.node_id } else { None },
+            user: operation.user,
+        }),
+    };
+
+    if import.source.is_none() {
+        let original = recipe.as_ref().and_then(Recipe::masked_project);
+        let of_original = original.and_then(|name| age::data_time(state, catalog, name));
+        import.data_time = Some(of_original.or(data_time).unwrap_or(project.created_at));
+    }
+    project.refresh = recipe.map(|recipe| Refresh {
+        recipe,
+        copied_at: project.created_at,
+        first_settings: project.system.settings.clone(),
+        ..Refresh::default()
+    });
+    Ok(())
+}

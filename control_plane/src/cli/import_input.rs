@@ -1,0 +1,156 @@
+//! What `varve import` and `varve refresh` are told to copy.
+
+use anyhow::ensure;
+use catalog::refresh::SERVER_KIND;
+use clap::Args;
+use control::imports::{Server, recipe};
+use control::refresh::NewRecipe;
+use import::dump_selection::Selection;
+
+use crate::cli::operations::dump::{self, ImportDump};
+use crate::cli::operations::dump_file::{self, ImportDumpFile};
+use crate::cli::operations::files::ImportFiles;
+use crate::cli::operations::watch::recipe_of;
+use crate::cli::{Session, size, source_server};
+
+const ONLY_DUMPS: &str = "--jobs and --skip-unsupported need --dump, or a dump's file";
+
+/// What is imported, and how.
+#[derive(Args)]
+pub struct Input {
+    /// A running server as postgresql://ROLE@HOST/DATABASE, with its password in PGPASSWORD; a data
+    /// directory that is not in use; the base.tar of pg_basebackup, which may be compressed; or an
+    /// archive of pg_dump [default: wait for the import that the project has, and show where it is]
+    #[arg(value_name = "URL|DIR|FILE")]
+    source: Option<String>,
+    /// Go on following the server, as a standby does, until 'varve promote'.
+    #[arg(long, requires = "source")]
+    follow: bool,
+    /// Copy the URL's database and all roles with pg_dump, for a service that gives no base backup.
+    #[arg(long, requires = "source", conflicts_with_all = ["follow", "max_rate"])]
+    dump: bool,
+    /// Keep a slot on the server while Varve is away, even if that may fill the server's disk.
+    #[arg(long, requires = "follow")]
+    lasting_slot: bool,
+    /// The most that the server sends in a second, such as 100MB.
+    #[arg(long, value_name = "SIZE", value_parser = size::bytes, requires = "source")]
+    max_rate: Option<u64>,
+    /// Import it even if this host sorts text in another way. Its indexes then need REINDEX.
+    #[arg(long, requires = "source")]
+    accept_collations: bool,
+    #[command(flatten)]
+    of_dump: DumpOptions,
+}
+
+/// Options of the import of a dump.
+#[derive(Args)]
+#[command(next_help_heading = "Options for a dump")]
+struct DumpOptions {
+    /// Also copy these databases.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    database: Vec<String>,
+    /// Copy all databases to which the role may connect.
+    #[arg(long, requires = "dump", conflicts_with = "database")]
+    all_databases: bool,
+    /// Copy only these schemas.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    schema: Vec<String>,
+    /// Leave these schemas out.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    exclude_schema: Vec<String>,
+    /// Copy only these tables and views, each named as TABLE or SCHEMA.TABLE.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    table: Vec<String>,
+    /// Leave these tables and views out.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    exclude_table: Vec<String>,
+    /// Leave these tables empty.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "dump")]
+    exclude_table_data: Vec<String>,
+    /// How many tables and indexes are worked on at once [default: the host's cores, from 2 to 4]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    jobs: Option<u16>,
+    /// Leave out the objects that cannot be made here, such as a provider's own extensions.
+    #[arg(long)]
+    skip_unsupported: bool,
+}
+
+impl From<DumpOptions> for dump::Options {
+    fn from(given: DumpOptions) -> dump::Options {
+        dump::Options {
+            databases: given.database,
+            all_databases: given.all_databases,
+            selection: Selection {
+                schemas: given.schema,
+                exclude_schemas: given.exclude_schema,
+                tables: given.table,
+                exclude_tables: given.exclude_table,
+                exclude_rows: given.exclude_table_data,
+            },
+            jobs: given.jobs,
+            skip_unsupported: given.skip_unsupported,
+        }
+    }
+}
+
+/// The kinds of import.
+pub enum Method {
+    /// A base backup of a running server.
+    Backup(Server),
+    /// A dump of a running server.
+    Dump(Server, dump::Options),
+    /// An archive of `pg_dump`.
+    DumpFile(ImportDumpFile),
+    /// A data directory or a base backup.
+    Files(ImportFiles),
+}
+
+impl Input {
+    /// `None` if no source was named.
+    pub fn method(self) -> anyhow::Result<Option<Method>> {
+        let Input { follow, lasting_slot, max_rate: rate, accept_collations, .. } = self;
+        let options = dump::Options::from(self.of_dump);
+        let Some(source) = &self.source else {
+            ensure!(options.is_usual(), "--jobs and --skip-unsupported need a source");
+            return Ok(None);
+        };
+
+        if let Some(server) = source_server::read(source)? {
+            let server = Server { follow, lasting_slot, rate, accept_collations, ..server };
+            if self.dump {
+                return Ok(Some(Method::Dump(server, options)));
+            }
+            ensure!(options.is_usual(), ONLY_DUMPS);
+            return Ok(Some(Method::Backup(server)));
+        }
+
+        ensure!(
+            !follow && rate.is_none() && !self.dump,
+            "--follow, --max-rate and --dump need a running server"
+        );
+        let path = std::path::absolute(source)?;
+        if dump_file::format_of(&path)?.is_some() {
+            let dump::Options { jobs, skip_unsupported, .. } = options;
+            return Ok(Some(Method::DumpFile(ImportDumpFile { path, jobs, skip_unsupported })));
+        }
+        ensure!(options.is_usual(), ONLY_DUMPS);
+        Ok(Some(Method::Files(ImportFiles { path, accept_collations })))
+    }
+}
+
+impl Method {
+    /// As the import of a refresh, with the server that it reads.
+    pub fn into_recipe(self, session: &Session) -> anyhow::Result<(NewRecipe, Option<Server>)> {
+        Ok(match self {
+            Method::Backup(server) => {
+                let parameters = serde_json::from_value(recipe::options_of(&server))?;
+                (NewRecipe { kind: SERVER_KIND.into(), parameters, user: None }, Some(server))
+            }
+            Method::Dump(server, options) => {
+                (recipe_of(session, &ImportDump::from(options))?, Some(server))
+            }
+            Method::DumpFile(file) => (recipe_of(session, &file)?, None),
+            Method::Files(files) => (recipe_of(session, &files)?, None),
+        })
+    }
+}

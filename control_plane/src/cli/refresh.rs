@@ -1,0 +1,122 @@
+//! `varve refresh`
+
+use catalog::operation::OperationState;
+use clap::Args;
+use control::imports::Server;
+use control::refresh::{Copying, RefreshInfo, Request, Schedule};
+use serde::Deserialize as _;
+
+use crate::cli::duration::{self, Choice};
+use crate::cli::import::named_project;
+use crate::cli::import_input::Input;
+use crate::cli::operations::watch::{self, Until};
+use crate::cli::{Options, Session, moment, print, print_json, project_path, warn};
+
+/// Options of `varve refresh`.
+#[derive(Args)]
+#[command(mut_arg("source", |source| source.help(
+    "A server or files, as for 'varve import' and with its options [default: as the last time]"
+)))]
+pub struct Refresh {
+    /// Once this refresh has succeeded, repeat it at this interval, such as 1d. 'never' ends the
+    /// schedule, and makes no copy.
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds_or("never"))]
+    every: Option<Choice>,
+    /// Keep what 'main' has now as a branch of this name. Without this, a 'main' that is protected,
+    /// promoted or was written to is refused.
+    #[arg(long, value_name = "OLD")]
+    keep_as: Option<String>,
+    /// Only show how old the copy is, and when the next one is made.
+    #[arg(long, conflicts_with_all = ["every", "keep_as", "no_wait", "source"])]
+    show: bool,
+    /// Return once the copy has begun.
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    input: Input,
+}
+
+impl Refresh {
+    /// Returns once `main` has the new copy.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let project = named_project(options)?;
+        let session = Session::open(options)?;
+        if self.show {
+            return show(&session, project, options);
+        }
+        let recipe = self.input.method()?.map(|method| method.into_recipe(&session));
+        let (import, source) = recipe.transpose()?.unzip();
+        if let Some(Choice(None)) = self.every {
+            anyhow::ensure!(
+                import.is_none() && self.keep_as.is_none(),
+                "--every never makes no copy, so it takes no source and no --keep-as"
+            );
+            let never = Schedule { every_seconds: None };
+            session.wait(session.api.put::<RefreshInfo>(&path_of(project)?, &never))?;
+            return show(&session, project, options);
+        }
+
+        let every_seconds = self.every.and_then(|choice| choice.0);
+        let request = Request { keep_as: self.keep_as, every_seconds, import };
+        run(&session, project, (&request, source.flatten()), Until::of(self.no_wait), options)
+    }
+}
+
+/// Refreshes `project`, and prints the outcome.
+pub fn run(
+    session: &Session,
+    project: &str,
+    (request, source): (&Request, Option<Server>),
+    until: Until,
+    options: &Options,
+) -> anyhow::Result<()> {
+    let operation = watch::run(session, project, request, source, until)?;
+    if operation.state != OperationState::Done {
+        return watch::print_detached(&operation, options);
+    }
+    Copying::deserialize(&operation.result)?.warnings.iter().for_each(warn);
+    if !options.json {
+        let kept = request.keep_as.as_ref().map(|name| format!(", and '{name}' has the old one"));
+        print(format_args!(
+            "The branch 'main' has a new copy{}. Other branches take it with 'varve branch reset'.",
+            kept.unwrap_or_default()
+        ))?;
+    }
+    show(session, project, options)
+}
+
+fn path_of(project: &str) -> anyhow::Result<String> {
+    Ok(format!("{}/refresh", project_path(project)?))
+}
+
+fn show(session: &Session, project: &str, options: &Options) -> anyhow::Result<()> {
+    let info: RefreshInfo = session.wait(session.api.get(&path_of(project)?, &[]))?;
+    if options.json {
+        return print_json(&info);
+    }
+
+    if let Some(time) = info.data_time {
+        print(format_args!("'{project}' has the data of {}.", moment::in_words(time)))?;
+    }
+    if let Some(failure) = &info.failure {
+        let time = moment::in_words(failure.at);
+        print(format_args!("The refresh that ended at {time} has failed: {}", failure.message))?;
+    }
+    let every = info
+        .every_seconds
+        .map(|seconds| format!(", and one every {}", duration::in_words(seconds)));
+    print(match (&info.operation, info.next_at) {
+        (Some(id), _) => format!("Operation {id} is refreshing it."),
+        (None, Some(time)) => {
+            format!(
+                "The next refresh begins at {}{}.",
+                moment::in_words(time),
+                every.unwrap_or_default()
+            )
+        }
+        (None, None) if info.kind.as_deref() == Some(catalog::refresh::MASK_KIND) => {
+            "It is refreshed after each refresh of the project that it masks.".into()
+        }
+        (None, None) => "No refresh is scheduled.".into(),
+    })
+}

@@ -1,0 +1,171 @@
+//! Tells from WAL whether a client has written to a copy. No IO.
+//!
+//! A write is a committed change of rows in any table, the system catalogs included. What Postgres
+//! does by itself is none: vacuum, hint bits and statistics. Neither is the update of a role, since
+//! a refresh keeps passwords, nor a transaction that Varve marks as its own.
+
+use std::collections::HashSet;
+
+use pgformat::records::{INIT_PAGE, XACT_HAS_INFO, XACT_MASK, heap, heap2, rmgr, xact};
+use pgformat::wal::{LogicalMessage, Record, StreamDecoder, WalError};
+use pgformat::{Cursor, Short};
+use types::{FileTag, Lsn, Major, Oid, Xid};
+
+/// The files of `pg_statistic` and `pg_statistic_ext_data`, and of their TOAST tables. After a
+/// `VACUUM FULL` they have other numbers, and `ANALYZE` then counts as a write.
+const STATISTICS: [Oid; 4] = [2619, 2840, 3429, 3430];
+/// The file of `pg_authid`.
+const ROLES: Oid = 1260;
+/// Flags of a commit or abort record.
+const HAS_DATABASE: u32 = 1 << 0;
+const HAS_SUBXACTS: u32 = 1 << 1;
+
+/// The prefix of a logical message. Varve ends a transaction with it whose changes nobody would
+/// miss.
+pub const OWN_TRANSACTION: &str = "varve_own_transaction";
+
+/// Reads one timeline's WAL from a record boundary on.
+pub struct Writes {
+    major: Major,
+    decoder: StreamDecoder,
+    /// Transactions that have changed rows, and have not ended.
+    open: HashSet<Xid>,
+}
+
+impl Writes {
+    /// For the WAL from `start` on.
+    pub fn new(start: Lsn, major: Major, segment_size: u32) -> Writes {
+        let decoder = StreamDecoder::new(start, segment_size).of(major);
+        Writes { major, decoder, open: HashSet::new() }
+    }
+
+    /// Takes the next bytes. Returns the position of the first commit of a write in them.
+    pub fn feed(&mut self, at: Lsn, wal: &[u8]) -> Result<Option<Lsn>, WalError> {
+        self.decoder.feed(at, wal)?;
+        while let Some(raw) = self.decoder.next()? {
+            let is_of_interest = matches!(
+                raw.kind().0,
+                rmgr::HEAP | rmgr::HEAP2 | rmgr::XACT | rmgr::LOGICAL_MESSAGE
+            );
+            if is_of_interest && self.commits_write(&Record::decode(raw.bytes, self.major)?) {
+                return Ok(Some(raw.start));
+            }
+        }
+        Ok(None)
+    }
+
+    fn commits_write(&mut self, record: &Record) -> bool {
+        if record.rmid == rmgr::LOGICAL_MESSAGE {
+            if LogicalMessage::decode(&record.main).is_ok_and(|own| own.prefix == OWN_TRANSACTION) {
+                self.open.remove(&record.xid);
+            }
+            return false;
+        }
+        if record.rmid != rmgr::XACT {
+            let file = record.block(0).map(|block| block.file);
+            if changes_rows((record.rmid, record.kind() & !INIT_PAGE), file) {
+                self.open.insert(record.xid);
+            }
+            return false;
+        }
+
+        let kind = record.info & XACT_MASK;
+        if kind != xact::COMMIT && kind != xact::ABORT {
+            // Nobody can tell what a prepared transaction is for.
+            return kind == xact::PREPARE;
+        }
+        let Ok(subxacts) = subxacts(record) else { return true };
+        let ended = subxacts.into_iter().chain([record.xid]);
+        ended.filter(|xid| self.open.remove(xid)).count() > 0 && kind == xact::COMMIT
+    }
+}
+
+fn changes_rows(kind: (u8, u8), file: Option<FileTag>) -> bool {
+    let is_roles = |file: FileTag| file.spc == FileTag::GLOBAL_TABLESPACE && file.rel == ROLES;
+    match kind {
+        _ if file.is_some_and(|file| STATISTICS.contains(&file.rel)) => false,
+        (rmgr::HEAP, heap::UPDATE | heap::HOT_UPDATE) => !file.is_some_and(is_roles),
+        (rmgr::HEAP, heap::INSERT | heap::DELETE) | (rmgr::HEAP2, heap2::MULTI_INSERT) => true,
+        _ => false,
+    }
+}
+
+/// The subtransactions that end with a commit or abort record: `time i64 | flags u32 | database |
+/// count u32 | ids`, where the flags say which parts are there.
+fn subxacts(record: &Record) -> Result<Vec<Xid>, Short> {
+    let mut fields = Cursor::new(&record.main);
+    fields.i64()?;
+    let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
+    if flags & HAS_DATABASE != 0 {
+        fields.take(8)?;
+    }
+    let count = if flags & HAS_SUBXACTS != 0 { fields.u32()? } else { 0 };
+    (0..count).map(|_| fields.u32()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use pgformat::wal::BlockRef;
+    use types::Fork;
+
+    use super::*;
+
+    fn record(xid: Xid, (rmid, info): (u8, u8), main: Vec<u8>) -> Record {
+        let main = main.into();
+        let major = Major::V17;
+        let prev = Lsn(0);
+        Record {
+            major,
+            xid,
+            info,
+            rmid,
+            prev,
+            main,
+            blocks: vec![],
+            origin: None,
+            toplevel_xid: None,
+        }
+    }
+
+    fn row(xid: Xid, info: u8, spc: Oid, rel: Oid) -> Record {
+        let file = FileTag { spc, db: 5, rel, fork: Fork::Main };
+        let block =
+            BlockRef { id: 0, file, block: 0, will_init: false, data: Bytes::new(), image: None };
+        Record { blocks: vec![block], ..record(xid, (rmgr::HEAP, info), vec![]) }
+    }
+
+    fn end(xid: Xid, kind: u8, subxacts: &[Xid]) -> Record {
+        let head = [0, 0, HAS_DATABASE | HAS_SUBXACTS, 5, 1663, subxacts.len() as u32];
+        let main = head.iter().chain(subxacts).flat_map(|word| word.to_le_bytes());
+        record(xid, (rmgr::XACT, kind | XACT_HAS_INFO), main.collect())
+    }
+
+    fn is_written(records: &[Record]) -> bool {
+        let mut writes = Writes::new(Lsn(1 << 24), Major::V17, 1 << 24);
+        records.iter().any(|record| writes.commits_write(record))
+    }
+
+    #[test]
+    fn only_committed_changes_of_rows_are_writes() {
+        let insert = |xid| row(xid, heap::INSERT | INIT_PAGE, 1663, 16400);
+        let commit = end(7, xact::COMMIT, &[]);
+        assert!(is_written(&[insert(7), commit.clone()]));
+        assert!(is_written(&[insert(8), end(7, xact::COMMIT, &[8])]));
+        assert!(is_written(&[insert(7), record(7, (rmgr::XACT, xact::PREPARE), vec![])]));
+        assert!(is_written(&[row(7, heap::INSERT, 1664, ROLES), commit.clone()]));
+        assert!(is_written(&[record(7, (rmgr::XACT, xact::COMMIT), vec![1])]), "it is damaged");
+
+        assert!(!is_written(&[insert(7), end(7, xact::ABORT, &[])]));
+        assert!(!is_written(&[insert(8), end(8, xact::ABORT, &[]), commit.clone()]));
+        assert!(!is_written(&[insert(9), commit.clone()]));
+        for harmless in [
+            row(7, heap::UPDATE, 1663, 2619),
+            row(7, heap::HOT_UPDATE, 1664, ROLES),
+            row(7, heap::INPLACE, 1663, 1259),
+            row(7, heap::LOCK, 1663, 16400),
+        ] {
+            assert!(!is_written(&[harmless, commit.clone()]));
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! An imported project gets new copies of its source.
+
+use harness::source::Source;
+use harness::{Cluster, eventually, query};
+use serde_json::Value;
+
+const ROWS: &str = "SELECT count(*) FROM t";
+const ADD_ROW: &str = "INSERT INTO t SELECT max(a) + 1 FROM t";
+const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots";
+
+fn refresh(cluster: &Cluster, arguments: &[&str]) -> Value {
+    cluster.json(&[&["refresh", "--project", "prod"], arguments].concat())
+}
+
+fn refusal(cluster: &Cluster, arguments: &[&str]) -> String {
+    cluster.refused(&[&["refresh", "--project", "prod"], arguments].concat()).1
+}
+
+fn await_no_copy(cluster: &Cluster) {
+    eventually("the temporary project is gone", || {
+        !cluster.varve(&["project", "list"]).contains("refresh-")
+    });
+}
+
+/// Each worker ends right after it has done a step for the first time.
+#[test]
+fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
+    let source = Source::new("");
+    let crashes = vec![("VARVE_TEST_REPEAT_STEPS".into(), "1".into())];
+    let cluster = Cluster::start_with(&[], crashes);
+    cluster.varve(&["import", &source.admin(), "--project", "prod", "--dump"]);
+    cluster.varve(&["branch", "create", "prod:dev"]);
+    let owner = cluster.url("prod:main");
+    let mover = format!("{owner}&user=mover&password=own");
+    // None of this is work.
+    query(&owner, "ALTER ROLE mover PASSWORD 'own'");
+    query(&owner, "BEGIN; DELETE FROM t; ROLLBACK");
+    query(&owner, "VACUUM ANALYZE");
+    cluster.varve(&["top", "prod:main"]);
+
+    source.sql(ADD_ROW);
+    assert_eq!(refresh(&cluster, &[])["kind"], "import-dump");
+    assert_eq!(query(&owner, ROWS), "2");
+    assert_eq!(query(&mover, "SELECT current_user"), "mover");
+    assert_eq!(cluster.sql("prod:dev", ROWS), "1");
+    let old_data = cluster.refused(&["branch", "create", "prod:ci", "--max-age", "1s"]).1;
+    assert!(old_data.contains("it is a copy from"), "{old_data}");
+    cluster.varve(&["branch", "reset", "prod:dev", "--yes", "--max-age", "1h"]);
+    assert_eq!(cluster.sql("prod:dev", ROWS), "2");
+
+    query(&owner, "CREATE VIEW work AS SELECT 1");
+    assert!(refusal(&cluster, &[]).contains("was written to at"));
+    refresh(&cluster, &["--keep-as", "mine", "--every", "1d"]);
+    assert_eq!(cluster.sql("prod:mine", "TABLE work"), "1");
+    assert_eq!(query(&mover, "SELECT to_regclass('work') IS NULL"), "t");
+
+    cluster.varve(&["promote", "--project", "prod"]);
+    assert_eq!(refresh(&cluster, &["--show"])["next_at"], Value::Null);
+    assert!(refusal(&cluster, &[&source.admin(), "--dump"]).contains("was promoted"));
+    await_no_copy(&cluster);
+}
+
+#[test]
+fn a_refresh_mends_a_follower_that_has_lost_its_place() {
+    let source = Source::new("wal_keep_size = 256MB");
+    let cluster = source.follow();
+    cluster.varve(&["branch", "create", "prod:dev"]);
+    cluster.varve(&["endpoint", "stop", "prod:main"]);
+    source.await_answer(SLOTS, "0");
+    source.stop("fast");
+    source.configure("wal_level = minimal\nmax_wal_senders = 0");
+    source.start();
+    source.sql(ADD_ROW);
+    source.stop("fast");
+    source.configure("wal_level = replica\nmax_wal_senders = 9\nmax_slot_wal_keep_size = 1GB");
+    source.start();
+    cluster.varve(&["endpoint", "start", "prod:main"]);
+    cluster.await_problem("minimal");
+    eventually("its data counts as old", || {
+        let output = cluster.output(&["run", "--project", "prod", "--max-age", "1s", "--", "true"]);
+        String::from_utf8_lossy(&output.stderr).contains("may be older than 1s")
+    });
+
+    let other = Source::new("");
+    assert!(refusal(&cluster, &[&other.url(), "--follow"]).contains("another database system"));
+    refresh(&cluster, &["--keep-as", "old"]);
+    source.sql(ADD_ROW);
+    cluster.varve(&["branch", "create", "prod:new", "--max-age", "1s"]);
+    for (branch, rows) in [("prod:new", "3"), ("prod:dev", "1"), ("prod:old", "1")] {
+        assert_eq!(cluster.sql(branch, ROWS), rows, "{branch}");
+    }
+    refresh(&cluster, &[]);
+    source.await_answer(SLOTS, "1");
+    eventually("all is well", || cluster.json(&["status"])["problems"] == Value::Array(vec![]));
+}
+
+#[test]
+fn a_schedule_outlasts_failures_and_old_copies_leave_the_store() {
+    let source = Source::new("");
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["import", &source.url(), "--project", "prod"]);
+    let owner = cluster.url("prod:main");
+    let first = cluster.timeline_of("prod:main");
+    refresh(&cluster, &["--every", "4s"]);
+
+    // Clients see the old copy or the new one, wherever the control plane dies.
+    for round in 2..5 {
+        source.sql(ADD_ROW);
+        eventually("a refresh runs", || refresh(&cluster, &["--show"])["operation"].is_string());
+        std::thread::sleep(std::time::Duration::from_millis(rand::random_range(0..3000)));
+        cluster.crash("control-plane");
+        eventually("the new copy has come", || {
+            let output = cluster.output(&["psql", "prod:main", "--", "-XAtc", ROWS]);
+            let rows = String::from_utf8_lossy(&output.stdout).trim().parse().unwrap_or(round - 1);
+            assert!((round - 1..=round).contains(&rows), "{rows} rows in round {round}");
+            rows == round
+        });
+    }
+
+    source.stop("fast");
+    cluster.await_problem("cannot connect to the source");
+    assert_eq!(query(&owner, ROWS), "4");
+    refresh(&cluster, &["--every", "never"]);
+    await_no_copy(&cluster);
+    eventually("only the last copy is stored", || {
+        let space = cluster.json(&["branch", "space", "--project", "prod"]);
+        space.as_array().unwrap().len() <= 3 && !space.to_string().contains(&first)
+    });
+}
