@@ -20,7 +20,7 @@ use serde::Serialize;
 use types::DiskSpace;
 use wire::problems::ProblemCode;
 
-use crate::cli::status::as_typed;
+use crate::cli::as_typed;
 use crate::cli::{DEFAULT_DIR, Options, Session, archive, block_on, print, print_json};
 
 /// Problems that are only notes, since the cluster does what it was told to.

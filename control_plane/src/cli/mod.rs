@@ -317,6 +317,11 @@ pub fn print(line: impl Display) -> anyhow::Result<()> {
     Ok(output.flush()?)
 }
 
+/// The name of a process with the colon that its file name cannot have. Commands take both forms.
+fn as_typed(process: &str) -> String {
+    process.replace("%3A", ":")
+}
+
 /// Prints a line that is not part of a command's output, to standard error.
 pub fn warn(line: impl Display) {
     // If that fails, there is nowhere else to say it.

@@ -14,7 +14,7 @@ use types::{Lsn, NodeId};
 use wire::cache::ProcessCache;
 use wire::http::ErrorCode;
 
-use crate::cli::{Options, Session, import_state, print, print_json, print_table};
+use crate::cli::{Options, Session, as_typed, import_state, print, print_json, print_table};
 
 /// Most lines that each part of the plan takes.
 const PLAN_LINES_MAX: usize = 20;
@@ -139,11 +139,6 @@ fn of_project(session: &Session, options: &Options) -> anyhow::Result<()> {
     problems.iter().try_for_each(|ClusterProblem { process, problem, .. }| {
         print(format_args!("\n! {}: {}", as_typed(process), problem.message))
     })
-}
-
-/// The name of a process with the colon that its file name cannot have. Commands take both forms.
-pub fn as_typed(process: &str) -> String {
-    process.replace("%3A", ":")
 }
 
 fn proxy_row(ProxyStatus { node, pid, listen, api, .. }: &ProxyStatus) -> Vec<String> {

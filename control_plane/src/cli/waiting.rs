@@ -12,7 +12,7 @@ use control::status::findings::ClusterProblem;
 use node::processes::api_client::ApiClient;
 use wire::problems::ProblemCode;
 
-use crate::cli::status::as_typed;
+use crate::cli::as_typed;
 
 /// A healthy cluster does nearly everything faster than this.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
