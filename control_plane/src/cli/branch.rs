@@ -67,7 +67,8 @@ pub enum Branch {
         without_script: bool,
         /// Fail if the data of its parent, the 'main' of an imported project, is older than this,
         /// such as 36h.
-        #[arg(long, value_name = "DURATION", value_parser = duration::seconds, conflicts_with = "at")]
+        #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+        #[arg(conflicts_with = "at")]
         max_age: Option<u64>,
         #[command(flatten)]
         settings: Settings,
