@@ -73,6 +73,9 @@ enum Command {
     Refresh(cli::refresh::Refresh),
     /// End following, so that the 'main' of an imported project can be written.
     Promote(cli::promote::Promote),
+    /// Make a copy of a project without its personal data, by a rule for each column.
+    #[command(subcommand)]
+    Mask(cli::mask::Mask),
     /// Write a branch out as a data directory for stock Postgres.
     Export(cli::operations::export::Export),
     /// Make a new project from a branch, on a later major of Postgres.
@@ -274,6 +277,7 @@ fn main() -> ExitCode {
         Command::Import(import) => import.run(&options),
         Command::Refresh(refresh) => refresh.run(&options),
         Command::Promote(promote) => promote.run(&options),
+        Command::Mask(mask) => mask.run(&options),
         Command::Export(export) => export.run(&options),
         Command::Upgrade(upgrade) => upgrade.run(&options),
         Command::Operation(operation) => operation.run(&options),

@@ -59,19 +59,30 @@ impl Web {
     /// The status and the body of the answer, if all of it arrives. `request` is a method and a
     /// path. A `body` of `null` is not sent.
     pub fn send(&self, request: &str, body: Value) -> reqwest::Result<(u16, Value)> {
+        let request = self.request(request, &body);
+        RUNTIME.block_on(async {
+            let answer = request.send().await?;
+            Ok((answer.status().as_u16(), answer.json().await?))
+        })
+    }
+
+    /// As [`Web::send`], for an answer of any format.
+    pub fn send_for_text(&self, request: &str, body: Value) -> reqwest::Result<(u16, String)> {
+        let request = self.request(request, &body);
+        RUNTIME.block_on(async {
+            let answer = request.send().await?;
+            Ok((answer.status().as_u16(), answer.text().await?))
+        })
+    }
+
+    fn request(&self, request: &str, body: &Value) -> reqwest::RequestBuilder {
         let (method, path) = request.split_once(' ').expect("a method and a path");
         let method = method.parse().expect("a method");
         let mut request = self.client.request(method, format!("{}{path}", self.url));
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }
-        if !body.is_null() {
-            request = request.json(&body);
-        }
-        RUNTIME.block_on(async {
-            let answer = request.send().await?;
-            Ok((answer.status().as_u16(), answer.json().await?))
-        })
+        if body.is_null() { request } else { request.json(body) }
     }
 
     /// What is at `path`, as text.

@@ -8,9 +8,11 @@ use serde_json::Value;
 
 /// Crates without IO, clock or randomness. They may use each other and the libraries below, nothing
 /// else.
-const CORE: &[&str] = &["types", "pgformat", "redo", "consensus", "pagefs", "keyspace", "planner"];
+const CORE: &[&str] =
+    &["types", "pgformat", "redo", "consensus", "pagefs", "keyspace", "planner", "mask"];
 /// Libraries that only compute.
-const PURE_LIBRARIES: &[&str] = &["bytes", "crc32c", "lz4_flex", "serde", "thiserror", "zstd"];
+const PURE_LIBRARIES: &[&str] =
+    &["bytes", "crc32c", "lz4_flex", "serde", "siphasher", "thiserror", "toml", "zstd"];
 /// What the planner may use besides. The catalog's crate also has its stores, but they are async,
 /// and the planner has no runtime. It takes dates from jiff, and `core-clippy.toml` forbids reading
 /// the clock.

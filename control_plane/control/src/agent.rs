@@ -38,7 +38,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::safekeepers::copies;
-use crate::{audit, executor, gateway, monitoring, server, usage};
+use crate::{audit, executor, gateway, masking, monitoring, server, usage};
 
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -187,6 +187,7 @@ async fn start_tasks(
         tasks.spawn(monitoring::run(state.clone(), address.to_string()).boxed());
     }
     tasks.spawn(audit::run(state.clone()).boxed());
+    tasks.spawn(masking::run(state.clone()).boxed());
     tasks.spawn(executor::run(state.clone()).boxed());
     tasks.spawn(copies::keep_filling_gaps_across_cuts(state.clone()).boxed());
     Ok(tasks)

@@ -30,6 +30,7 @@ pub mod postgres;
 pub mod projects;
 pub mod startup;
 
+pub mod masking;
 pub mod refresh;
 
 mod console;

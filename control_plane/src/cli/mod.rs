@@ -28,6 +28,7 @@ mod join;
 pub mod key;
 pub mod logs;
 pub mod man;
+pub mod mask;
 mod moment;
 pub mod node;
 pub mod operations;

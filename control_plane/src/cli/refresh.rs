@@ -89,7 +89,8 @@ fn path_of(project: &str) -> anyhow::Result<String> {
     Ok(format!("{}/refresh", project_path(project)?))
 }
 
-fn show(session: &Session, project: &str, options: &Options) -> anyhow::Result<()> {
+/// Prints how old the copy in `project` is, and when the next one is made.
+pub fn show(session: &Session, project: &str, options: &Options) -> anyhow::Result<()> {
     let info: RefreshInfo = session.wait(session.api.get(&path_of(project)?, &[]))?;
     if options.json {
         return print_json(&info);

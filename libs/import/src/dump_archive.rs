@@ -61,6 +61,12 @@ impl Entry {
         self.after(words).is_some()
     }
 
+    /// Whether it is an object of this kind, or the privileges, comment or label of one.
+    fn is_about(&self, kind: &str) -> bool {
+        let mut starts = ["", "ACL - ", "COMMENT - ", "SECURITY LABEL - "].iter();
+        starts.any(|start| self.is(&format!("{start}{kind}")))
+    }
+
     fn after(&self, words: &str) -> Option<&str> {
         self.description().strip_prefix(words)?.strip_prefix(' ')
     }
@@ -157,13 +163,9 @@ impl Listing {
                 passes.without_place.push(entry.description().trim_end().into());
                 continue;
             }
-            let is_about = |kind: &str| {
-                let mut starts = ["", "ACL - ", "COMMENT - ", "SECURITY LABEL - "].iter();
-                starts.any(|start| entry.is(&format!("{start}{kind}")))
-            };
             let is_late = entry.is("MATERIALIZED VIEW DATA")
-                || (!ownerless.is_empty() && is_about("EVENT TRIGGER"));
-            let pass = if is_about("DATABASE") {
+                || (!ownerless.is_empty() && entry.is_about("EVENT TRIGGER"));
+            let pass = if entry.is_about("DATABASE") {
                 &mut passes.database
             } else if is_late {
                 &mut passes.last
@@ -172,6 +174,15 @@ impl Listing {
             };
             *pass += &format!("{};\n", entry.id);
         }
+        passes
+    }
+
+    /// Divides all entries so that no event trigger sees a materialized view being refreshed.
+    pub fn passes_without_events(&self) -> Passes {
+        let is_event = |entry: &Entry| entry.is_about("EVENT TRIGGER");
+        let (events, entries): (Vec<_>, _) = self.entries.iter().cloned().partition(is_event);
+        let mut passes = Listing { entries, ..Listing::default() }.passes(&[], &BTreeSet::new());
+        passes.last.extend(events.iter().map(|entry| format!("{};\n", entry.id)));
         passes
     }
 }

@@ -27,6 +27,7 @@ mod local_disk;
 mod long_imports;
 mod majors;
 mod manual;
+mod masking;
 mod monitoring;
 mod neon_api;
 mod object_store;

@@ -303,7 +303,7 @@ fn the_recipes_do_what_they_promise() {
     reader.import_from(&source);
     reader.follow(&copies);
     let email = "SELECT email FROM customers";
-    assert_eq!(cluster.sql("prod:dev", email), "customer1@example.com");
+    assert!(cluster.sql("masked:dev", email).ends_with("@example.com"));
     assert_eq!(cluster.sql_at("prod:main", "now", email), "real@example.org");
     assert_eq!(in_production(&source, email), "real@example.org");
 }

@@ -7,6 +7,7 @@ mod cluster;
 mod endpoints;
 mod history;
 mod imports;
+mod masking;
 mod operations;
 mod permissions;
 mod postgres;
@@ -83,6 +84,9 @@ type Answer<T> = Result<Json<T>, ApiError>;
         imports::get_branch_script,
         imports::set_branch_script,
         imports::remove_branch_script,
+        masking::get_masking,
+        masking::get_masking_schema,
+        masking::store_masking_rules,
         operations::list_operations,
         refresh::get_refresh,
         refresh::schedule_refresh,

@@ -8,8 +8,8 @@ use super::access::{Audit, Rule, Rules};
 use super::permissions::Need;
 use super::scope::PROJECT_PREFIX;
 use super::{
-    AppState, activity, branches, cluster, endpoints, history, imports, operations, postgres,
-    projects, refresh, safekeepers, service, v2,
+    AppState, activity, branches, cluster, endpoints, history, imports, masking, operations,
+    postgres, projects, refresh, safekeepers, service, v2,
 };
 
 struct Route {
@@ -74,6 +74,8 @@ fn of_cluster() -> Vec<Route> {
         post   "/v1/operations/{id}/worker"         Token   Nothing operations::record_event;
         post   "/v1/operations/{id}/copy"           Token   Nothing refresh::begin_copy;
         post   "/v1/operations/{id}/switch"         Token   Body    refresh::switch_to_copy;
+        get    "/v1/operations/{id}/masking"        Token   Nothing masking::get_secrets;
+        post   "/v1/operations/{id}/masking"        Token   Nothing masking::set_up;
         get    "/v1/machine/operations/{id}/output" Token   Nothing operations::output_here;
         post   "/v1/timelines/{id}/findings"        Cluster Nothing imports::record_finding;
         put    "/v1/timelines/{id}/follower"        Cluster Nothing imports::note_progress;
@@ -125,6 +127,9 @@ fn of_named_project() -> Vec<Route> {
         get    "/branch-script" Project Nothing imports::get_branch_script;
         put    "/branch-script" Project Request imports::set_branch_script;
         delete "/branch-script" Project Request imports::remove_branch_script;
+        get    "/masking"       Cluster Nothing masking::get_masking;
+        get    "/masking/schema" Cluster Nothing masking::get_masking_schema;
+        post   "/masking/rules" Cluster Request masking::store_masking_rules;
     }
 }
 

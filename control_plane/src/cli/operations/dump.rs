@@ -170,7 +170,7 @@ impl ImportDump {
             warn("copying the roles, without their passwords");
             let address = &self.source(worker)?;
             let dumper = dumper(worker, &bin.join("pg_dumpall"), address)?;
-            target.run(dump_roles(session, dumper, address)?, "")?;
+            target.run(dump_roles(session, dumper, &address.database)?, "")?;
 
             let jobs = dump_restore::jobs(self.options.jobs);
             let restorer = Restorer { target, bin, jobs, progress };
@@ -216,7 +216,7 @@ impl ImportDump {
 
 /// The directory with the programs of `major`. With an old `pg_dump`, a source can have psql run
 /// commands on this host.
-fn programs(worker: &Worker, major: Major) -> anyhow::Result<PathBuf> {
+pub(super) fn programs(worker: &Worker, major: Major) -> anyhow::Result<PathBuf> {
     let bin = postgres_for(&worker.session.cluster()?.settings, major)?.join("bin");
     if worker.operation.is_remote {
         let help = interrupt::output(Command::new(bin.join("pg_dump")).arg("--help"))?;
@@ -356,10 +356,13 @@ fn explain_parallel_dump(error: anyhow::Error) -> anyhow::Error {
 
 /// A script that makes the source's roles. Its errors are not fatal: a role may have a setting that
 /// only its service knows.
-fn dump_roles(session: &Session, mut dumper: Command, address: &Address) -> anyhow::Result<File> {
+pub(super) fn dump_roles(
+    session: &Session,
+    mut dumper: Command,
+    name: &str,
+) -> anyhow::Result<File> {
     // It takes only a name with this sign for a connection string.
-    let name = &address.database;
-    let database = if name.contains('=') { dump_target::dbname(name) } else { name.clone() };
+    let database = if name.contains('=') { dump_target::dbname(name) } else { name.into() };
     let mut dumped = tempfile::tempfile()?;
     let mut bytes = Vec::new();
     dumper.args(ROLES).args(["--database", &database]).stdout(dumped.try_clone()?);

@@ -21,6 +21,7 @@ use wire::import::Progress;
 use super::dump_target::{Target, dbname, identifier};
 use super::worker::Worker;
 use crate::cli::database_role::printable;
+use crate::cli::psql::Route;
 use crate::cli::{Session, interrupt, path_in, warn};
 
 /// Subscriptions would come with the names of production's slots (hazard H-I1).
@@ -62,6 +63,10 @@ pub struct Trial {
 }
 
 impl Trial {
+    fn without_failures(database: &str) -> Trial {
+        Trial { database: database.into(), failures: Vec::new(), relations: BTreeSet::new() }
+    }
+
     /// The roles that the dump names, and that do not exist.
     pub fn missing_roles(&self) -> BTreeSet<String> {
         self.failures.iter().filter_map(Failure::missing_role).map(String::from).collect()
@@ -251,6 +256,25 @@ impl Restorer<'_> {
         self.restore_last(&listing, head.path(), &passes, trial)
     }
 
+    /// Makes `database` with its tables from an archive without rows. Nothing in it reacts to the
+    /// rows that the caller then adds.
+    pub fn restore_before_rows(&self, archive: &Path, database: &str) -> anyhow::Result<()> {
+        let trial = Trial::without_failures(database);
+        let passes = self.make_database(&list(&self.bin, archive)?, archive, &trial)?;
+        let (mut command, _needed) = self.first_pass(&passes, database)?;
+        self.unless_lock_is_lost(run(command.arg("--section=pre-data").arg(archive))).map(drop)
+    }
+
+    /// Restores the rest of that archive, with its event triggers last.
+    pub fn restore_after_rows(&self, archive: &Path, database: &str) -> anyhow::Result<()> {
+        let listing = list(&self.bin, archive)?;
+        let passes = listing.passes_without_events();
+        let (mut command, _needed) = self.first_pass(&passes, database)?;
+        command.arg("--section=post-data").arg(format!("--jobs={}", self.jobs));
+        self.unless_lock_is_lost(run(command.arg(archive)))?;
+        self.restore_last(&listing, archive, &passes, &Trial::without_failures(database))
+    }
+
     /// Replaces the trial's database with an empty one, and returns what is still to be restored.
     fn make_database(
         &self,
@@ -311,7 +335,20 @@ impl Restorer<'_> {
         ))
     }
 
-    /// Gives `run` a `pg_restore` for the entries that have to succeed, and reports its progress.
+    /// A `pg_restore` for the entries that have to succeed, and what it needs while it runs.
+    fn first_pass(
+        &self,
+        passes: &Passes,
+        database: &str,
+    ) -> anyhow::Result<(Command, (Route, NamedTempFile))> {
+        let (mut command, route) = self.target.command(&self.bin, "pg_restore")?;
+        command.args(LEFT_OUT).args(["--exit-on-error", "--dbname", &dbname(database)]);
+        let list = use_list(&mut command, &passes.first)?;
+        self.target.run_text("")?;
+        Ok((command, (route, list)))
+    }
+
+    /// Gives that program to `run`, and reports its progress.
     fn restore_first(
         &self,
         passes: &Passes,
@@ -319,15 +356,12 @@ impl Restorer<'_> {
         bytes: u64,
         run: impl FnOnce(Command) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (mut command, _route) = self.target.command(&self.bin, "pg_restore")?;
-        command.args(LEFT_OUT).args(["--exit-on-error", "--dbname", &dbname(database)]);
-        let _list = use_list(&mut command, &passes.first)?;
+        let (command, _needed) = self.first_pass(passes, database)?;
         let progress = &self.progress;
         let report = |copied_bytes| {
             let total_bytes = if bytes == 0 { 0 } else { bytes.max(copied_bytes) };
             progress.send_replace(Progress { copied_bytes, total_bytes, ..Progress::default() });
         };
-        self.target.run_text("")?;
         self.unless_lock_is_lost(std::thread::scope(|scope| {
             let _watching = self.target.watch_size(scope, database, report);
             run(command)

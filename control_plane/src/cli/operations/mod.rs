@@ -13,6 +13,7 @@ mod pg_upgrade;
 pub mod watch;
 
 mod dump_restore;
+mod mask_sessions;
 
 pub mod dump;
 pub mod dump_file;
@@ -20,6 +21,7 @@ pub mod export;
 pub mod files;
 mod refresh;
 
+pub mod mask;
 pub mod upgrade;
 
 use catalog::operation::OperationState;
@@ -63,6 +65,7 @@ fn work(worker: Worker) -> anyhow::Result<()> {
         worker::kind::<export::ExportBranch>(),
         worker::kind::<files::ImportFiles>(),
         worker::kind::<control::refresh::Request>(),
+        worker::kind::<control::masking::MaskProject>(),
         worker::kind::<upgrade::UpgradeBranch>(),
     ])
 }

@@ -7,11 +7,12 @@ use serde::{Deserialize, Serialize};
 use types::TimelineId;
 
 /// Folders of small objects that are not counted for any branch.
-const OTHER_FOLDERS: [&str; 12] = [
+const OTHER_FOLDERS: [&str; 13] = [
     "age",
     "agenda",
     "audit",
     "format",
+    "masking",
     "nodes",
     "pageservers",
     "repairs",
