@@ -1,16 +1,46 @@
-//! Where a source is, and how to log in to it: the part of libpq's URLs that an import needs. No
-//! IO.
+//! Where a source is, and how to log in to it: what libpq's options mean for an import. No IO.
 //!
-//! No error quotes a URL, which may have a password (hazard H-I18).
+//! No error quotes a value, which may be a password (hazard H-I18).
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
-use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
+use crate::conninfo::{self, ESCAPE, Options};
+use crate::identity;
+
 const USUAL_PORT: u16 = 5432;
-const ESCAPE: &str = "in a URL's names and passwords, write '/', '?' and '@' as %2F, %3F and %40";
+const METHODS: [&str; 7] = ["password", "md5", "scram-sha-256", "gss", "sspi", "oauth", "none"];
+
+/// Options that decide neither where a connection leads nor how safe it is. Varve has its own
+/// values for them, and the command line says so.
+pub(crate) const UNUSED: &[&str] = &[
+    "application_name",
+    "client_encoding",
+    "connect_timeout",
+    "fallback_application_name",
+    "keepalives",
+    "keepalives_count",
+    "keepalives_idle",
+    "keepalives_interval",
+    "tcp_user_timeout",
+];
+
+/// libpq's `channel_binding`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Binding {
+    /// The login is not bound to the server's certificate.
+    Disable,
+    /// It is if the server offers that.
+    Prefer,
+    /// There is no login without it.
+    Require,
+}
 
 /// libpq's `sslmode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,66 +85,227 @@ pub struct Address {
     pub authorities_file: Option<String>,
     /// The certificates of the authorities, as PEM; those of the system if absent.
     pub authorities: Option<String>,
+    /// libpq's `hostaddr`, for those names in `hosts` that are not looked up.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_addresses: BTreeMap<String, IpAddr>,
+    /// If it is absent, Varve's own logins are not bound.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub channel_binding: Option<Binding>,
+    /// libpq's `require_auth`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub require_auth: Option<String>,
+    /// The client's certificate and its chain, as PEM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
+    /// The secret key of that certificate, as PEM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
 }
 
-/// Whether `text` is meant as a URL, and not as a path.
-pub fn is_url(text: &str) -> bool {
-    after_scheme(text).is_some()
-}
-
-/// `url` with those of libpq's variables that it does not override itself. Without them a
-/// connection would be less safe than its user thinks.
-pub fn with_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> String {
-    let (start, query) = url.split_once('?').unwrap_or((url, ""));
-    let defaults =
-        [("sslmode", "PGSSLMODE"), ("sslrootcert", "PGSSLROOTCERT")].map(|(name, own)| {
-            let value = variable(own).filter(|value| !value.is_empty())?;
-            Some(format!("{name}={}&", utf8_percent_encode(&value, NON_ALPHANUMERIC)))
-        });
-    format!("{start}?{}{query}", String::from_iter(defaults.into_iter().flatten()))
-}
-
-fn after_scheme(text: &str) -> Option<&str> {
-    ["postgresql://", "postgres://"].iter().find_map(|scheme| text.strip_prefix(scheme))
-}
-
-fn decode(text: &str) -> Result<String, String> {
-    let decoded = percent_decode_str(text).decode_utf8().ok().filter(|text| !text.contains('\0'));
-    Ok(decoded.ok_or("the URL has a part that is no text")?.into_owned())
-}
-
-fn port(text: &str) -> Result<u16, String> {
-    text.parse().map_err(|_| format!("a port is no number: {ESCAPE}"))
-}
-
-fn host(text: &str) -> Result<(String, u16), String> {
-    let (name, rest) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((address, rest)) => (address, rest.trim_start_matches(':')),
-        None => text.split_once(':').unwrap_or((text, "")),
+/// Fails for an option that Varve cannot honour with this value.
+pub(crate) fn check_supported(name: &str, value: &str) -> Result<(), String> {
+    let possible: &[&str] = match name {
+        "host"
+        | "hostaddr"
+        | "port"
+        | "user"
+        | "password"
+        | "dbname"
+        | "options"
+        | "sslmode"
+        | "target_session_attrs"
+        | "channel_binding"
+        | "require_auth"
+        | "service"
+        | "passfile"
+        | "sslrootcert"
+        | "sslcert"
+        | "sslkey" => return Ok(()),
+        _ if UNUSED.contains(&name) => return Ok(()),
+        "gssencmode" => &["disable", "prefer"],
+        "gssdelegation" | "sslcompression" => &["0"],
+        "load_balance_hosts" => &["disable"],
+        "min_protocol_version" => &["3.0"],
+        "max_protocol_version" => &["3.0", "3.2", "latest"],
+        "ssl_min_protocol_version" => &["TLSv1", "TLSv1.1", "TLSv1.2"],
+        "ssl_max_protocol_version" => &["TLSv1.3"],
+        "sslcertmode" => &["allow", "disable"],
+        "sslnegotiation" => &["postgres"],
+        "sslsni" => &["1"],
+        "sslpassword" => {
+            return Err("Varve cannot honour sslpassword: decrypt the key with openssl pkey".into());
+        }
+        _ => return Err(format!("Varve cannot honour {name}: leave it out")),
     };
-    Ok((decode(name)?, if rest.is_empty() { USUAL_PORT } else { port(rest)? }))
+    if possible.contains(&value) {
+        return Ok(());
+    }
+    Err(format!("Varve can honour {name} only as {}: change it", possible.join(" or ")))
+}
+
+/// The hosts with their ports, and the addresses of those that have one.
+type Places = (Vec<(String, u16)>, BTreeMap<String, IpAddr>);
+
+fn places(options: &Options) -> Result<Places, String> {
+    let [names, addresses, ports] = ["host", "hostaddr", "port"].map(|name| {
+        let list = options.get(name).filter(|list| !list.is_empty());
+        Vec::from_iter(list.into_iter().flat_map(|list| list.split(',')))
+    });
+    let count = names.len().max(addresses.len()).max(1);
+    if ![0, count].contains(&names.len()) || ![0, count].contains(&addresses.len()) {
+        return Err("host and hostaddr must have the same number of entries".into());
+    }
+    if ports.len() > 1 && ports.len() != count {
+        return Err("give one port for all hosts, or one for each".into());
+    }
+
+    let mut hosts = Vec::new();
+    let mut known = BTreeMap::new();
+    for at in 0..count {
+        let [name, address, port] =
+            [names.get(at), addresses.get(at), ports.get(at).or(ports.first())]
+                .map(|entry| entry.copied().filter(|entry| !entry.is_empty()));
+        let port = port.map_or(Ok(USUAL_PORT), |port| port.trim().parse());
+        let port = port.map_err(|_| format!("a port is no number: {ESCAPE}"))?;
+        let number = address.map(IpAddr::from_str).transpose();
+        let number = number.map_err(|_| "hostaddr takes IP addresses: put names into host")?;
+        let host = name.filter(|name| address.is_none() || !name.starts_with('/')).or(address);
+        let host = host.ok_or(
+            "the source needs a host, or the directory of its socket: \
+             postgresql://ROLE@HOST/DATABASE",
+        )?;
+        if host.starts_with('@') {
+            return Err("Varve cannot honour an abstract socket as host: name a directory".into());
+        }
+        if *known.entry(host.to_owned()).or_insert(number) != number {
+            return Err("a host has two values of hostaddr: give each address its own name".into());
+        }
+        hosts.push((host.into(), port));
+    }
+    Ok((hosts, known.into_iter().filter_map(|(name, number)| Some((name, number?))).collect()))
+}
+
+fn check_methods(list: &str) -> Result<(), String> {
+    let sign = if list.starts_with('!') { "!" } else { "" };
+    let is_known = |entry: &str| entry.strip_prefix(sign).is_some_and(|own| METHODS.contains(&own));
+    if list.split(',').all(is_known) {
+        return Ok(());
+    }
+    Err(format!("require_auth lists some of {}, with '!' before all or none", METHODS.join(", ")))
+}
+
+/// libpq's word for a mode.
+fn word(mode: impl Serialize) -> Option<String> {
+    Some(serde_json::to_value(mode).ok()?.as_str()?.into())
 }
 
 impl Address {
-    /// The variables with which libpq's programs connect there. A command line would show the
-    /// password to all users of the host.
-    pub fn environment(&self) -> Vec<(&'static str, String)> {
-        let (names, ports): (Vec<_>, Vec<_>) =
-            self.hosts.iter().map(|(name, port)| (name.as_str(), port.to_string())).unzip();
-        let mode = serde_json::to_value(self.ssl_mode).unwrap_or_default();
-        let system = (self.ssl_mode == SslMode::VerifyFull).then(|| "system".into());
-        let all = [
-            ("PGHOST", Some(names.join(","))),
-            ("PGPORT", Some(ports.join(","))),
-            ("PGUSER", Some(self.user.clone())),
-            ("PGPASSWORD", self.password.clone()),
-            ("PGDATABASE", Some(self.database.clone())),
-            ("PGOPTIONS", self.options.clone()),
-            ("PGTARGETSESSIONATTRS", self.session_attrs.clone()),
-            ("PGSSLMODE", mode.as_str().map(String::from)),
-            ("PGSSLROOTCERT", self.authorities_file.clone().or(system)),
-        ];
-        all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    /// What `options` mean, without any variable or file.
+    pub(crate) fn from_options(options: &Options) -> Result<Address, String> {
+        let get = |name: &str| options.get(name).filter(|value| !value.is_empty()).cloned();
+        for (name, value) in options.iter().filter(|(_, value)| !value.is_empty()) {
+            check_supported(name, value)?;
+        }
+        for (name, instead) in [
+            ("service", "its options"),
+            ("passfile", "the password"),
+            ("sslcert", "its content as 'certificate'"),
+            ("sslkey", "its content as 'key'"),
+        ] {
+            if get(name).is_some() {
+                return Err(format!("only the command line reads {name}: give {instead}"));
+            }
+        }
+
+        let mode = get("sslmode").filter(|mode| mode != "allow").unwrap_or_else(|| "prefer".into());
+        let mut ssl_mode = serde_json::from_value(mode.into())
+            .map_err(|_| "sslmode is one of disable, prefer, require, verify-ca and verify-full")?;
+        let mut authorities_file = get("sslrootcert");
+        let trusts_system = authorities_file.take_if(|file| file == "system").is_some();
+        if trusts_system && ssl_mode != SslMode::Disable {
+            ssl_mode = SslMode::VerifyFull;
+        }
+        let binding = get("channel_binding").map(|own| serde_json::from_value(own.into()));
+        let binding = binding.transpose();
+        let session_attrs = get("target_session_attrs");
+        let known = "any, read-write, read-only, primary, standby, prefer-standby";
+        let kind = session_attrs.as_deref().unwrap_or("any");
+        if !known.split(", ").any(|one| one == kind) {
+            return Err(format!("target_session_attrs is one of {known}"));
+        }
+        get("require_auth").as_deref().map(check_methods).transpose()?;
+
+        let (hosts, host_addresses) = places(options)?;
+        Ok(Address {
+            hosts,
+            user: get("user").ok_or("the source needs a role: postgresql://ROLE@HOST/DATABASE")?,
+            password: get("password"),
+            database: get("dbname").unwrap_or_else(|| "postgres".into()),
+            options: get("options"),
+            prefers_standby: kind.ends_with("standby") || kind == "read-only",
+            session_attrs,
+            ssl_mode,
+            authorities_file,
+            authorities: None,
+            host_addresses,
+            channel_binding: binding
+                .map_err(|_| "channel_binding is one of disable, prefer and require")?,
+            require_auth: get("require_auth"),
+            certificate: None,
+            key: None,
+        })
+    }
+
+    /// The keyword, the variable and the value of each option that is a parameter in a URL.
+    pub(crate) fn parameters(&self) -> [(&'static str, &'static str, Option<String>); 6] {
+        let addresses = Vec::from_iter(self.hosts.iter().map(|(name, _)| {
+            self.host_addresses.get(name).map(IpAddr::to_string).unwrap_or_default()
+        }));
+        let has_addresses = addresses.iter().any(|address| !address.is_empty());
+        [
+            ("hostaddr", "PGHOSTADDR", has_addresses.then(|| addresses.join(","))),
+            ("options", "PGOPTIONS", self.options.clone()),
+            ("target_session_attrs", "PGTARGETSESSIONATTRS", self.session_attrs.clone()),
+            ("sslmode", "PGSSLMODE", word(self.ssl_mode)),
+            ("channel_binding", "PGCHANNELBINDING", self.channel_binding.and_then(word)),
+            ("require_auth", "PGREQUIREAUTH", self.require_auth.clone()),
+        ]
+    }
+
+    /// Its URL, which has all but the password, the certificates and the key.
+    pub fn url(&self) -> String {
+        let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
+        let hosts = self.hosts.iter().map(|(name, port)| format!("{}:{port}", encode(name)));
+        let parameters = (self.parameters().into_iter())
+            .filter_map(|(name, _, value)| Some(format!("{name}={}", encode(&value?))));
+        format!(
+            "postgresql://{}@{}/{}?{}",
+            encode(&self.user),
+            Vec::from_iter(hosts).join(","),
+            encode(&self.database),
+            Vec::from_iter(parameters).join("&")
+        )
+    }
+
+    /// Fails unless the client's certificate and its key can be used together, or are both absent.
+    pub fn check_certificates(&self) -> anyhow::Result<()> {
+        identity::read(self.certificate.as_deref(), self.key.as_deref()).map(drop)
+    }
+
+    /// Whether it has a field that the first versions of Varve would ignore.
+    pub fn has_later_options(&self) -> bool {
+        !self.host_addresses.is_empty()
+            || self.channel_binding == Some(Binding::Require)
+            || self.require_auth.is_some()
+            || self.certificate.is_some()
+    }
+
+    /// Whether `require_auth` allows this method of authentication.
+    pub(crate) fn allows_login(&self, method: &str) -> bool {
+        self.require_auth.as_ref().is_none_or(|list| {
+            list.split(',').any(|own| own.trim_start_matches('!') == method)
+                != list.starts_with('!')
+        })
     }
 
     /// Whether the URL rules the primary out, and does not only prefer a standby.
@@ -126,87 +317,14 @@ impl Address {
     pub fn each_host(&self) -> impl Iterator<Item = Address> {
         self.hosts.iter().map(|host| Address { hosts: vec![host.clone()], ..self.clone() })
     }
-
-    fn set(&mut self, name: &str, value: String) -> Result<(), String> {
-        match name {
-            "host" => {
-                let port = self.hosts[0].1;
-                self.hosts = value.split(',').map(|name| (name.into(), port)).collect();
-            }
-            "port" => {
-                let port = port(&value)?;
-                self.hosts.iter_mut().for_each(|host| host.1 = port);
-            }
-            "user" => self.user = value,
-            "password" => self.password = Some(value),
-            "dbname" => self.database = value,
-            "options" => self.options = Some(value),
-            "sslrootcert" if value == "system" => self.ssl_mode = SslMode::VerifyFull,
-            "sslrootcert" => self.authorities_file = Some(value),
-            "sslmode" => {
-                let value = if value == "allow" { "prefer".into() } else { value };
-                self.ssl_mode = serde_json::from_value(value.into()).map_err(
-                    |_| "sslmode is one of disable, prefer, require, verify-ca and verify-full",
-                )?;
-            }
-            "target_session_attrs" => {
-                let known = "any, read-write, read-only, primary, standby, prefer-standby";
-                if !known.split(", ").any(|one| one == value) {
-                    return Err(format!("target_session_attrs is one of {known}"));
-                }
-                self.prefers_standby = value.ends_with("standby") || value == "read-only";
-                self.session_attrs = Some(value);
-            }
-            "application_name" | "connect_timeout" | "gssencmode" => {}
-            "channel_binding" if value != "require" => {}
-            _ if name.starts_with("keepalives") => {}
-            _ => {
-                let known = "host, port, user, password, dbname, options, sslmode and sslrootcert";
-                return Err(format!("Varve cannot follow '{name}' in the URL. It knows {known}"));
-            }
-        }
-        Ok(())
-    }
 }
 
 impl FromStr for Address {
     type Err = String;
 
-    fn from_str(url: &str) -> Result<Address, String> {
-        let rest = after_scheme(url.trim()).ok_or("the URL does not begin with postgresql://")?;
-        let after_hosts = rest.find(['/', '?']).map_or("", |at| &rest[at..]);
-        if after_hosts.split("password=").next().is_some_and(|text| text.contains('@')) {
-            return Err(ESCAPE.into());
-        }
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (rest, database) = rest.split_once('/').unwrap_or((rest, ""));
-        let (login, hosts) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (user, password) = login.split_once(':').unzip();
-
-        let mut address = Address {
-            hosts: hosts.split(',').map(host).collect::<Result<_, _>>()?,
-            user: decode(user.unwrap_or(login))?,
-            password: password.map(decode).transpose()?,
-            database: decode(database)?,
-            options: None,
-            prefers_standby: false,
-            session_attrs: None,
-            ssl_mode: SslMode::Prefer,
-            authorities_file: None,
-            authorities: None,
-        };
-        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            address.set(name, decode(value)?)?;
-        }
-
-        if address.user.is_empty() || address.hosts.iter().any(|(name, _)| name.is_empty()) {
-            return Err("the URL needs a role and a host: postgresql://ROLE@HOST/DATABASE".into());
-        }
-        if address.database.is_empty() {
-            address.database = "postgres".into();
-        }
-        Ok(address)
+    /// Reads a URL or a keyword string.
+    fn from_str(text: &str) -> Result<Address, String> {
+        Address::from_options(&conninfo::parse(text)?)
     }
 }
 
@@ -242,17 +360,34 @@ mod tests {
     }
 
     #[test]
-    fn the_url_overrides_the_environment() {
-        let variable = |name: &str| (name == "PGSSLMODE").then(|| "verify-full".into());
-        let mode = |url| with_variables(url, variable).parse::<Address>().unwrap().ssl_mode;
-        assert_eq!(mode("postgresql://ann@a"), SslMode::VerifyFull);
-        assert_eq!(mode("postgresql://ann@a/db?sslmode=require"), SslMode::Require);
+    fn its_url_says_all_that_was_given() {
+        let text = "host=a,,/run/pg hostaddr=10.0.0.1,::1, port=1,,3 user='a@b' dbname='x/y?' \
+                    options='-c a=b&c' channel_binding=require require_auth=!md5,!none \
+                    target_session_attrs=standby sslrootcert=system";
+        let address: Address = text.parse().unwrap();
+        assert_eq!(address.to_string(), "a@b@a:1,::1:5432,/run/pg:3/x/y?");
+        assert_eq!(address.url().parse(), Ok(address));
+    }
+
+    #[test]
+    fn what_cannot_be_honoured_is_refused_by_name() {
+        let all = "gssencmode=require sslcrl=x service=x passfile=x sslkey=x port=1,2 hostaddr=x \
+                   require_auth=md5,!none channel_binding=yes sslpassword=x host=@x";
+        for option in all.split(' ') {
+            let error = format!("host=a user=b {option}").parse::<Address>().unwrap_err();
+            assert!(error.contains(option.split('=').next().unwrap()), "{error}");
+        }
     }
 
     #[test]
     fn no_error_shows_a_part_of_the_password() {
         for url in [
             "mysql://ann:hunter2@a",
+            "mysql://ann:hunter2@a?b=c",
+            "postgresql://ann@a?password=x&hunter2",
+            "password=x hunter2",
+            "password=x hunter2=y",
+            "password='hunter2",
             "postgresql://ann:hunter2/x@a",
             "postgresql://ann:1?hunter2@a",
             "postgresql://:hunter2@a",

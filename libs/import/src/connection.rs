@@ -8,8 +8,6 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use postgres_protocol::authentication::md5_hash;
-use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -21,7 +19,8 @@ use wire::tcp::make_relayed;
 
 use crate::address::{Address, SslMode};
 use crate::course::{self, Identity};
-use crate::tls;
+use crate::login::{Channel, Login};
+use crate::{certificate, tls};
 
 /// Longest that one host may take to let us in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -158,7 +157,7 @@ async fn log_in(
     purpose: Purpose<'_>,
     has_answered: &mut bool,
 ) -> anyhow::Result<Client> {
-    let (stream, is_private) = open(address, host, has_answered).await?;
+    let (stream, channel) = open(address, host, has_answered).await?;
     let own = match purpose {
         Purpose::Sql(database) => ("database", database),
         Purpose::Replication => ("replication", "true"),
@@ -170,12 +169,15 @@ async fn log_in(
         ("client_encoding", "UTF8"),
     ];
     parameters.extend(address.options.as_deref().map(|options| ("options", options)));
-    let mut login = Login { address, is_private, scram: None };
+    let mut login = Login::new(address, channel);
     let answer = |kind, data: Bytes| {
         *has_answered = true;
         login.answer(kind, &data)
     };
-    Ok(Client::start_up_with(stream, &parameters, answer).await?)
+    let client = Client::start_up_with(stream, &parameters, answer).await?;
+    // A server may say that it is ready without having ended the login.
+    login.check_end()?;
+    Ok(client)
 }
 
 /// Ends a connection in an orderly way.
@@ -184,18 +186,21 @@ pub async fn close(client: Client) {
     let _ = timeout(CLOSE_TIMEOUT, client.terminate()).await;
 }
 
-/// A stream, and whether others cannot read it.
+/// A stream, and what it runs over.
 async fn open(
     address: &Address,
     (host, port): (&str, u16),
     has_answered: &mut bool,
-) -> anyhow::Result<(Box<dyn Stream>, bool)> {
+) -> anyhow::Result<(Box<dyn Stream>, Channel)> {
     if host.starts_with('/') {
         let socket = Path::new(host).join(format!(".s.PGSQL.{port}"));
-        return Ok((Box::new(UnixStream::connect(socket).await?), true));
+        return Ok((Box::new(UnixStream::connect(socket).await?), Channel::Socket));
     }
 
-    let mut stream = TcpStream::connect((host, port)).await?;
+    let mut stream = match address.host_addresses.get(host) {
+        Some(number) => TcpStream::connect((*number, port)).await?,
+        None => TcpStream::connect((host, port)).await?,
+    };
     make_relayed(&stream)?;
     if address.ssl_mode != SslMode::Disable {
         stream.write_all(&TLS_REQUEST).await?;
@@ -203,54 +208,14 @@ async fn open(
         *has_answered = true;
         if has_tls {
             let name = host.to_owned().try_into()?;
-            return Ok((Box::new(tls::connector(address)?.connect(name, stream).await?), true));
+            let stream = tls::connector(address)?.connect(name, stream).await?;
+            let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let hash = shown.and_then(|own| certificate::end_point(own));
+            return Ok((Box::new(stream), Channel::Tls(hash)));
         }
         ensure!(address.ssl_mode == SslMode::Prefer, "it has no TLS, which sslmode demands");
     }
-    Ok((Box::new(stream), false))
-}
-
-struct Login<'a> {
-    address: &'a Address,
-    is_private: bool,
-    /// Present until the server has proved that it knows the password.
-    scram: Option<ScramSha256>,
-}
-
-impl Login<'_> {
-    /// Answers a request for authentication. The numbers are those of the protocol.
-    fn answer(&mut self, kind: u32, data: &[u8]) -> Result<Option<Bytes>, WireError> {
-        let refuse = |reason: &str| WireError::Io(std::io::Error::other(reason));
-        let Address { user, password, .. } = self.address;
-        let password = || {
-            let missing = "it asks for a password: put one into the URL, or into PGPASSWORD";
-            password.as_deref().map(str::as_bytes).ok_or_else(|| refuse(missing))
-        };
-
-        let answer = match (kind, &mut self.scram) {
-            (0, None) => return Ok(None),
-            (3, None) if self.is_private => [password()?, &[0]].concat(),
-            (3, None) => return Err(refuse("it asks for the password in clear text, without TLS")),
-            (5, None) => {
-                let salt = data.try_into().map_err(|_| refuse("its salt is damaged"))?;
-                (md5_hash(user.as_bytes(), password()?, salt) + "\0").into_bytes()
-            }
-            (10, None) => {
-                let scram = ScramSha256::new(password()?, ChannelBinding::unsupported());
-                let first = self.scram.insert(scram).message();
-                [SCRAM_SHA_256.as_bytes(), &[0], &(first.len() as u32).to_be_bytes(), first]
-                    .concat()
-            }
-            (11, Some(scram)) => scram.update(data).map(|()| scram.message().to_vec())?,
-            (12, Some(scram)) => {
-                scram.finish(data)?;
-                self.scram = None;
-                return Ok(None);
-            }
-            _ => return Err(refuse("it asks for a login that Varve lacks: use scram-sha-256")),
-        };
-        Ok(Some(answer.into()))
-    }
+    Ok((Box::new(stream), Channel::Open))
 }
 
 /// The rows of a short query, with empty texts for nulls.

@@ -5,6 +5,11 @@
 //! business of `compute_ctl`.
 
 // From the bottom up: a module uses only those in its own paragraph and above it.
+mod certificate;
+pub mod conninfo;
+
+mod identity;
+
 pub mod address;
 pub mod course;
 pub mod dump_archive;
@@ -17,6 +22,9 @@ mod tar_file;
 mod tls;
 pub mod writes;
 
+pub mod environment;
+mod login;
+pub mod lookup;
 mod recovery;
 
 pub mod collation;

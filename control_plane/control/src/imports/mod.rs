@@ -73,12 +73,18 @@ pub struct NewImport {
 #[derive(Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Server {
-    /// Its URL, as for libpq.
+    /// Its URL or keyword string, as for libpq. No file that it names is read.
     pub url: String,
     /// The password, unless the URL has it.
     pub password: Option<String>,
     /// The content of `sslrootcert`.
     pub authorities: Option<String>,
+    /// The content of `sslcert`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
+    /// The content of `sslkey`, which must not be encrypted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
     /// Whether `main` goes on following it after the copy.
     pub follow: bool,
     /// The slot stays while Varve is away, even if the source does not limit what it holds back.
@@ -360,6 +366,8 @@ pub fn address_of(server: &Server) -> Result<Address, ApiError> {
     if address.authorities_file.is_some() && address.authorities.is_none() {
         return Err(refused("give the content of sslrootcert as 'authorities'"));
     }
+    (address.certificate, address.key) = (server.certificate.clone(), server.key.clone());
+    address.check_certificates().map_err(refused)?;
     Ok(address)
 }
 

@@ -22,6 +22,7 @@ use control::projects::ProjectState;
 use import::address::Address;
 use import::dump_selection::Selection;
 use import::dump_survey::{self, Database, Further, Survey};
+use import::environment;
 use node::directory::private_files::write_private;
 use node::directory::settings::postgres_for;
 use node::processes::api_client::CallError;
@@ -152,6 +153,10 @@ impl ImportDump {
         let first = databases.first().context("the source has no database")?;
         begun.database.clone_from(&first.name);
         let major = dump_restore::oldest_major_for(&worker.session, major)?;
+        ensure!(
+            major >= Major::V16 || first.address.require_auth.is_none(),
+            "pg_dump {major} cannot honour require_auth: use channel_binding=require instead"
+        );
         check_connection(worker, &programs(worker, major)?, &first.address)?;
         warnings.iter().for_each(|warning| warn(printable(warning)));
         let new = NewImport { name: project.clone(), dump: Some(major), ..NewImport::default() };
@@ -208,6 +213,7 @@ impl ImportDump {
     }
 
     fn forget_source(&self, worker: &Worker) {
+        let _ = std::fs::remove_file(worker.dir.file(environment::KEY_FILE));
         if let (Some(file), Ok(_)) = (&self.source_file, self.source(worker)) {
             let _ = std::fs::remove_file(file);
         }
@@ -255,14 +261,12 @@ fn lacks_ssl(said: &str) -> bool {
 }
 
 fn dumper(worker: &Worker, program: &Path, address: &Address) -> anyhow::Result<Command> {
-    let mut address = address.clone();
-    if let Some(authorities) = &address.authorities {
-        let file = worker.dir.file("authorities.pem");
-        write_private(&file, authorities)?;
-        address.authorities_file = Some(file.display().to_string());
-    }
+    let login = address.environment(|name, content| {
+        let file = worker.dir.file(name);
+        write_private(&file, content).map(|()| file)
+    })?;
     let mut command = Command::new(program);
-    command.env_remove("PGSERVICE").env_remove("PGHOSTADDR").envs(address.environment());
+    command.env_clear().envs(environment::without_libpq()).envs(login);
     command.arg("--no-password").stdin(Stdio::null()).stdout(Stdio::piped());
     Ok(command)
 }
