@@ -43,7 +43,7 @@ impl Amount {
 impl Follower<'_> {
     /// Begins the first base backup, and with it the timeline.
     pub(super) async fn begin(&self) -> anyhow::Result<BaseBackup> {
-        self.choose_host().await?;
+        connection::close(self.choose_host().await?.client).await;
         let backup = self.take_backup(Amount::default()).await?;
         let start =
             self.destination.tell(Finding::Start(self.find_start(backup.start_lsn).await?)).await?;
@@ -103,6 +103,7 @@ impl Follower<'_> {
             let (at, wal) = receiver.next(self).await?.context("the source has ended its WAL")?;
             decoder.feed_bytes(at, wal)?;
             if let Some(record) = decoder.next()? {
+                receiver.close().await;
                 return records::boundary_at(lsn, &record);
             }
         }
@@ -155,7 +156,10 @@ impl Follower<'_> {
                 self.copied.set((backup.done_bytes, backup.total_bytes));
                 match next {
                     Next::Part(part) => sender.send(Item::Part(part)).await?,
-                    Next::End(lsn) => return anyhow::Ok(sender.send(Item::End(lsn)).await?),
+                    Next::End(lsn) => {
+                        backup.close().await;
+                        return anyhow::Ok(sender.send(Item::End(lsn)).await?);
+                    }
                 }
             }
         };

@@ -242,9 +242,9 @@ impl Follower<'_> {
             if self.has_seen_end.get()
                 && !self.is_streaming.get()
                 && let Some(host) = host
-                && connection::connect(&host, Purpose::Sql(&host.database))
+                && connection::try_login(&host, Purpose::Sql(&host.database))
                     .await
-                    .map_or_else(|none| none.is_open, |_| true)
+                    .map_or_else(|none| none.is_open, |()| true)
             {
                 self.has_seen_end.set(false);
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use import::Fatal;
-use import::connection::Host;
+use import::connection::{self, Host};
 use import::course::{self, Course, Identity};
 use import::overlap::{Overlap, Reach};
 use import::records::Records;
@@ -66,6 +66,11 @@ impl Receiver {
             asked_at: Instant::now(),
             is_at_end: false,
         })
+    }
+
+    /// Frees its place on the source.
+    pub async fn close(self) {
+        connection::close_stream(self.reader, self.writer).await;
     }
 
     async fn send_status(&mut self, reply: bool) -> anyhow::Result<()> {

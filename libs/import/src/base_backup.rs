@@ -11,7 +11,7 @@ use wire::client::{Answer, Client, Row};
 use wire::frame::take_string;
 use wire::import::FilePart;
 
-use crate::connection::columns;
+use crate::connection::{self, columns};
 use crate::files::{self, TarStream};
 
 /// The range of `MAX_RATE`, in kB a second.
@@ -111,6 +111,11 @@ impl BaseBackup {
                 Answer::CopyOut | Answer::Ready => bail!("the backup has no end"),
             }
         }
+    }
+
+    /// Frees its place on the source, after the end.
+    pub async fn close(self) {
+        connection::close(self.client).await;
     }
 
     fn take(&mut self, mut message: Bytes) -> anyhow::Result<()> {

@@ -10,12 +10,11 @@ use crate::settings::{Settings, is_kept, is_same_value};
 /// With this setting the jobs of `pg_cron` need neither a host nor a password.
 const BACKGROUND_JOBS: &str = "cron.use_background_workers";
 
-/// This session has set its own `search_path`, which hides where the other value comes from.
+/// The limits of each query would hide the server's values of those settings.
 const SETTINGS: &str = "\
-RESET search_path;
+RESET ALL;
 SELECT pg_catalog.lower(name), setting, category, source, boot_val, unit
-FROM pg_catalog.pg_settings;
-SET search_path = pg_catalog";
+FROM pg_catalog.pg_settings";
 /// Where the server's own values come from.
 const OF_SERVER: [&str; 2] = ["configuration file", "command line"];
 /// Values from `ALTER ROLE`, `ALTER DATABASE` and `SET` hide the server's.

@@ -60,6 +60,7 @@ pub async fn inspect(
     system_id: u64,
     own_slot: &str,
 ) -> anyhow::Result<Inspection> {
+    let _turn = connection::turn(address).await;
     let mut host = connection::choose(address, system_id).await?;
     ensure!(host.identity.system_id == system_id, "another server answers there");
     let mut first = session::open(&host.address, &address.database).await?;

@@ -1,8 +1,8 @@
 //! SQL sessions on a source that no other client shares.
 //!
 //! A pooler in transaction mode lends one session of Postgres to many clients in turn. A `SET` by
-//! Varve or by `pg_dump` would stay in that session, and break the source's applications (hazard
-//! H-I19). A proxy that gives each client its own session does no harm.
+//! `pg_dump`, or a temporary slot, would stay in that session, and break the source's applications
+//! (hazard H-I19). A proxy that gives each client its own session does no harm.
 
 use anyhow::{Context as _, ensure};
 use wire::client::Client;
@@ -15,13 +15,13 @@ use crate::connection::{self, Purpose, row};
 /// last.
 const TURNS: [usize; 8] = [0, 0, 1, 1, 0, 0, 1, 1];
 
-/// Opens a session that may be changed with `SET`, and whose `search_path` is `pg_catalog`.
+/// Opens a session that no other client shares.
 pub async fn open(address: &Address, database: &str) -> anyhow::Result<Client> {
     let mut client = connection::connect(address, Purpose::Sql(database)).await?;
     claim(&mut client, address, database).await.map(|()| client)
 }
 
-/// Turns a connection to `database` into such a session. If it fails, it has changed nothing.
+/// Fails unless a connection to `database` has such a session. It changes nothing there.
 pub async fn claim(client: &mut Client, address: &Address, database: &str) -> anyhow::Result<()> {
     ensure!(
         Some(backend_pid(client).await?) == client.announced_pid()
@@ -30,7 +30,7 @@ pub async fn claim(client: &mut Client, address: &Address, database: &str) -> an
          import would break the source's applications. Use the direct address of Postgres. \
          For --dump, a pooler in session mode works too"
     );
-    connection::rows::<0>(client, "SET search_path = pg_catalog").await.map(drop)
+    Ok(())
 }
 
 async fn is_pooled(first: &mut Client, address: &Address, database: &str) -> anyhow::Result<bool> {

@@ -78,6 +78,7 @@ pub fn how_to_drop(name: &str, slot: &str) -> String {
 
 /// Drops a slot on all hosts of a source. Returns advice for each on which that fails.
 pub async fn drop_everywhere(address: &Address, name: &str) -> Vec<String> {
+    let _turn = connection::turn(address).await;
     drop_elsewhere(address, name, None).await
 }
 
@@ -87,6 +88,7 @@ pub async fn drop_elsewhere(address: &Address, name: &str, spared: Option<&str>)
         let dropping = async {
             let mut slot = Slot::connect(&host, name, Lasting::Never).await?;
             if spared == Some(&slot.server_started_at().await?) {
+                slot.close().await;
                 Ok(())
             } else {
                 slot.remove().await
@@ -132,7 +134,7 @@ impl Slot {
                 connection::connect(&self.address, Purpose::Sql(&self.address.database)).await?
             }
         };
-        let answer = rows(&mut client, &format!("SET LOCAL search_path = pg_catalog; {sql}")).await;
+        let answer = rows(&mut client, sql).await;
         if self.is_lasting {
             connection::close(client).await;
         } else {
@@ -158,16 +160,13 @@ impl Slot {
             self.is_claimed = true;
             return Ok(());
         }
-        match connection::connect(&self.address, Purpose::Sql(database)).await {
-            Ok(trial) => connection::close(trial).await,
-            Err(stopping @ NoConnection { is_alive: true, is_open: false, .. }) => {
-                // While others may write, the slot still protects their WAL.
-                if rows::<1>(client, OTHER_CLIENT).await?.is_empty() {
-                    return Err(stopping.into());
-                }
-            }
-            // The session outlasts a full server, or a change of the password.
-            Err(_) => {}
+        // The session outlasts a full server, or a change of the password. And while others may
+        // write, the slot still protects their WAL.
+        if let Err(stopping @ NoConnection { is_alive: true, is_open: false, .. }) =
+            connection::try_login(&self.address, Purpose::Sql(database)).await
+            && rows::<1>(client, OTHER_CLIENT).await?.is_empty()
+        {
+            return Err(stopping.into());
         }
         Ok(())
     }
@@ -219,7 +218,15 @@ impl Slot {
     /// Drops the slot, if it is there.
     pub async fn remove(mut self) -> anyhow::Result<()> {
         let sql = format!("SELECT pg_drop_replication_slot(slot_name) {}", self.own_row());
-        self.run::<0>(&sql).await.map(drop)
+        let outcome = self.run::<0>(&sql).await;
+        self.close().await;
+        outcome.map(drop)
+    }
+
+    async fn close(self) {
+        if let Some(client) = self.client {
+            connection::close(client).await;
+        }
     }
 
     fn own_row(&self) -> String {

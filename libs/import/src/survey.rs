@@ -76,6 +76,7 @@ pub struct Survey {
 
 /// Fails with the reason, and with what to do, if no host could import this source.
 pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
+    let _turn = connection::turn(address).await;
     let chosen = choose_host(address).await?;
     let address = chosen.as_ref().unwrap_or(address);
     let mut client = session::open(address, &address.database).await?;
@@ -115,13 +116,16 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
     warnings.extend(configuration.keep_jobs_running());
     warnings.extend(check_passwords(&mut client).await?);
     let settings = configuration.kept;
+    connection::close(replication).await;
 
     let mut needs = Needs::of(&settings);
     let [is_intel] = row(&mut client, "SELECT version() ~ ' on (x86_64|amd64|i.86)'").await?;
     needs.has_signed_char = (major < Major::V18).then_some(is_intel == "t");
-    for [name] in rows(&mut client, "SELECT datname FROM pg_database WHERE datallowconn").await? {
+    let databases = rows(&mut client, "SELECT datname FROM pg_database WHERE datallowconn").await?;
+    connection::close(client).await;
+    for [name] in databases {
         match session::open(address, &name).await {
-            Ok(mut client) => add_database(&mut needs, &mut client).await?,
+            Ok(client) => add_database(&mut needs, client).await?,
             Err(_) => needs.unexamined.push(name),
         }
     }
@@ -141,6 +145,7 @@ pub async fn survey(address: &Address) -> anyhow::Result<Survey> {
 /// The host that the follower will choose. If none lets it in, the other checks say why.
 async fn choose_host(address: &Address) -> anyhow::Result<Option<Address>> {
     let Ok(host) = connection::choose(address, 0).await else { return Ok(None) };
+    connection::close(host.client).await;
     ensure!(
         host.is_standby || !address.demands_standby(),
         "the URL has target_session_attrs=standby, and no standby on the newest timeline answers. \
@@ -188,7 +193,8 @@ async fn check_role(client: &mut Client, user: &str) -> anyhow::Result<(Major, S
     Ok((major, superuser))
 }
 
-async fn add_database(needs: &mut Needs, client: &mut Client) -> anyhow::Result<()> {
+async fn add_database(needs: &mut Needs, mut session: Client) -> anyhow::Result<()> {
+    let client = &mut session;
     let [bytes] = row(client, "SELECT pg_database_size(current_database())").await?;
     needs.bytes += bytes.parse::<u64>()?;
     let extensions = rows::<1>(client, "SELECT extname FROM pg_extension").await?;
@@ -205,5 +211,6 @@ async fn add_database(needs: &mut Needs, client: &mut Client) -> anyhow::Result<
         }
         needs.collations.insert(Collation { provider, locale, version, sorted });
     }
+    connection::close(session).await;
     Ok(())
 }

@@ -48,6 +48,7 @@ mod scrub;
 mod sizes;
 mod sleep;
 mod source_changes;
+mod source_bounds;
 mod source_logins;
 mod sql_over_http;
 mod standbys;

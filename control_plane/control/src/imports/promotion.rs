@@ -156,10 +156,12 @@ async fn check_stopped(
         return ahead(&format!("following has ended, because {reason}"));
     }
     let if_running = async |host: Address| {
-        let answer = connection::connect(&host, Purpose::Replication).await;
-        answer.map_or_else(|none| none.is_alive, |_| true).then_some(host)
+        let answer = connection::try_login(&host, Purpose::Replication).await;
+        answer.map_or_else(|none| none.is_alive, |()| true).then_some(host)
     };
+    let turn = connection::turn(address).await;
     let running = futures::future::join_all(address.each_host().map(if_running)).await;
+    drop(turn);
     if let Some(host) = running.into_iter().flatten().next() {
         return ahead(&format!(
             "the source is running at {host}: stop it first, with 'pg_ctl stop -m fast'"
