@@ -18,9 +18,10 @@ const ONLY_DUMPS: &str = "--jobs and --skip-unsupported need --dump, or a dump's
 /// What is imported, and how.
 #[derive(Args)]
 pub struct Input {
-    /// A running server as postgresql://ROLE@HOST/DATABASE, with its password in PGPASSWORD; a data
-    /// directory that is not in use; the base.tar of pg_basebackup, which may be compressed; or an
-    /// archive of pg_dump [default: wait for the import that the project has, and show where it is]
+    /// A running server as psql takes it, such as postgresql://ROLE@HOST/DATABASE with its password
+    /// in PGPASSWORD or ~/.pgpass; a data directory that is not in use; the base.tar of
+    /// pg_basebackup, which may be compressed; or an archive of pg_dump [default: wait for the
+    /// import that the project has, and show where it is]
     #[arg(value_name = "URL|DIR|FILE")]
     source: Option<String>,
     /// Go on following the server, as a standby does, until 'varve promote'.

@@ -127,7 +127,8 @@ fn url_pairs(rest: &str) -> Result<Vec<(String, String)>, String> {
     let (login, hosts) = rest.rsplit_once('@').unwrap_or(("", rest));
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
     let (names, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(name_and_port).unzip();
-    let (names, ports) = (names.join(","), ports.join(","));
+    let names = names.join(",");
+    let ports = ports.join(",");
 
     let parts = [
         ("password", password),

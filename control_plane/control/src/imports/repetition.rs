@@ -37,7 +37,6 @@ pub async fn repeat(
             host.address, host.identity.timeline, main.pg_timeline_id
         )));
     }
-    connection::close(host.client).await;
     // The slot is moved over SQL.
     connection::try_login(&host.address, Purpose::Sql(&address.database)).await.map_err(refused)?;
 

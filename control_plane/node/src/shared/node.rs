@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use anyhow::Context as _;
 use catalog::addresses::Loopback;
 use catalog::branch::{Branch, Password};
+use catalog::feature_level::FeatureLevel;
 use catalog::import::Source;
 use catalog::placement::SeenEndpoint;
 use catalog::roles::EndpointKind;
@@ -161,10 +162,21 @@ impl Node {
 
     /// A source's address as the catalog keeps it.
     pub fn encrypt_address(&self, address: &Address) -> anyhow::Result<String> {
+        let roster = self.roster.get();
+        let mut others = roster.nodes.iter().filter(|node| node.node_id != self.id());
+        if address.has_later_options()
+            && let Some(old) = others.find(|node| node.is_below(FeatureLevel::REFRESH))
+        {
+            anyhow::bail!(
+                "the node '{}' has a version of Varve that would ignore hostaddr, sslcert, \
+                 require_auth and channel_binding: upgrade or remove it",
+                old.name
+            );
+        }
         let key = self.password_key.lock().with_context(|| {
             format!("the source's password cannot be encrypted: {}", password::NO_KEY)
         })?;
-        key.encrypt(&serde_json::to_string(address)?, self.roster.get().tenant_id)
+        key.encrypt(&serde_json::to_string(address)?, roster.tenant_id)
     }
 
     /// A new password, in plain text and as the catalog keeps it.
