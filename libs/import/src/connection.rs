@@ -193,7 +193,10 @@ fn join_failures(first: Option<anyhow::Error>, second: anyhow::Error) -> anyhow:
 }
 
 /// Connects to the first host that lets us in.
-pub(crate) async fn connect(address: &Address, purpose: Purpose<'_>) -> Result<Client, NoConnection> {
+pub(crate) async fn connect(
+    address: &Address,
+    purpose: Purpose<'_>,
+) -> Result<Client, NoConnection> {
     let mut reasons = Vec::new();
     let mut is_alive = false;
     let mut is_open = false;
