@@ -20,7 +20,7 @@ pub async fn repeat(
     let address = address_of(server)?;
     let catalog = state.catalog.get().await?;
     let system_id = catalog.system(name).system_id;
-    let _turn = connection::turn(&address).await;
+    let turn = connection::turn(&address).await;
     let host = Box::pin(connection::choose(&address, system_id)).await.map_err(refused)?;
     connection::close(host.client).await;
     if host.identity.system_id != system_id {
@@ -39,6 +39,7 @@ pub async fn repeat(
     }
     // The slot is moved over SQL.
     connection::try_login(&host.address, Purpose::Sql(&address.database)).await.map_err(refused)?;
+    drop(turn);
 
     let old_address = state.node.address_of(old).ok();
     let old_hosts = old_address.as_ref().map_or(&[][..], |old| &old.hosts);
