@@ -104,7 +104,7 @@ pub async fn schema_of(state: &SharedState, branch: &Branch) -> Result<Schema, A
         state.catalog.get().await?.settings_for(branch, EndpointKind::Primary, BTreeMap::new());
     let read = |view: Branch| async move {
         let ask = async |database: &str, query: &str| {
-            let statements = ["SET client_encoding = UTF8; SET jit = off".into(), query.into()];
+            let statements = [schema::SESSION.into(), query.into()];
             let rows = tasks::run(state, &view, &tasks::sql_in(database, statements)).await?;
             Ok::<_, ApiError>(Vec::from_iter(rows.into_iter().flatten().flatten()))
         };

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+/// Comes before each of these queries. Without statistics of the system catalogs, Postgres would
+/// join all tables with each other in nested loops.
+pub const SESSION: &str = "SET client_encoding = UTF8; SET jit = off; SET enable_nestloop = off";
 /// Gives each [`Table`] of a database as JSON.
 pub const TABLES: &str = include_str!("schema.sql");
 /// Gives [`Database::extras`].

@@ -38,9 +38,10 @@ WITH RECURSIVE types (id, base, modifier, is_required) AS (
                 AND pg_get_constraintdef(k.oid) ~ '\]\)+$'
                 AND pg_get_constraintdef(k.oid) !~ '\) OR \('),
         'sequence', coalesce(
-            (SELECT min(refobjid)::regclass::text FROM pg_attrdef d, pg_depend, pg_sequence
-             WHERE adrelid = t.oid AND adnum = attnum AND classid = 'pg_attrdef'::regclass
-                AND objid = d.oid AND refclassid = 'pg_class'::regclass AND seqrelid = refobjid),
+            (SELECT min(refobjid)::regclass::text FROM pg_depend
+             WHERE classid = 'pg_attrdef'::regclass AND refclassid = 'pg_class'::regclass
+                AND objid = (SELECT oid FROM pg_attrdef WHERE adrelid = t.oid AND adnum = attnum)
+                AND (SELECT relkind FROM pg_class WHERE oid = refobjid) = 'S'),
             pg_get_serial_sequence(t.oid::regclass::text, attname))
     ) ORDER BY attnum) AS list
     FROM tables t JOIN pg_attribute ON attrelid = t.oid AND attnum > 0 AND NOT attisdropped
