@@ -108,9 +108,7 @@ impl Postgres {
     /// One of Postgres's programs, which logs in here.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
-        command.env_clear().envs(
-            std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"PG")),
-        );
+        command.env_clear().envs(import::environment::without_libpq());
         command.env("PGHOST", &self.host).env("PGPORT", self.port.to_string());
         command.env("PGUSER", self.superuser).env("PGOPTIONS", self.options(true));
         command.arg("--no-password").stdin(Stdio::null());
