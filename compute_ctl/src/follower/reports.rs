@@ -99,7 +99,7 @@ impl Follower<'_> {
                 let advice = match self.consistent_lsn.get() {
                     Some(_) => {
                         "Its branches stay. Repeat 'varve import' with the address of a server \
-                         that continues its WAL, or import it as a new project"
+                         that continues its WAL, or make a new copy with 'varve refresh'"
                     }
                     None => "Delete the project, and import it again",
                 };

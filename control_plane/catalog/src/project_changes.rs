@@ -198,6 +198,7 @@ impl Catalog {
         if let Some(branch) = self.live_branches_of(name).find(is_protected) {
             return Err(CatalogError::ProtectedInProject(branch.name.clone()));
         }
+        self.cancel_refresh(name, now);
         self.set_purge_time(name, Some(purge_at))
     }
 

@@ -13,6 +13,7 @@ pub const KIND: &str = "refresh";
 pub const SERVER_KIND: &str = "import-server";
 /// The kind of the operation that makes a masked copy of the project in its parameter `project`.
 pub const MASK_KIND: &str = "mask";
+const IMPORT_SUFFIX: &str = "-copy";
 /// The pause after a failure if there is no schedule.
 const RETRY_DELAY: SignedDuration = SignedDuration::from_hours(1);
 /// With a schedule, a failure is followed by this many attempts in each period. Each reads the
@@ -22,6 +23,16 @@ const ATTEMPTS_PER_PERIOD: i32 = 4;
 /// The name of the temporary project in which the refresh with this id makes its copy.
 pub fn copy_name(operation: &str) -> String {
     format!("{KIND}-{operation}")
+}
+
+/// The id of the operation that makes that copy, unless it is the backup of a server.
+pub fn import_id(operation: &str) -> String {
+    format!("{operation}{IMPORT_SUFFIX}")
+}
+
+/// Whether the operation `id` makes the copy of a refresh.
+pub fn is_import(id: &str) -> bool {
+    id.ends_with(IMPORT_SUFFIX)
 }
 
 /// The import that has made a project's data. Its fields are those of an

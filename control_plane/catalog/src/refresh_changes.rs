@@ -13,6 +13,7 @@
 //! no longer runs.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use types::{Lsn, TimelineId};
@@ -38,6 +39,9 @@ pub struct Switch {
     pub copy: (Branch, Boundary),
     /// The full name of a branch that keeps the old `main`.
     pub keep_as: Option<String>,
+    /// The old `main` follows its source, and may have commits which that has lost. Without
+    /// `keep_as`, the branch [`Switch::lost_name`] keeps them for the retention period.
+    pub has_lost_source: bool,
     /// A new schedule.
     pub every_seconds: Option<u64>,
     /// The passwords that the roles of a writable `main` get, apart from the owner's.
@@ -46,6 +50,15 @@ pub struct Switch {
     pub new_ids: [TimelineId; 2],
     /// The time.
     pub now: Timestamp,
+}
+
+impl Switch {
+    /// See [`Switch::has_lost_source`].
+    pub fn lost_name(&self) -> Option<String> {
+        let name = format!("before-{}", refresh::copy_name(&self.operation));
+        (self.has_lost_source && self.keep_as.is_none())
+            .then(|| branch_name::full(self.old.0.project(), &name))
+    }
 }
 
 fn refused(project: &str, reason: impl Into<String>) -> CatalogError {
@@ -82,18 +95,6 @@ impl Project {
             return Ok(());
         };
         Err(refused(&target.name, format!("its source {difference}: import it as a new project")))
-    }
-}
-
-impl Recipe {
-    /// Fails unless a node can follow it without a user's command.
-    pub fn check_repeatable(&self, project: &str) -> Result<(), CatalogError> {
-        let Some(user) = self.user else { return Ok(()) };
-        let reason = format!(
-            "only the user with the id {user} can read its files, so it can have no schedule: run \
-             'varve refresh' from that user's crontab"
-        );
-        Err(refused(project, reason))
     }
 }
 
@@ -206,6 +207,21 @@ impl Catalog {
         Some(end.max(main.preparation.end_lsn(main.pg_timeline_id).unwrap_or_default()))
     }
 
+    /// Fails if no refresh of a project by this `recipe` could succeed without a user's command.
+    pub fn check_schedulable(&self, name: &str, recipe: &Recipe) -> Result<(), CatalogError> {
+        let reason = match recipe.user {
+            Some(user) => format!(
+                "only the user with the id {user} can read its files. Run 'varve refresh' from \
+                 that user's crontab"
+            ),
+            None if self.main_of(name).is_some_and(|main| main.protected) => {
+                "its 'main' is protected".into()
+            }
+            None => return Ok(()),
+        };
+        Err(refused(name, format!("a schedule cannot work, since {reason}")))
+    }
+
     /// Sets or ends the schedule of a project.
     pub fn schedule_refresh(
         &mut self,
@@ -223,7 +239,7 @@ impl Catalog {
             }
             Some(refresh) => {
                 if seconds.is_some() {
-                    refresh.recipe.check_repeatable(name)?;
+                    self.check_schedulable(name, &refresh.recipe)?;
                 }
                 refresh.every_seconds = seconds;
             }
@@ -248,8 +264,13 @@ impl Catalog {
     /// Forgets the source and the schedule of a project, and cancels a refresh that is under way.
     pub fn end_refreshes(&mut self, name: &str, now: Timestamp) -> Result<(), CatalogError> {
         self.change_project(name, |project| project.refresh = None)?;
-        self.cancel_operation(|one| one.kind == refresh::KIND && one.subject == name, now);
+        self.cancel_refresh(name, now);
         Ok(())
+    }
+
+    /// Cancels the refresh of a project, if one is under way.
+    pub(crate) fn cancel_refresh(&mut self, name: &str, now: Timestamp) {
+        self.cancel_operation(|one| one.kind == refresh::KIND && one.subject == name, now);
     }
 
     fn cancel_operation(&mut self, is_meant: impl Fn(&Operation) -> bool, now: Timestamp) {
@@ -264,7 +285,10 @@ impl Catalog {
     pub(crate) fn note_refresh_stopped(&mut self, operation: &Operation, now: Timestamp) {
         let copy = refresh::copy_name(&operation.id);
         self.cancel_operation(|one| one.subject == copy, now);
-        if self.has_switched(operation) {
+        // The failure of one with options of its own says nothing about the next that is due.
+        let has_options =
+            ["import", "keep_as"].iter().any(|name| !operation.parameters[name].is_null());
+        if has_options || self.has_switched(operation) {
             return;
         }
         let failure = operation.failure.clone();
@@ -353,7 +377,7 @@ impl Catalog {
             };
             merge_settings(&mut project.system.settings, base, &new.system.settings);
             let every_seconds = switch.every_seconds.or(old.every_seconds);
-            let can_repeat = refresh.recipe.check_repeatable(name).is_ok();
+            let can_repeat = refresh.recipe.user.is_none();
             project.refresh = Some(Refresh {
                 operation: Some(switch.operation.clone()),
                 every_seconds: if can_repeat { every_seconds } else { None },
@@ -361,8 +385,11 @@ impl Catalog {
             });
             // The timelines of new branches must lie above those of all roots.
             let timeline = project.import.as_ref().map_or(import.timeline, |old| old.timeline);
+            // A base backup has all databases, so connection strings can keep theirs.
+            if import.is_dump || project.import.as_ref().is_some_and(|old| old.is_dump) {
+                project.database = new.database;
+            }
             project.import = Some(Import { timeline: timeline.max(import.timeline), ..import });
-            project.database = new.database;
             project.origin.data_checksums = new.origin.data_checksums;
         })
     }
@@ -391,9 +418,13 @@ impl Catalog {
         switch: &Switch,
     ) -> Result<(), CatalogError> {
         let keep_as = switch.keep_as.as_deref();
-        let (Some(name), true) = (keep_as, old.is_followed) else {
+        let lost = switch.lost_name();
+        let (Some(name), true) = (keep_as.or(lost.as_deref()), old.is_followed) else {
             return self.switch_timeline(old, draft, keep_as).map(drop);
         };
+        self.check_new_name(name)?;
+        let period = Duration::from_secs(old.period().unwrap_or_default());
+        let end_of_period = switch.now.checked_add(period).unwrap_or(Timestamp::MAX);
 
         // No primary can run on a followed timeline, so a child keeps its state.
         let kept =
@@ -402,6 +433,7 @@ impl Catalog {
             parent_id: Some(old.branch_id),
             password: old.password.clone(),
             settings: old.settings.clone(),
+            expires_at: lost.is_some().then_some(end_of_period),
             ..kept
         });
         let unprotected = self.change_branch(old, |main| main.protected = false)?;

@@ -49,6 +49,12 @@ impl Catalog {
                 self.import_of(old).is_none_or(|import| import.branches_connect_out);
             new.import = new.import.map(|import| Import { branches_connect_out, ..import });
         }
+        // An upgrade does not make a copy any younger.
+        if let Some((old, new)) =
+            self.import_of(old).filter(|old| !old.follows).zip(new.import.as_mut())
+        {
+            new.data_time = old.data_time.or(old.consistent.map(|consistent| consistent.time));
+        }
         self.projects.put(new);
         self.branches.put(main);
         Ok(())

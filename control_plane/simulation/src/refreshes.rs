@@ -120,6 +120,7 @@ impl World {
             old: (old, old_end),
             copy: (copy, copy_end),
             keep_as: self.random.random::<bool>().then_some(kept),
+            has_lost_source: false,
             every_seconds: None,
             passwords: Default::default(),
             new_ids,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use catalog::branch::Branch;
 use catalog::roles::EndpointKind;
 use catalog::{DEFAULT_PROJECT, branch_name};
 use clap::Args;
@@ -104,7 +105,11 @@ pub fn through_proxy(
     let path = format!("{}/connection?{}", path_among("endpoints", branch)?, kind.query());
     let connection: Connection = session.wait(session.api.get(&path, query))?;
     if connection.is_stopped {
-        endpoint::start(session, branch, kind)?;
+        // Only replicas can serve a branch that follows its source.
+        let record: Branch =
+            session.wait(session.api.get(&path_among("branches", branch)?, &[]))?;
+        let least = if record.is_followed { EndpointKind::FIRST_REPLICA } else { kind };
+        endpoint::start(session, branch, kind.max(least))?;
     }
     Ok(connection)
 }

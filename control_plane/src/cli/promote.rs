@@ -31,6 +31,10 @@ pub struct Promote {
 fn check(session: &Session, project: &str, accepted: &[String], json: bool) -> anyhow::Result<()> {
     let path = format!("{}/promote/check", project_path(project)?);
     let check: PromotionCheck = session.wait(session.api.post(&path, &()))?;
+    let is_unused = |code: &&String| check.findings.iter().all(|one| one.code != **code);
+    for code in accepted.iter().filter(is_unused) {
+        warn(format_args!("no finding has the code '{code}'"));
+    }
     let check = check.accepting(accepted);
     if json {
         print_json(&check)?;

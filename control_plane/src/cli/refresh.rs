@@ -1,5 +1,7 @@
 //! `varve refresh`
 
+use anyhow::ensure;
+use catalog::DEFAULT_PROJECT;
 use catalog::operation::OperationState;
 use clap::Args;
 use control::imports::Server;
@@ -7,7 +9,6 @@ use control::refresh::{Copying, RefreshInfo, Request, Schedule};
 use serde::Deserialize as _;
 
 use crate::cli::duration::{self, Choice};
-use crate::cli::import::named_project;
 use crate::cli::import_input::Input;
 use crate::cli::operations::watch::{self, Until};
 use crate::cli::{Options, Session, moment, print, print_json, project_path, warn};
@@ -39,7 +40,8 @@ pub struct Refresh {
 impl Refresh {
     /// Returns once `main` has the new copy.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
-        let project = named_project(options)?;
+        let project = options.project();
+        ensure!(project != DEFAULT_PROJECT, "name the imported project with --project");
         let session = Session::open(options)?;
         if self.show {
             return show(&session, project, options);
@@ -47,7 +49,7 @@ impl Refresh {
         let recipe = self.input.method()?.map(|method| method.into_recipe(&session));
         let (import, source) = recipe.transpose()?.unzip();
         if let Some(Choice(None)) = self.every {
-            anyhow::ensure!(
+            ensure!(
                 import.is_none() && self.keep_as.is_none(),
                 "--every never makes no copy, so it takes no source and no --keep-as"
             );
@@ -56,6 +58,9 @@ impl Refresh {
             return show(&session, project, options);
         }
 
+        if import.is_none() && std::env::var_os("PGPASSWORD").is_some() {
+            warn("PGPASSWORD counts only if you name the source again");
+        }
         let every_seconds = self.every.and_then(|choice| choice.0);
         let request = Request { keep_as: self.keep_as, every_seconds, import };
         run(&session, project, (&request, source.flatten()), Until::of(self.no_wait), options)

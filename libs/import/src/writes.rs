@@ -11,8 +11,8 @@ use pgformat::wal::{LogicalMessage, Record, StreamDecoder, WalError};
 use pgformat::{Cursor, Short};
 use types::{FileTag, Lsn, Major, Oid, Xid};
 
-/// The files of `pg_statistic` and `pg_statistic_ext_data`, and of their TOAST tables. After a
-/// `VACUUM FULL` they have other numbers, and `ANALYZE` then counts as a write.
+/// The files of `pg_statistic` and `pg_statistic_ext_data`, and of their TOAST tables, as `initdb`
+/// makes them.
 const STATISTICS: [Oid; 4] = [2619, 2840, 3429, 3430];
 /// The file of `pg_authid`.
 const ROLES: Oid = 1260;
@@ -28,15 +28,17 @@ pub const OWN_TRANSACTION: &str = "varve_own_transaction";
 pub struct Writes {
     major: Major,
     decoder: StreamDecoder,
+    moved: HashSet<(Oid, Oid)>,
     /// Transactions that have changed rows, and have not ended.
     open: HashSet<Xid>,
 }
 
 impl Writes {
-    /// For the WAL from `start` on.
-    pub fn new(start: Lsn, major: Major, segment_size: u32) -> Writes {
+    /// For the WAL from `start` on. `moved` has the database and the number of further files that
+    /// hold statistics, and in the database 0 roles.
+    pub fn new(start: Lsn, major: Major, segment_size: u32, moved: HashSet<(Oid, Oid)>) -> Writes {
         let decoder = StreamDecoder::new(start, segment_size).of(major);
-        Writes { major, decoder, open: HashSet::new() }
+        Writes { major, decoder, moved, open: HashSet::new() }
     }
 
     /// Takes the next bytes. Returns the position of the first commit of a write in them.
@@ -62,8 +64,7 @@ impl Writes {
             return false;
         }
         if record.rmid != rmgr::XACT {
-            let file = record.block(0).map(|block| block.file);
-            if changes_rows((record.rmid, record.kind() & !INIT_PAGE), file) {
+            if self.changes_rows(record) {
                 self.open.insert(record.xid);
             }
             return false;
@@ -78,15 +79,18 @@ impl Writes {
         let ended = subxacts.into_iter().chain([record.xid]);
         ended.filter(|xid| self.open.remove(xid)).count() > 0 && kind == xact::COMMIT
     }
-}
 
-fn changes_rows(kind: (u8, u8), file: Option<FileTag>) -> bool {
-    let is_roles = |file: FileTag| file.spc == FileTag::GLOBAL_TABLESPACE && file.rel == ROLES;
-    match kind {
-        _ if file.is_some_and(|file| STATISTICS.contains(&file.rel)) => false,
-        (rmgr::HEAP, heap::UPDATE | heap::HOT_UPDATE) => !file.is_some_and(is_roles),
-        (rmgr::HEAP, heap::INSERT | heap::DELETE) | (rmgr::HEAP2, heap2::MULTI_INSERT) => true,
-        _ => false,
+    fn changes_rows(&self, record: &Record) -> bool {
+        let Some(FileTag { db, rel, .. }) = record.block(0).map(|block| block.file) else {
+            return false;
+        };
+        let is_moved = self.moved.contains(&(db, rel));
+        match (record.rmid, record.kind() & !INIT_PAGE) {
+            _ if db != 0 && (is_moved || STATISTICS.contains(&rel)) => false,
+            (rmgr::HEAP, heap::UPDATE | heap::HOT_UPDATE) => !(is_moved || rel == ROLES),
+            (rmgr::HEAP, heap::INSERT | heap::DELETE) | (rmgr::HEAP2, heap2::MULTI_INSERT) => true,
+            _ => false,
+        }
     }
 }
 
@@ -129,7 +133,7 @@ mod tests {
     }
 
     fn row(xid: Xid, info: u8, spc: Oid, rel: Oid) -> Record {
-        let file = FileTag { spc, db: 5, rel, fork: Fork::Main };
+        let file = FileTag { spc, db: if spc == 1664 { 0 } else { 5 }, rel, fork: Fork::Main };
         let block =
             BlockRef { id: 0, file, block: 0, will_init: false, data: Bytes::new(), image: None };
         Record { blocks: vec![block], ..record(xid, (rmgr::HEAP, info), vec![]) }
@@ -142,7 +146,7 @@ mod tests {
     }
 
     fn is_written(records: &[Record]) -> bool {
-        let mut writes = Writes::new(Lsn(1 << 24), Major::V17, 1 << 24);
+        let mut writes = Writes::new(Lsn(1 << 24), Major::V17, 1 << 24, [(5, 20000)].into());
         records.iter().any(|record| writes.commits_write(record))
     }
 
@@ -161,6 +165,7 @@ mod tests {
         assert!(!is_written(&[insert(9), commit.clone()]));
         for harmless in [
             row(7, heap::UPDATE, 1663, 2619),
+            row(7, heap::UPDATE, 1663, 20000),
             row(7, heap::HOT_UPDATE, 1664, ROLES),
             row(7, heap::INPLACE, 1663, 1259),
             row(7, heap::LOCK, 1663, 16400),

@@ -121,7 +121,7 @@ problem_codes! {
             "a branch takes no clients while its script runs",
             "wait, or end the script with `varve endpoint stop`";
         ScriptFailed = "script-failed":
-            "a [branch script](import.md#masking-personal-data) has failed, so its branch stays \
+            "a [branch script](import.md#branch-scripts) has failed, so its branch stays \
              closed",
             "correct it with `varve project script`, or try again with `varve endpoint start`";
         NoAnswer = "no-answer":

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use harness::Cluster;
 use harness::source::Source;
+use harness::{Cluster, eventually};
 use serde_json::{Value, json};
 
 /// Is part of each real value.
@@ -107,6 +107,31 @@ fn walk_routes(cluster: &Cluster) {
     assert!(answered > 25, "{answered}");
 }
 
+/// The same for the routes of Neon's API that read.
+fn walk_neons_routes(cluster: &Cluster) {
+    let api = cluster.api("/api/v2", &["neon", "--project", "safe"]);
+    let read = |path: &str| {
+        let (status, text) =
+            api.send_for_text(&format!("GET {path}"), Value::Null).expect("an answer");
+        assert!(status == 200 && !text.to_lowercase().contains(REAL), "{path}: {status} {text}");
+        serde_json::from_str::<Value>(&text).expect("JSON")
+    };
+    let id = |all: &Value| all[0]["id"].as_str().expect("an id").to_owned();
+    let projects = read("/projects")["projects"].take();
+    assert_eq!(projects.as_array().map(Vec::len), Some(1));
+    let project = format!("/projects/{}", id(&projects));
+    let branch =
+        format!("{project}/branches/{}", id(&read(&format!("{project}/branches"))["branches"]));
+    for part in
+        ["", "/endpoints", "/operations", "/connection_uri?database_name=app&role_name=varve_admin"]
+    {
+        read(&format!("{project}{part}"));
+    }
+    for part in ["", "/endpoints", "/roles", "/databases", "/schema?db_name=app"] {
+        read(&format!("{branch}{part}"));
+    }
+}
+
 /// Hazard H-I10.
 #[test]
 fn no_planted_value_reaches_a_masked_project_or_its_key() {
@@ -165,6 +190,7 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
     edit("nickname = \"hash\"", "nickname = { sql = \"nickname::int\" }");
     let (_, said) = cluster.refused(&apply);
     assert!(said.contains("SQLSTATE 22P02") && !said.contains(REAL), "{said}");
+    walk_neons_routes(&cluster);
     walk_routes(&cluster);
 
     edit("nickname::int", "rolsuper FROM pg_roles WHERE rolname = session_user)");
@@ -174,4 +200,10 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
     assert_eq!(cluster.sql("safe:main", MASKS), masks, "the key stays the same");
     let shown = cluster.varve(&["mask", "show", "--project", "safe"]);
     assert_eq!(shown, std::fs::read_to_string(&file).unwrap().trim());
+
+    source.sql("INSERT INTO t VALUES (3)");
+    cluster.varve(&["refresh", "--project", "prod"]);
+    eventually("the new copy is masked too", || {
+        cluster.output(&["psql", "safe:main", "-XAtc", "SELECT count(*) FROM t"]).stdout == b"2\n"
+    });
 }

@@ -1,6 +1,6 @@
 //! An imported project gets new copies of its source.
 
-use harness::source::Source;
+use harness::source::{PASSWORD, Source};
 use harness::{Cluster, eventually, query};
 use serde_json::Value;
 
@@ -26,6 +26,7 @@ fn await_no_copy(cluster: &Cluster) {
 #[test]
 fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     let source = Source::new("");
+    source.sql("CREATE ROLE locked LOGIN");
     let crashes = vec![("VARVE_TEST_REPEAT_STEPS".into(), "1".into())];
     let cluster = Cluster::start_with(&[], crashes);
     cluster.varve(&["import", &source.admin(), "--project", "prod", "--dump"]);
@@ -35,6 +36,7 @@ fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     // None of this is work.
     query(&owner, "ALTER ROLE mover PASSWORD 'own'");
     query(&owner, "BEGIN; DELETE FROM t; ROLLBACK");
+    query(&owner, "ALTER ROLE locked NOLOGIN PASSWORD 'own'");
     query(&owner, "VACUUM ANALYZE");
     cluster.varve(&["top", "prod:main"]);
 
@@ -42,6 +44,7 @@ fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     assert_eq!(refresh(&cluster, &[])["kind"], "import-dump");
     assert_eq!(query(&owner, ROWS), "2");
     assert_eq!(query(&mover, "SELECT current_user"), "mover");
+    assert_eq!(query(&mover, "SELECT rolcanlogin FROM pg_roles WHERE rolname = 'locked'"), "f");
     assert_eq!(cluster.sql("prod:dev", ROWS), "1");
     let old_data = cluster.refused(&["branch", "create", "prod:ci", "--max-age", "1s"]).1;
     assert!(old_data.contains("it is a copy from"), "{old_data}");
@@ -83,23 +86,28 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
 
     let other = Source::new("");
     assert!(refusal(&cluster, &[&other.url(), "--follow"]).contains("another database system"));
-    refresh(&cluster, &["--keep-as", "old"]);
+    refresh(&cluster, &[]);
+    assert!(cluster.varve(&["branch", "list", "--project", "prod"]).contains("before-refresh-"));
     source.sql(ADD_ROW);
     cluster.varve(&["branch", "create", "prod:new", "--max-age", "1s"]);
-    for (branch, rows) in [("prod:new", "3"), ("prod:dev", "1"), ("prod:old", "1")] {
+    refresh(&cluster, &["--keep-as", "old"]);
+    for (branch, rows) in [("prod:new", "3"), ("prod:dev", "1"), ("prod:old", "3")] {
         assert_eq!(cluster.sql(branch, ROWS), rows, "{branch}");
     }
-    refresh(&cluster, &[]);
     source.await_answer(SLOTS, "1");
+    let replica = format!("{}&user=mover&password={PASSWORD}", cluster.url("prod:main"));
+    assert_eq!(query(&replica, "SELECT current_user"), "mover");
     eventually("all is well", || cluster.json(&["status"])["problems"] == Value::Array(vec![]));
 }
 
 #[test]
 fn a_schedule_outlasts_failures_and_old_copies_leave_the_store() {
     let source = Source::new("");
+    source.sql("VACUUM FULL pg_statistic");
     let cluster = Cluster::start(&[]);
     cluster.varve(&["import", &source.url(), "--project", "prod"]);
     let owner = cluster.url("prod:main");
+    query(&owner, "ANALYZE");
     let first = cluster.timeline_of("prod:main");
     refresh(&cluster, &["--every", "4s"]);
 

@@ -54,6 +54,7 @@ fn switch_for(catalog: &Catalog, keep_as: Option<&str>) -> Switch {
         old: (main_of(catalog, "prod"), at(2000)),
         copy: (main_of(catalog, &refresh::copy_name(ID)), at(5000)),
         keep_as: keep_as.map(Into::into),
+        has_lost_source: false,
         every_seconds: Some(60),
         passwords: BTreeMap::new(),
         new_ids: [id(30), id(31)],
@@ -126,10 +127,25 @@ fn a_protected_or_promoted_main_is_refused_unless_it_is_kept() {
 }
 
 #[test]
-fn no_switch_passes_a_start_a_cancellation_or_a_promotion() {
+fn a_follower_that_has_lost_its_source_is_kept_for_the_retention_period() {
+    let mut catalog = copied(true);
+    catalog
+        .switch_to_copy(&Switch { has_lost_source: true, ..switch_for(&catalog, None) })
+        .unwrap();
+    let kept = catalog.live_branch("prod:before-refresh-1").unwrap();
+    assert_eq!((kept.ancestor.unwrap().timeline_id, kept.start()), (id(10), at(2000)));
+    assert_eq!(kept.expires_at, Some(Timestamp::from_second(3600).unwrap()));
+}
+
+#[test]
+fn no_switch_passes_a_start_a_cancellation_a_promotion_or_a_deletion() {
     let before = copied(false);
     let switch = switch_for(&before, Some("prod:old"));
-    let changes: [fn(&mut Catalog); 4] = [
+    let changes: [fn(&mut Catalog); 5] = [
+        |catalog| {
+            catalog.delete_project("prod", NOW, NOW).unwrap();
+            catalog.recover_project("prod").unwrap();
+        },
         |catalog| catalog.branches.change(id(11), |main| main.generation.0 += 1),
         |catalog| catalog.branches.change(id(21), |copy| copy.generation.0 += 1),
         |catalog| _ = catalog.step_operation(ID, Event::Cancelled, NOW),

@@ -71,7 +71,7 @@ pub async fn position_at(
         None => end,
         Some(moment) if consistent.is_some_and(|consistent| is_before(moment, consistent)) => {
             let message = consistent.map(|Consistent { lsn, time }| {
-                format!("that is before the end of the project's import, at {lsn} and {time:.3}")
+                format!("that is before the end of the import or refresh, at {lsn} and {time:.3}")
             });
             return Err(ApiError::bad_request(
                 ErrorCode::MomentTooEarly,

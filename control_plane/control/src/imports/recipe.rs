@@ -61,7 +61,8 @@ pub fn prepare(
     if import.source.is_none() {
         let original = recipe.as_ref().and_then(Recipe::masked_project);
         let of_original = original.and_then(|name| age::data_time(state, catalog, name));
-        import.data_time = Some(of_original.or(data_time).unwrap_or(project.created_at));
+        let claimed = of_original.or(data_time).unwrap_or(project.created_at);
+        import.data_time = Some(claimed.min(project.created_at));
     }
     project.refresh = recipe.map(|recipe| Refresh {
         recipe,

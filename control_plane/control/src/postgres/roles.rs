@@ -67,7 +67,7 @@ pub struct Role {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     #[serde(skip)]
-    stored: Option<StoredPassword>,
+    pub(crate) stored: Option<StoredPassword>,
 }
 
 /// What a new role should be.
@@ -324,25 +324,18 @@ pub async fn present_passwords(
     if let Err(error) = state.require_level(FeatureLevel::KEPT_ROLES) {
         return Ok(Passwords::Unknown(error.message));
     }
-    Ok(passwords_if_it_answers(state, branch).await)
+    let Ok(Ok(roles)) = timeout(PASSWORDS_TIMEOUT, list(state, branch)).await else {
+        return Ok(Passwords::Unknown("it did not answer".into()));
+    };
+    let (owner, others) = passwords_of(roles);
+    Ok(Passwords::Known { owner, others })
 }
 
-/// The same, whatever the new data has.
-pub async fn passwords_if_it_answers(state: &SharedState, branch: &Branch) -> Passwords {
-    match timeout(PASSWORDS_TIMEOUT, passwords(state, branch)).await {
-        Ok(Ok((owner, others))) => Passwords::Known { owner, others },
-        _ => Passwords::Unknown("it did not answer".into()),
-    }
-}
-
-/// The verifier of a branch's owner, and the passwords of its other roles.
-pub async fn passwords(
-    state: &SharedState,
-    branch: &Branch,
-) -> Result<(Option<String>, BTreeMap<String, StoredPassword>), ApiError> {
+/// The verifier of the owner among these roles, and the passwords of the others.
+pub fn passwords_of(roles: Vec<Role>) -> (Option<String>, BTreeMap<String, StoredPassword>) {
     let mut owner = None;
     let mut others = BTreeMap::new();
-    for Role { name, is_owner, stored, .. } in list(state, branch).await? {
+    for Role { name, is_owner, stored, .. } in roles {
         let stored = stored.and_then(|stored| {
             Some(StoredPassword { verifier: in_plain_form(stored.verifier)?, ..stored })
         });
@@ -355,7 +348,7 @@ pub async fn passwords(
             others.insert(name, stored);
         }
     }
-    Ok((owner, others))
+    (owner, others)
 }
 
 /// A verifier as a compute takes it. Any role can store its own, and Postgres accepts odd

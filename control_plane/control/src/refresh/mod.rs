@@ -1,6 +1,7 @@
 //! Gives an imported project a new copy of its source. An operation's worker calls [`begin`], waits
 //! for the import, and calls [`switch::switch`]. `catalog::refresh_changes` has the crash story.
 
+mod logins;
 mod written;
 
 pub mod switch;
@@ -18,7 +19,7 @@ use wire::http::{ApiError, ErrorCode};
 
 use self::written::Written;
 use crate::branches::retention_settings::check_seconds;
-use crate::branches::{age, branch_reconciler};
+use crate::branches::{age, branch_reconciler, followed};
 use crate::imports::{self, NewImport, Server, refused, server_copy};
 use crate::projects;
 
@@ -205,21 +206,36 @@ pub async fn begin(state: &SharedState, id: &str) -> Result<Copying, ApiError> {
     let main = catalog.check_refreshable(name, request.keep_as.as_deref())?;
     let recipe = recipe_for(catalog.live_project(name)?, &operation, &request)?;
     if request.every_seconds.is_some() {
-        recipe.check_repeatable(name)?;
+        catalog.check_schedulable(name, &recipe)?;
     }
     if request.keep_as.is_none() {
         branch_reconciler::await_storage(state, &main.name).await?;
-        Written::default().check(state, name).await?;
+        Written::default().check_running(state, name).await?;
     }
 
-    let copy = refresh::copy_name(id);
-    if recipe.kind == SERVER_KIND {
-        return begin_backup(state, copy, recipe).await;
+    let ends_following = main.is_followed && recipe.parameters["follow"] != true;
+    let mut copying = match recipe.kind.as_str() {
+        SERVER_KIND => begin_backup(state, refresh::copy_name(id), recipe).await?,
+        _ => begin_operation(state, id, recipe).await?,
+    };
+    if ends_following {
+        copying.warnings.push(format!(
+            "after this refresh '{name}' no longer follows its source, unless you cancel it and \
+             give --follow"
+        ));
     }
+    Ok(copying)
+}
+
+async fn begin_operation(
+    state: &SharedState,
+    id: &str,
+    recipe: Recipe,
+) -> Result<Copying, ApiError> {
     let import = Operation {
-        id: format!("{id}-copy"),
+        id: refresh::import_id(id),
         kind: recipe.kind,
-        subject: copy,
+        subject: refresh::copy_name(id),
         parameters: recipe.parameters,
         encrypted_source: recipe.encrypted_source,
         is_remote: recipe.is_remote,
@@ -260,12 +276,23 @@ async fn begin_backup(
     Ok(Copying { import_operation, import_user: None, warnings })
 }
 
-/// Deletes the temporary project `name` if its refresh has failed.
+/// Deletes the temporary project `name` if its refresh has failed. Fails for as long as its slot
+/// may be left on the source, so that `varve status` names that.
 pub async fn delete_copy(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let check = |catalog: &mut Catalog, _: &[String]| match catalog.projects.get(name) {
         Some(project) if catalog.is_abandoned_copy(project) => Ok(()),
         _ => Err(CatalogError::NoProject(name.into())),
     };
+    let catalog = state.catalog.get().await?;
+    let source = catalog.import_of(name).and_then(|import| import.source.as_ref());
+    if let Some(source) = source.filter(|source| source.has_lasting_slot) {
+        if catalog.check_project(name).is_ok() {
+            projects::delete_with(state, name, false, check).await?;
+        }
+        if let Some(advice) = followed::drop_slot(state, source).await.first() {
+            return Err(refused(format!("{advice}. Then run 'varve project delete {name} --now'")));
+        }
+    }
     match projects::delete_with(state, name, true, check).await {
         Err(error) if error.code == ErrorCode::ProjectNotFound => Ok(()),
         outcome => outcome.map(drop),

@@ -5,34 +5,22 @@
 //! starts them again before or after it. The old follower's slot is dropped before that change,
 //! which forgets it; a follower that starts again makes a new one.
 
-use std::collections::BTreeMap;
-
 use catalog::branch::Branch;
-use catalog::refresh;
 use catalog::refresh_changes::Switch;
-use catalog::{Catalog, MAIN, branch_name};
-use jiff::Timestamp;
+use catalog::{Catalog, MAIN, branch_name, refresh};
+use jiff::{SignedDuration, Timestamp};
 use node::shared::state::SharedState;
 use node::supervisor::endpoint_files;
 use types::TimelineId;
-use wire::compute::StoredPassword;
 use wire::http::ApiError;
 use wire::safekeeper::Boundary;
 
+use super::logins;
+use super::running;
 use super::written::Written;
-use super::{Request, running};
-use crate::branches::restore::Passwords;
-use crate::branches::{branch_reconciler, fence, followed, history};
-use crate::endpoints::Paused;
-use crate::postgres::roles;
-
-/// The passwords for the new `main`.
-#[derive(Default)]
-struct KeptPasswords {
-    owner: Option<String>,
-    others: BTreeMap<String, StoredPassword>,
-    warning: Option<String>,
-}
+use crate::branches::{age, branch_reconciler, fence, followed, history};
+use crate::endpoints::{self, Paused};
+use crate::imports::progress;
 
 /// Ends the refresh `id`, and returns warnings. It can be repeated.
 pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiError> {
@@ -49,74 +37,89 @@ pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiErr
     // What takes long comes before the endpoints are stopped.
     let mut written = Written::default();
     if request.keep_as.is_none() {
-        written.check(state, project).await?;
+        written.check_running(state, project).await?;
     }
-    let passwords = kept_passwords(state, old, copy).await?;
+    let passwords = logins::keep(state, old, copy, request.keep_as.is_some()).await?;
+    let mut warnings = differences(state, &catalog, project, copy.project());
 
     let changing = (state.locks.project(project).await, state.locks.project(copy.project()).await);
     for name in [&old.name, &copy.name] {
         let present = state.catalog.get().await?.live_branch(name)?.timeline_id;
         branch_reconciler::complete(state, present).await?;
     }
+    let report = progress::describe(state, &catalog, project)?.progress;
+    let has_lost_source =
+        old.is_followed && !report.is_some_and(|own| own.is_streaming && !own.has_failed);
     let paused_copy = Paused::stop(state, &copy.name).await?;
     let paused = Paused::stop(state, &old.name).await?;
-    let names = [&old.name, &copy.name];
-    let switched = switch_stopped(state, id, names, &request, written, &passwords).await;
+    let switching = async {
+        let switch = Switch {
+            operation: id.into(),
+            old: fence_at_end(state, &old.name).await?,
+            copy: fence_at_end(state, &copy.name).await?,
+            keep_as: request.keep_as,
+            has_lost_source,
+            every_seconds: request.every_seconds,
+            passwords: passwords.others,
+            new_ids: [(); 2].map(|()| TimelineId(rand::random())),
+            now: Timestamp::now(),
+        };
+        switch_stopped(state, &switch, written, passwords.owner).await
+    };
+    let switched = switching.await;
     drop((changing, paused_copy));
 
     let start_errors = paused.start_as(state, &old.name).await;
-    let mut warnings = switched?;
+    warnings.extend(switched?);
     warnings.extend(start_errors.into_iter().map(|error| error.message).chain(passwords.warning));
+    // Its first start puts the passwords back, and its branches should find them there.
+    let first_start = endpoints::write_checkpoint(state, &old.name).await;
+    warnings.extend(first_start.err().map(|error| error.message));
     state.problems.clear_subject(&copy.name);
     warnings
         .extend(endpoint_files::delete(state, &copy.name).await.err().map(|error| error.message));
     Ok(warnings)
 }
 
-/// Returns how to drop the slots that have stayed on the source.
+/// `owner` is the newest verifier of the old `main`'s owner. Returns warnings.
 async fn switch_stopped(
     state: &SharedState,
-    id: &str,
-    [old, copy]: [&String; 2],
-    request: &Request,
+    switch: &Switch,
     mut written: Written,
-    passwords: &KeptPasswords,
+    owner: Option<String>,
 ) -> Result<Vec<String>, ApiError> {
-    let project = branch_name::project(old);
-    let switch = Switch {
-        operation: id.into(),
-        old: fence_at_end(state, old).await?,
-        copy: fence_at_end(state, copy).await?,
-        keep_as: request.keep_as.clone(),
-        every_seconds: request.every_seconds,
-        passwords: passwords.others.clone(),
-        new_ids: [(); 2].map(|()| TimelineId(rand::random())),
-        now: Timestamp::now(),
-    };
-    match &request.keep_as {
-        Some(kept) => endpoint_files::copy_notes(state, old, kept).await?,
+    let (old, _) = &switch.old;
+    let project = old.project();
+    match &switch.keep_as {
+        Some(kept) => endpoint_files::copy_notes(state, &old.name, kept).await?,
         None => written.check(state, project).await?,
     }
 
     let catalog = state.catalog.get().await?;
-    Catalog::clone(&catalog).switch_to_copy(&switch)?;
+    Catalog::clone(&catalog).switch_to_copy(switch)?;
     let advice = match catalog.import_of(project).and_then(|import| import.source.as_ref()) {
         Some(source) => followed::drop_slot(state, source).await,
         None => Vec::new(),
     };
     let change = |catalog: &mut Catalog| {
-        catalog.change_branch(&switch.old.0, |main| {
-            if passwords.owner.is_some() && passwords.owner.as_ref() != main.newest_verifier() {
-                main.owner_verifier.clone_from(&passwords.owner);
+        catalog.change_branch(old, |main| {
+            if owner.is_some() && owner.as_ref() != main.newest_verifier() {
+                main.owner_verifier.clone_from(&owner);
             }
         })?;
-        catalog.switch_to_copy(&switch)?;
-        Ok(catalog.live_branch(old)?.timeline_id)
+        catalog.switch_to_copy(switch)?;
+        Ok(catalog.live_branch(&old.name)?.timeline_id)
     };
     let new = state.catalog.update(change).await?;
     // If this fails, the planner goes on with it.
     let _ = branch_reconciler::complete(state, new).await;
-    Ok(advice)
+    let kept = switch.lost_name().map(|name| {
+        format!(
+            "the source may lack commits that 'main' had, so the branch '{name}' keeps the old \
+             copy until it expires"
+        )
+    });
+    Ok(advice.into_iter().chain(kept).collect())
 }
 
 async fn fence_at_end(state: &SharedState, name: &str) -> Result<(Branch, Boundary), ApiError> {
@@ -126,36 +129,26 @@ async fn fence_at_end(state: &SharedState, name: &str) -> Result<(Branch, Bounda
     Ok((fenced, end))
 }
 
-/// The roles of the old `main` keep their passwords, and new roles have those of the source. Asking
-/// the copy for them also shows that Postgres starts on it.
-async fn kept_passwords(
-    state: &SharedState,
-    old: &Branch,
-    copy: &Branch,
-) -> Result<KeptPasswords, ApiError> {
-    let mut kept = KeptPasswords::default();
-    if copy.is_followed {
-        return Ok(kept);
+/// What users should know before they take the new copy of `project` for the last one.
+fn differences(state: &SharedState, catalog: &Catalog, project: &str, copy: &str) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let [old, new] = [project, copy].map(|name| catalog.database_of(name));
+    if old != new && catalog.import_of(copy).is_some_and(|import| import.is_dump) {
+        warnings.push(format!(
+            "the new copy is of the database '{new}', and the old one was of '{old}': print the \
+             connection strings again"
+        ));
     }
-    kept.others = roles::passwords(state, copy).await?.1;
-    if old.is_followed || old.preparation.passwords.is_due {
-        kept.others.extend(old.preparation.passwords.kept.clone());
-        return Ok(kept);
+    let [was_followed, is_followed] =
+        [project, copy].map(|name| catalog.main_of(name).is_some_and(|main| main.is_followed));
+    if is_followed && !was_followed {
+        warnings.push("'main' can now only be read: print its connection string again".into());
     }
-
-    match roles::passwords_if_it_answers(state, old).await {
-        Passwords::Known { owner, others } => {
-            kept.owner = owner;
-            kept.others.extend(others);
-        }
-        Passwords::Unchanged => {}
-        Passwords::Unknown(reason) => {
-            kept.warning = Some(format!(
-                "the passwords of '{}' were not kept, since {reason}. Its owner has the newest \
-                 password that Varve has seen",
-                old.name
-            ));
-        }
+    let times = [project, copy].map(|name| age::data_time(state, catalog, name));
+    if let [Some(old), Some(new)] = times
+        && new.duration_until(old) > SignedDuration::from_mins(1)
+    {
+        warnings.push(format!("the new copy is from {new:.0}, and the old one was from {old:.0}"));
     }
-    Ok(kept)
+    warnings
 }

@@ -1,24 +1,55 @@
 //! Finds out whether clients have written to the `main` of an imported project, by reading its WAL
 //! since the copy.
 
+use std::collections::HashSet;
+
 use catalog::CatalogError;
+use catalog::branch::Branch;
 use import::writes::Writes;
 use node::shared::blocking;
 use node::shared::state::SharedState;
 use pgformat::segment;
-use types::{Lsn, TimelineId};
+use types::{Lsn, Oid, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 
 use crate::branches::history;
+use crate::postgres::tasks;
 
 /// How much WAL is in memory at once.
 const CHUNK_BYTES: u64 = 4 << 20;
 
-/// How far the WAL was read, so that a second check reads only what is new.
+/// The files that hold statistics and roles. `VACUUM FULL` gives them other numbers.
+const CATALOG_FILES: &str =
+    "SELECT d.oid, pg_relation_filenode(file) FROM pg_database d, pg_class c,
+        unnest(ARRAY[c.oid, c.reltoastrelid]) file
+    WHERE datname = current_database()
+        AND c.oid IN ('pg_statistic'::regclass, 'pg_statistic_ext_data'::regclass)
+    UNION ALL SELECT 0, pg_relation_filenode('pg_authid')";
+
+/// What earlier checks have found, so that the next reads only what is new.
 #[derive(Default)]
-pub struct Written(Option<(TimelineId, Lsn, Writes)>);
+pub struct Written {
+    read: Option<(TimelineId, Lsn, Writes)>,
+    /// See [`Writes::new`].
+    moved: HashSet<(Oid, Oid)>,
+}
 
 impl Written {
+    /// As [`Written::check`], while the endpoint may be started to tell what a write has changed.
+    pub async fn check_running(
+        &mut self,
+        state: &SharedState,
+        project: &str,
+    ) -> Result<(), ApiError> {
+        let refusal = match self.check(state, project).await {
+            Err(error) if error.code == ErrorCode::MainHasWork => error,
+            outcome => return outcome,
+        };
+        let main = state.catalog.get().await?.check_refreshable(project, None)?.clone();
+        self.moved = catalog_files(state, &main).await.map_err(|_| refusal)?;
+        self.check(state, project).await
+    }
+
     /// Fails if the `main` of `project` has a write, or may have one.
     pub async fn check(&mut self, state: &SharedState, project: &str) -> Result<(), ApiError> {
         let catalog = state.catalog.get().await?;
@@ -48,23 +79,45 @@ impl Written {
         let end = history::position_at(state, main, None).await?.lsn;
         let system = catalog.system_of(main);
         let size = system.wal_segment_size;
-        let (mut at, mut writes) = match self.0.take() {
+        let (mut at, mut writes) = match self.read.take() {
             Some((timeline, at, writes)) if timeline == id => (at, writes),
             _ if start >= end => return Ok(()),
-            _ => (start, Writes::new(start, system.postgres_version, size)),
+            _ => (start, Writes::new(start, system.postgres_version, size, self.moved.clone())),
         };
         while at < end {
             let to = end.min(segment::round_up(Lsn(at.0 + 1), size)).min(Lsn(at.0 + CHUNK_BYTES));
             let wal = state.storage.wal(id, at, to).await.map_err(expired)?;
-            let read = move || Ok((writes.feed(at, &wal)?, writes));
             let found;
-            (found, writes) = blocking::run(read).await?;
+            (found, writes) = blocking::run(move || Ok((writes.feed(at, &wal), writes))).await?;
+            // A recovery keeps the pages, and may have lost the WAL that has made them.
+            let unreadable = |error| {
+                has_work(format!("may have been written to: its WAL cannot be read ({error})"))
+            };
+            let found = found.map_err(unreadable)?;
             if let Some(lsn) = found {
                 return Err(has_work(format!("was written to at {lsn}")));
             }
             at = to;
         }
-        self.0 = Some((id, at, writes));
+        self.read = Some((id, at, writes));
         Ok(())
     }
+}
+
+async fn catalog_files(
+    state: &SharedState,
+    main: &Branch,
+) -> Result<HashSet<(Oid, Oid)>, ApiError> {
+    let asking = |own: Branch| async move {
+        let mut files = HashSet::new();
+        for database in tasks::open_databases(state, &own, None).await? {
+            let query = tasks::sql_in(&database, [CATALOG_FILES.into()]);
+            for row in tasks::run(state, &own, &query).await? {
+                let mut numbers = row.iter().flatten().filter_map(|text| text.parse::<Oid>().ok());
+                files.extend(numbers.next().zip(numbers.next()));
+            }
+        }
+        Ok(files)
+    };
+    tasks::with_readable(state, main, None, asking).await
 }

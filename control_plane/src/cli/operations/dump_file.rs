@@ -89,10 +89,12 @@ impl ImportDumpFile {
 
         let dump = Some(dump_restore::oldest_major_for(&worker.session, listing.major)?);
         let name = worker.operation.subject.clone();
-        // An archive has no time zone.
+        // An archive has no time zone, so its time may be hours after that of its file.
         let created = listing.created_at.parse::<jiff::civil::DateTime>();
         let created = created.and_then(|time| time.to_zoned(jiff::tz::TimeZone::system()));
-        let data_time = created.ok().map(|time| time.timestamp());
+        let modified = self.path.metadata().and_then(|file| file.modified()).ok();
+        let modified = modified.and_then(|time| time.try_into().ok());
+        let data_time = created.ok().map(|time| time.timestamp()).into_iter().chain(modified).min();
         import.begin(worker, &NewImport { name, dump, data_time, ..NewImport::default() })
     }
 

@@ -39,6 +39,9 @@ const RELATIONS: &str = r"SELECT translate(nspname || ' ' || relname, E'\n\r', '
     WHERE relkind IN ('r', 'p', 'm', 'f', 'S')";
 const CRON_DATABASE: &str =
     "SELECT name || '=' || setting FROM pg_settings WHERE name = 'cron.database_name'";
+const UNLOGGED: &str =
+    "SELECT left(string_agg(oid::regclass::text, ', '), 1000) FROM pg_catalog.pg_class
+    WHERE relpersistence = 'u' AND relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 0";
 const READ_ONLY: &str = "SELECT 'yes' FROM pg_catalog.pg_db_role_setting, pg_catalog.pg_database d
     WHERE d.oid = setdatabase AND setrole = 0 AND datname = current_database()
         AND setconfig::text ~* 'default_transaction_read_only=(on|t|y|1)'";
@@ -139,7 +142,7 @@ pub fn run(command: &mut Command) -> anyhow::Result<String> {
 }
 
 fn last_messages(command: &Command, Output { status, stderr, .. }: &Output) -> String {
-    let said = String::from_utf8_lossy(stderr);
+    let said = String::from_utf8_lossy(stderr).replace('\t', " ");
     let lines = Vec::from_iter(said.lines().filter(|line| !line.is_empty()).map(printable));
     let last = lines[lines.len().saturating_sub(MESSAGE_LINES_MAX)..].join("\n");
     let program = Path::new(command.get_program()).file_name().unwrap_or_default();
@@ -398,6 +401,14 @@ impl Restorer<'_> {
     /// Gathers the statistics of a database that has all its rows.
     pub fn complete(&self, database: &str) -> anyhow::Result<()> {
         self.query(database, compute_ctl::ANALYZE_ALL)?;
+        let unlogged = self.query(database, UNLOGGED)?;
+        if !unlogged.trim().is_empty() {
+            warn(printable(&format!(
+                "in '{database}', these unlogged tables are empty on each branch and after a \
+                 refresh: {}",
+                unlogged.trim()
+            )));
+        }
         if !self.query(database, READ_ONLY)?.is_empty() {
             warn(format_args!(
                 "'{database}' is read-only by default, as on its source. To change that: SET \

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use catalog::{MAIN, branch_name};
+use catalog::{MAIN, branch_name, refresh};
 use control::imports::{ImportInfo, NewImport, Storage};
 use control::projects::{ProjectInfo, ProjectState};
 use jiff::Timestamp;
@@ -83,7 +83,9 @@ impl OwnImport {
 
     /// Says what to do with a project that stays unfinished.
     pub fn tell_if_unfinished(&self, worker: &Worker, repetition: &str) -> anyhow::Result<()> {
-        if self.state(worker)? == Some(ProjectState::Importing) {
+        if !refresh::is_import(&worker.operation.id)
+            && self.state(worker)? == Some(ProjectState::Importing)
+        {
             warn(format_args!(
                 "the import has not ended. The same command {repetition}, and 'varve project \
                  delete {} --now' gives it up",

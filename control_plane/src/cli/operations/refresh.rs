@@ -52,6 +52,7 @@ fn await_copy(_: &Request, worker: &Worker, made: &mut Copying) -> anyhow::Resul
     let api = &worker.session.api;
     let path = path_of(&made.import_operation);
     let mut position = 0;
+    let mut last_step = None;
     let last = worker.session.wait(async {
         loop {
             let info = api.get::<OperationInfo>(&path, &[]).await;
@@ -64,6 +65,14 @@ fn await_copy(_: &Request, worker: &Worker, made: &mut Copying) -> anyhow::Resul
                 }
                 text.lines().for_each(|line| warn(line.strip_prefix("varve: ").unwrap_or(line)));
                 position = next;
+            }
+            // The copy of a server has no output. Its step names what keeps it waiting.
+            if let Ok(OperationInfo { kind, steps, ended_at: None, .. }) = &info
+                && kind == refresh::SERVER_KIND
+                && last_step.as_ref() != steps.first()
+            {
+                last_step = steps.first().cloned();
+                last_step.iter().for_each(warn);
             }
             match info {
                 Ok(info) if info.ended_at.is_some() => return Ok(Some(info)),
