@@ -167,8 +167,8 @@ pub enum CatalogError {
     },
     /// A refresh would destroy what people have done on a project's `main`.
     #[error(
-        "a refresh replaces the branch 'main' of '{project}', which {reason}. 'varve refresh \
-         --project {project} --keep-as NAME' keeps its present state as another branch"
+        "a refresh replaces the branch 'main' of '{project}', which {reason}. Give the command \
+         --keep-as NAME to keep its present state as another branch"
     )]
     MainHasWork {
         /// The project.

@@ -103,7 +103,10 @@ impl Refresh {
         let by_schedule = period.map(|period| after(self.copied_at, period));
         let by_original = original_at.filter(|time| *time > self.copied_at);
         let due = by_schedule.into_iter().chain(by_original).min()?;
-        let Some(failure) = &self.failure else { return Some(due) };
+        // A new copy of the original may have removed the cause.
+        let still_holds =
+            |failure: &&FailedRefresh| by_original.is_none_or(|time| time <= failure.at);
+        let Some(failure) = self.failure.as_ref().filter(still_holds) else { return Some(due) };
         let pause = period.map_or(RETRY_DELAY, |period| period / ATTEMPTS_PER_PERIOD);
         Some(due.max(after(failure.at, pause)))
     }
@@ -131,6 +134,7 @@ mod tests {
         assert_eq!(manual.due_at(Some(hour(11))), Some(hour(11)));
         assert_eq!(failed(&manual, 12).due_at(None), None);
         assert_eq!(failed(&manual, 12).due_at(Some(hour(11))), Some(hour(13)));
+        assert_eq!(failed(&daily, 12).due_at(Some(hour(13))), Some(hour(13)));
 
         assert_eq!(daily.due_at(None), Some(hour(34)));
         assert_eq!(daily.due_at(Some(hour(11))), Some(hour(11)));

@@ -268,9 +268,10 @@ impl Catalog {
         Ok(())
     }
 
-    /// Cancels the refresh of a project, if one is under way.
+    /// Cancels the refresh or the masking that is filling a project, if there is one.
     pub(crate) fn cancel_refresh(&mut self, name: &str, now: Timestamp) {
-        self.cancel_operation(|one| one.kind == refresh::KIND && one.subject == name, now);
+        let kinds = [refresh::KIND, refresh::MASK_KIND];
+        self.cancel_operation(|one| kinds.contains(&one.kind.as_str()) && one.subject == name, now);
     }
 
     fn cancel_operation(&mut self, is_meant: impl Fn(&Operation) -> bool, now: Timestamp) {

@@ -129,7 +129,8 @@ fn replace(file: &Path, text: &str) -> std::io::Result<()> {
 
 fn check_file(options: &Options, file: &Path) -> anyhow::Result<()> {
     let (_, rules) = read(file)?;
-    let findings = check(&rules, &schema_of(&Session::open(options)?, &options.branch(MAIN))?);
+    let schema = schema_of(&Session::open(options)?, &options.branch(MAIN))?;
+    let findings = check(&rules, &schema);
     let fatal = findings.iter().filter(|finding| finding.is_fatal()).count();
     if options.json {
         print_json(&findings)?;

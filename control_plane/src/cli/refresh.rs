@@ -121,7 +121,10 @@ pub fn show(session: &Session, project: &str, options: &Options) -> anyhow::Resu
             )
         }
         (None, None) if info.kind.as_deref() == Some(catalog::refresh::MASK_KIND) => {
-            "It is refreshed after each refresh of the project that it masks.".into()
+            format!(
+                "It is masked again whenever its source is refreshed. 'varve refresh --project \
+                 {project} --every 1d' gives it a schedule of its own."
+            )
         }
         (None, None) => "No refresh is scheduled.".into(),
     })

@@ -84,6 +84,13 @@ pub fn resolve(text: &str, machine: &dyn Machine) -> anyhow::Result<Address> {
         if authorities.as_deref() != Some("system") {
             address.authorities = tls_file(authorities, usual, machine)?.map(|own| own.1.content);
         }
+        if address.ssl_mode == SslMode::VerifyCa && address.authorities.is_none() {
+            machine.warn(
+                "without sslrootcert, verify-ca accepts any server that has a certificate of a \
+                 public authority: use sslmode=verify-full"
+                    .into(),
+            );
+        }
         if address.authorities.is_some()
             && let Ok(Some((path, _))) = tls_file(None, Some("root.crl"), machine)
         {

@@ -68,7 +68,15 @@ pub fn check(rules: &Rules, schema: &Schema) -> Vec<Finding> {
             }
         }
     }
+    check.partitions(schema);
     check.unused(schema);
+    let exists = |[database, of, name]: &[String; 3]| {
+        schema.databases.get(database).is_some_and(|own| own.table(of, name).is_some())
+    };
+    if !rules.tables.is_empty() && !rules.tables.keys().any(exists) {
+        let message = "rules fit no table of this project: is --project right?".into();
+        check.note(Flaw::Unfit, &["table"], None, message);
+    }
     check.findings
 }
 
@@ -104,7 +112,7 @@ impl Check<'_> {
                 .or_else(|| why_not_unique(table, column, |other| section.get(other)))
                 .or_else(|| table.foreign_keys.iter().find_map(of_key));
             if let Some(reason) = reason {
-                let message = format!("cannot have the rule {rule}: {reason}");
+                let message = format!("cannot have {}: {reason}", in_outline(rule));
                 self.note(Flaw::Unfit, &subject, Some(*line), message);
             }
         }
@@ -135,6 +143,7 @@ impl Check<'_> {
         match (section.get(&column.name)?, [column.kind(), other.kind()]) {
             (Rule::Sql(_), _) if matches!(theirs, Rule::Sql(_)) => None,
             (own, _) if own != theirs => {
+                let theirs = in_outline(theirs);
                 Some(format!("it references {target}, which has {theirs}. Give both the same rule"))
             }
             (Rule::Keyed(Keyed::Hash), [Kind::Integer(_), Kind::Integer(_)]) => None,
@@ -143,6 +152,23 @@ impl Check<'_> {
                 other.type_name
             )),
             _ => None,
+        }
+    }
+
+    /// The rules of a partition would be ignored, and its table's may be weaker.
+    fn partitions(&mut self, schema: &Schema) {
+        for (database, Database { tables, .. }) in &schema.databases {
+            for table in tables {
+                for (of, name) in &table.partitions {
+                    let Some(section) = self.rules.table([database, of, name]) else { continue };
+                    let message = format!(
+                        "is a partition of {}, and has the rules of that table: check those, and \
+                         remove these",
+                        path(&[&table.schema, &table.name])
+                    );
+                    self.note(Flaw::Unfit, &[database, of, name], Some(section.line), message);
+                }
+            }
         }
     }
 
@@ -164,7 +190,7 @@ impl Check<'_> {
         for ([database, of, name], section) in &rules.tables {
             let Some(table) = schema.databases.get(database).and_then(|own| own.table(of, name))
             else {
-                note(&[database, of, name], section.line, "does not exist or is a partition");
+                note(&[database, of, name], section.line, "is no table of its own");
                 continue;
             };
             for (column, (line, _)) in &section.entries {
@@ -176,6 +202,16 @@ impl Check<'_> {
                 }
             }
         }
+    }
+}
+
+/// The users of a masked project see the findings that stop its refresh, and a rule's text may have
+/// a secret.
+fn in_outline(rule: &Rule) -> String {
+    match rule {
+        Rule::Constant(_) => "a constant".into(),
+        Rule::Sql(_) => "an SQL rule".into(),
+        _ => format!("the rule {rule}"),
     }
 }
 

@@ -40,6 +40,11 @@ const TEXTS: [(&str, Keyed); 8] = [
 ];
 /// Types that hold no free text.
 const PLAIN_TYPES: &str = "bool date enum interval money oid time timestamp timestamptz timetz";
+/// Tables in which frameworks note their migrations and models. With other values there, they would
+/// run all migrations again.
+const OF_FRAMEWORKS: &str = "__EFMigrationsHistory _prisma_migrations _sqlx_migrations \
+    alembic_version ar_internal_metadata auth_permission databasechangelog django_content_type \
+    django_migrations flyway_schema_history goose_db_version knex_migrations schema_migrations";
 /// Foreign keys may form a circle.
 const REFERENCES_MAX: usize = 16;
 
@@ -94,8 +99,11 @@ pub fn complete(text: &str, schema: &Schema) -> Result<String, AddError> {
         }
     }
 
-    text += &new.sections;
-    new.lines.iter().rev().for_each(|(position, lines)| text.insert_str(*position, lines));
+    let line_end = if text.contains("\r\n") { "\r\n" } else { "\n" };
+    text += &new.sections.replace('\n', line_end);
+    for (position, lines) in new.lines.iter().rev() {
+        text.insert_str(*position, &lines.replace('\n', line_end));
+    }
     let rules = Rules::parse(&text).map_err(|mistake| {
         if text.len() > crate::rules::BYTES_MAX { mistake.into() } else { AddError::Layout }
     })?;
@@ -165,6 +173,8 @@ impl<'a> Guesser<'a> {
             remark += ", one of a list";
         } else if column.is_partition_key {
             remark += ", partition key";
+        } else if is_among(&table.name, OF_FRAMEWORKS) {
+            remark += ", a framework's own table";
         }
         let rule = self.rule(table, column, REFERENCES_MAX).to_string();
         Line { name: &column.name, rule, remark }
@@ -190,6 +200,9 @@ impl<'a> Guesser<'a> {
                 Rule::Sql(_) => Rule::Undecided,
                 rule => rule,
             };
+        }
+        if is_among(&table.name, OF_FRAMEWORKS) {
+            return Rule::Keep;
         }
         let works = |rule: &Rule| {
             let rule_of = |name: &str| (name == column.name).then_some(rule);

@@ -92,11 +92,13 @@ impl Plan {
                 Rule::Constant(value) => {
                     format!("CASE num_nulls({name}) WHEN 0 THEN {} END", literal(value))
                 }
-                // It may end in a comment.
-                Rule::Sql(expression) => format!("({expression}\n)"),
+                // It may end in a comment. Postgres refuses a function that returns a set here,
+                // which would drop or repeat rows.
+                Rule::Sql(expression) => format!("CASE WHEN true THEN ({expression}\n) END"),
             });
             masker.push(column, if let Rule::Keyed(keyed) = rule { Some(*keyed) } else { None });
-            if let (Some(sequence), Kind::Integer(_)) = (&column.sequence, column.kind())
+            if let (Some(sequence), Kind::Integer(_) | Kind::Fraction) =
+                (&column.sequence, column.kind())
                 && *rule != Rule::Keep
             {
                 self.sequence_moves.push(move_past(sequence, &own, &name));
@@ -146,7 +148,7 @@ fn move_past(sequence: &str, table: &str, column: &str) -> String {
     format!(
         "SELECT setval(seqrelid, CASE WHEN seqincrement > 0
                 THEN least(seqmax, greatest(last_value, high))
-                ELSE greatest(seqmin, least(last_value, low)) END)
+                ELSE greatest(seqmin, least(last_value, low)) END::int8)
          FROM pg_sequence, {sequence},
              (SELECT min({column}), max({column}) FROM {table}) AS masked_values (low, high)
          WHERE seqrelid = {}::regclass AND high IS NOT NULL",

@@ -48,6 +48,8 @@ pub struct Table {
     pub extension_filter: Option<String>,
     /// What has its rows: the table itself, or its partitions.
     pub parts: Vec<Part>,
+    /// The schema and the name of each of its partitions, at any depth.
+    pub partitions: Vec<(String, String)>,
     /// In their order.
     pub columns: Vec<Column>,
     /// Those of its partitions too.

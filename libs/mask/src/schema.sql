@@ -20,6 +20,9 @@ WITH RECURSIVE types (id, base, modifier, is_required) AS (
 ), parts AS (
     SELECT root, json_agg(json_build_object('name', oid::regclass::text, 'bytes', bytes)) AS list
     FROM tables WHERE relkind = 'r' GROUP BY root
+), partitions AS (
+    SELECT root, json_agg(json_build_array(nspname, relname)) AS list
+    FROM tables WHERE oid <> root GROUP BY root
 ), columns AS (
     SELECT t.root, json_agg(json_build_object(
         'name', attname,
@@ -68,9 +71,11 @@ WITH RECURSIVE types (id, base, modifier, is_required) AS (
     GROUP BY t.root
 )
 SELECT json_build_object('schema', nspname, 'name', relname, 'extension_filter', filter,
-    'parts', coalesce(parts.list, '[]'), 'columns', coalesce(columns.list, '[]'),
+    'parts', coalesce(parts.list, '[]'), 'partitions', coalesce(partitions.list, '[]'),
+    'columns', coalesce(columns.list, '[]'),
     'unique_indexes', coalesce(unique_indexes.list, '[]'),
     'foreign_keys', coalesce(foreign_keys.list, '[]'))
-FROM tables LEFT JOIN parts USING (root) LEFT JOIN columns USING (root)
+FROM tables LEFT JOIN parts USING (root) LEFT JOIN partitions USING (root)
+    LEFT JOIN columns USING (root)
     LEFT JOIN unique_indexes USING (root) LEFT JOIN foreign_keys USING (root)
 WHERE oid = root ORDER BY nspname, relname

@@ -163,7 +163,7 @@ fn whatever_has_no_rule_is_named_and_is_not_read() {
             "settings.\"cron.timezone\" has no rule",
             "shop.large_objects has no rule",
             "shop.public.orders.contact has no rule",
-            "line 6: shop.public.gone does not exist or is a partition, so its rule is unused",
+            "line 6: shop.public.gone is no table of its own, so its rule is unused",
             "line 3: shop.public.users.old does not exist, so its rule is unused",
         ]
     );
@@ -185,7 +185,8 @@ fn rules_that_cannot_work_are_named() {
         (&["born = \"hash\""], "does not fit the type date"),
         (&["card_id = \"email\""], "does not fit the type int4"),
         (&["card_id = { constant = 3_000_000_000 }"], "does not fit the type int4"),
-        (&["id = \"hash\""], "references public.users.id, which has \"hash\""),
+        (&["id = \"hash\""], "references public.users.id, which has the rule \"hash\""),
+        (&["id = { sql = 'salt' }"], "which has an SQL rule."),
         (&["id = \"number\"", "buyer = \"number\""], "is masked in another way"),
         (&["id = \"hash\"", "buyer = \"hash\""], ""),
         (&["id = \"hash\"", "buyer = \"null\"", "name = { constant = \"a\" }"], ""),
@@ -196,6 +197,14 @@ fn rules_that_cannot_work_are_named() {
     }
     let found = findings(&(shop_rules(&[]) + "rows = \"none\""), &shop());
     assert!(found.len() == 2 && found[0].contains("which gets no rows"), "{found:?}");
+
+    let mut schema = shop();
+    let orders = &mut schema.databases.get_mut("shop").unwrap().tables[0];
+    orders.partitions.push(("public".into(), "secret".into()));
+    let found =
+        findings(&(shop_rules(&[]) + "[table.shop.public.secret]\nrows = \"none\""), &schema);
+    assert!(found[0].contains("is a partition of public.orders"), "{found:?}");
+    assert!(findings(&shop_rules(&[]), &Schema::default()).concat().contains("fit no table"));
 }
 
 #[test]

@@ -165,6 +165,7 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
     cluster.varve(&["branch", "create", "safe:dev"]);
     let facts = "100|100|0|100|4|1|0|t|(1980-01-01,new,{},0)|t|{work_mem=7MB}|7|t";
     assert_eq!(cluster.sql("safe:dev", FACTS), facts);
+    assert_eq!(cluster.sql("safe:dev", "SELECT to_regrole('varve_admin_of_source')"), "");
     let counts = ["safe:main", "safe:dev"].map(|own| cluster.sql(own, "SELECT count(*) FROM t"));
     assert_eq!(counts, ["1", "2"], "the branch script runs only on branches of the copy");
     let query = "SELECT length(body), encode(lo_get(7), 'escape') FROM letters";
@@ -190,10 +191,15 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
     edit("nickname = \"hash\"", "nickname = { sql = \"nickname::int\" }");
     let (_, said) = cluster.refused(&apply);
     assert!(said.contains("SQLSTATE 22P02") && !said.contains(REAL), "{said}");
+    let (_, said) = cluster.refused(&["refresh", &source.admin(), "--dump", "--project", "safe"]);
+    assert!(said.contains("would mix masked data"), "{said}");
+    assert!(cluster.refused(&["promote", "safe"]).1.contains("would lose its rules"));
     walk_neons_routes(&cluster);
     walk_routes(&cluster);
 
-    edit("nickname::int", "rolsuper FROM pg_roles WHERE rolname = session_user)");
+    edit("nickname::int", "unnest(ARRAY[nickname])");
+    assert!(cluster.refused(&apply).1.contains("set-returning functions are not allowed"));
+    edit("unnest(ARRAY[nickname])", "rolsuper FROM pg_roles WHERE rolname = session_user)");
     edit("\"rolsuper", "\"(SELECT rolsuper");
     cluster.varve(&apply);
     assert_eq!(cluster.sql("safe:main", "SELECT DISTINCT nickname FROM users"), "f");

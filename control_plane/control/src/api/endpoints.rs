@@ -26,7 +26,7 @@ use crate::endpoints::options::{self, ChangeEndpoint, kind_of};
 use crate::endpoints::sleep::{self, SetSleep};
 use crate::endpoints::{self, Endpoint, EndpointState, Login};
 use crate::postgres::{databases, reload, roles, tasks};
-use crate::status::findings::ClusterProblem;
+use crate::status::findings::{ClusterProblem, Findings};
 use crate::status::machine_status;
 
 /// Which way to an endpoint is wanted.
@@ -397,7 +397,11 @@ async fn problems_in(state: &SharedState, project: &str) -> Vec<ClusterProblem> 
         EndpointKind::of_process(process_of(found))
             .is_some_and(|(_, branch)| branch_name::project(&branch) == project)
     };
-    status.problems.into_iter().chain(status.notices).filter(is_own).collect()
+    let mut of_catalog = Findings::default();
+    if let Some(catalog) = &state.node.view().catalog {
+        crate::status::check_refreshes(catalog, &mut of_catalog);
+    }
+    status.problems.into_iter().chain(status.notices).chain(of_catalog.0).filter(is_own).collect()
 }
 
 /// Among nodes, a process is called "ID on NODE".

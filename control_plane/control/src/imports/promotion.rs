@@ -11,6 +11,7 @@ use std::time::Duration;
 use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::import::Source;
+use catalog::refresh::Refresh;
 use import::address::Address;
 use import::connection::{self, Purpose};
 use import::records::is_kind;
@@ -87,8 +88,15 @@ pub async fn promote(
     let (import, main) = find(&catalog, project)?;
     catalog.check_imported(main)?;
     catalog.check_restored(project)?;
+    let refresh = catalog.live_project(project)?.refresh.as_ref();
+    if refresh.is_some_and(|refresh| refresh.recipe.masked_project().is_some()) {
+        return Err(refused(format!(
+            "'{project}' is a masked copy, and would lose its rules. 'varve branch set \
+             {project}:main --connect-out' lets it connect to other servers"
+        )));
+    }
     let is_refreshed = catalog.check_no_operation_on(project).is_err()
-        || catalog.refresh_due(catalog.live_project(project)?).is_some();
+        || refresh.is_some_and(Refresh::is_automatic);
     let ended = is_refreshed.then(|| format!("the refreshes of '{project}' have ended"));
     let Some(source) = &import.source else {
         let end = |catalog: &mut Catalog| Ok(catalog.end_refreshes(project, Timestamp::now())?);

@@ -185,14 +185,24 @@ fn recipe_for(
     if !(kind.starts_with("import-") || kind == refresh::MASK_KIND) {
         return Err(refused(format!("an operation of the kind '{kind}' makes no copy")));
     }
-    Ok(Recipe {
+    let recipe = Recipe {
         kind,
         parameters: Value::Object(parameters),
         encrypted_source: operation.encrypted_source.clone(),
         is_remote: operation.is_remote,
         node_id: if operation.is_remote { None } else { operation.node_id },
         user,
-    })
+    };
+
+    // People hand out the keys of a masked project, and its branches stay.
+    let masks = project.refresh.as_ref().and_then(|own| own.recipe.masked_project());
+    if masks != recipe.masked_project() {
+        return Err(refused(format!(
+            "'{}' would mix masked data with other data: use a new project",
+            project.name
+        )));
+    }
+    Ok(recipe)
 }
 
 /// Checks that the refresh `id` may replace its project's `main`, and begins its import. It can be

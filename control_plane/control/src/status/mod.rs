@@ -648,7 +648,8 @@ fn check_import_commands(state: &SharedState, catalog: &Catalog, findings: &mut 
     }
 }
 
-fn check_refreshes(catalog: &Catalog, findings: &mut Findings) {
+/// Adds the refreshes that begin by themselves, and have failed.
+pub(crate) fn check_refreshes(catalog: &Catalog, findings: &mut Findings) {
     for project in catalog.projects.watched() {
         let failure = project.refresh.as_ref().and_then(|refresh| refresh.failure.as_ref());
         if let Some((failure, next)) = failure.zip(catalog.refresh_due(project)) {

@@ -241,7 +241,8 @@ impl Masking<'_> {
              DELETE FROM pg_db_role_setting WHERE setconfig = '{{}}';
              UPDATE pg_authid SET rolname = rolname || '_of_source'
              WHERE rolname IN ('{OWNER}', '{}')
-                 AND NOT (rolsuper AND rolcanlogin AND rolvaliduntil IS NULL)",
+                 AND NOT (rolsuper AND rolcanlogin
+                     AND coalesce(rolvaliduntil, 'infinity') = 'infinity')",
             compute_ctl::OWN_ROLE
         );
         run(&client, &sql).await.map(drop)

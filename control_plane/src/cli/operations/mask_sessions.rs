@@ -61,6 +61,9 @@ pub struct Reader {
 pub struct Job {
     real: Client,
     masked: Client,
+    /// The option of `COPY` that leaves text in the databases' encoding. Not all of it has a
+    /// character of its own in UTF-8.
+    encoding: String,
 }
 
 /// What all jobs of a database share.
@@ -203,7 +206,8 @@ impl Job {
                 None => snapshot = run(&real, "SELECT pg_export_snapshot()").await?.pop(),
                 Some(id) => _ = run(&real, &format!("SET TRANSACTION SNAPSHOT '{id}'")).await?,
             }
-            jobs.push(Job { real, masked });
+            let encoding = run(&real, "SELECT getdatabaseencoding()").await?.concat();
+            jobs.push(Job { real, masked, encoding: format!("(ENCODING {})", literal(&encoding)) });
         }
         Ok(jobs)
     }
@@ -211,9 +215,11 @@ impl Job {
     async fn transfer(&self, transfer: &Transfer, shared: &Shared) -> anyhow::Result<()> {
         let Transfer { select, masker, target, before, after, .. } = transfer;
         run(&self.masked, before).await?;
-        let rows = self.real.copy_out(&format!("COPY ({select}) TO STDOUT")).await;
+        let rows =
+            self.real.copy_out(&format!("COPY ({select}) TO STDOUT {}", self.encoding)).await;
         let mut rows = std::pin::pin!(rows.map_err(failure_in_real_rows)?);
-        let sink = self.masked.copy_in(&format!("COPY {target} FROM STDIN")).await;
+        let sink =
+            self.masked.copy_in(&format!("COPY {target} FROM STDIN {}", self.encoding)).await;
         let mut sink = std::pin::pin!(sink.map_err(failure)?);
 
         let mut chunk = Vec::new();
