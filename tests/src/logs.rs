@@ -21,7 +21,7 @@ pub const AFTER_FAULTS: &[&str] = &[
     "Software caused connection abort",
     "a page could not be read",
     // Closing a file fails with another error than these if its mount has just been cut off.
-    "could not close file \"pg_replslot/",
+    "could not close file \"",
     "WAL is not archived",
     "its storage cannot be completed",
 ];
