@@ -120,6 +120,8 @@ fn wal_and_pages_pass_through_no_node() {
         let fetched = || metric_of("endpoint-main", "varve_compute_pages_fetched");
         let before = fetched();
 
+        // The lease of an idle primary may have ended, and its renewal may need new connections.
+        session.batch_execute("SELECT 1").await.expect("an answer");
         signal_others(libc::SIGSTOP);
         let reads_and_commits = "INSERT INTO t SELECT count(*) FROM pg_ts_dict";
         let done = tokio::time::timeout(TIMEOUT, session.batch_execute(reads_and_commits)).await;
