@@ -185,7 +185,13 @@ impl World {
             Command::Delete => {
                 self.change_catalog(id, |catalog| Ok(catalog.delete_branch(branch)?))
             }
-            Command::Start(EndpointKind::Replica(_)) if branch.lacks_checkpoint() => None,
+            // The command would run the primary first.
+            Command::Start(EndpointKind::Replica(_))
+                if branch.lacks_checkpoint()
+                    || (branch.is_in_first_start() && !branch.placement.should_run) =>
+            {
+                None
+            }
             Command::Start(kind) => {
                 let has_standby = self.random.random();
                 let memory = self.memory_bytes.map(|all| all / self.random.random_range(1..5));
