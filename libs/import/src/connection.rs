@@ -424,15 +424,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let server = tokio::net::UnixListener::bind(dir.path().join(".s.PGSQL.5432")).unwrap();
         let address = format!("user=u host={}", dir.path().display()).parse().unwrap();
-        let patience = Duration::from_millis(100);
+        let short_wait = Duration::from_millis(100);
         let give_up = async || {
-            assert!(timeout(patience, connect(&address, Purpose::Replication)).await.is_err());
+            assert!(timeout(short_wait, connect(&address, Purpose::Replication)).await.is_err());
         };
 
         give_up().await;
         let (first, _) = server.accept().await.unwrap();
         give_up().await;
-        assert!(timeout(patience, server.accept()).await.is_err());
+        assert!(timeout(short_wait, server.accept()).await.is_err());
         drop(first);
         tokio::select! {
             _ = connect(&address, Purpose::Replication) => panic!("it has not tried again"),

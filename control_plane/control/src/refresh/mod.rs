@@ -14,7 +14,7 @@ use catalog::{Catalog, CatalogError, branch_name};
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use wire::http::{ApiError, ErrorCode};
 
 use self::written::Written;
@@ -151,15 +151,16 @@ fn last_recipe(project: &Project) -> Option<Recipe> {
     let stored = project.refresh.as_ref().map(|refresh| refresh.recipe.clone());
     let import = project.import.as_ref()?;
     let Some(source) = &import.source else { return stored };
-    let accepts = stored.is_some_and(|stored| stored.parameters["accept_collations"] == true);
+    let options = Server {
+        follow: import.follows,
+        lasting_slot: source.insists_on_slot,
+        rate: source.rate,
+        accept_collations: stored.is_some_and(|own| own.parameters["accept_collations"] == true),
+        ..Server::default()
+    };
     Some(Recipe {
         kind: SERVER_KIND.into(),
-        parameters: json!({
-            "follow": import.follows,
-            "lasting_slot": source.insists_on_slot,
-            "rate": source.rate,
-            "accept_collations": accepts,
-        }),
+        parameters: imports::recipe::options_of(&options),
         encrypted_source: Some(source.encrypted_address.clone()),
         ..Recipe::default()
     })
