@@ -67,7 +67,9 @@ async fn await_settled(
         let words = in_words(&info);
         ensure!(!is_stopped(&info), words);
         display.update(progress.copied_bytes, progress.total_bytes, &words);
-        if progress.is_resumed && progress.trouble.is_none() && told.take().is_some() {
+        // Only a backup that has begun shows that the trouble is over.
+        let copies_again = progress.is_resumed && progress.total_bytes > 0;
+        if copies_again && progress.trouble.is_none() && told.take().is_some() {
             display.say(&words);
         }
         if let Some(trouble) = progress.trouble.filter(|trouble| told.as_ref() != Some(trouble)) {
