@@ -74,7 +74,7 @@ impl Configuration {
                 own.kept.insert(name.clone(), value);
             } else if HIDING.contains(&source.as_str()) {
                 // A connection for physical replication gets no settings from the catalog.
-                let show = format!("SHOW \"{}\"", name.replace('"', "\"\""));
+                let show = format!("SHOW {}", types::sql::identifier(&name));
                 // It lacks the settings of a library that only SQL sessions load.
                 if let Ok([value]) = row(replication, &show).await
                     && !is_same_value(&value, &default, &unit)

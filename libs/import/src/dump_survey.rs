@@ -236,20 +236,20 @@ async fn read_contents(client: &mut Client) -> anyhow::Result<Contents> {
 
 /// One example of each right that `user` lacks, with the way to give it.
 fn lacks_of(user: &str, contents: &Contents, selection: &Selection) -> Vec<String> {
-    let role = user.replace('"', "\"\"");
+    let role = types::sql::identifier(user);
     let all = || contents.relations.values().map(|one| (one, selection.extent(contents, one)));
     let unreadable = all().find(|(one, extent)| one.is_unreadable && *extent != Extent::Nothing);
     let hidden = all().find(|(one, extent)| one.hides_rows && *extent == Extent::Rows);
     let unreadable = unreadable.map(|(table, _)| {
         format!(
             "{table}. It needs SELECT on all tables and sequences that are copied. From PostgreSQL \
-             14 on, a role with INHERIT gets that by: GRANT pg_read_all_data TO \"{role}\""
+             14 on, a role with INHERIT gets that by: GRANT pg_read_all_data TO {role}"
         )
     });
     let hidden = hidden.map(|(table, _)| {
         format!(
             "all rows of {table}. Leave them out with --exclude-table-data, or run on the source: \
-             ALTER ROLE \"{role}\" BYPASSRLS"
+             ALTER ROLE {role} BYPASSRLS"
         )
     });
     unreadable.into_iter().chain(hidden).collect()

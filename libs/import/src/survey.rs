@@ -180,15 +180,15 @@ async fn check_role(client: &mut Client, user: &str) -> anyhow::Result<(Major, S
         anyhow!("the source runs PostgreSQL {number}, and a base backup needs 15 to 19: use --dump")
     })?;
 
-    let role = user.replace('"', "\"\"");
+    let role = types::sql::identifier(user);
     ensure!(
         may_replicate == "t",
-        "'{user}' may not take a base backup. On the source: ALTER ROLE \"{role}\" REPLICATION. \
+        "'{user}' may not take a base backup. On the source: ALTER ROLE {role} REPLICATION. \
          A managed service does not allow that: use --dump"
     );
     ensure!(
         reads_settings == "t",
-        "'{user}' cannot read all settings. On the source: GRANT pg_read_all_settings TO \"{role}\""
+        "'{user}' cannot read all settings. On the source: GRANT pg_read_all_settings TO {role}"
     );
     Ok((major, superuser))
 }

@@ -1,6 +1,8 @@
 //! The statements that copy the data of one database, from the real one into an empty one that has
 //! its tables and nothing that reacts to rows.
 
+use types::sql::{identifier, literal};
+
 use crate::rows::Masker;
 use crate::rules::{Fate, Rule, Rules};
 use crate::schema::{Database, Kind, Table};
@@ -49,16 +51,6 @@ pub struct Plan {
     /// Statements that move sequences past the masked values, once they are where the real ones
     /// are.
     pub sequence_moves: Vec<String>,
-}
-
-/// A name in SQL.
-pub(crate) fn identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
-/// A text as a constant in SQL, whatever Postgres's settings are.
-fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
 impl Plan {

@@ -15,6 +15,7 @@ mod message;
 pub mod metrics;
 mod priority;
 mod relation;
+pub mod sql;
 mod value;
 
 pub use backoff::Backoff;

@@ -57,7 +57,7 @@ pub fn quoted(name: &str) -> Result<String, ApiError> {
         let message = format!("the name of a role or a database has 1 to {NAME_LEN_MAX} bytes");
         return Err(ApiError::bad_request(ErrorCode::NameInvalid, message));
     }
-    Ok(format!("\"{}\"", name.replace('"', "\"\"")))
+    Ok(types::sql::identifier(name))
 }
 
 /// As [`quoted`], for a name that is given anew. It must be possible in the path of a URL.

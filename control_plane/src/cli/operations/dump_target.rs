@@ -20,6 +20,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use catalog::{MAIN, branch_name};
 use control::imports::{Restored, Restoring};
+use types::sql::{identifier, literal};
 
 use super::worker::Temporary;
 use crate::cli::psql::{self, Route};
@@ -61,16 +62,6 @@ impl Pipes {
         writeln!(self.0, "{sql};")?;
         Ok((&mut self.1).lines().next().ok_or_else(broken_off)??)
     }
-}
-
-/// A text as a constant in SQL, whatever Postgres's settings are.
-pub fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
-}
-
-/// A name in SQL.
-pub fn identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// The value of an option `--dbname`. A bare name could be taken for a connection string.

@@ -27,10 +27,11 @@ use node::directory::settings::postgres_for;
 use tempfile::NamedTempFile;
 use tokio::runtime::Runtime;
 use types::Major;
+use types::sql::literal;
 
 use super::dump::{dump_roles, programs};
 use super::dump_restore::{self, Restorer};
-use super::dump_target::{Target, dbname, literal};
+use super::dump_target::{Target, dbname};
 use super::mask_sessions::{self, Job, Postgres, Shared, run};
 use super::own_import::{OwnImport, find_project};
 use super::worker::{Kind, Step, Worker};

@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use types::Major;
+use types::sql::{identifier, literal};
 use wire::import::Progress;
 
-use super::dump_target::{identifier, literal};
 use super::worker::Temporary;
 use crate::cli::Session;
 use crate::cli::database_role::printable;
