@@ -6,7 +6,6 @@ use control::imports::promotion::{self, Promoted};
 use control::postgres::promotion_findings::{PromotionCheck, PromotionEffect, PromotionFinding};
 
 use crate::cli::import::named_project;
-use crate::cli::operations::files::tell_subscriptions;
 use crate::cli::{Options, Session, print, print_json, project_path, warn};
 
 /// Options of `varve promote`.
@@ -76,7 +75,6 @@ impl Promote {
         }
 
         promoted.warnings.iter().for_each(warn);
-        tell_subscriptions(&session, project);
         if !promoted.was_followed {
             return print(format_args!(
                 "The branch 'main' of '{project}' may connect to other servers."

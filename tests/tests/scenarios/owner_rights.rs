@@ -54,9 +54,9 @@ fn an_owner_administers_and_gets_no_secret() {
     writer.sql("INSERT INTO late.t DEFAULT VALUES");
     assert_eq!(reader.sql("SELECT count(*) FROM early, late.t"), "1");
     owner.sql("ALTER TABLE guarded ENABLE ROW LEVEL SECURITY");
+    assert!(reader.psql("TABLE around").unwrap_err().contains("permission denied"));
     let second = api.call("POST /roles", json!({ "name": "second", "access": "read" }));
     assert!(second["warning"].to_string().contains("row security in 'postgres'"));
-    assert!(reader.psql("TABLE around").unwrap_err().contains("permission denied"));
     let change = json!({ "access": "write", "allow_settings": ["app.y"] });
     assert_eq!(api.call("PUT /roles/writer", change)["access"], "write");
     owner.sql("CREATE VIEW later AS TABLE guarded");
@@ -111,6 +111,45 @@ fn an_owner_administers_and_gets_no_secret() {
          WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename IS NOT NULL",
     );
     check_later_grants(&cluster, &owner);
+}
+
+#[test]
+fn no_later_relation_leads_around_row_security() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    cluster.varve(&["role", "create", "reader", "--access", "read", "--project", "shop"]);
+    cluster.way("shop:main").sql("CREATE DATABASE app");
+    let owner = way(&cluster, &["--database", "app"]);
+    let readable = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_class
+        WHERE relowner = 'owner'::regrole AND has_table_privilege('reader', oid, 'SELECT')";
+    owner.sql(
+        "SET session_replication_role = replica;
+         CREATE TABLE guarded (n int) PARTITION BY LIST (n); CREATE VIEW early AS TABLE guarded;
+         ALTER TABLE guarded ENABLE ROW LEVEL SECURITY;
+         CREATE TABLE open (n int); CREATE VIEW of_open AS TABLE open;
+         CREATE VIEW safe WITH (security_invoker) AS TABLE guarded",
+    );
+    for sql in [
+        "CREATE TABLE part PARTITION OF guarded FOR VALUES IN (1)",
+        "CREATE TABLE other (n int); ALTER TABLE guarded ATTACH PARTITION other DEFAULT",
+        "CREATE SCHEMA s CREATE VIEW of_part AS TABLE public.part",
+        "CREATE VIEW v AS TABLE open; CREATE VIEW w AS TABLE v;
+         CREATE OR REPLACE VIEW v AS TABLE early",
+        "CREATE VIEW x WITH (security_invoker) AS TABLE guarded;
+         ALTER VIEW x RESET (security_invoker)",
+        "CREATE FUNCTION f() RETURNS SETOF int LANGUAGE sql AS 'TABLE public.guarded';
+         CREATE MATERIALIZED VIEW stored AS SELECT f()",
+        "CREATE TABLE y (); CREATE RULE r AS ON INSERT TO y DO DELETE FROM guarded",
+        "CREATE VIEW z WITH (security_invoker) AS TABLE guarded;
+         CREATE RULE r AS ON INSERT TO z DO INSTEAD DELETE FROM guarded",
+        // The trigger runs as a superuser, so it must never use a type of the session.
+        "CREATE FUNCTION is_weak() RETURNS bool LANGUAGE sql RETURN current_user = 'owner';
+         CREATE DOMAIN pg_temp.oid AS pg_catalog.oid CHECK (public.is_weak());
+         SELECT varve_keep_row_security('{1259}'); CREATE VIEW last AS TABLE guarded",
+    ] {
+        owner.sql(sql);
+        assert_eq!(owner.sql(readable), "guarded of_open open safe", "{sql}");
+    }
 }
 
 fn check_publications(cluster: &Cluster, api: &Web, owner: &Way) {

@@ -22,8 +22,8 @@ use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
 use crate::imports::{
     self, ImportInfo, ImportState, NewImport, Restored, Restoring, Storage, progress, script,
 };
-use crate::postgres::promotion_check;
 use crate::postgres::promotion_findings::PromotionCheck;
+use crate::postgres::{promotion_check, subscriptions};
 
 /// A follower reports its progress this often.
 const COPY_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -86,7 +86,12 @@ pub async fn promote(
     State(state): Shared,
     Json(how): Json<Promote>,
 ) -> Answer<Promoted> {
-    to_the_end(async move { promotion::promote(&state, &name, how).await }).await.map(Json)
+    let promoting = async move {
+        let mut promoted = promotion::promote(&state, &name, how).await?;
+        promoted.warnings.extend(subscriptions::advice_for(&state, &name).await);
+        Ok(promoted)
+    };
+    to_the_end(promoting).await.map(Json)
 }
 
 /// What would break after a promotion, and what to do about it. It compares the project with its

@@ -17,27 +17,17 @@ use serde::{Deserialize, Serialize};
 use wire::client::Row;
 use wire::http::{ApiError, ErrorCode};
 
+use super::row_security;
 use super::tasks::{self, quoted, sql, sql_in};
 
 /// The two roles.
 pub const GROUPS: [&str; 2] = ["varve_read_all_tables", "varve_write_all_tables"];
 
 /// `{is_ours}` says of a role `r` that a key for the project may act for it. `{maker}` is the role
-/// that gets default privileges everywhere, because it makes databases from `template1`. Unless
-/// `{grants}` is true, nothing is granted.
-///
-/// The partitions and parents of a table with row security, and views that run with their owners'
-/// rights, could lead around that security. They are taken away in a database that has any. Such a
-/// database loses the default privileges on tables too, because those would reach new views and
-/// partitions. The answer then has a row.
+/// that gets default privileges everywhere, because it makes databases from `template1`.
 const PRIVILEGES: &str = "DO $$DECLARE
     ours oid[] := ARRAY(SELECT oid FROM pg_roles r WHERE {is_ours});
     own_database oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
-    guarded oid[] := ARRAY(WITH RECURSIVE
-        below (id) AS (SELECT oid FROM pg_class WHERE relrowsecurity
-            UNION SELECT inhrelid FROM pg_inherits, below WHERE inhparent = id),
-        above (id) AS (TABLE below
-            UNION SELECT inhparent FROM pg_inherits, above WHERE inhrelid = id) TABLE above);
     readers regrole := 'varve_read_all_tables';
     writers regrole := 'varve_write_all_tables';
     one record;
@@ -46,20 +36,14 @@ BEGIN
         ours := ours || 'pg_database_owner'::regrole::oid;
     END IF;
     FOR one IN SELECT oid::regnamespace AS name FROM pg_namespace
-        WHERE {grants} AND nspowner = ANY (ours) AND nspname !~ '^(pg_|information_schema$)'
+        WHERE nspowner = ANY (ours) AND nspname !~ '^(pg_|information_schema$)'
     LOOP EXECUTE format('GRANT USAGE ON SCHEMA %s TO %s', one.name, readers);
     END LOOP;
-    FOR one IN SELECT oid::regclass AS name, relkind,
-            NOT relrowsecurity AND oid = ANY (guarded) OR guarded <> '{}' AND relkind IN ('v', 'm')
-                AND (SELECT option_value::bool FROM pg_options_to_table(reloptions)
-                    WHERE option_name = 'security_invoker') IS NOT TRUE AS leads_around
-        FROM pg_class c
+    FOR one IN SELECT oid::regclass AS name, relkind FROM pg_class c
         WHERE relowner = ANY (ours) AND oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
             AND relpersistence <> 't' AND NOT EXISTS (SELECT FROM pg_depend
                 WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
-    LOOP CONTINUE WHEN NOT ({grants} OR one.leads_around);
-        EXECUTE format(CASE WHEN one.leads_around THEN 'REVOKE ALL ON %s FROM %s, %s'
-            ELSE 'GRANT SELECT ON %1$s TO %2$s; GRANT %4$s ON %1$s TO %3$s' END,
+    LOOP EXECUTE format('GRANT SELECT ON %1$s TO %2$s; GRANT %4$s ON %1$s TO %3$s',
         one.name, readers, writers,
         CASE one.relkind WHEN 'S' THEN 'USAGE, UPDATE' ELSE 'INSERT, UPDATE, DELETE' END);
     END LOOP;
@@ -67,15 +51,13 @@ BEGIN
         WHERE oid = ANY (ours) AND rolname !~ '^(pg_|varve_(compute|read_all|write_all))'
             AND ({maker} OR current_database() <> 'template1' AND (oid = own_database
                 OR oid IN (SELECT nspowner FROM pg_namespace UNION SELECT relowner FROM pg_class)))
-    LOOP EXECUTE format(CASE WHEN {grants} THEN '%1$s GRANT USAGE ON SCHEMAS TO %2$s;
+    LOOP EXECUTE format('%1$s GRANT USAGE ON SCHEMAS TO %2$s;
         %1$s GRANT SELECT ON TABLES TO %2$s; %1$s GRANT INSERT, UPDATE, DELETE ON TABLES TO %3$s;
-        %1$s GRANT SELECT ON SEQUENCES TO %2$s; %1$s GRANT USAGE, UPDATE ON SEQUENCES TO %3$s;'
-        ELSE '' END
-        || CASE guarded WHEN '{}' THEN '' ELSE '%1$s REVOKE ALL ON TABLES FROM %2$s, %3$s' END,
+        %1$s GRANT SELECT ON SEQUENCES TO %2$s; %1$s GRANT USAGE, UPDATE ON SEQUENCES TO %3$s',
         format('ALTER DEFAULT PRIVILEGES FOR ROLE %s', one.name), readers, writers);
     END LOOP;
-END$$;
-SELECT true FROM pg_class WHERE relrowsecurity LIMIT 1";
+END$$;";
+const HAS_ROW_SECURITY: &str = "SELECT true FROM pg_class WHERE relrowsecurity LIMIT 1";
 
 /// Makes the two roles if they are missing. Before their first use, `{maker}` becomes their
 /// administrator.
@@ -159,7 +141,7 @@ pub async fn spread(
     branch: &Branch,
     database: Option<&str>,
 ) -> Result<Option<String>, ApiError> {
-    let warning = adjust(state, branch, database, &PRIVILEGES.replace("{grants}", "true")).await?;
+    let warning = adjust(state, branch, database, PRIVILEGES).await?;
     if !is_spread(state, branch).await? {
         let mark = "COMMENT ON ROLE varve_read_all_tables IS 'See varve role set --access.'";
         tasks::run(state, branch, &sql([mark.into()])).await?;
@@ -169,9 +151,10 @@ pub async fn spread(
 
 /// Takes from the two roles what leads around row security, and returns the same warning.
 pub async fn restrict(state: &SharedState, branch: &Branch) -> Result<Option<String>, ApiError> {
-    adjust(state, branch, None, &PRIVILEGES.replace("{grants}", "false")).await
+    adjust(state, branch, None, "").await
 }
 
+/// Runs `privileges` and the guard of row security as one transaction in each database.
 async fn adjust(
     state: &SharedState,
     branch: &Branch,
@@ -186,14 +169,14 @@ async fn adjust(
     let privileges = privileges
         .replace("{is_ours}", &is_ours(&catalog, branch))
         .replace("{maker}", &is_named(catalog.owner_of(branch.project())));
-    let answers = in_each(state, branch, databases, &privileges).await?;
+    let transaction = [&privileges, row_security::GUARD, HAS_ROW_SECURITY].concat();
+    let answers = in_each(state, branch, databases, &transaction).await?;
     let guarded = answers.into_iter().filter(|(_, rows)| !rows.is_empty());
     let guarded = Vec::from_iter(guarded.map(|(database, _)| database));
     Ok((!guarded.is_empty()).then(|| {
         format!(
             "there is row security in '{}'. So the access there leaves out the views and \
-             partitions that would lead around it, and later tables need 'varve role set --access' \
-             again",
+             partitions that would lead around it",
             guarded.join("', '")
         )
     }))

@@ -36,7 +36,8 @@ pub async fn check(state: &SharedState, project: &str, new: &NewBranch) -> Resul
     }
     match missing.first() {
         Some(name) => invalid(format!(
-            "no database of '{}' has a table '{name}': write TABLE or SCHEMA.TABLE, without quotes",
+            "no database of '{}' has a table '{name}': write TABLE or SCHEMA.TABLE, without \
+             quotes. For a view, name the tables that it reads",
             parent.name
         )),
         None => Ok(()),

@@ -6,6 +6,7 @@
 //! lease, which the planner deletes if its request does not.
 
 pub mod promotion_findings;
+pub mod row_security;
 pub mod tasks;
 
 pub mod clients;
@@ -16,4 +17,5 @@ pub mod promotion_check;
 pub mod reload;
 pub mod roles;
 pub mod schemas;
+pub mod subscriptions;
 pub mod top;

@@ -205,7 +205,7 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
     let is_first = new.access.is_some() && !grants::is_spread(state, branch).await?;
     let mut warning = None;
     if let Some(access) = new.access {
-        // Row security may have come since the last role was made.
+        // A restored dump may have brought the privileges without their guard.
         if !is_first {
             warning = grants::restrict(state, branch).await?;
         }

@@ -10,15 +10,17 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use control::endpoints::config::{ConfigChanged, SetConfig};
 use control::imports::Storage;
+use control::postgres::row_security;
 use import::dump_archive::{Failure, Listing, Passes};
 use node::directory::postgres;
 use node::directory::settings::postgres_for;
 use tempfile::NamedTempFile;
 use tokio::sync::watch;
 use types::Major;
+use types::sql::identifier;
 use wire::import::Progress;
 
-use super::dump_target::{Target, dbname, identifier};
+use super::dump_target::{Target, dbname};
 use super::worker::Worker;
 use crate::cli::database_role::printable;
 use crate::cli::psql::Route;
@@ -400,6 +402,7 @@ impl Restorer<'_> {
 
     /// Gathers the statistics of a database that has all its rows.
     pub fn complete(&self, database: &str) -> anyhow::Result<()> {
+        self.query(database, row_security::GUARD)?;
         self.query(database, compute_ctl::ANALYZE_ALL)?;
         let unlogged = self.query(database, UNLOGGED)?;
         if !unlogged.trim().is_empty() {

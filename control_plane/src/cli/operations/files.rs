@@ -9,6 +9,7 @@ use std::sync::Arc;
 use anyhow::ensure;
 use catalog::{MAIN, branch_name};
 use control::imports::{Files, NewImport, checks};
+use control::postgres::subscriptions;
 use control::projects::ProjectState;
 use import::folder::{Folder, Watch};
 use import::settings::Settings;
@@ -179,18 +180,7 @@ fn check_signal() -> anyhow::Result<()> {
 
 /// Prints a statement for each subscription that Varve has disabled on the `main` of `project`.
 pub fn tell_subscriptions(session: &Session, project: &str) {
-    // Their slots are production's, and only people know whether it has stopped using them.
-    let sql = "SELECT format('In %I: ALTER SUBSCRIPTION %2$I SET (slot_name = ...); \
-               ALTER SUBSCRIPTION %2$I ENABLE;', datname, subname) \
-               FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE NOT subenabled";
-    match psql::run_sql(session, &branch_name::full(project, MAIN), sql) {
-        Ok(statements) if statements.is_empty() => {}
-        Ok(statements) => warn(format_args!(
-            "subscriptions are disabled. Once nothing else uses their slots, which mostly have \
-             their names:\n{statements}"
-        )),
-        Err(error) => warn(format_args!(
-            "subscriptions, if there are any, are disabled. They cannot be listed: {error:#}"
-        )),
-    }
+    let main = branch_name::full(project, MAIN);
+    let statements = psql::run_sql(session, &main, subscriptions::ENABLING);
+    subscriptions::advice(statements).iter().for_each(warn);
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
+use control::postgres::row_security;
 use import::folder::Folder;
 use node::directory::postgres;
 use pgformat::control::ControlFile;
@@ -59,7 +60,7 @@ impl Scratch {
         );
         let superuser = self.make_new(&old)?;
         self.start(&self.old_postgres, "old")?;
-        let ownerships = self.find_ownerships(&superuser)?;
+        let repairs = self.find_repairs(&superuser)?;
         run(self.stop_command("old", "fast"))?;
 
         let mut command = self.command(&self.new_postgres, "pg_upgrade");
@@ -71,7 +72,7 @@ impl Scratch {
         })?;
 
         self.start(&self.new_postgres, "new")?;
-        for (database, statements) in &ownerships {
+        for (database, statements) in &repairs {
             self.query(&superuser, database, statements)?;
         }
         warn("analyzing");
@@ -108,16 +109,14 @@ impl Scratch {
         run(psql)
     }
 
-    /// For each database that needs them, the statements that give extensions back to their owners.
-    /// `pg_upgrade` gives them all to the first superuser, and keeps the oids of roles.
-    fn find_ownerships(&self, superuser: &str) -> anyhow::Result<Vec<(OsString, String)>> {
+    /// For each database, the statements that bring back what `pg_upgrade` loses. It gives all
+    /// extensions to the first superuser, and keeps the oids of roles.
+    fn find_repairs(&self, superuser: &str) -> anyhow::Result<Vec<(OsString, String)>> {
         let mut found = Vec::new();
         for name in self.query(superuser, "template1".as_ref(), DATABASES)?.lines() {
             let database = OsString::from_vec(hex::decode(name)?);
-            let statements = self.query(superuser, &database, OWNERSHIPS)?;
-            if !statements.is_empty() {
-                found.push((database, statements));
-            }
+            let ownerships = self.query(superuser, &database, OWNERSHIPS)?;
+            found.push((database, ownerships + row_security::GUARD));
         }
         Ok(found)
     }
