@@ -171,9 +171,11 @@ impl<'a> Guesser<'a> {
             remark += &format!(", references {}", path(&[&table.name, &column.name]));
         } else if column.has_listed_values {
             remark += ", one of a list";
+        } else if column.has_pattern {
+            remark += ", must match a pattern";
         } else if column.is_partition_key {
             remark += ", partition key";
-        } else if is_among(&table.name, OF_FRAMEWORKS) {
+        } else if is_of_framework(table, column) {
             remark += ", a framework's own table";
         }
         let rule = self.rule(table, column, REFERENCES_MAX).to_string();
@@ -201,7 +203,7 @@ impl<'a> Guesser<'a> {
                 rule => rule,
             };
         }
-        if is_among(&table.name, OF_FRAMEWORKS) {
+        if is_of_framework(table, column) {
             return Rule::Keep;
         }
         let works = |rule: &Rule| {
@@ -228,7 +230,10 @@ fn candidates(column: &Column) -> Vec<Rule> {
                 // A masked value may have no partition, and a kept one may be personal.
                 return Vec::new();
             }
-            named.into_iter().chain([Keyed::Hash, Keyed::Scramble]).map(Rule::Keyed).collect()
+            // Scrambled text keeps its shape, which is what most patterns ask for.
+            let fits = |rule: &Keyed| !(column.has_pattern && *rule == Keyed::Hash);
+            let all = named.into_iter().chain([Keyed::Hash, Keyed::Scramble]);
+            all.filter(fits).map(Rule::Keyed).collect()
         }
         (Kind::Integer(_) | Kind::Fraction, _) if has(NUMBERS) && !is_id => {
             vec![Rule::Keyed(Keyed::Number)]
@@ -237,7 +242,7 @@ fn candidates(column: &Column) -> Vec<Rule> {
         (Kind::Integer(_) | Kind::Fraction | Kind::Uuid, _) => vec![Rule::Keep],
         (Kind::Bytes, _) => vec![Rule::Keyed(Keyed::Hash)],
         (_, base @ ("date" | "timestamp" | "timestamptz")) if has(BIRTHS) => {
-            let name = crate::plan::identifier(&column.name);
+            let name = types::sql::identifier(&column.name);
             vec![Rule::Sql(format!("date_trunc('year', {name})::{base}"))]
         }
         (_, "money") if has(NUMBERS) => vec![constant("0")],
@@ -247,6 +252,11 @@ fn candidates(column: &Column) -> Vec<Rule> {
         (_, "inet" | "cidr") => vec![constant("192.0.2.1"), Rule::Null],
         _ => vec![Rule::Null],
     }
+}
+
+/// Prisma's `logs` has the errors of failed migrations, which may quote rows.
+fn is_of_framework(table: &Table, column: &Column) -> bool {
+    is_among(&table.name, OF_FRAMEWORKS) && column.name != "logs"
 }
 
 fn is_among(word: &str, words: &str) -> bool {

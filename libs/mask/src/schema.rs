@@ -86,6 +86,8 @@ pub struct Column {
     pub is_partition_key: bool,
     /// A check constraint lists all its values.
     pub has_listed_values: bool,
+    /// A check constraint matches its values against a pattern.
+    pub has_pattern: bool,
     /// The sequence that gives its new values, as SQL has it.
     pub sequence: Option<String>,
 }

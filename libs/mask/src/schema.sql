@@ -1,10 +1,11 @@
 -- One row of JSON for each table whose rows pg_dump would copy. A partitioned table stands for all
 -- its partitions. It needs a search_path without the users' schemas, so that names are qualified.
-WITH RECURSIVE types (id, base, modifier, is_required) AS (
-    SELECT oid, oid, -1, false FROM pg_type WHERE typtype <> 'd'
+WITH RECURSIVE types (id, base, modifier, is_required, checks) AS (
+    SELECT oid, oid, -1, false, '{}'::text[] FROM pg_type WHERE typtype <> 'd'
     UNION ALL
-    SELECT oid, base, greatest(modifier, typtypmod), is_required OR typnotnull
-    FROM pg_type JOIN types ON id = typbasetype WHERE typtype = 'd'
+    SELECT d.oid, base, greatest(modifier, typtypmod), is_required OR typnotnull,
+        checks || ARRAY(SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE contypid = d.oid)
+    FROM pg_type d JOIN types ON id = typbasetype WHERE typtype = 'd'
 ), configuration AS (
     SELECT id, filter FROM pg_extension, unnest(extconfig, extcondition) AS one (id, filter)
 ), tables AS (
@@ -35,11 +36,8 @@ WITH RECURSIVE types (id, base, modifier, is_required) AS (
         'is_generated', attgenerated <> '',
         'is_partition_key', EXISTS (SELECT FROM pg_partitioned_table
             WHERE partrelid = t.oid AND attnum = ANY (partattrs)),
-        'has_listed_values', EXISTS (SELECT FROM pg_constraint k
-            WHERE conrelid = t.oid AND contype = 'c' AND convalidated AND conkey = ARRAY[attnum]
-                AND pg_get_constraintdef(k.oid) ~ '^CHECK \(+"?\w+"?(\)::text)? = ANY \(+ARRAY\['
-                AND pg_get_constraintdef(k.oid) ~ '\]\)+$'
-                AND pg_get_constraintdef(k.oid) !~ '\) OR \('),
+        'has_listed_values', has_listed_values,
+        'has_pattern', has_pattern,
         'sequence', coalesce(
             (SELECT min(refobjid)::regclass::text FROM pg_depend
              WHERE classid = 'pg_attrdef'::regclass AND refclassid = 'pg_class'::regclass
@@ -48,7 +46,13 @@ WITH RECURSIVE types (id, base, modifier, is_required) AS (
             pg_get_serial_sequence(t.oid::regclass::text, attname))
     ) ORDER BY attnum) AS list
     FROM tables t JOIN pg_attribute ON attrelid = t.oid AND attnum > 0 AND NOT attisdropped
-        JOIN types ON id = atttypid JOIN pg_type b ON b.oid = base
+        JOIN types ON id = atttypid JOIN pg_type b ON b.oid = base,
+        -- The definition of a constraint that is not validated ends with NOT VALID.
+        LATERAL (SELECT count(*) FILTER (WHERE one ~ ' ~[~*]* ') > 0 AS has_pattern,
+            count(*) FILTER (WHERE one ~ '^CHECK \(+"?\w+"?(\)::text)? = ANY \(+ARRAY\['
+                AND one ~ '\]\)+$' AND one !~ '\) OR \(') > 0 AS has_listed_values
+            FROM unnest(checks || ARRAY(SELECT pg_get_constraintdef(oid) FROM pg_constraint
+                WHERE conrelid = t.oid AND contype = 'c' AND conkey = ARRAY[attnum])) one) checked
     WHERE t.oid = t.root GROUP BY t.root
 ), unique_indexes AS (
     SELECT root, json_agg(DISTINCT jsonb_build_object(
