@@ -126,6 +126,10 @@ pub struct Config {
     /// What Postgres may use. SQL cannot change these limits.
     #[serde(default, skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
+    /// The values that Varve would have chosen for some of `settings`. Each counts if the user's
+    /// is left out.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub overridden_settings: BTreeMap<String, String>,
     /// Settings for `postgresql.conf`. Those on which durability rests cannot be changed here:
     /// Postgres gets them on its command line.
     ///

@@ -57,6 +57,7 @@ pub fn config(dir: &Path) -> Config {
         auth_keys_file: None,
         standby: None,
         new_password: None,
+        overridden_settings: Default::default(),
         preparation: vec![],
         is_cut_off: false,
         new_owner: None,

@@ -33,10 +33,9 @@ pub fn wal_keep_size(effective: &Settings) -> Option<String> {
 /// A size as Postgres reads it for a setting whose unit is the megabyte.
 pub fn parse_megabytes(size: &str) -> Option<f64> {
     let size = size.trim();
-    let (number, unit) =
-        size.split_at(size.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(size.len()));
+    let number = size.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
 
-    let megabytes = match unit {
+    let megabytes = match &size[number.len()..] {
         "" | "MB" => 1.0,
         "B" => 1.0 / 1_048_576.0,
         "kB" => 1.0 / 1024.0,

@@ -248,10 +248,16 @@ impl<'a> Launch<'a> {
             .context("cannot read pg_control")
     }
 
+    /// The `postgresql.conf` of a run with `settings`.
+    fn render_conf(&self, settings: &[UserSetting]) -> String {
+        let mut all = self.config.overridden_settings.clone();
+        all.extend(settings::configured(settings, self.instance.major));
+        (self.postgresql_conf)(&all)
+    }
+
     /// Files of the data directory that say how Postgres runs, and who may connect.
     pub fn configuration(&self) -> Vec<(String, Bytes)> {
-        let postgresql_conf =
-            (self.postgresql_conf)(&settings::configured(&self.settings, self.instance.major));
+        let postgresql_conf = self.render_conf(&self.settings);
         let login = access::own_login();
         let access = match &self.config.script {
             Some(script) => access::configuration_for_script(&script.role, login.as_deref()),
@@ -442,7 +448,7 @@ impl<'a> Launch<'a> {
     }
 
     async fn write_settings(&self, settings: &[UserSetting]) -> anyhow::Result<()> {
-        let conf = (self.postgresql_conf)(&settings::configured(settings, self.instance.major));
+        let conf = self.render_conf(settings);
         self.write_file("postgresql.conf", conf.into()).await?;
 
         let path = self.local.data().join(AUTO_CONF);

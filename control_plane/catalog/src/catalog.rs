@@ -331,11 +331,14 @@ impl Catalog {
                 self.check_new_name(name)?;
                 self.check_room(old.project())?;
                 old.former_ids.push(old.branch_id);
+                // The replicas stay with the name.
+                old.endpoint_options.truncate(1);
                 old = Branch {
                     name: name.into(),
                     branch_id: draft.branch_id,
                     port: 0,
                     replica_port: 0,
+                    replica_placement: Placement::default(),
                     further_replicas: vec![],
                     has_standby: false,
                     expires_at: None,

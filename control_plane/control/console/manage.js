@@ -10,7 +10,8 @@ import { duration, size } from "./words.js";
  * @typedef {{name: string, can_login: boolean, is_owner: boolean, protected: boolean}} Role
  * @typedef {{name: string, value: string, branch: string | null, endpoint?: number}} Setting
  * @typedef {{memory_bytes?: number, cpu_millicores?: number}} Size
- * @typedef {{number: number, state: string, size: Size, sleep_after_seconds?: number}} Endpoint
+ * @typedef {{number: number, state: string, size: Size, present_size?: Size,
+ *   sleep_after_seconds?: number}} Endpoint
  */
 
 const MIB = 2 ** 20;
@@ -149,7 +150,7 @@ export function settingsTab(place, signal) {
   function drawEndpoints(/** @type {Endpoint[]} */ all) {
     const rows = all.map((one) => [
       endpointName(one.number),
-      one.state,
+      one.present_size ? `${one.state} with its former size` : one.state,
       one.size.memory_bytes ? size(one.size.memory_bytes) : "no limit",
       one.size.cpu_millicores ? `${one.size.cpu_millicores / 1000}` : "no limit",
       one.sleep_after_seconds ? `after ${duration(one.sleep_after_seconds)}` : "never",

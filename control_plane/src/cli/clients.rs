@@ -2,12 +2,12 @@
 
 use clap::Args;
 use control::postgres::clients::ClientFilter;
-use wire::proxy::Client;
+use wire::proxy::{Client, ClientKind};
 
 use crate::cli::database_role::printable;
 use crate::cli::replica::Which;
 use crate::cli::{
-    Options, Session, confirm, duration, path_among, print, print_json, print_table, word,
+    Options, Session, confirm, duration, path_among, print, print_json, print_table, warn, word,
 };
 
 /// Options of `varve endpoint clients`.
@@ -59,6 +59,9 @@ impl Clients {
             session.wait(session.api.get(&format!("{path}/clients?{query}"), &[]))?
         };
         clients.retain(|client| filter.matches(client));
+        if end && clients.is_empty() && filter.ids.is_some() {
+            anyhow::bail!("'{branch}' has no such client: without --end, this command lists them");
+        }
         if options.json {
             return print_json(&clients);
         }
@@ -66,6 +69,10 @@ impl Clients {
             return print(format_args!("Clients that were disconnected: {}.", clients.len()));
         }
 
+        let has = |kind| clients.iter().any(|client| client.kind == kind);
+        if has(ClientKind::Pooled) && has(ClientKind::Other) {
+            warn("the sessions that pooled clients borrow are listed too, with the kind 'other'");
+        }
         let rows = clients.into_iter().map(|client| {
             vec![
                 client.id.to_string(),

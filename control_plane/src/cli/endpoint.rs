@@ -252,6 +252,8 @@ pub fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
         return print_json(&endpoints);
     }
 
+    // Only the first project has ports of its own.
+    let has_strings = endpoints.iter().any(|endpoint| endpoint.connection_string.is_some());
     let rows = endpoints.into_iter().map(|endpoint| {
         let kind = if endpoint.standby {
             "standby".into()
@@ -270,20 +272,19 @@ pub fn list(session: &Session, options: &Options) -> anyhow::Result<()> {
         } else if !endpoint.kept_awake_by.is_empty() {
             state += &format!(" ({})", endpoint.kept_awake_by.join("; "));
         }
-        let url = endpoint.connection_string.unwrap_or_default();
-        vec![
-            endpoint.branch,
-            kind,
-            state,
-            endpoint.id,
-            size::in_words(endpoint.size).unwrap_or_default(),
-            url,
-        ]
+        let size = match endpoint.present_size {
+            Some(present) => [present, endpoint.size]
+                .map(|size| size::in_words(size).unwrap_or_else(|| "no limit".into()))
+                .join(", after a restart "),
+            None => size::in_words(endpoint.size).unwrap_or_default(),
+        };
+        let mut row = vec![endpoint.branch, kind, state, endpoint.id, size];
+        row.extend(has_strings.then(|| endpoint.connection_string.unwrap_or_default()));
+        row
     });
-    print_table(
-        &["BRANCH", "KIND", "STATE", "ID", "SIZE", "CONNECTION STRING"],
-        &rows.collect::<Vec<_>>(),
-    )
+    let mut header = vec!["BRANCH", "KIND", "STATE", "ID", "SIZE"];
+    header.extend(has_strings.then_some("CONNECTION STRING"));
+    print_table(&header, &Vec::from_iter(rows))
 }
 
 /// Starts an endpoint of the branch with this full name if needed, and returns it running.

@@ -564,6 +564,7 @@ fn a_restored_copy_of_the_cluster_leaves_the_slot_of_the_original_alone() {
         "--no-wait",
     ]);
     source.await_answer("SELECT count(*) FROM pg_stat_progress_basebackup", "1");
+    original.varve(&["endpoint", "stop", "prod:main"]);
     original.varve(&["down"]);
     let objects = source.path("objects");
     let copied =

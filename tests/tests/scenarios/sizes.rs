@@ -21,10 +21,14 @@ fn a_projects_key_sets_sizes_and_settings_below_the_ceilings() {
         403
     );
     assert_eq!(put("/config", json!({ "name": "session_preload_libraries", "value": "x" })), 403);
-    for value in ["2GB", "262144", "0x40000"] {
+    for value in ["2GB", "262144", "0x40000", "+0x60000", "0x3GB", "3e0GB"] {
         assert_eq!(put("/config", json!({ "name": "shared_buffers", "value": value })), 403);
     }
+    let present = || api.get("/v1/projects/shop/endpoints")[0]["present_size"].clone();
+    assert_eq!(put("/endpoints/main", json!({ "memory_bytes": 1 << 30 })), 200);
+    assert_eq!(present(), json!({ "memory_bytes": 256 << 20 }));
     assert_eq!(put("/endpoints/main", json!({ "memory_bytes": 2_u64 << 30, "now": true })), 200);
+    assert_eq!(present(), json!(null));
     assert_eq!(main.sql(BUFFERS), "512MB");
     cluster.varve(&["branch", "create", "shop:feat(api)/x"]);
     assert_eq!(cluster.sql("shop:feat(api)/x", BUFFERS), "64MB");
@@ -73,7 +77,7 @@ fn a_projects_key_sets_sizes_and_settings_below_the_ceilings() {
 fn a_change_that_counts_at_once_says_whether_it_has_worked() {
     let cluster = Cluster::start(&[]);
     cluster.expect_errors(&["shared_buffers"]);
-    cluster.varve(&["project", "create", "shop", "--max-connections", "5"]);
+    cluster.varve(&["project", "create", "shop", "--max-connections", "5", "--memory", "1GB"]);
     let api = cluster.api("/v1/projects/shop", &["team", "--project", "shop"]);
     let set =
         |name, value| api.call("PUT /config", json!({ "name": name, "value": value, "now": true }));
@@ -84,7 +88,12 @@ fn a_change_that_counts_at_once_says_whether_it_has_worked() {
     assert_eq!(main.sql("SELECT name FROM pg_settings WHERE pending_restart"), "");
 
     assert!(set("shared_buffers", "7TB")["warning"].to_string().contains("shared_buffers"));
-    assert_eq!(api.get("/problems")[0]["code"], "setting-left-out");
+    assert!(api.get("/problems").to_string().contains("setting-left-out"));
+    assert_eq!(main.sql(BUFFERS), "256MB");
+    cluster.varve(&["branch", "create", "shop:dev"]);
+    cluster.varve(&["endpoint", "start", "shop:dev"]);
+    let own = json!({ "name": "shared_buffers", "value": "64MB", "branch": "dev", "now": true });
+    assert_eq!(api.call("PUT /config", own)["warning"], json!(null));
     assert_eq!(cluster.api("/v1", &["first", "--project", "default"]).get("/problems"), json!([]));
 }
 
@@ -123,7 +132,10 @@ fn one_address_spreads_clients_over_the_replicas_that_do_not_lag() {
     any.is_refused_with("all read replicas of the branch lag");
 
     cluster.varve(&["endpoint", "start", "dev", "--replica"]);
-    cluster.varve(&["branch", "reset", "dev"]);
+    cluster.varve(&["config", "set", "work_mem", "7MB", "--branch", "dev", "--replica=3"]);
+    cluster.varve(&["branch", "reset", "dev", "--keep-as", "kept"]);
+    let settings = ["dev", "kept"].map(|name| cluster.varve(&["config", "list", "--branch", name]));
+    assert_eq!(settings.map(|listed| listed.contains("7MB")), [true, false]);
     cluster.varve(&["branch", "rename", "dev", "test"]);
     reaches_both();
     assert_eq!(any.sql("TABLE t"), "1");

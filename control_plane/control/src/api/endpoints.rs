@@ -1,9 +1,12 @@
 //! Routes that start and stop endpoints, read their logs, and set Postgres's settings.
 
+use std::collections::BTreeMap;
+
 use axum::extract::State;
 use axum::http::HeaderMap;
 use catalog::branch::Branch;
 use catalog::branch_name;
+use catalog::endpoint_options::Size;
 use catalog::roles::EndpointKind;
 use futures::future::join_all;
 use node::shared::state::SharedState;
@@ -72,9 +75,12 @@ pub async fn list_endpoints(
 ) -> Answer<Vec<Endpoint>> {
     let sleepers = sleep::of_all(&state, Some(&project)).await;
     let catalog = state.catalog.get().await?;
+    let branches = Vec::from_iter(page.of_branches(&catalog, &project));
+    let sizes = options::present_sizes(&state, &branches).await;
     let describe = |branch, kind: EndpointKind| {
         let mut endpoint = endpoints::describe(&state, &catalog, branch, kind);
         let id = kind.process_id(&branch.name);
+        endpoint.present_size = sizes.get(&id).copied().filter(|size| *size != endpoint.size);
         match sleepers.iter().find(|one| one.process == id) {
             Some(one) if one.asleep => endpoint.state = EndpointState::Asleep,
             // Its compute is still stopping.
@@ -86,7 +92,7 @@ pub async fn list_endpoints(
     };
 
     let mut endpoints = Vec::new();
-    for branch in page.of_branches(&catalog, &project) {
+    for branch in branches {
         let is_listed = |kind: &EndpointKind| {
             let placement = branch.placement(*kind);
             !kind.is_replica()
@@ -105,6 +111,15 @@ pub async fn list_endpoints(
         roles::with_present_password(&state, endpoint).await
     };
     Ok(Json(join_all(endpoints.into_iter().map(complete)).await))
+}
+
+/// For the other nodes: the sizes with which these computes are running here.
+pub async fn sizes_here(
+    _: Admin,
+    State(state): Shared,
+    Json(computes): Json<options::Computes>,
+) -> Answer<BTreeMap<String, Size>> {
+    options::sizes_here(&state, computes).await.map(Json)
 }
 
 /// Starts a branch's compute if needed; answers once it accepts connections.
@@ -399,7 +414,7 @@ async fn problems_in(state: &SharedState, project: &str) -> Vec<ClusterProblem> 
     };
     let mut of_catalog = Findings::default();
     if let Some(catalog) = &state.node.view().catalog {
-        crate::status::check_refreshes(catalog, &mut of_catalog);
+        crate::status::imports::check_refreshes(catalog, &mut of_catalog);
     }
     status.problems.into_iter().chain(status.notices).chain(of_catalog.0).filter(is_own).collect()
 }
@@ -463,8 +478,12 @@ pub async fn set_config(
         if !changed.restarted.is_empty() {
             let name = config::normalize(&change.name);
             let mut problems = problems_in(&state, &project).await.into_iter();
-            let left_out = problems.find(|ClusterProblem { problem, .. }| {
-                problem.code == ProblemCode::SettingLeftOut && problem.subject == name
+            let concerned = config::concerned(&catalog, &project, &change);
+            let concerned = Vec::from_iter(concerned.map(|(own, kind)| kind.process_id(&own.name)));
+            let left_out = problems.find(|found| {
+                found.problem.code == ProblemCode::SettingLeftOut
+                    && found.problem.subject == name
+                    && concerned.iter().any(|id| id == process_of(found))
             });
             changed.warning = left_out.map(|found| found.problem.message).or(changed.warning);
         }

@@ -81,6 +81,7 @@ fn of_cluster() -> Vec<Route> {
         put    "/v1/timelines/{id}/follower"        Cluster Nothing imports::note_progress;
         get    "/metrics/node"                      Cluster Nothing cluster::node_metrics;
         get    "/v1/machine"                        Cluster Nothing cluster::machine;
+        post   "/v1/machine/sizes"                  Cluster Nothing endpoints::sizes_here;
         get    "/v1/machine/sleep"                  Cluster Nothing service::sleepers;
         post   "/v1/machine/sleep/{id}/wake"        Cluster Nothing service::wake;
         get    "/v1/machine/authority"              Token   Nothing service::authority_key;

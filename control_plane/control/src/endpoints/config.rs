@@ -180,9 +180,10 @@ fn warning_for(catalog: &Catalog, project: &str, change: &SetConfig) -> Option<S
 /// Whether a setting has Postgres take all of `memory_bytes` for its buffers.
 pub fn exceeds_memory(name: &str, value: Option<&str>, memory_bytes: Option<u64>) -> bool {
     let Some((value, memory_bytes)) = value.zip(memory_bytes) else { return false };
-    // A bare number counts pages of 8 KiB, and Postgres also reads hexadecimal ones.
-    let pages = match value.trim().to_ascii_lowercase().strip_prefix("0x") {
-        Some(digits) => Some(u64::from_str_radix(digits, 16).unwrap_or(u64::MAX) as f64),
+    // A bare number counts pages of 8 KiB. Postgres also reads hexadecimal ones, and those with a
+    // unit or a fraction count as too large here.
+    let pages = match value.trim().to_ascii_lowercase().split_once("0x") {
+        Some((_, digits)) => Some(u64::from_str_radix(digits, 16).unwrap_or(u64::MAX) as f64),
         None => value.trim().parse::<f64>().ok(),
     };
     let megabytes = pages.map(|pages| pages / 128.0).or(compute_ctl::parse_megabytes(value));

@@ -56,6 +56,9 @@ pub struct Endpoint {
     /// What it may use from its next start on.
     #[serde(default)]
     pub size: Size,
+    /// In a listing: what it may use until then, if that differs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub present_size: Option<Size>,
     /// Whether it is a replica whose pages the next primary takes over.
     #[serde(default)]
     pub standby: bool,
@@ -195,6 +198,7 @@ pub fn describe(
         standby: branch.is_standby(kind),
         number: kind.number(),
         size: catalog.size_of(branch, kind),
+        present_size: None,
         id: catalog.endpoint_id(branch.branch_id, kind),
         state: endpoint_state,
         script: node.view().script_state(branch),

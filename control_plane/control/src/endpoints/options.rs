@@ -1,12 +1,17 @@
 //! Names one endpoint of a branch, and sets its size and when it sleeps.
 
+use std::collections::BTreeMap;
+
 use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::clients::Clients;
 use catalog::endpoint_options::Size;
 use catalog::feature_level::FeatureLevel;
 use catalog::roles::{EndpointKind, REPLICAS_MAX};
+use futures::future::join_all;
+use node::shared::blocking;
 use node::shared::state::SharedState;
+use node::supervisor::computes;
 use serde::{Deserialize, Serialize};
 use wire::http::{ApiError, ErrorCode};
 
@@ -85,6 +90,45 @@ pub fn kind_of(is_replica: bool, number: Option<u8>) -> Result<EndpointKind, Api
 /// The most memory that a node has.
 pub fn memory_max(state: &SharedState) -> Option<u64> {
     state.node.view().reports.values().filter_map(|report| report.memory_bytes).max()
+}
+
+/// The computes that a node asks another about.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Computes {
+    ids: Vec<String>,
+}
+
+/// The sizes with which these computes are running on this node.
+pub async fn sizes_here(
+    state: &SharedState,
+    Computes { mut ids }: Computes,
+) -> Result<BTreeMap<String, Size>, ApiError> {
+    ids.retain(|id| state.node.serving.lock().contains_key(id));
+    let cluster = state.cluster.clone();
+    let with_size = move |id: String| computes::last_size(&cluster, &id).map(|size| (id, size));
+    blocking::run(move || Ok(ids.into_iter().filter_map(with_size).collect())).await
+}
+
+/// The same for all endpoints of `branches`, on the nodes that answer.
+pub async fn present_sizes(state: &SharedState, branches: &[&Branch]) -> BTreeMap<String, Size> {
+    let view = state.node.view();
+    let mut by_node = BTreeMap::<_, Computes>::new();
+    for branch in branches {
+        // A follower has no Postgres.
+        for kind in branch.endpoints().filter(|kind| kind.is_replica() || !branch.is_followed) {
+            if let Some(node_id) = branch.placement(kind).node_id.filter(|id| view.can_call(*id)) {
+                by_node.entry(node_id).or_default().ids.push(kind.process_id(&branch.name));
+            }
+        }
+    }
+    let asked = by_node.into_iter().map(async |(node_id, computes)| {
+        if node_id == view.own_id {
+            return sizes_here(state, computes).await.ok();
+        }
+        let api = sleep::api_of(state, node_id, sleep::LIST_TIMEOUT)?;
+        api.post("/v1/machine/sizes", &computes).await.ok()
+    });
+    join_all(asked).await.into_iter().flatten().flatten().collect()
 }
 
 /// `size` after a `change`, if the project and the nodes allow that.

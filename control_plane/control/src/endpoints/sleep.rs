@@ -20,8 +20,9 @@ use types::NodeId;
 use wire::http::{ApiError, ErrorCode};
 use wire::proxy::{Refusal, Wake};
 
-/// Longest wait for another node's list, and for a wake there.
-const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest wait for another node's list.
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest wait for a wake there.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(45);
 /// A year.
 const SECONDS_MAX: u64 = 366 * 24 * 3600;

@@ -1,6 +1,7 @@
 //! One picture of the whole cluster, and everything that is wrong in it.
 
 pub mod findings;
+pub(crate) mod imports;
 pub mod machine_status;
 pub(crate) mod node_metrics;
 pub mod nodes;
@@ -14,12 +15,10 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use catalog::branch::{Branch, Recovery, Stage};
-use catalog::import::LOST_BY_FAILOVER;
-use catalog::roles::{CONTROL_PLANE, EndpointKind, pageserver_id, safekeeper_id};
+use catalog::roles::{CONTROL_PLANE, pageserver_id, safekeeper_id};
 use catalog::{Catalog, MAIN, branch_name};
 use consensus::Member;
 use futures::future::join_all;
-use jiff::{SignedDuration, Timestamp};
 use node::directory::advice::Deployment;
 use node::processes::Process;
 use node::shared::jobs::JobStatus;
@@ -37,7 +36,6 @@ use wire::http::ApiError;
 use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
 
-use crate::branches::followed;
 use crate::endpoints::sleep::{self, SleepStatus};
 use crate::imports::{ImportInfo, progress};
 use crate::operations::{self, OperationInfo};
@@ -297,10 +295,10 @@ async fn collect_with(
         }
 
         check_timelines(&timelines, &mut findings);
-        check_followers(state, catalog, &mut findings, &mut notices);
+        imports::check_followers(state, catalog, &mut findings, &mut notices);
         check_lags(state, catalog, &timelines, &mut findings);
-        check_import_commands(state, catalog, &mut findings);
-        check_refreshes(catalog, &mut findings);
+        imports::check_unfinished(state, catalog, &mut findings);
+        imports::check_refreshes(catalog, &mut findings);
         findings.excuse_recoveries(catalog);
         findings.name_projects(catalog);
     }
@@ -596,70 +594,6 @@ fn check_missing_wal(
                 deployment.retry_repair()
             );
             findings.add(CONTROL_PLANE, ProblemCode::BranchIncomplete, name, message);
-        }
-    }
-}
-
-/// For this long after a failover of a source, a notice names the slot on its earlier primary.
-const SLOT_NOTICE_TIME: SignedDuration = SignedDuration::from_hours(7 * 24);
-
-/// A follower that runs reports its own problems.
-fn check_followers(
-    state: &SharedState,
-    catalog: &Catalog,
-    findings: &mut Findings,
-    notices: &mut Findings,
-) {
-    for project in catalog.projects.all().filter(|project| project.deleted_at.is_none()) {
-        let Some(import) = &project.import else { continue };
-        let Some(main) = catalog.main_of(&project.name) else { continue };
-        let process = EndpointKind::Primary.process_id(&main.name);
-
-        let is_lost = |branch: &&Branch| branch.short_name().starts_with(LOST_BY_FAILOVER);
-        for Branch { name, .. } in catalog.live_branches_of(&project.name).filter(is_lost) {
-            let message = format!(
-                "the source has lost WAL in a failover, and the branch '{name}' keeps it. If \
-                 it has rows that you need, save them. Then delete that branch"
-            );
-            notices.add(&process, ProblemCode::LostByFailover, name, message);
-        }
-        // Nothing tells Varve when people have dropped it.
-        let is_recent = |at: Timestamp| Timestamp::now().duration_since(at) < SLOT_NOTICE_TIME;
-        if main.restored_at.is_some_and(is_recent)
-            && let Some(source) = &import.source
-            && let Some(advice) = followed::slot_left_behind(state, catalog, source)
-        {
-            notices.add(&process, ProblemCode::SlotLeft, "", advice);
-        }
-        if let Some(reason) = progress::why_not_run(import, main) {
-            let message = format!("the source is not followed, because {reason}");
-            findings.add(&process, ProblemCode::SourceTrouble, "", message);
-        }
-    }
-}
-
-fn check_import_commands(state: &SharedState, catalog: &Catalog, findings: &mut Findings) {
-    for ImportInfo { project, source, progress, .. } in progress::under_way(state, catalog, None) {
-        if let (None, Some(trouble)) = (source, progress.and_then(|own| own.trouble)) {
-            let process = EndpointKind::Primary.process_id(&branch_name::full(&project, MAIN));
-            let message = format!("the project '{project}' is not complete: {trouble}");
-            findings.add(&process, ProblemCode::ImportStopped, "", message);
-        }
-    }
-}
-
-/// Adds the refreshes that begin by themselves, and have failed.
-pub(crate) fn check_refreshes(catalog: &Catalog, findings: &mut Findings) {
-    for project in catalog.projects.watched() {
-        let failure = project.refresh.as_ref().and_then(|refresh| refresh.failure.as_ref());
-        if let Some((failure, next)) = failure.zip(catalog.refresh_due(project)) {
-            let name = &project.name;
-            let process = EndpointKind::Primary.process_id(&branch_name::full(name, MAIN));
-            let message = format!(
-                "the refresh of '{name}' has failed at {:.0}, and is tried again at {next:.0}: {}",
-                failure.at, failure.message
-            );
-            findings.add(&process, ProblemCode::RefreshFailed, "", message);
         }
     }
 }

@@ -23,7 +23,7 @@ use wire::compute;
 use wire::http::{ApiError, ErrorCode};
 use wire::problems::ProblemCode;
 
-use crate::directory::cluster::Cluster;
+use crate::directory::cluster::{CONFIG_FILE, Cluster};
 use crate::directory::private_files::make_private_dir;
 use crate::directory::settings::postgres_for;
 use crate::directory::{local_dirs, pgbouncer, postgres};
@@ -57,6 +57,12 @@ pub fn check_settings(state: &SharedState, id: &str) -> anyhow::Result<()> {
     });
     postgres::check(&postgres_for(&settings, major)?, Some(major))?;
     process_start::check_configuration::<compute_ctl::Config>(&state.cluster, Role::Compute, id)
+}
+
+/// The size with which the compute `id` was last started.
+pub fn last_size(cluster: &Cluster, id: &str) -> Option<Size> {
+    let mut last = process_start::last_configuration(cluster, id).ok()??;
+    last.remove("limits").map_or(Some(Size::default()), |limits| limits.try_into().ok())
 }
 
 /// Whether the compute that runs as this endpoint was started for its present placement.
@@ -184,6 +190,7 @@ async fn spawn_compute(
         },
         pgbouncer: pgbouncer::find().ok().map(|(program, _)| program),
         limits: compute_limits(catalog.system_of(branch).limits, catalog.size_of(branch, kind)),
+        overridden_settings: BTreeMap::new(),
         settings: BTreeMap::new(),
     };
 
@@ -214,7 +221,9 @@ fn add_defaults(
         defaults.push(("createrole_self_grant", "set, inherit".into()));
     }
     for (name, value) in defaults {
-        if !config.settings.keys().any(|own| own.eq_ignore_ascii_case(name)) {
+        if config.settings.keys().any(|own| own.eq_ignore_ascii_case(name)) {
+            config.overridden_settings.insert(name.into(), value);
+        } else {
             config.settings.insert(name.into(), value);
         }
     }
@@ -398,8 +407,22 @@ pub fn why_not_ready(status: compute::Status) -> Option<String> {
 /// Stops the compute `id` cleanly; committed data stays. Needs its lock.
 pub async fn stop(state: &SharedState, id: &str) -> Result<(), ApiError> {
     let processes = state.processes.clone();
+    let cluster = state.cluster.clone();
     let id = id.to_owned();
-    blocking::run(move || processes.stop(&id, STOP_TIMEOUT)).await
+    let stop = move || processes.stop(&id, STOP_TIMEOUT).map(|()| forget_source(&cluster, &id));
+    blocking::run(stop).await
+}
+
+/// Deletes the configuration of a follower that has ended, because it has the source's password
+/// (hazard H-I18). If that fails, the endpoint's next start replaces the file. It stays while a
+/// slot outlasts the follower, since `varve down --delete` finds that slot by it (hazard H-I4).
+fn forget_source(cluster: &Cluster, id: &str) {
+    if let Ok(Some(last)) = process_start::last_configuration(cluster, id)
+        && let Some(follow) = last.get("follow")
+        && follow.get("has_lasting_slot") != Some(&true.into())
+    {
+        let _ = std::fs::remove_file(cluster.process_dir(id).join(CONFIG_FILE));
+    }
 }
 
 /// Drops the record of a compute that has stopped, after removing what it has left if it had to be
@@ -429,6 +452,7 @@ pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
     let id = id.to_owned();
     let kill = move || {
         processes.stop(&id, Duration::ZERO)?;
+        forget_source(&cluster, &id);
         compute_ctl::clean_up_after(&local_dirs::of_compute(&cluster, &id)?)
     };
     blocking::run(kill).await

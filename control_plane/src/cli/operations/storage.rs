@@ -66,6 +66,7 @@ pub fn open(session: &Session, branch: &str, scope: Scope) -> anyhow::Result<(Co
         follow: None,
         pgbouncer: None,
         limits: Default::default(),
+        overridden_settings: Default::default(),
         settings: storage.settings,
     };
     Ok((config, dir))
