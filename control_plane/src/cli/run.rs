@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::io::{ErrorKind, IsTerminal as _};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitCode};
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use catalog::branch_name;
@@ -15,6 +16,8 @@ use clap::Args;
 use control::branches::{Created, Expiry, NewBranch};
 use control::endpoints::connection::{Connection, urlencode};
 use control::postgres::roles::Role;
+use futures::future::select_ok;
+use node::processes::api_client::{ApiClient, CallError};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::connection_string::{LoginOptions, through_proxy};
@@ -27,6 +30,8 @@ use crate::cli::{
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A shorter expiry could pass between two renewals.
 const EXPIRY_SECONDS_MIN: u64 = 10;
+/// How long a node has to answer before the next one is asked too.
+const NEXT_NODE_DELAY: Duration = Duration::from_secs(2);
 /// Several renewals may fail before the branch expires.
 const RENEWALS_PER_EXPIRY: u32 = 5;
 
@@ -91,25 +96,38 @@ impl Run {
         let created: Created =
             session.wait_despite_signal(session.api.post(&path_in(project, "branches")?, &new))?;
         created.warning.iter().for_each(warn);
-        let renewal = format!("{path}/expiry");
-        let expiry = Expiry { seconds: Some(self.expires) };
-        let interval = Duration::from_secs(self.expires) / RENEWALS_PER_EXPIRY;
-        let renewing = temporary::keep_renewing(&session, interval, async move |api| {
-            api.put(&renewal, &expiry).await
-        });
+        let mut renewing = self.keep_renewing(&session, &path, Vec::new());
         let way = self.connect(&session, &name, created.new_password);
+        let others = way.as_ref().map(|way| other_nodes(&session.api, way)).unwrap_or_default();
+        if !others.is_empty() {
+            renewing = self.keep_renewing(&session, &path, others.clone());
+        }
         let outcome = way.and_then(|way| self.execute(&name, way, options));
         drop(renewing);
 
         let time = duration::in_words(self.expires);
         if self.keep_on_failure && outcome.as_ref().is_ok_and(|code| *code != 0) {
             warn(format_args!("the branch stays for up to {time}: varve psql {name}"));
-        } else if let Err(error) =
-            session.wait_despite_signal(session.api.delete(&format!("{path}?keep_children=true")))
-        {
-            warn(format_args!("cannot delete '{name}', which expires within {time}: {error}"));
+        } else {
+            let path = format!("{path}?keep_children=true");
+            let deleting = on_any(&session.api, &others, async |api| api.delete(&path).await);
+            if let Err(error) = session.wait_despite_signal(deleting) {
+                warn(format_args!("cannot delete '{name}', so it is left to expire: {error}"));
+            }
         }
         outcome.map(ExitCode::from)
+    }
+
+    /// Keeps moving the expiry of the branch at `path`, until the returned value is dropped.
+    fn keep_renewing(&self, session: &Session, path: &str, others: Vec<ApiClient>) -> Sender<()> {
+        let path = format!("{path}/expiry");
+        let expiry = Expiry { seconds: Some(self.expires) };
+        let interval = Duration::from_secs(self.expires) / RENEWALS_PER_EXPIRY;
+        let renew =
+            async move |api| on_any(&api, &others, async |api| api.put(&path, &expiry).await).await;
+        temporary::keep_renewing(session, interval, renew, |error| {
+            warn(format_args!("the branch will expire unless it can be renewed: {error:#}"));
+        })
     }
 
     /// Starts the branch `name`, whose owner has this `password`.
@@ -170,4 +188,26 @@ impl Run {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// The other nodes to which the command can connect. It outlives a node, so its branch has to.
+fn other_nodes(api: &ApiClient, way: &Connection) -> Vec<ApiClient> {
+    let hosts = if way.hosts.len() > 1 { &way.hosts[..] } else { &[] };
+    hosts.iter().filter_map(|host| api.on_host(host, way.port.checked_add(1)?)).collect()
+}
+
+/// Makes a `call` that may be repeated, until the `first` node or one of the `others` succeeds.
+async fn on_any<T>(
+    first: &ApiClient,
+    others: &[ApiClient],
+    call: impl AsyncFn(&ApiClient) -> Result<T, CallError>,
+) -> Result<T, CallError> {
+    let call = &call;
+    let calls = (0..).zip([first].into_iter().chain(others)).map(|(turn, api)| {
+        Box::pin(async move {
+            tokio::time::sleep(NEXT_NODE_DELAY * turn).await;
+            call(api).await
+        })
+    });
+    Ok(select_ok(calls).await?.0)
 }

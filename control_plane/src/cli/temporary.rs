@@ -40,8 +40,10 @@ pub fn with_branch<T>(
     created.warning.iter().for_each(warn);
 
     let renewal = format!("{path}/renew");
-    let renewing =
-        keep_renewing(session, RENEWAL_INTERVAL, async move |api| api.post(&renewal, &LEASE).await);
+    // Failures are not printed: the lease does not run down while the control plane is down, and
+    // the terminal may belong to psql.
+    let renew = async move |api: ApiClient| api.post(&renewal, &LEASE).await;
+    let renewing = keep_renewing(session, RENEWAL_INTERVAL, renew, drop);
     let outcome = work(&name, created).map_err(|error| {
         if !error.is::<CallError>() {
             return error;
@@ -59,20 +61,17 @@ pub fn keep_renewing(
     session: &Session,
     interval: Duration,
     renew: impl AsyncFn(ApiClient) -> Result<Branch, CallError> + Send + 'static,
+    on_failure: impl Fn(anyhow::Error) + Send + 'static,
 ) -> mpsc::Sender<()> {
     let api = session.api.clone();
     let (sender, end) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
-            // Failures are not printed: the lease does not run down while the control plane is
-            // down, and the terminal may belong to psql.
-            let _ = super::block_on(async {
-                Ok(tokio::time::timeout(
-                    interval.max(RENEWAL_INTERVAL),
-                    renew(api.on_new_connections()),
-                )
-                .await??)
+            let renewed = super::block_on(async {
+                let renewing = renew(api.on_new_connections());
+                Ok(tokio::time::timeout(interval.max(RENEWAL_INTERVAL), renewing).await??)
             });
+            renewed.err().into_iter().for_each(&on_failure);
             if end.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
                 break;
             }

@@ -1,9 +1,11 @@
 //! `varve top` and `varve run`, in a new project without any set-up.
 
+use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
-use harness::{Cluster, eventually, tool_with_tls};
-use serde_json::json;
+use harness::{Cluster, Hosts, eventually, in_own_network, tool_with_tls};
+use serde_json::{Value, json};
 
 #[test]
 fn top_shows_costs_across_a_sleep_and_who_blocks_whom() {
@@ -86,6 +88,45 @@ fn a_command_gets_a_branch_that_goes_however_it_ends() {
         command(&["--expires", "10s"], outlasting).stderr(Stdio::inherit()).output().unwrap();
     assert!(output.stdout == b"1\n" && has_branch());
     eventually("the branch expires", || !has_branch());
+}
+
+#[test]
+fn a_run_outlasts_the_node_that_it_has_called() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_on_loopback(3);
+        hosts.varve(1, &["project", "create", "shop", "--memory", "1GB"]);
+        let key = hosts.varve(1, &["api-key", "create", "ci", "--project", "shop"]);
+        // Some of these run beside the node in control, and some do not.
+        for replica in ["--replica=1", "--replica=2"] {
+            hosts.varve(1, &["endpoint", "start", "shop:main", replica]);
+            hosts.varve(1, &["endpoint", "set", "shop:main", replica, "--memory", "512MB"]);
+        }
+        eventually("each has its former size", || {
+            let listed = hosts.varve(1, &["endpoint", "list", "--project", "shop"]);
+            listed.matches("1GB, after a restart 512MB").count() == 2
+        });
+
+        let script = "echo $VARVE_RUN_BRANCH; read line";
+        let mut run = hosts.command(1, &["run", "--expires", "2m", "--", "sh", "-c", script]);
+        run.env("VARVE_API", hosts.address(3)).env("VARVE_API_KEY", key);
+        run.env("VARVE_CA_FILE", hosts.authority_file());
+        let mut run = run.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let name = BufReader::new(run.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        hosts.kill(3);
+        let expiry = || {
+            let listed = hosts.output(1, &["branch", "list", "--project", "shop", "--json"]);
+            let all: Vec<Value> = serde_json::from_slice(&listed.stdout).ok()?;
+            let own = all.into_iter().find(|one| one["name"] == name["shop:".len()..]);
+            Some(own.map_or(Value::Null, |own| own["expires_at"].clone()))
+        };
+        let mut seen = BTreeSet::new();
+        eventually("it is renewed at another node", || {
+            seen.extend(expiry().filter(Value::is_string).map(|time| time.to_string()));
+            seen.len() > 1
+        });
+        assert_eq!(run.wait().unwrap().code(), Some(1));
+        assert_eq!(expiry(), Some(Value::Null));
+    });
 }
 
 #[test]

@@ -144,6 +144,13 @@ impl ApiClient {
         ApiClient { address: address.into(), ..self.clone() }
     }
 
+    /// The same API on another `host`, if this client has an API key and so can reach that.
+    pub fn on_host(&self, host: &str, port: u16) -> Option<ApiClient> {
+        let remote = self.remote.as_ref()?.on(host, port)?;
+        let address = remote.address.clone();
+        Some(ApiClient { address, remote: Some(Arc::new(remote)), ..self.clone() })
+    }
+
     /// The same API for another runtime, which cannot use the connections that this one has kept.
     pub fn on_new_connections(&self) -> ApiClient {
         ApiClient { sockets: self.sockets.clone().keeping_connections(), ..self.clone() }

@@ -39,6 +39,11 @@ impl RemoteApi {
         let advice = || format!("'{url}' is no address of the API: write https://HOST:7431");
         let whole = if url.contains("://") { url.to_owned() } else { format!("https://{url}") };
         let parsed = reqwest::Url::parse(&whole).ok().with_context(advice)?;
+        ensure!(
+            parsed.scheme() != "http",
+            "API keys are taken only with TLS, and not at '{url}'. Write https://HOST:7431, or the \
+             address that 'varve status' shows beside the proxy"
+        );
         ensure!(parsed.scheme() == "https" && parsed.path() == "/", advice());
         let host = parsed.host_str().with_context(advice)?.trim_matches(['[', ']']).to_owned();
         // The parser drops a port that is the scheme's own.
@@ -70,6 +75,12 @@ impl RemoteApi {
             name: host.try_into().ok().with_context(advice)?,
             connector: Arc::new(config).into(),
         })
+    }
+
+    /// The API on another `host` of the same cluster.
+    pub fn on(&self, host: &str, port: u16) -> Option<RemoteApi> {
+        let name = host.to_owned().try_into().ok()?;
+        Some(RemoteApi { address: with_port(host, port), name, connector: self.connector.clone() })
     }
 
     /// Sends `request` on a connection of its own, and returns the whole answer.
