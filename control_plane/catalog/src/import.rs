@@ -43,8 +43,8 @@ pub struct Import {
     /// New branches may connect to other servers, as in the project that this one upgrades.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub branches_connect_out: bool,
-    /// The settings of a source that is followed, as of the last comparison. Where the project has
-    /// other values, a user has set those.
+    /// The settings that came with the copy, or with the last comparison if it follows its source.
+    /// Where the project has other values, a user has set those.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub source_settings: BTreeMap<String, String>,
     /// When the source had this data; absent for a base backup of a server, which has it at its

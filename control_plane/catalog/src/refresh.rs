@@ -1,7 +1,5 @@
 //! What the catalog knows to make a new copy of a project's source. No IO.
 
-use std::collections::BTreeMap;
-
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -69,8 +67,6 @@ pub struct Refresh {
     pub copied_at: Timestamp,
     /// The operation that has switched to the present copy; absent for the first one.
     pub operation: Option<String>,
-    /// The project's settings when that copy was begun. Those that differ now are the user's.
-    pub first_settings: BTreeMap<String, String>,
     /// The time from the beginning of one copy to the next; absent if there is no schedule.
     pub every_seconds: Option<u64>,
     /// The last attempt, unless it has succeeded.

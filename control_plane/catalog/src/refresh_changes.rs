@@ -26,7 +26,7 @@ use crate::import::{Consistent, FormerImport, Import};
 use crate::operation::{Event, Operation, OperationState};
 use crate::project::Project;
 use crate::refresh::{self, FailedRefresh, Recipe, Refresh};
-use crate::{Catalog, CatalogError, MAIN, branch_name};
+use crate::{Catalog, CatalogError, MAIN, branch_name, settings};
 
 /// All that the switch to a new copy needs. No endpoint of the two branches runs.
 #[derive(Clone, Debug)]
@@ -369,14 +369,14 @@ impl Catalog {
 
         self.change_project(name, |project| {
             let old = project.refresh.take().unwrap_or_default();
-            let of_follower = project.import.as_ref().map(|own| &own.source_settings);
-            let base = match of_follower {
-                // The copy of a dump has begun with the settings of this project.
-                _ if import.is_dump => &refresh.first_settings,
-                Some(compared) if !compared.is_empty() => compared,
-                _ => &old.first_settings,
-            };
-            merge_settings(&mut project.system.settings, base, &new.system.settings);
+            let mut base = project.import.as_ref().unwrap_or(&import).source_settings.clone();
+            if import.is_dump && refresh.recipe.masked_project().is_none() {
+                // The copy has begun with this project's settings, and has none of the source's.
+                std::mem::swap(&mut base, &mut import.source_settings);
+            }
+            let before = (project.system.settings.clone(), base);
+            (project.system.settings, _) =
+                settings::take_over(before, &new.system.settings, |_| false);
             let every_seconds = switch.every_seconds.or(old.every_seconds);
             let can_repeat = refresh.recipe.user.is_none();
             project.refresh = Some(Refresh {
@@ -453,21 +453,6 @@ impl Catalog {
                 consistent: *consistent,
             }),
         )
-    }
-}
-
-/// Changes in `own` what differs between `base` and `new`, unless the user has changed it too.
-fn merge_settings(
-    own: &mut BTreeMap<String, String>,
-    base: &BTreeMap<String, String>,
-    new: &BTreeMap<String, String>,
-) {
-    for name in base.keys().chain(new.keys()) {
-        match new.get(name) {
-            _ if own.get(name) != base.get(name) => {}
-            Some(value) => _ = own.insert(name.clone(), value.clone()),
-            None => _ = own.remove(name),
-        }
     }
 }
 

@@ -272,6 +272,16 @@ mod tests {
     }
 
     #[test]
+    fn an_upgrade_makes_a_copy_no_younger() {
+        let mut catalog = before();
+        add_import(&mut catalog, "prod", TimelineId([12; 16]), false).unwrap();
+        let old = json!({ "import": { "data_time": NOW } });
+        catalog.projects.put(with(catalog.live_project("prod").unwrap(), &old));
+        catalog.succeed("next", "prod", Some("prod:main")).unwrap();
+        assert_eq!(catalog.import_of("next").unwrap().data_time, Some(NOW));
+    }
+
+    #[test]
     fn a_setting_stays_at_its_level_and_that_of_the_files_counts() {
         let settings = |value| serde_json::from_value::<Settings>(value).unwrap();
         let mut of_project = settings(json!({ "a": "1", "b": "1", "c": "1" }));

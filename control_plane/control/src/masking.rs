@@ -221,7 +221,7 @@ pub async fn set_up(
         Ok(catalog.change_project(&subject, |own| {
             own.system.settings.clone_from(&settings);
             // So a refresh takes later changes on the source, and keeps those of the copy's users.
-            own.refresh.iter_mut().for_each(|own| own.first_settings.clone_from(&settings));
+            own.import.iter_mut().for_each(|own| own.source_settings.clone_from(&settings));
             if own.copy_for.is_none() {
                 own.system.branch_script = script;
                 own.extensions.extend(extensions.into_iter().flatten());

@@ -101,7 +101,7 @@ async fn count_storage(state: &SharedState) {
 
         let Ok(catalog) = state.catalog.get().await else { continue };
         count_wal(state, &catalog, std::mem::take(&mut asks_all)).await;
-        with_meter(state, |meter| meter.forget_deleted(&catalog));
+        with_meter(state, |meter| meter.follow(&catalog));
         let mut outcome = measure(state).await;
         with_meter(state, |meter| meter.is_current = true);
 

@@ -24,7 +24,7 @@ pub struct Import {
 
 /// The project of an import, which is never the first one.
 pub fn named_project(options: &Options) -> anyhow::Result<&str> {
-    let named = options.named_project().filter(|name| *name != DEFAULT_PROJECT);
+    let named = Some(options.project()).filter(|name| *name != DEFAULT_PROJECT);
     named.context("an import has a project of its own: name it with --project")
 }
 

@@ -65,6 +65,8 @@ pub struct Route {
     _socket_dir: Option<OwnedFd>,
     /// Present if the endpoint is on another host.
     relay: Option<OwnRelay>,
+    /// What a person at that psql should know.
+    warning: Option<String>,
 }
 
 /// What carries a connection to another host, and the directory of its socket.
@@ -211,7 +213,9 @@ fn prepare(
     command: &mut Command,
 ) -> anyhow::Result<Route> {
     if options.api().is_none() {
-        return prepare_connection(session, branch, kind, command);
+        let route = prepare_connection(session, branch, kind, command)?;
+        route.warning.iter().for_each(warn);
+        return Ok(route);
     }
 
     let way = connection_string::through_proxy(session, branch, kind, &[])?;
@@ -289,15 +293,17 @@ fn prepare_connection(
         Some(Login { source_superuser: Some(user), database, .. }) => {
             command.env("PGUSER", user).env("PGDATABASE", database);
         }
-        Some(login) => log_in_as_owner(command, login),
+        Some(login) => route.warning = log_in_as_owner(command, login),
         None => {}
     }
     Ok(route)
 }
 
 /// Makes psql log in to a further project as its owner, unless its arguments name another user.
-/// Without the owner's password it logs in as Varve's own superuser, and takes the owner's role.
-fn log_in_as_owner(command: &mut Command, Login { user, password, database, .. }: Login) {
+/// Without the owner's password it logs in as Varve's own superuser, takes the owner's role, and
+/// returns a warning.
+fn log_in_as_owner(command: &mut Command, login: Login) -> Option<String> {
+    let Login { user, password, database, .. } = login;
     let names_user = command.get_args().any(|argument| {
         ["-U", "--user"]
             .iter()
@@ -320,14 +326,15 @@ fn log_in_as_owner(command: &mut Command, Login { user, password, database, .. }
     if let Some(password) = password {
         command.env("PGUSER", user).env("PGPASSWORD", password);
     } else if !names_user {
-        warn(format_args!(
-            "no node can decrypt the password of '{user}', so this is a superuser's session with \
-             that role, and without its settings. Set PGPASSWORD to log in as '{user}'"
-        ));
         command
             .env("PGUSER", compute_ctl::OWN_ROLE)
             .env("PGOPTIONS", format!("{options} -c role={user}"));
+        return Some(format!(
+            "no node can decrypt the password of '{user}', so this is a superuser's session with \
+             that role, and without its settings. Set PGPASSWORD to log in as '{user}'"
+        ));
     }
+    None
 }
 
 /// Starts an endpoint if needed, and returns a relay to it if it is on another host.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use catalog::DEFAULT_PROJECT;
 use catalog::roles::EndpointKind;
+use catalog::{DEFAULT_PROJECT, refresh};
 use control::api::PROJECT_PATHS;
 use control::status::ClusterStatus;
 use control::status::findings::ClusterProblem;
@@ -41,11 +41,19 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
         // If the control plane does not answer, the command's own call says so.
         let Ok(status) = api.get::<ClusterStatus>("/v1/status", &[]).await else { continue };
 
+        let awaited_refresh = status.operations.iter().find(|one| {
+            let is_own = |id: &str| id == one.id || id == refresh::import_id(&one.id);
+            one.kind == refresh::KIND && awaited.split(['/', '?']).any(is_own)
+        });
+        let concerns = |project: &str| match awaited_refresh {
+            Some(one) => project == one.subject || project == refresh::copy_name(&one.id),
+            None => may_wait_for(awaited, project),
+        };
         for ClusterProblem { process, problem, project } in status.problem_details {
             // The answers about an import have its own trouble.
             let is_told =
                 awaited.ends_with("/import") && problem.code == ProblemCode::SourceTrouble.as_str();
-            if is_told || project.is_some_and(|project| !may_wait_for(awaited, &project)) {
+            if is_told || project.is_some_and(|project| !concerns(&project)) {
                 continue;
             }
             // Messages count seconds and bytes, so they differ each time. All safekeepers tend to

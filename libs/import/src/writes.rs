@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use pgformat::records::{INIT_PAGE, XACT_HAS_INFO, XACT_MASK, heap, heap2, rmgr, xact};
 use pgformat::wal::{LogicalMessage, Record, StreamDecoder, WalError};
-use pgformat::{Cursor, Short};
+use pgformat::{Cursor, Layout, Short};
 use types::{FileTag, Lsn, Major, Oid, Xid};
 
 /// The files of `pg_statistic` and `pg_statistic_ext_data`, and of their TOAST tables, as `initdb`
@@ -19,26 +19,38 @@ const ROLES: Oid = 1260;
 /// Flags of a commit or abort record.
 const HAS_DATABASE: u32 = 1 << 0;
 const HAS_SUBXACTS: u32 = 1 << 1;
+const HAS_RELATIONS: u32 = 1 << 2;
+const HAS_INVALIDATIONS: u32 = 1 << 3;
+const HAS_DROPPED_STATS: u32 = 1 << 8;
 
 /// The prefix of a logical message. Varve ends a transaction with it whose changes nobody would
 /// miss.
 pub const OWN_TRANSACTION: &str = "varve_own_transaction";
 
+/// What counts as a write.
+pub enum Sought {
+    /// The work of clients. The set has the database and the number of further files that hold
+    /// statistics, and in the database 0 roles.
+    Work(HashSet<(Oid, Oid)>),
+    /// A change of a role, or of another catalog that all databases share. Its transaction may have
+    /// begun before the WAL that is read.
+    Roles,
+}
+
 /// Reads one timeline's WAL from a record boundary on.
 pub struct Writes {
     major: Major,
     decoder: StreamDecoder,
-    moved: HashSet<(Oid, Oid)>,
+    sought: Sought,
     /// Transactions that have changed rows, and have not ended.
     open: HashSet<Xid>,
 }
 
 impl Writes {
-    /// For the WAL from `start` on. `moved` has the database and the number of further files that
-    /// hold statistics, and in the database 0 roles.
-    pub fn new(start: Lsn, major: Major, segment_size: u32, moved: HashSet<(Oid, Oid)>) -> Writes {
+    /// For the WAL from `start` on.
+    pub fn new(start: Lsn, major: Major, segment_size: u32, sought: Sought) -> Writes {
         let decoder = StreamDecoder::new(start, segment_size).of(major);
-        Writes { major, decoder, moved, open: HashSet::new() }
+        Writes { major, decoder, sought, open: HashSet::new() }
     }
 
     /// Takes the next bytes. Returns the position of the first commit of a write in them.
@@ -57,6 +69,12 @@ impl Writes {
     }
 
     fn commits_write(&mut self, record: &Record) -> bool {
+        let kind = record.info & XACT_MASK;
+        let Sought::Work(moved) = &self.sought else {
+            return record.rmid == rmgr::XACT
+                && (kind == xact::COMMIT || kind == xact::COMMIT_PREPARED)
+                && End::decode(record).map_or(true, |end| end.changes_shared_catalog);
+        };
         if record.rmid == rmgr::LOGICAL_MESSAGE {
             if LogicalMessage::decode(&record.main).is_ok_and(|own| own.prefix == OWN_TRANSACTION) {
                 self.open.remove(&record.xid);
@@ -64,47 +82,64 @@ impl Writes {
             return false;
         }
         if record.rmid != rmgr::XACT {
-            if self.changes_rows(record) {
+            if changes_rows(record, moved) {
                 self.open.insert(record.xid);
             }
             return false;
         }
 
-        let kind = record.info & XACT_MASK;
         if kind != xact::COMMIT && kind != xact::ABORT {
             // Nobody can tell what a prepared transaction is for.
             return kind == xact::PREPARE;
         }
-        let Ok(subxacts) = subxacts(record) else { return true };
+        let Ok(End { subxacts, .. }) = End::decode(record) else { return true };
         let ended = subxacts.into_iter().chain([record.xid]);
         ended.filter(|xid| self.open.remove(xid)).count() > 0 && kind == xact::COMMIT
     }
+}
 
-    fn changes_rows(&self, record: &Record) -> bool {
-        let Some(FileTag { db, rel, .. }) = record.block(0).map(|block| block.file) else {
-            return false;
-        };
-        let is_moved = self.moved.contains(&(db, rel));
-        match (record.rmid, record.kind() & !INIT_PAGE) {
-            _ if db != 0 && (is_moved || STATISTICS.contains(&rel)) => false,
-            (rmgr::HEAP, heap::UPDATE | heap::HOT_UPDATE) => !(is_moved || rel == ROLES),
-            (rmgr::HEAP, heap::INSERT | heap::DELETE) | (rmgr::HEAP2, heap2::MULTI_INSERT) => true,
-            _ => false,
-        }
+fn changes_rows(record: &Record, moved: &HashSet<(Oid, Oid)>) -> bool {
+    let Some(FileTag { db, rel, .. }) = record.block(0).map(|block| block.file) else {
+        return false;
+    };
+    let is_moved = moved.contains(&(db, rel));
+    match (record.rmid, record.kind() & !INIT_PAGE) {
+        _ if db != 0 && (is_moved || STATISTICS.contains(&rel)) => false,
+        (rmgr::HEAP, heap::UPDATE | heap::HOT_UPDATE) => !(is_moved || rel == ROLES),
+        (rmgr::HEAP, heap::INSERT | heap::DELETE) | (rmgr::HEAP2, heap2::MULTI_INSERT) => true,
+        _ => false,
     }
 }
 
-/// The subtransactions that end with a commit or abort record: `time i64 | flags u32 | database |
-/// count u32 | ids`, where the flags say which parts are there.
-fn subxacts(record: &Record) -> Result<Vec<Xid>, Short> {
-    let mut fields = Cursor::new(&record.main);
-    fields.i64()?;
-    let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
-    if flags & HAS_DATABASE != 0 {
-        fields.take(8)?;
+/// What a commit or abort record says.
+struct End {
+    subxacts: Vec<Xid>,
+    changes_shared_catalog: bool,
+}
+
+impl End {
+    /// `time i64 | flags u32 | database | subtransactions | relations | statistics |
+    /// invalidations`, where the flags say which parts are there, and each list has its count.
+    fn decode(record: &Record) -> Result<End, Short> {
+        let mut fields = Cursor::new(&record.main);
+        fields.i64()?;
+        let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
+        if flags & HAS_DATABASE != 0 {
+            fields.take(8)?;
+        }
+        let mut list = |flag: u32, size: usize| {
+            let count = if flags & flag != 0 { fields.u32()? } else { 0 };
+            Ok::<_, Short>(fields.take(count as usize * size)?.chunks(size))
+        };
+        let subxacts = list(HAS_SUBXACTS, 4)?.map(|id| Cursor::new(id).u32());
+        let subxacts = subxacts.collect::<Result<_, _>>()?;
+        list(HAS_RELATIONS, 12).map(drop)?;
+        list(HAS_DROPPED_STATS, Layout::of(record.major).dropped_statistics_size).map(drop)?;
+        // An invalidation of one row begins with a cache's number that is not negative, and has the
+        // database at byte 4.
+        let is_shared = |message: &[u8]| message[0] < 0x80 && message[4..8] == [0; 4];
+        Ok(End { subxacts, changes_shared_catalog: list(HAS_INVALIDATIONS, 16)?.any(is_shared) })
     }
-    let count = if flags & HAS_SUBXACTS != 0 { fields.u32()? } else { 0 };
-    (0..count).map(|_| fields.u32()).collect()
 }
 
 #[cfg(test)]
@@ -146,7 +181,8 @@ mod tests {
     }
 
     fn is_written(records: &[Record]) -> bool {
-        let mut writes = Writes::new(Lsn(1 << 24), Major::V17, 1 << 24, [(5, 20000)].into());
+        let sought = Sought::Work([(5, 20000)].into());
+        let mut writes = Writes::new(Lsn(1 << 24), Major::V17, 1 << 24, sought);
         records.iter().any(|record| writes.commits_write(record))
     }
 
@@ -172,5 +208,18 @@ mod tests {
         ] {
             assert!(!is_written(&[harmless, commit.clone()]));
         }
+    }
+
+    #[test]
+    fn a_change_of_roles_is_known_by_its_commit() {
+        let changes_roles = |cache: i32, database: u32| {
+            let flags = HAS_RELATIONS | HAS_INVALIDATIONS;
+            let words = [0, 0, flags, 1, 1663, 5, 16400, 1, cache as u32, database, 99, 0];
+            let main = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+            let commit = record(7, (rmgr::XACT, xact::COMMIT | XACT_HAS_INFO), main);
+            Writes::new(Lsn(1 << 24), Major::V17, 1 << 24, Sought::Roles).commits_write(&commit)
+        };
+        assert!(changes_roles(11, 0));
+        assert!(!changes_roles(11, 5) && !changes_roles(-2, 0));
     }
 }

@@ -81,17 +81,23 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
 
 #[test]
 fn each_format_of_a_file_is_known() {
+    const WRITTEN_AT: &str = "2020-01-02T03:04:05Z";
     let source = Source::new("");
     let cluster = Cluster::start(&[]);
     for format in ["directory", "tar", "plain"] {
         let path = source.path(format);
         postgres_tool("pg_dump", &["-F", format, "-f", &path, &source.admin()]);
+        // An archive that was made further east claims a later time than its file has.
+        let written_at: jiff::Timestamp = WRITTEN_AT.parse().unwrap();
+        std::fs::File::open(&path).unwrap().set_modified(written_at.into()).unwrap();
         let (is_done, said) = import(&cluster, &[&path, "--project", format]);
         if format == "plain" {
             assert!(!is_done && said.contains("is a script of SQL"), "{said}");
         } else {
             assert!(is_done, "{said}");
             assert_eq!(cluster.sql(&format!("{format}:main"), "TABLE t"), "1");
+            let shown = cluster.json(&["refresh", "--show", "--project", format]);
+            assert_eq!(shown["data_time"], WRITTEN_AT);
         }
     }
 }

@@ -16,6 +16,12 @@ const SHOP: &str = r"
     CREATE ROLE app LOGIN PASSWORD 'planted'; ALTER ROLE app SET app.token = 'planted';
     ALTER ROLE app SET work_mem = '7MB'; ALTER DATABASE app SET app.key = 'planted';
     CREATE DOMAIN mail AS varchar(60) NOT NULL;
+    CREATE DOMAIN tier AS text CHECK (VALUE IN ('free', 'paid'));
+    CREATE DOMAIN digits AS text CHECK (VALUE ~ '^\d+$'); CREATE DOMAIN voucher AS digits;
+    CREATE TABLE plans AS SELECT tier 'free', voucher '4711', digits '7' AS login;
+    CREATE TABLE _prisma_migrations AS SELECT text 'planted' AS logs;
+    CREATE ROLE varve_read_all_tables;
+    ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO varve_read_all_tables;
     CREATE TABLE users (id serial PRIMARY KEY, email mail UNIQUE, name text, phone char(16) UNIQUE,
         token uuid, notes text, data jsonb, born date, label text, picture oid,
         state text CHECK (state IN ('new', 'old')),
@@ -48,10 +54,12 @@ const SHOP: &str = r"
         AS 'BEGIN INSERT INTO public.events VALUES (tg_tag); END';
     CREATE EVENT TRIGGER tell ON ddl_command_end EXECUTE FUNCTION tell();
     ALTER EVENT TRIGGER tell ENABLE ALWAYS; ANALYZE; TRUNCATE events";
-const SECOND: &str = "CREATE TABLE letters AS SELECT 'planted'::text AS body;
+/// UTF-8 has no character for the byte of its label.
+const SECOND: &str = r"CREATE TABLE letters AS SELECT text 'planted' body, text E'\x81' AS label;
     SELECT lo_from_bytea(7, 'harmless')";
 /// What a user changes in the first rules.
-const CHOICES: [(&str, &str); 5] = [
+const CHOICES: [(&str, &str); 6] = [
+    ("\"app.mode\" = \"drop\"", "\"app.mode\" = \"keep\""),
     ("\nid = \"keep\"", "\nid = \"hash\""),
     ("\nbuyer = \"keep\"", "\nbuyer = \"hash\""),
     ("\nlabel = \"hash\"", "\nlabel = \"keep\""),
@@ -62,12 +70,14 @@ const FACTS: &str = "SELECT
     (SELECT count(*) FROM orders JOIN users ON (buyer, contact) = (id, email)),
     (SELECT count(*) FROM audit), (SELECT count(*) FROM events), (SELECT count FROM counted),
     (SELECT count(*) FROM pg_index WHERE indrelid = 'users'::regclass AND indisunique),
-    (SELECT count(*) FROM pg_event_trigger), (SELECT count(*) FROM pg_user_mappings),
+    (SELECT count(*) FROM pg_event_trigger WHERE evtenabled = 'A'),
+    (SELECT count(*) FROM pg_user_mappings),
     (SELECT count(*) > 9 FROM pg_stats WHERE tablename = 'users'),
     (SELECT DISTINCT (born, state, data, length(lo_get(picture)))::text FROM users),
     (SELECT lomacl::text ~ 'app=r' FROM pg_largeobject_metadata),
     (SELECT rolconfig FROM pg_roles WHERE rolname = 'app'), current_setting('geqo_effort'),
     (SELECT max(id) > 100 AND max(id) < nextval('users_id_seq') FROM users)";
+const MODE: &str = "SELECT current_setting('app.mode', true)";
 const MASKS: &str = "SELECT md5(string_agg(id || email, '' ORDER BY id)) FROM users";
 
 /// The files below `dir` that have `text`, in any case of letters.
@@ -137,10 +147,11 @@ fn walk_neons_routes(cluster: &Cluster) {
 fn no_planted_value_reaches_a_masked_project_or_its_key() {
     let source = Source::new("geqo_effort = 7");
     source.sql(SHOP);
-    source.sql("CREATE DATABASE second");
+    source.sql("CREATE DATABASE second ENCODING WIN1252 TEMPLATE template0");
     harness::postgres_tool("psql", &[&source.url_of("admin", "second"), "-Xqc", SECOND]);
     let cluster = source.follow();
     cluster.varve(&["config", "set", "app.secret", REAL, "--project", "prod"]);
+    cluster.varve(&["config", "set", "app.mode", KEPT, "--project", "prod"]);
     let script = source.path("script.sql");
     std::fs::write(&script, "INSERT INTO t VALUES (2)").unwrap();
     cluster.varve(&["project", "script", "prod", &script, "--database", "app"]);
@@ -163,14 +174,14 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
     cluster.varve(&["branch", "create", "safe:dev"]);
-    let facts = "100|100|0|100|4|1|0|t|(1980-01-01,new,{},0)|t|{work_mem=7MB}|7|t";
+    let facts = "100|100|0|100|4|2|0|t|(1980-01-01,new,{},0)|t|{work_mem=7MB}|7|t";
     assert_eq!(cluster.sql("safe:dev", FACTS), facts);
     assert_eq!(cluster.sql("safe:dev", "SELECT to_regrole('varve_admin_of_source')"), "");
     let counts = ["safe:main", "safe:dev"].map(|own| cluster.sql(own, "SELECT count(*) FROM t"));
     assert_eq!(counts, ["1", "2"], "the branch script runs only on branches of the copy");
-    let query = "SELECT length(body), encode(lo_get(7), 'escape') FROM letters";
+    let query = "SELECT length(body), ascii(label), encode(lo_get(7), 'escape') FROM letters";
     let second = cluster.varve(&["psql", "safe:dev", "-XAt", "-d", "second", "-c", query]);
-    assert_eq!(second, format!("16|{KEPT}"));
+    assert_eq!(second, format!("16|129|{KEPT}"));
     let masks = cluster.sql("safe:main", MASKS);
 
     let export = source.path("export");
@@ -201,7 +212,10 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
     assert!(cluster.refused(&apply).1.contains("set-returning functions are not allowed"));
     edit("unnest(ARRAY[nickname])", "rolsuper FROM pg_roles WHERE rolname = session_user)");
     edit("\"rolsuper", "\"(SELECT rolsuper");
+    edit("\"app.mode\" = \"keep\"", "\"app.mode\" = \"drop\"");
+    assert_eq!(cluster.sql("safe:main", MODE), KEPT);
     cluster.varve(&apply);
+    assert_eq!(cluster.sql("safe:main", MODE), "");
     assert_eq!(cluster.sql("safe:main", "SELECT DISTINCT nickname FROM users"), "f");
     assert_eq!(cluster.sql("safe:main", MASKS), masks, "the key stays the same");
     let shown = cluster.varve(&["mask", "show", "--project", "safe"]);
@@ -209,7 +223,11 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
 
     source.sql("INSERT INTO t VALUES (3)");
     cluster.varve(&["refresh", "--project", "prod"]);
+    let mut masking = Value::Null;
     eventually("the new copy is masked too", || {
-        cluster.output(&["psql", "safe:main", "-XAtc", "SELECT count(*) FROM t"]).stdout == b"2\n"
+        masking = cluster.json(&["refresh", "--show", "--project", "safe"])["operation"].take();
+        masking.is_string()
     });
+    cluster.varve(&["operation", "wait", masking.as_str().unwrap()]);
+    assert_eq!(cluster.sql("safe:main", "SELECT count(*) FROM t"), "2");
 }

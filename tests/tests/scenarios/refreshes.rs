@@ -89,6 +89,10 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
     refresh(&cluster, &[]);
     assert!(cluster.varve(&["branch", "list", "--project", "prod"]).contains("before-refresh-"));
     source.sql(ADD_ROW);
+    source.await_answer(
+        "SELECT flush_lsn = pg_current_wal_flush_lsn() FROM pg_stat_replication",
+        "t",
+    );
     cluster.varve(&["branch", "create", "prod:new", "--max-age", "1s"]);
     refresh(&cluster, &["--keep-as", "old"]);
     for (branch, rows) in [("prod:new", "3"), ("prod:dev", "1"), ("prod:old", "3")] {
@@ -128,10 +132,44 @@ fn a_schedule_outlasts_failures_and_old_copies_leave_the_store() {
     source.stop("fast");
     cluster.await_problem("cannot connect to the source");
     assert_eq!(query(&owner, ROWS), "4");
-    refresh(&cluster, &["--every", "never"]);
+    // A copy that had begun when the source stopped would wait for it.
+    if let Some(id) = refresh(&cluster, &["--every", "never"])["operation"].as_str() {
+        cluster.output(&["operation", "cancel", id]);
+    }
     await_no_copy(&cluster);
     eventually("only the last copy is stored", || {
         let space = cluster.json(&["branch", "space", "--project", "prod"]);
         space.as_array().unwrap().len() <= 3 && !space.to_string().contains(&first)
     });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refresh_loses_no_password() {
+    let source = Source::new("");
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["import", &source.url(), "--project", "prod"]);
+    source.sql(ADD_ROW);
+    let blocker = cluster.way("prod:main").plain().connect().await.unwrap();
+    blocker.batch_execute("BEGIN; LOCK pg_auth_members").await.unwrap();
+    let said = refusal(&cluster, &[]);
+    assert!(said.contains("cannot read the passwords of 'prod:main'"), "{said}");
+    blocker.batch_execute("ROLLBACK").await.unwrap();
+    assert_eq!(cluster.sql("prod:main", ROWS), "1");
+    await_no_copy(&cluster);
+
+    // This client changes a password until the switch ends its session.
+    let changing = tokio::spawn(async move {
+        let mut count = 0;
+        while blocker.batch_execute(&format!("ALTER ROLE mover PASSWORD '{count}'")).await.is_ok() {
+            count += 1;
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+        count
+    });
+    refresh(&cluster, &[]);
+    let unanswered: u32 = changing.await.unwrap();
+    let url = cluster.url("prod:main");
+    let logs_in = |own| query(&format!("{url}&user=mover&password={own}"), "SELECT 1") == "1";
+    assert!(logs_in(unanswered - 1) || logs_in(unanswered));
+    assert_eq!(cluster.sql("prod:main", ROWS), "2");
 }

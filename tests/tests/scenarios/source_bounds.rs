@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use harness::source::{SLOTS, Source};
+use harness::source::{PASSWORD, SLOTS, Source};
 use harness::{Cluster, eventually, postgres_dir};
 
 const SETTINGS: &str = "max_slot_wal_keep_size = 1GB\nlock_timeout = 1h\nlog_connections = on
@@ -29,6 +29,15 @@ HAVING count(*) > 1 OR count(xmin) + count(catalog_xmin) > 0
 \watch 0.02
 ";
 
+/// The same for a dump, which may read the tables.
+const WATCH_DUMP: &str = r"
+SELECT l::text FROM pg_locks l JOIN pg_stat_activity USING (pid) WHERE usename = 'mover'
+    AND locktype <> 'virtualxid' AND classid IS DISTINCT FROM 'pg_database'::regclass
+    AND mode <> 'AccessShareLock'
+UNION ALL SELECT s::text FROM pg_replication_slots s
+\watch 0.02
+";
+
 /// A psql that runs until this is dropped.
 struct Session(Child);
 
@@ -43,6 +52,12 @@ impl Session {
         let mut child = psql.spawn().expect("psql runs");
         writeln!(child.stdin.as_mut().expect("a pipe"), "{script}").expect("psql reads");
         Session(child)
+    }
+
+    /// Fails unless the session `watcher` is still running, and has printed nothing.
+    fn check_silence(mut self, source: &Source) {
+        assert!(self.0.try_wait().is_ok_and(|status| status.is_none()));
+        assert_eq!(fs::read_to_string(source.path("watcher")).expect("its output").trim(), "");
     }
 }
 
@@ -94,7 +109,7 @@ fn await_nothing_left(source: &Source) {
 fn a_source_sees_no_more_than_the_bound_from_the_import_to_the_deletion() {
     let source = Source::new(SETTINGS);
     let cluster = Cluster::start(&[]);
-    let mut watcher = Session::start(&source, "app", "watcher", WATCH);
+    let watcher = Session::start(&source, "app", "watcher", WATCH);
     let url = source.url();
     let follow = ["import", &url, "--project", "prod", "--follow"];
 
@@ -104,6 +119,7 @@ fn a_source_sees_no_more_than_the_bound_from_the_import_to_the_deletion() {
     within(&source, [2, 2], || {
         cluster.varve(&["import", &url, "--project", "once"]);
         await_nothing_left(&source);
+        eventually("no file has its password", || cluster.files_with("", PASSWORD).is_empty());
         cluster.varve(&follow);
     });
 
@@ -153,11 +169,45 @@ fn a_source_sees_no_more_than_the_bound_from_the_import_to_the_deletion() {
         cluster.varve(&["project", "delete", "prod", "--now"]);
         await_nothing_left(&source);
     });
-    let lines = log_of(&source).len();
-    // A follower would try again after a second.
-    std::thread::sleep(Duration::from_millis(1500));
-    assert_eq!(log_of(&source).len(), lines);
+    // A comparison that has begun may still end. A follower would try again after a second.
+    eventually("nothing logs in", || {
+        let lines = log_of(&source).len();
+        std::thread::sleep(Duration::from_millis(1500));
+        log_of(&source).len() == lines
+    });
 
-    assert!(watcher.0.try_wait().unwrap().is_none());
-    assert_eq!(fs::read_to_string(source.path("watcher")).unwrap().trim(), "");
+    watcher.check_silence(&source);
+}
+
+#[test]
+fn a_refresh_counts_as_a_second_copy_and_leaves_no_slot_if_it_is_cancelled() {
+    let source = Source::new(SETTINGS);
+    let cluster = source.follow();
+    let watcher = Session::start(&source, "app", "watcher", &WATCH.replace("> 1 OR", "> 2 OR"));
+    within(&source, [4, 4], || {
+        let slow = [&source.url(), "--follow", "--max-rate", "100kB", "--no-wait"];
+        let begun = cluster.json(&[&["refresh", "--project", "prod"], &slow[..]].concat());
+        source.await_answer(SLOTS, "2");
+        cluster.varve(&["operation", "cancel", begun["id"].as_str().unwrap()]);
+        source.await_answer(SLOTS, "1");
+        source.await_answer("SELECT count(*) FROM pg_stat_progress_basebackup", "0");
+
+        // Without --follow, the project has no follower afterwards.
+        cluster.varve(&["refresh", &source.url(), "--project", "prod"]);
+        await_nothing_left(&source);
+    });
+    watcher.check_silence(&source);
+}
+
+#[test]
+fn a_dump_takes_one_connection_more_than_it_has_jobs_and_only_share_locks() {
+    let source = Source::new(SETTINGS);
+    source.sql("GRANT pg_read_all_data TO mover");
+    let cluster = Cluster::start(&[]);
+    let watcher = Session::start(&source, "app", "watcher", WATCH_DUMP);
+    within(&source, [0, 4], || {
+        cluster.varve(&["import", &source.url(), "--project", "prod", "--dump", "--jobs=3"]);
+        await_nothing_left(&source);
+    });
+    watcher.check_silence(&source);
 }

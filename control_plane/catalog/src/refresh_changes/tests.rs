@@ -178,13 +178,19 @@ fn a_failure_ends_the_import_and_is_remembered() {
 }
 
 #[test]
-fn the_sources_settings_replace_all_but_the_users() {
-    let settings = |pairs: &[(&str, &str)]| {
-        BTreeMap::from_iter(pairs.iter().map(|(name, value)| (name.to_string(), value.to_string())))
-    };
-    let base = settings(&[("changed", "1"), ("gone", "1"), ("own", "1"), ("unset", "1")]);
-    let mut own = settings(&[("changed", "1"), ("gone", "1"), ("own", "2"), ("added", "2")]);
-    let new = settings(&[("changed", "3"), ("own", "3"), ("unset", "3"), ("new", "3")]);
-    merge_settings(&mut own, &base, &new);
-    assert_eq!(own, settings(&[("changed", "3"), ("own", "2"), ("added", "2"), ("new", "3")]));
+fn a_dump_leaves_the_users_settings_marked_as_theirs() {
+    let work_mem = |value: &str| BTreeMap::from([("work_mem".to_owned(), value.to_owned())]);
+    let mut catalog = copied(false);
+    for (name, of_source) in [("prod", "5MB"), (&refresh::copy_name(ID), "9MB")] {
+        let set_up = |project: &mut Project| {
+            project.system.settings = work_mem("9MB");
+            let import = project.import.as_mut().unwrap();
+            import.source_settings = work_mem(of_source);
+            import.is_dump = name != "prod";
+        };
+        catalog.change_project(name, set_up).unwrap();
+    }
+    catalog.switch_to_copy(&switch_for(&catalog, None)).unwrap();
+    assert_eq!(catalog.system("prod").settings, work_mem("9MB"));
+    assert_eq!(catalog.import_of("prod").unwrap().source_settings, work_mem("5MB"));
 }

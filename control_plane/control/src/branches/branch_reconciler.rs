@@ -332,8 +332,8 @@ fn problem_of(step: Step, name: &str) -> (ProblemCode, String) {
         Step::GiveUp | Step::FreeName | Step::Delete | Step::Reduce | Step::MergeGone => (
             ProblemCode::Deletion,
             format!(
-                "data of the deleted branch '{name}', or from before it was restored, is still \
-                 there"
+                "data of the deleted branch '{name}', or from before it was restored or \
+                 refreshed, is still there"
             ),
         ),
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use catalog::import::{Import, Source};
-use catalog::settings::{self, Settings};
+use catalog::settings;
 use catalog::{Catalog, MAIN, branch_name};
 use futures::future::join_all;
 use import::inspection::{self, Inspection};
@@ -157,7 +157,7 @@ pub async fn compare(state: &SharedState, project: &str) -> anyhow::Result<Inspe
     let merged = |catalog: &Catalog| {
         let (import, _) = followed(catalog, project)?;
         let before = (catalog.system(project).settings.clone(), import.source_settings.clone());
-        let after = take_over(before.clone(), &found.configuration.kept, is_skipped);
+        let after = settings::take_over(before.clone(), &found.configuration.kept, is_skipped);
         (after != before).then_some(after)
     };
     let store = |catalog: &mut Catalog| {
@@ -191,52 +191,4 @@ async fn let_slot_last(state: &SharedState, project: &str, seen: &Source) -> any
         Ok(())
     };
     Ok(state.catalog.update(change).await?)
-}
-
-/// Gives a project's settings `here` the changes of a source that `had` some settings, and `has`
-/// others now. What a user has set or removed stays so. Returns both as they are to be stored.
-fn take_over(
-    (mut here, mut had): (Settings, Settings),
-    has: &Settings,
-    is_skipped: impl Fn(&str) -> bool,
-) -> (Settings, Settings) {
-    let names = Vec::from_iter(had.keys().chain(has.keys()).cloned());
-    for name in names.iter().filter(|name| !is_skipped(name)) {
-        let value = has.get(name).map(String::as_str);
-        let is_untouched = here.get(name) == had.get(name);
-        // A value that 'varve config set' would refuse is left out, and 'promote --check' names it.
-        if settings::change(&mut had, name, value).is_ok() && is_untouched {
-            let _ = settings::change(&mut here, name, value);
-        }
-    }
-    (here, had)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse(text: &str) -> Settings {
-        let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
-        pairs.map(|(name, value)| (name.into(), value.into())).collect()
-    }
-
-    #[test]
-    fn the_sources_changes_are_taken_over_and_the_users_stay() {
-        let had = parse("same=1 changed=1 reset=1 own=1 unset=1 skipped=1");
-        let here = parse("same=1 changed=1 reset=1 own=9 only_own=9 skipped=1");
-        let has = parse("same=1 changed=2 added=2 own=2 unset=2 skipped=2 two=li\nnes");
-        let is_skipped = |name: &str| name == "skipped";
-        let after = take_over((here, had), &has, is_skipped);
-        assert_eq!(after.0, parse("same=1 changed=2 added=2 own=9 only_own=9 skipped=1"));
-        assert_eq!(after.1, parse("same=1 changed=2 added=2 own=2 unset=2 skipped=1"));
-        assert_eq!(take_over(after.clone(), &has, is_skipped), after);
-        assert_eq!(take_over(after, &has, |_| false).0["skipped"], "2");
-    }
-
-    #[test]
-    fn a_project_of_an_earlier_version_only_gets_what_it_lacks() {
-        let (here, _) = take_over((parse("a=1"), Settings::new()), &parse("a=2 b=2"), |_| false);
-        assert_eq!(here, parse("a=1 b=2"));
-    }
 }

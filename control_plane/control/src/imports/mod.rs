@@ -391,7 +391,7 @@ fn plan_for_files(
     }
     let (source, follows) = source.unzip();
     let follows = follows == Some(true);
-    let source_settings = if follows { settings.clone() } else { BTreeMap::new() };
+    let source_settings = settings.clone();
     settings.extend(import::settings::room_for_wal(wal_segment_size));
 
     project.system = DatabaseSystem {

@@ -58,6 +58,9 @@ pub fn prepare(
         }),
     };
 
+    if import.is_dump {
+        import.source_settings.clone_from(&project.system.settings);
+    }
     if import.source.is_none() {
         let original = recipe.as_ref().and_then(Recipe::masked_project);
         let of_original = original.and_then(|name| age::data_time(state, catalog, name));
@@ -67,7 +70,6 @@ pub fn prepare(
     project.refresh = recipe.map(|recipe| Refresh {
         recipe,
         copied_at: project.created_at,
-        first_settings: project.system.settings.clone(),
         ..Refresh::default()
     });
     Ok(())

@@ -150,7 +150,9 @@ fn running(catalog: &Catalog, id: &str) -> Result<(Operation, Request), ApiError
 fn last_recipe(project: &Project) -> Option<Recipe> {
     let stored = project.refresh.as_ref().map(|refresh| refresh.recipe.clone());
     let import = project.import.as_ref()?;
-    let Some(source) = &import.source else { return stored };
+    // Without a key to encrypt it, a dump's login was in a file that is gone.
+    let is_whole = |recipe: &Recipe| recipe.parameters["source_file"].is_null();
+    let Some(source) = &import.source else { return stored.filter(is_whole) };
     let options = Server {
         follow: import.follows,
         lasting_slot: source.insists_on_slot,
@@ -178,7 +180,8 @@ fn recipe_for(
         return last_recipe(project).ok_or_else(|| {
             refused(format!(
                 "Varve does not know the source of '{0}'. Name it as for an import, as in 'varve \
-                 refresh URL --dump --project {0}'",
+                 refresh URL --dump --project {0}'. A server's login is remembered only if a node \
+                 has a password_key",
                 project.name
             ))
         });

@@ -3,7 +3,8 @@
 //! # Crash story
 //! One change of the catalog decides. Endpoints are stopped and still should run, so the planner
 //! starts them again before or after it. The old follower's slot is dropped before that change,
-//! which forgets it; a follower that starts again makes a new one.
+//! which forgets it; a follower that starts again makes a new one. After a crash behind that
+//! change, the repeated step gives the new `main` its first start.
 
 use catalog::branch::Branch;
 use catalog::refresh_changes::Switch;
@@ -12,21 +13,38 @@ use jiff::{SignedDuration, Timestamp};
 use node::shared::state::SharedState;
 use node::supervisor::endpoint_files;
 use types::TimelineId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::Boundary;
 
 use super::logins;
 use super::running;
-use super::written::Written;
+use super::written::{self, Written};
 use crate::branches::{age, branch_reconciler, fence, followed, history};
 use crate::endpoints::{self, Paused};
 use crate::imports::progress;
 
+/// Each attempt restarts the endpoints of `main`.
+const ATTEMPTS_MAX: usize = 3;
+
 /// Ends the refresh `id`, and returns warnings. It can be repeated.
 pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiError> {
+    for _ in 0..ATTEMPTS_MAX {
+        if let Some(warnings) = Box::pin(try_to_switch(state, id)).await? {
+            return Ok(warnings);
+        }
+    }
+    let message = "the roles of 'main' keep changing, so their passwords cannot be kept: pause \
+                   what changes them, and repeat the refresh";
+    Err(ApiError::conflict(ErrorCode::MainHasWork, message))
+}
+
+/// Leaves the old `main` and returns `None` if a role has changed between the reading of the
+/// passwords and the stop of its endpoints.
+async fn try_to_switch(state: &SharedState, id: &str) -> Result<Option<Vec<String>>, ApiError> {
     let catalog = state.catalog.get().await?;
-    if catalog.has_switched(catalog.operation(id)?) {
-        return Ok(Vec::new());
+    let asked = catalog.operation(id)?;
+    if catalog.has_switched(asked) {
+        return Ok(Some(complete(state, id, &asked.subject).await));
     }
     let (operation, request) = running(&catalog, id)?;
     let project = &operation.subject;
@@ -39,6 +57,10 @@ pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiErr
     if request.keep_as.is_none() {
         written.check_running(state, project).await?;
     }
+    let before_passwords = match old.is_followed {
+        true => None,
+        false => Some(history::position_at(state, old, None).await?.lsn),
+    };
     let passwords = logins::keep(state, old, copy, request.keep_as.is_some()).await?;
     let mut warnings = differences(state, &catalog, project, copy.project());
 
@@ -64,21 +86,36 @@ pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiErr
             new_ids: [(); 2].map(|()| TimelineId(rand::random())),
             now: Timestamp::now(),
         };
-        switch_stopped(state, &switch, written, passwords.owner).await
+        let (fenced, end) = &switch.old;
+        if let (Some(start), None) = (before_passwords, &passwords.warning)
+            && written::has_role_change(state, fenced, start..end.lsn).await?
+        {
+            return Ok(None);
+        }
+        switch_stopped(state, &switch, written, passwords.owner).await.map(Some)
     };
     let switched = switching.await;
     drop((changing, paused_copy));
 
     let start_errors = paused.start_as(state, &old.name).await;
-    warnings.extend(switched?);
+    let Some(of_switch) = switched? else { return Ok(None) };
+    warnings.extend(of_switch);
     warnings.extend(start_errors.into_iter().map(|error| error.message).chain(passwords.warning));
+    warnings.extend(complete(state, id, project).await);
+    Ok(Some(warnings))
+}
+
+/// Does what is left after the catalog has changed, and returns warnings.
+async fn complete(state: &SharedState, id: &str, project: &str) -> Vec<String> {
+    let [main, copy] = [project, &refresh::copy_name(id)].map(|own| branch_name::full(own, MAIN));
     // Its first start puts the passwords back, and its branches should find them there.
-    let first_start = endpoints::write_checkpoint(state, &old.name).await;
-    warnings.extend(first_start.err().map(|error| error.message));
-    state.problems.clear_subject(&copy.name);
-    warnings
-        .extend(endpoint_files::delete(state, &copy.name).await.err().map(|error| error.message));
-    Ok(warnings)
+    let first_start = async {
+        branch_reconciler::await_storage(state, &main).await?;
+        endpoints::write_checkpoint(state, &main).await
+    };
+    let outcomes = [first_start.await, endpoint_files::delete(state, &copy).await];
+    state.problems.clear_subject(&copy);
+    outcomes.into_iter().filter_map(Result::err).map(|error| error.message).collect()
 }
 
 /// `owner` is the newest verifier of the old `main`'s owner. Returns warnings.

@@ -2,13 +2,15 @@
 //! since the copy.
 
 use std::collections::HashSet;
+use std::ops::Range;
 
-use catalog::CatalogError;
 use catalog::branch::Branch;
-use import::writes::Writes;
+use catalog::{Catalog, CatalogError};
+use import::writes::{Sought, Writes};
 use node::shared::blocking;
 use node::shared::state::SharedState;
 use pgformat::segment;
+use pgformat::wal::WalError;
 use types::{Lsn, Oid, TimelineId};
 use wire::http::{ApiError, ErrorCode};
 
@@ -30,7 +32,7 @@ const CATALOG_FILES: &str =
 #[derive(Default)]
 pub struct Written {
     read: Option<(TimelineId, Lsn, Writes)>,
-    /// See [`Writes::new`].
+    /// See [`Sought::Work`].
     moved: HashSet<(Oid, Oid)>,
 }
 
@@ -77,31 +79,56 @@ impl Written {
 
         let id = main.timeline_id;
         let end = history::position_at(state, main, None).await?.lsn;
-        let system = catalog.system_of(main);
-        let size = system.wal_segment_size;
-        let (mut at, mut writes) = match self.read.take() {
+        let (from, writes) = match self.read.take() {
             Some((timeline, at, writes)) if timeline == id => (at, writes),
             _ if start >= end => return Ok(()),
-            _ => (start, Writes::new(start, system.postgres_version, size, self.moved.clone())),
+            _ => (start, reader(&catalog, main, start, Sought::Work(self.moved.clone()))),
         };
-        while at < end {
-            let to = end.min(segment::round_up(Lsn(at.0 + 1), size)).min(Lsn(at.0 + CHUNK_BYTES));
-            let wal = state.storage.wal(id, at, to).await.map_err(expired)?;
-            let found;
-            (found, writes) = blocking::run(move || Ok((writes.feed(at, &wal), writes))).await?;
+        match find_write(state, main, from..end, writes).await.map_err(expired)? {
+            (Ok(None), writes) => self.read = Some((id, end.max(from), writes)),
+            (Ok(Some(lsn)), _) => return Err(has_work(format!("was written to at {lsn}"))),
             // A recovery keeps the pages, and may have lost the WAL that has made them.
-            let unreadable = |error| {
-                has_work(format!("may have been written to: its WAL cannot be read ({error})"))
-            };
-            let found = found.map_err(unreadable)?;
-            if let Some(lsn) = found {
-                return Err(has_work(format!("was written to at {lsn}")));
+            (Err(error), _) => {
+                let reason = format!("may have been written to: its WAL cannot be read ({error})");
+                return Err(has_work(reason));
             }
-            at = to;
         }
-        self.read = Some((id, at, writes));
         Ok(())
     }
+}
+
+/// Whether a role of `main` may have been changed in this `range` of its WAL.
+pub async fn has_role_change(
+    state: &SharedState,
+    main: &Branch,
+    range: Range<Lsn>,
+) -> Result<bool, ApiError> {
+    let writes = reader(&*state.catalog.get().await?, main, range.start, Sought::Roles);
+    let (found, _) = find_write(state, main, range, writes).await?;
+    Ok(!matches!(found, Ok(None)))
+}
+
+fn reader(catalog: &Catalog, main: &Branch, start: Lsn, sought: Sought) -> Writes {
+    let system = catalog.system_of(main);
+    Writes::new(start, system.postgres_version, system.wal_segment_size, sought)
+}
+
+/// Feeds `writes` with a range of the WAL of `main`, until it finds something.
+async fn find_write(
+    state: &SharedState,
+    main: &Branch,
+    Range { start: mut at, end }: Range<Lsn>,
+    mut writes: Writes,
+) -> Result<(Result<Option<Lsn>, WalError>, Writes), ApiError> {
+    let size = state.catalog.get().await?.system_of(main).wal_segment_size;
+    let mut found = Ok(None);
+    while at < end && matches!(found, Ok(None)) {
+        let to = end.min(segment::round_up(Lsn(at.0 + 1), size)).min(Lsn(at.0 + CHUNK_BYTES));
+        let wal = state.storage.wal(main.timeline_id, at, to).await?;
+        (found, writes) = blocking::run(move || Ok((writes.feed(at, &wal), writes))).await?;
+        at = to;
+    }
+    Ok((found, writes))
 }
 
 async fn catalog_files(

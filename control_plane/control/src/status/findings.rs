@@ -45,7 +45,9 @@ impl ClusterProblem {
             catalog.branches.named(subject)
         } else {
             let of_timeline = || catalog.branches.get(subject.parse().ok()?);
-            of_endpoint(&self.process).or_else(|| of_endpoint(subject)).or_else(of_timeline)
+            let of_id = || catalog.branches.live(catalog.endpoint_with(subject)?.0);
+            let of_process = of_endpoint(&self.process).or_else(|| of_endpoint(subject));
+            of_process.or_else(of_timeline).or_else(of_id)
         };
         branch.map(|branch| branch.project().into())
     }

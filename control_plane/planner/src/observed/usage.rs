@@ -131,18 +131,27 @@ impl Meter {
         (counted.stored_bytes, counted.measured_at) = (bytes, now.as_second());
     }
 
-    /// Forgets the timelines whose data is gone, and the projects that have no other.
-    pub fn forget_deleted(&mut self, catalog: &Catalog) {
-        let is_gone = |id: &TimelineId, _: &mut Counted| {
-            catalog.branches.get(*id).is_none_or(|timeline| timeline.stage == Stage::Gone)
-        };
-        for (_, gone) in Vec::from_iter(self.timelines.extract_if(.., is_gone)) {
-            let totals = self.projects.entry(gone.project).or_default();
-            totals.stored_bytes = totals.stored_bytes.saturating_sub(gone.stored_bytes);
-            if gone.project != 0 && catalog.projects.all().all(|own| own.number != gone.project) {
-                self.projects.remove(&gone.project);
+    /// Takes each timeline's bytes from a project that has lost it, and gives them to the one that
+    /// has it after a refresh. Forgets the projects that are gone.
+    pub fn follow(&mut self, catalog: &Catalog) {
+        let projects = &mut self.projects;
+        self.timelines.retain(|id, counted| {
+            let timeline = catalog.branches.get(*id).filter(|own| own.stage != Stage::Gone);
+            let present = timeline.map(|own| number(catalog, own.project()));
+            let former = counted.project;
+            if present == Some(former) {
+                return true;
             }
-        }
+            let totals = projects.entry(former).or_default();
+            totals.stored_bytes = totals.stored_bytes.saturating_sub(counted.stored_bytes);
+            if former != 0 && catalog.projects.all().all(|own| own.number != former) {
+                projects.remove(&former);
+            }
+            let Some(present) = present else { return false };
+            projects.entry(present).or_default().stored_bytes += counted.stored_bytes;
+            counted.project = present;
+            true
+        });
     }
 }
 
@@ -174,8 +183,13 @@ mod tests {
         assert_eq!(bytes(&meter, &catalog, "shop"), Some((1000, 1000)));
 
         catalog.branches.remove(catalog.branch("test").unwrap().timeline_id);
-        meter.forget_deleted(&catalog);
+        meter.follow(&catalog);
         assert_eq!(bytes(&meter, &catalog, DEFAULT_PROJECT), Some((20, 57)));
+
+        catalog.branches.change(TimelineId([9; 16]), |moved| moved.name = "copy".into());
+        meter.follow(&catalog);
+        assert_eq!(bytes(&meter, &catalog, DEFAULT_PROJECT), Some((1020, 57)));
+        assert_eq!(bytes(&meter, &catalog, "shop"), Some((0, 1000)));
     }
 
     #[test]
