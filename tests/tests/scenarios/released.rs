@@ -169,6 +169,21 @@ fn an_imported_project_keeps_its_source_its_script_and_its_beginning() {
     assert_eq!(main[0]["may_connect_out"], true);
 }
 
+/// `tests/released/make-copies` has made these projects.
+#[test]
+fn a_refreshed_project_keeps_both_copies_and_its_masks_stay_the_same() {
+    let (cluster, facts) = open_with_facts("copies-1");
+    let rows = "SELECT string_agg(v, ',' ORDER BY v) FROM t";
+    let copies = ["prod:old", "prod:main"].map(|branch| cluster.sql(branch, rows));
+    assert_eq!(copies, ["secret", "later,secret"]);
+    let schedule = cluster.json(&["refresh", "--show", "--project", "prod"]);
+    assert_eq!(schedule["every_seconds"], 3650 * 24 * 3600);
+    let buffers = ["psql", "prod:main", "--replica=2", "-XAtc", "SHOW shared_buffers"];
+    assert_eq!(cluster.varve(&buffers), "64MB");
+    cluster.varve(&["refresh", "--project", "safe"]);
+    assert_eq!(cluster.sql("safe:main", rows), facts["masks"]);
+}
+
 /// `tests/released/make-recoveries` has stopped this cluster at the beginning of a recovery.
 #[test]
 fn stored_recoveries_go_on_and_operations_keep_their_results() {
