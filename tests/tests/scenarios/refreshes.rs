@@ -89,10 +89,8 @@ fn a_refresh_mends_a_follower_that_has_lost_its_place() {
     refresh(&cluster, &[]);
     assert!(cluster.varve(&["branch", "list", "--project", "prod"]).contains("before-refresh-"));
     source.sql(ADD_ROW);
-    source.await_answer(
-        "SELECT flush_lsn = pg_current_wal_flush_lsn() FROM pg_stat_replication",
-        "t",
-    );
+    source
+        .await_answer("SELECT sent_lsn = pg_current_wal_flush_lsn() FROM pg_stat_replication", "t");
     cluster.varve(&["branch", "create", "prod:new", "--max-age", "1s"]);
     refresh(&cluster, &["--keep-as", "old"]);
     for (branch, rows) in [("prod:new", "3"), ("prod:dev", "1"), ("prod:old", "3")] {
