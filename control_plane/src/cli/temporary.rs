@@ -1,6 +1,6 @@
 //! A branch that lasts as long as one command.
 
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::time::Duration;
 
 use catalog::branch::Branch;
@@ -71,7 +71,10 @@ pub fn keep_renewing(
                 let renewing = renew(api.on_new_connections());
                 Ok(tokio::time::timeout(interval.max(RENEWAL_INTERVAL), renewing).await??)
             });
-            renewed.err().into_iter().for_each(&on_failure);
+            // The last renewal may have come after the branch's deletion.
+            if let (Err(error), Err(TryRecvError::Empty)) = (renewed, end.try_recv()) {
+                on_failure(error);
+            }
             if end.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
                 break;
             }
