@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pagefs::{Buffers, Millis};
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
 use wire::task::spawn_blocking;
 
 use super::backend::Descriptors;
+use super::cost;
 use super::files::Files;
 use super::store::Store;
 
@@ -44,21 +44,16 @@ pub async fn keep_sampling(files: &Arc<Files>, store: &Arc<Store>, pid: u32) {
         let files = files.clone();
         let store = store.clone();
         let sampling = spawn_blocking(move || {
-            let began = thread_time();
-            if sampler.sample(&files, &store, pid).is_none() {
+            let (sampled, cost) = cost::measure(|| sampler.sample(&files, &store, pid));
+            if sampled.is_none() {
                 sampler.note_failure();
             }
-            (sampler, thread_time() - began)
+            (sampler, cost)
         });
         let cost;
         (sampler, cost) = sampling.await.unwrap_or_default();
         interval = INTERVAL.max(TIME_DIVISOR * cost);
     }
-}
-
-/// The processor time of this thread.
-fn thread_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 impl Sampler {

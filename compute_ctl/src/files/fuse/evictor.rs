@@ -17,6 +17,7 @@ use types::DiskSpace;
 use wire::problems::{ProblemCode, Problems};
 use wire::task::spawn_blocking;
 
+use super::cost;
 use super::files::Files;
 use super::forgetting::Wanted;
 use super::health::Health;
@@ -109,9 +110,8 @@ impl Evictor {
 
             if is_over || ((exceeds_share || surveyed != state) && Instant::now() >= next_survey) {
                 let began = Instant::now();
-                let survey = self.survey().await;
+                let (survey, cost) = self.survey().await;
                 // With many files a survey takes a while. Statistics may take 2 % of the time.
-                let cost = began.elapsed();
                 (surveyed, next_survey) = (state, began + POLL_INTERVAL.max(50 * cost));
 
                 self.check_disk();
@@ -152,11 +152,12 @@ impl Evictor {
         if disk.room_for_caches(0) < 2 << 30 { SHORT_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
-    async fn survey(&self) -> Chunks {
+    /// Returns the chunks of all files, and what it has cost to list them.
+    async fn survey(&self) -> (Chunks, Duration) {
         let files = self.files.clone();
         let now = self.store.cache.now();
         let hottest = self.store.hottest.lock().clone();
-        let surveying = spawn_blocking(move || {
+        let list = move || -> Chunks {
             let uses = |(inode, file): File| {
                 let contents = file.contents();
                 Vec::from_iter(
@@ -177,8 +178,9 @@ impl Evictor {
                 }
             }
             chunks.into_iter().collect()
-        });
-        let survey: Chunks = surveying.await.unwrap_or_else(|_| Survey::from_iter([]));
+        };
+        let listed = spawn_blocking(|| cost::measure(list)).await;
+        let (survey, cost) = listed.unwrap_or_else(|_| (Survey::from_iter([]), Duration::ZERO));
 
         let cache = &self.store.cache;
         cache.note_survey(&survey);
@@ -193,7 +195,7 @@ impl Evictor {
             self.has_wanted.notify_one();
         }
         self.report(survey.unevictable_bytes);
-        survey
+        (survey, cost)
     }
 
     fn report(&self, unevictable: u64) {

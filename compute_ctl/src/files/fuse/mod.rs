@@ -8,6 +8,7 @@
 //! Each uses only those above it in this list.
 //! ```text
 //! kernel        connections, limits, the read-ahead window
+//! cost          what a round of background work has cost
 //! health        whether the mount can still be trusted
 //! reserve       what happens when the disk runs full
 //! size_limit    what happens when the branch has reached its limit
@@ -46,6 +47,7 @@
 mod backend;
 mod buffers;
 mod cancel;
+mod cost;
 mod evictor;
 mod files;
 mod filesystem;

@@ -211,7 +211,8 @@ async fn keep_reporting(worker: &Worker, dir: &Path) -> std::convert::Infallible
         let began = Instant::now();
         let blocks = files_below(dir).flat_map(|file| file.metadata()).map(|found| found.blocks());
         worker.dir.note_progress(512 * blocks.sum::<u64>(), 0);
-        tokio::time::sleep(Duration::from_secs(1) + 50 * began.elapsed()).await;
+        let pause = (50 * began.elapsed()).clamp(Duration::from_secs(1), Duration::from_secs(10));
+        tokio::time::sleep(pause).await;
     }
 }
 
