@@ -68,9 +68,11 @@ pub fn pgbench(run: &Run, branch: &Branch) {
 
     while run.goes_on() {
         let _connected = branch.in_use.read().expect("no restart has failed");
+        // Each client needs its own thread. A thread blocks while it prepares a statement, which
+        // may wait behind a VACUUM FULL for the transaction of that thread's other client.
         let report = postgres_tool(
             "pgbench",
-            &["-n", "-M", "prepared", "-c", "2", "-R", &rate, "-T", &seconds, &branch.url],
+            &["-n", "-M", "prepared", "-c2", "-j2", "-R", &rate, "-T", &seconds, &branch.url],
         );
 
         let number = |label: &str| {
