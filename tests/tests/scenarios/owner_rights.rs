@@ -2,6 +2,7 @@
 
 use harness::{Cluster, Way, Web, eventually, postgres_tool};
 use serde_json::json;
+use tokio_postgres::error::SqlState;
 
 const EXTENSIONS: &str = "pg_stat_statements,postgres_fdw";
 
@@ -149,6 +150,55 @@ fn no_later_relation_leads_around_row_security() {
     ] {
         owner.sql(sql);
         assert_eq!(owner.sql(readable), "guarded of_open open safe", "{sql}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_migrations_leave_no_way_around_row_security() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["project", "create", "shop"]);
+    cluster.varve(&["role", "create", "reader", "--access", "read", "--project", "shop"]);
+    let owner = cluster.way("shop:main").plain();
+    let one = owner.connect().await.unwrap();
+    let other = owner.connect().await.unwrap();
+    let fresh = "DROP SCHEMA IF EXISTS s CASCADE;
+        CREATE SCHEMA s CREATE TABLE t (n int) CREATE VIEW early AS TABLE t";
+    let secure = "ALTER TABLE s.t ENABLE ROW LEVEL SECURITY";
+    let view = "CREATE VIEW s.v AS TABLE s.early";
+    let child = "CREATE TABLE s.child () INHERITS (s.t)";
+    let readable = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_class
+        WHERE relnamespace = 's'::regnamespace AND has_table_privilege('reader', oid, 'SELECT')";
+
+    // The later statement has a snapshot from before the earlier one.
+    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+    for (earlier, later) in [(secure, view), (view, secure), (secure, child), (child, secure)] {
+        owner.sql(fresh);
+        one.batch_execute(begin).await.unwrap();
+        other.batch_execute(earlier).await.unwrap();
+        one.batch_execute("CREATE TABLE plain (); CREATE TEMP VIEW v AS TABLE s.t").await.unwrap();
+        let refusal = one.batch_execute(later).await.expect_err(later);
+        assert_eq!(refusal.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{refusal:?}");
+        one.batch_execute(&format!("ROLLBACK; {begin}; {later}; COMMIT")).await.unwrap();
+        assert_eq!(owner.sql(readable), "t", "{later}");
+    }
+
+    // The later statement waits for the earlier one, and then sees it. In the second pair, both
+    // revoke the same view.
+    let both = "CREATE TABLE s.u (n int); CREATE VIEW s.both AS TABLE s.t UNION TABLE s.u";
+    let secure_too = "ALTER TABLE s.u ENABLE ROW LEVEL SECURITY";
+    for (first, earlier, later, left) in
+        [("", view, secure, "t"), (both, secure, secure_too, "t u")]
+    {
+        owner.sql(&format!("{fresh}; {first}"));
+        one.batch_execute(&format!("BEGIN; {earlier}")).await.unwrap();
+        let committing = async {
+            let waiting = "SELECT FROM pg_locks WHERE NOT granted";
+            while one.query(waiting, &[]).await.unwrap().is_empty() {}
+            one.batch_execute("COMMIT").await
+        };
+        let both = async { tokio::try_join!(other.batch_execute(later), committing) };
+        tokio::time::timeout(harness::TIMEOUT, both).await.expect("the later one waits").unwrap();
+        assert_eq!(owner.sql(readable), left, "{later}");
     }
 }
 

@@ -22,6 +22,34 @@ BEGIN
             UNION SELECT inhparent FROM pg_inherits, above WHERE inhrelid = id) TABLE above);
 END $$;
 
+-- Above READ COMMITTED, no query sees the views and the row security that others have committed
+-- since the transaction began. So a transaction that deals with these updates one of 64 comments on
+-- this function, and fails if another has done so meanwhile: currtid2 finds a row's newest version
+-- whatever the snapshot. A table for that would be part of every publication of all tables.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_note_change() RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    own oid := 'varve_note_change()'::regprocedure;
+    free int;
+BEGIN
+    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
+        AND 64 > (SELECT count(*) FILTER (WHERE currtid2('pg_description', ctid) = ctid)
+            FROM pg_description WHERE objoid = own AND classoid = 'pg_proc'::regclass)
+    THEN
+        RAISE serialization_failure USING
+            MESSAGE = 'could not serialize access due to a concurrent change of the schema',
+            DETAIL = 'This transaction cannot see whether the change leads around row security.',
+            HINT = 'Repeat the transaction, or run it at READ COMMITTED.';
+    END IF;
+    SELECT objsubid INTO free FROM pg_description
+    WHERE objoid = own AND classoid = 'pg_proc'::regclass LIMIT 1 FOR UPDATE SKIP LOCKED;
+    UPDATE pg_description SET description = ''
+    WHERE objoid = own AND classoid = 'pg_proc'::regclass AND objsubid = coalesce(free, 1);
+END $$;
+INSERT INTO pg_description
+SELECT 'varve_note_change()'::regprocedure, 'pg_proc'::regclass, generate_series(1, 64), ''
+EXCEPT TABLE pg_description;
+
 -- Revokes what leads around the row security of the tables that the changed relations read. With
 -- these settings it uses indexes, so that a migration does not slow down as the catalogs grow.
 CREATE OR REPLACE FUNCTION pg_catalog.varve_keep_row_security(changed oid[]) RETURNS void
@@ -33,16 +61,18 @@ DECLARE
         UNION SELECT refobjid FROM source, pg_rewrite r, pg_depend
             WHERE ev_class = id AND classid = 'pg_rewrite'::regclass AND objid = r.oid
                 AND refclassid = 'pg_class'::regclass) TABLE source));
+    has_rules bool := EXISTS (SELECT FROM pg_rewrite WHERE ev_class = ANY (changed));
     secured oid[];
     one record;
 BEGIN
     -- A new view locks only what it names. Row security further down must wait for it too.
     FOR one IN SELECT oid::regclass AS name FROM pg_class
-        WHERE oid = ANY (sources) AND relkind IN ('r', 'p') AND relpersistence <> 't'
-            AND EXISTS (SELECT FROM pg_rewrite WHERE ev_class = ANY (changed))
+        WHERE oid = ANY (sources) AND relkind IN ('r', 'p') AND relpersistence <> 't' AND has_rules
     LOOP EXECUTE format('LOCK ONLY %s IN ACCESS SHARE MODE', one.name);
     END LOOP;
     secured := ARRAY(SELECT oid FROM pg_class WHERE oid = ANY (sources) AND relrowsecurity);
+    IF has_rules OR secured <> '{}' OR NOT sources <@ changed THEN PERFORM varve_note_change();
+    END IF;
     -- Postgres does not record what a function reads, and a materialized view stores what its owner
     -- has seen.
     IF secured = '{}' AND NOT (EXISTS (SELECT FROM pg_class WHERE oid = ANY (sources)
@@ -82,7 +112,8 @@ BEGIN
     PERFORM varve_keep_row_security(ARRAY(SELECT coalesce(ev_class, objid)
         FROM pg_event_trigger_ddl_commands()
             LEFT JOIN pg_rewrite r ON classid = 'pg_rewrite'::regclass AND r.oid = objid
-        WHERE classid IN ('pg_class'::regclass, 'pg_rewrite'::regclass)));
+        WHERE classid IN ('pg_class'::regclass, 'pg_rewrite'::regclass)
+            AND schema_name IS DISTINCT FROM 'pg_temp'));
 END $$;
 
 IF NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname = 'varve_keep_row_security') THEN
