@@ -41,14 +41,9 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
         // If the control plane does not answer, the command's own call says so.
         let Ok(status) = api.get::<ClusterStatus>("/v1/status", &[]).await else { continue };
 
-        let awaited_refresh = status.operations.iter().find(|one| {
-            let is_own = |id: &str| id == one.id || id == refresh::import_id(&one.id);
-            one.kind == refresh::KIND && awaited.split(['/', '?']).any(is_own)
-        });
-        let concerns = |project: &str| match awaited_refresh {
-            Some(one) => project == one.subject || project == refresh::copy_name(&one.id),
-            None => may_wait_for(awaited, project),
-        };
+        let refreshes = status.operations.iter().filter(|one| one.kind == refresh::KIND);
+        let refreshes = Vec::from_iter(refreshes.map(|one| (&*one.id, &*one.subject)));
+        let concerns = |project: &str| may_wait_for(awaited, project, &refreshes);
         for ClusterProblem { process, problem, project } in status.problem_details {
             // The answers about an import have its own trouble.
             let is_told =
@@ -68,9 +63,14 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
     }
 }
 
-/// Whether a problem of `project` can hold up the call of `path`.
-fn may_wait_for(path: &str, project: &str) -> bool {
+/// Whether a problem of `project` can hold up the call of `path`. Each of the `refreshes` is the
+/// id of an operation, and its project.
+fn may_wait_for(path: &str, project: &str, refreshes: &[(&str, &str)]) -> bool {
     let route = path.split_once('?').map_or(path, |(route, _)| route);
+    let is_named = |id| route.split('/').any(|part| part == id || part == refresh::import_id(id));
+    if let Some((id, refreshed)) = refreshes.iter().find(|(id, _)| is_named(*id)) {
+        return project == *refreshed || project == refresh::copy_name(id);
+    }
     match Vec::from_iter(route.split('/').skip(2))[..] {
         ["projects", name, ..] => name == project,
         ["projects" | "imports"] => false,
@@ -86,11 +86,22 @@ mod tests {
 
     #[test]
     fn only_a_call_about_the_whole_cluster_waits_for_every_project() {
-        let projects = |path| ["default", "shop"].map(|project| may_wait_for(path, project));
+        let projects = |path| ["default", "shop"].map(|project| may_wait_for(path, project, &[]));
         assert_eq!(projects("/v1/projects/shop/endpoints/a/start?replica=true"), [false, true]);
         assert_eq!(projects("/v1/projects/shop?now=true"), [false, true]);
         assert_eq!(projects("/v1/branches?wait=true"), [true, false]);
         assert_eq!(projects("/v1/imports"), [false, false]);
         assert_eq!(projects("/v1/safekeepers/1"), [true, true]);
+    }
+
+    #[test]
+    fn a_refresh_waits_for_its_project_and_its_new_copy() {
+        let copy = refresh::copy_name("a1");
+        for id in ["a1".into(), refresh::import_id("a1")] {
+            let path = format!("/v1/operations/{id}?wait=true");
+            let refreshes = [("b2", "default"), ("a1", "shop")];
+            let found = ["default", "shop", &copy].map(|one| may_wait_for(&path, one, &refreshes));
+            assert_eq!(found, [false, true, true]);
+        }
     }
 }

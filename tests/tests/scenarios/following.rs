@@ -68,6 +68,10 @@ fn no_branch_acts_on_the_source() {
     source.await_answer("SELECT count(*) FROM pg_stat_activity WHERE datname = 'app'", "1");
     source.sql("CREATE DATABASE copy TEMPLATE app");
     source.stop("smart");
+
+    let api = cluster.api("/v1/projects/prod", &["admin", "--cluster"]);
+    let warnings = api.call("POST /promote", serde_json::json!({}))["warnings"].to_string();
+    assert!(warnings.contains("In app: ALTER SUBSCRIPTION feed SET"), "{warnings}");
 }
 
 /// Hazards H-I3, H-I9 and H-I14.

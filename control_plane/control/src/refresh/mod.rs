@@ -312,3 +312,27 @@ pub async fn delete_copy(state: &SharedState, name: &str) -> Result<(), ApiError
         outcome => outcome.map(drop),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use catalog::testing::{add_refreshable, catalog};
+    use serde_json::json;
+    use types::TimelineId;
+
+    use super::*;
+
+    #[test]
+    fn a_dump_whose_login_was_in_a_file_needs_its_source_again() {
+        let mut catalog = catalog();
+        add_refreshable(&mut catalog, "prod", TimelineId([10; 16]), false).unwrap();
+        let mut project = catalog.live_project("prod").unwrap().clone();
+        project.import.as_mut().unwrap().source = None;
+        let mut repeat = |parameters| {
+            project.refresh.as_mut().unwrap().recipe.parameters = parameters;
+            recipe_for(&project, &Operation::default(), &Request::default())
+        };
+        repeat(json!({ "source_file": null })).unwrap();
+        let refusal = repeat(json!({ "source_file": "source-1" })).unwrap_err().to_string();
+        assert!(refusal.contains("'varve refresh URL --dump --project prod'"), "{refusal}");
+    }
+}

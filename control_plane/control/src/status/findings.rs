@@ -153,11 +153,14 @@ mod tests {
     #[test]
     fn a_problem_has_the_project_of_its_endpoint_or_timeline_or_branch() {
         let catalog = catalog::testing::catalog();
-        let timeline = catalog.branch("dev").unwrap().timeline_id.to_string();
+        let dev = catalog.branch("dev").unwrap();
+        let timeline = dev.timeline_id.to_string();
+        let endpoint = catalog.endpoint_id(dev.branch_id, EndpointKind::Primary);
         for (process, code, subject, has_project) in [
             ("endpoint-dev on n1", ProblemCode::SlotLost, "slot", true),
             ("n1", ProblemCode::ScriptFailed, "endpoint-dev", true),
             ("pageserver", ProblemCode::Unreadable, &timeline, true),
+            ("proxy", ProblemCode::Waiting, &endpoint, true),
             ("n1", ProblemCode::BranchExpired, "dev", true),
             ("n1", ProblemCode::NodeCutOff, "dev", false),
             ("pageserver", ProblemCode::NoAnswer, "", false),
