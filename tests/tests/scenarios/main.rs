@@ -44,6 +44,7 @@ mod refreshes;
 mod released;
 mod restore;
 mod retention;
+mod row_security;
 mod scrub;
 mod sizes;
 mod sleep;

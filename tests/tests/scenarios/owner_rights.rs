@@ -2,7 +2,6 @@
 
 use harness::{Cluster, Way, Web, eventually, postgres_tool};
 use serde_json::json;
-use tokio_postgres::error::SqlState;
 
 const EXTENSIONS: &str = "pg_stat_statements,postgres_fdw";
 
@@ -112,94 +111,6 @@ fn an_owner_administers_and_gets_no_secret() {
          WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename IS NOT NULL",
     );
     check_later_grants(&cluster, &owner);
-}
-
-#[test]
-fn no_later_relation_leads_around_row_security() {
-    let cluster = Cluster::start(&[]);
-    cluster.varve(&["project", "create", "shop"]);
-    cluster.varve(&["role", "create", "reader", "--access", "read", "--project", "shop"]);
-    cluster.way("shop:main").sql("CREATE DATABASE app");
-    let owner = way(&cluster, &["--database", "app"]);
-    let readable = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_class
-        WHERE relowner = 'owner'::regrole AND has_table_privilege('reader', oid, 'SELECT')";
-    owner.sql(
-        "SET session_replication_role = replica;
-         CREATE TABLE guarded (n int) PARTITION BY LIST (n); CREATE VIEW early AS TABLE guarded;
-         ALTER TABLE guarded ENABLE ROW LEVEL SECURITY;
-         CREATE TABLE open (n int); CREATE VIEW of_open AS TABLE open;
-         CREATE VIEW safe WITH (security_invoker) AS TABLE guarded",
-    );
-    for sql in [
-        "CREATE TABLE part PARTITION OF guarded FOR VALUES IN (1)",
-        "CREATE TABLE other (n int); ALTER TABLE guarded ATTACH PARTITION other DEFAULT",
-        "CREATE SCHEMA s CREATE VIEW of_part AS TABLE public.part",
-        "CREATE VIEW v AS TABLE open; CREATE VIEW w AS TABLE v;
-         CREATE OR REPLACE VIEW v AS TABLE early",
-        "CREATE VIEW x WITH (security_invoker) AS TABLE guarded;
-         ALTER VIEW x RESET (security_invoker)",
-        "CREATE FUNCTION f() RETURNS SETOF int LANGUAGE sql AS 'TABLE public.guarded';
-         CREATE MATERIALIZED VIEW stored AS SELECT f()",
-        "CREATE TABLE y (); CREATE RULE r AS ON INSERT TO y DO DELETE FROM guarded",
-        "CREATE VIEW z WITH (security_invoker) AS TABLE guarded;
-         CREATE RULE r AS ON INSERT TO z DO INSTEAD DELETE FROM guarded",
-        // The trigger runs as a superuser, so it must never use a type of the session.
-        "CREATE FUNCTION is_weak() RETURNS bool LANGUAGE sql RETURN current_user = 'owner';
-         CREATE DOMAIN pg_temp.oid AS pg_catalog.oid CHECK (public.is_weak());
-         SELECT varve_keep_row_security('{1259}'); CREATE VIEW last AS TABLE guarded",
-    ] {
-        owner.sql(sql);
-        assert_eq!(owner.sql(readable), "guarded of_open open safe", "{sql}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn concurrent_migrations_leave_no_way_around_row_security() {
-    let cluster = Cluster::start(&[]);
-    cluster.varve(&["project", "create", "shop"]);
-    cluster.varve(&["role", "create", "reader", "--access", "read", "--project", "shop"]);
-    let owner = cluster.way("shop:main").plain();
-    let one = owner.connect().await.unwrap();
-    let other = owner.connect().await.unwrap();
-    let fresh = "DROP SCHEMA IF EXISTS s CASCADE;
-        CREATE SCHEMA s CREATE TABLE t (n int) CREATE VIEW early AS TABLE t";
-    let secure = "ALTER TABLE s.t ENABLE ROW LEVEL SECURITY";
-    let view = "CREATE VIEW s.v AS TABLE s.early";
-    let child = "CREATE TABLE s.child () INHERITS (s.t)";
-    let readable = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_class
-        WHERE relnamespace = 's'::regnamespace AND has_table_privilege('reader', oid, 'SELECT')";
-
-    // The later statement has a snapshot from before the earlier one.
-    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
-    for (earlier, later) in [(secure, view), (view, secure), (secure, child), (child, secure)] {
-        owner.sql(fresh);
-        one.batch_execute(begin).await.unwrap();
-        other.batch_execute(earlier).await.unwrap();
-        one.batch_execute("CREATE TABLE plain (); CREATE TEMP VIEW v AS TABLE s.t").await.unwrap();
-        let refusal = one.batch_execute(later).await.expect_err(later);
-        assert_eq!(refusal.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{refusal:?}");
-        one.batch_execute(&format!("ROLLBACK; {begin}; {later}; COMMIT")).await.unwrap();
-        assert_eq!(owner.sql(readable), "t", "{later}");
-    }
-
-    // The later statement waits for the earlier one, and then sees it. In the second pair, both
-    // revoke the same view.
-    let both = "CREATE TABLE s.u (n int); CREATE VIEW s.both AS TABLE s.t UNION TABLE s.u";
-    let secure_too = "ALTER TABLE s.u ENABLE ROW LEVEL SECURITY";
-    for (first, earlier, later, left) in
-        [("", view, secure, "t"), (both, secure, secure_too, "t u")]
-    {
-        owner.sql(&format!("{fresh}; {first}"));
-        one.batch_execute(&format!("BEGIN; {earlier}")).await.unwrap();
-        let committing = async {
-            let waiting = "SELECT FROM pg_locks WHERE NOT granted";
-            while one.query(waiting, &[]).await.unwrap().is_empty() {}
-            one.batch_execute("COMMIT").await
-        };
-        let both = async { tokio::try_join!(other.batch_execute(later), committing) };
-        tokio::time::timeout(harness::TIMEOUT, both).await.expect("the later one waits").unwrap();
-        assert_eq!(owner.sql(readable), left, "{later}");
-    }
 }
 
 fn check_publications(cluster: &Cluster, api: &Web, owner: &Way) {

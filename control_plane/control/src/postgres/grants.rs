@@ -6,8 +6,8 @@
 //! in another role's `search_path` could take that role over (hazard H-P85).
 //!
 //! # Crash story
-//! Each database gets its privileges in a transaction of its own, and repeating that is harmless.
-//! A comment on the first role then says that all have them.
+//! A database gets the guard of row security before any privilege, and each step can be repeated. A
+//! comment on the first role then says that all databases have their privileges.
 
 use catalog::Catalog;
 use catalog::branch::Branch;
@@ -23,29 +23,42 @@ use super::tasks::{self, quoted, sql, sql_in};
 /// The two roles.
 pub const GROUPS: [&str; 2] = ["varve_read_all_tables", "varve_write_all_tables"];
 
-/// `{is_ours}` says of a role `r` that a key for the project may act for it. `{maker}` is the role
-/// that gets default privileges everywhere, because it makes databases from `template1`.
-const PRIVILEGES: &str = "DO $$DECLARE
+/// The variables of the two blocks below. `{is_ours}` says of a role `r` that a key for the project
+/// may act for it.
+const DECLARE: &str = "DECLARE
     ours oid[] := ARRAY(SELECT oid FROM pg_roles r WHERE {is_ours});
     own_database oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
+    owners oid[] := ours || ARRAY(SELECT 'pg_database_owner'::regrole::oid
+        WHERE own_database = ANY (ours) OR current_database() = 'template1');
     readers regrole := 'varve_read_all_tables';
     writers regrole := 'varve_write_all_tables';
-    one record;
-BEGIN
-    IF own_database = ANY (ours) OR current_database() = 'template1' THEN
-        ours := ours || 'pg_database_owner'::regrole::oid;
-    END IF;
-    FOR one IN SELECT oid::regnamespace AS name FROM pg_namespace
-        WHERE nspowner = ANY (ours) AND nspname !~ '^(pg_|information_schema$)'
-    LOOP EXECUTE format('GRANT USAGE ON SCHEMA %s TO %s', one.name, readers);
+    one record;";
+
+/// A transaction that is older than the guard may run a statement without it. So the first
+/// privileges wait for such transactions. `{has_privileges}` says that they are not the first.
+const AWAIT_OLDER: &str = "DO $$DECLARE pids text; BEGIN
+    IF {has_privileges} THEN RETURN; END IF;
+    LOOP
+        SELECT string_agg(pid::text, ', ') INTO pids FROM pg_stat_activity
+        WHERE datname = current_database() AND backend_type = 'client backend'
+            AND xact_start < now() AND pid <> pg_backend_pid();
+        EXIT WHEN pids IS NULL;
+        IF clock_timestamp() > now() + '5 s' THEN
+            RAISE 'the first use of --access waits for all open transactions, and these sessions \
+                   still have one: %. Repeat it once they have ended', pids;
+        END IF;
+        PERFORM pg_sleep(0.02), pg_stat_clear_snapshot();
     END LOOP;
-    FOR one IN SELECT oid::regclass AS name, relkind FROM pg_class c
-        WHERE relowner = ANY (ours) AND oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
-            AND relpersistence <> 't' AND NOT EXISTS (SELECT FROM pg_depend
-                WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
-    LOOP EXECUTE format('GRANT SELECT ON %1$s TO %2$s; GRANT %4$s ON %1$s TO %3$s',
-        one.name, readers, writers,
-        CASE one.relkind WHEN 'S' THEN 'USAGE, UPDATE' ELSE 'INSERT, UPDATE, DELETE' END);
+END$$";
+
+/// `{maker}` is the role that gets default privileges everywhere, because it makes databases from
+/// `template1`.
+const ON_FUTURE_RELATIONS: &str = "DO $${declare} BEGIN
+    FOR one IN SELECT oid::regnamespace AS name FROM pg_namespace
+        WHERE nspowner = ANY (owners) AND nspname !~ '^(pg_|information_schema$)'
+            AND NOT EXISTS (SELECT FROM aclexplode(nspacl)
+                WHERE grantee = readers AND privilege_type = 'USAGE')
+    LOOP EXECUTE format('GRANT USAGE ON SCHEMA %s TO %s', one.name, readers);
     END LOOP;
     FOR one IN SELECT oid::regrole AS name FROM pg_roles r
         WHERE oid = ANY (ours) AND rolname !~ '^(pg_|varve_(compute|read_all|write_all))'
@@ -56,7 +69,37 @@ BEGIN
         %1$s GRANT SELECT ON SEQUENCES TO %2$s; %1$s GRANT USAGE, UPDATE ON SEQUENCES TO %3$s',
         format('ALTER DEFAULT PRIVILEGES FOR ROLE %s', one.name), readers, writers);
     END LOOP;
-END$$;";
+END$$";
+
+/// A migration fails if it changes a relation whose new privileges are not committed yet. So only
+/// those that lack some get them, each in a transaction of its own.
+const ON_PRESENT_RELATIONS: &str = "DO $${declare} BEGIN
+    FOR one IN SELECT oid, array_to_string(writing, ', ') AS writing FROM pg_class c,
+            coalesce(CASE relkind WHEN 'S' THEN '{USAGE,UPDATE}'::text[] END,
+                '{INSERT,UPDATE,DELETE}') writing
+        WHERE relowner = ANY (owners) AND oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
+            AND relpersistence <> 't' AND NOT EXISTS (SELECT FROM pg_depend
+                WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+            AND EXISTS (SELECT readers::oid, 'SELECT' UNION SELECT writers, unnest(writing)
+                EXCEPT SELECT grantee, privilege_type FROM aclexplode(relacl))
+    LOOP
+        CONTINUE WHEN varve_leads_around(one.oid);
+        SET LOCAL synchronous_commit = off;
+        SET LOCAL lock_timeout = '5s';
+        BEGIN
+            PERFORM varve_take_turn(0, ARRAY[one.oid]);
+            IF NOT varve_leads_around(one.oid) THEN
+                PERFORM varve_change_privileges(one.oid, format(
+                    'GRANT SELECT ON %%1$s TO %s; GRANT %s ON %%1$s TO %s',
+                    readers, one.writing, writers));
+            END IF;
+        EXCEPTION WHEN lock_not_available THEN
+            RAISE 'an open transaction is changing %. Repeat this once it has ended: ''varve top'' \
+                   shows it', one.oid::regclass;
+        END;
+        COMMIT;
+    END LOOP;
+END$$";
 const HAS_ROW_SECURITY: &str = "SELECT true FROM pg_class WHERE relrowsecurity LIMIT 1";
 
 /// Makes the two roles if they are missing. Before their first use, `{maker}` becomes their
@@ -141,7 +184,16 @@ pub async fn spread(
     branch: &Branch,
     database: Option<&str>,
 ) -> Result<Option<String>, ApiError> {
-    let warning = adjust(state, branch, database, PRIVILEGES).await?;
+    let catalog = state.catalog.get().await?;
+    let declare = DECLARE.replace("{is_ours}", &is_ours(&catalog, branch));
+    let maker = is_named(catalog.owner_of(branch.project()));
+    let statements = vec![
+        row_security::guard(),
+        AWAIT_OLDER.replace("{has_privileges}", row_security::HAS_DEFAULT_PRIVILEGES),
+        ON_FUTURE_RELATIONS.replace("{maker}", &maker).replace("{declare}", &declare),
+        ON_PRESENT_RELATIONS.replace("{declare}", &declare),
+    ];
+    let warning = adjust(state, branch, database, statements).await?;
     if !is_spread(state, branch).await? {
         let mark = "COMMENT ON ROLE varve_read_all_tables IS 'See varve role set --access.'";
         tasks::run(state, branch, &sql([mark.into()])).await?;
@@ -151,26 +203,23 @@ pub async fn spread(
 
 /// Takes from the two roles what leads around row security, and returns the same warning.
 pub async fn restrict(state: &SharedState, branch: &Branch) -> Result<Option<String>, ApiError> {
-    adjust(state, branch, None, "").await
+    adjust(state, branch, None, Vec::new()).await
 }
 
-/// Runs `privileges` and the guard of row security as one transaction in each database.
+/// Runs `statements` and then the guard of row security in each database. The guard's commit also
+/// waits for those that have not waited themselves.
 async fn adjust(
     state: &SharedState,
     branch: &Branch,
     database: Option<&str>,
-    privileges: &str,
+    mut statements: Vec<String>,
 ) -> Result<Option<String>, ApiError> {
     let databases = match database {
         Some(name) => vec![name.into()],
         None => tasks::open_databases(state, branch, None).await?,
     };
-    let catalog = state.catalog.get().await?;
-    let privileges = privileges
-        .replace("{is_ours}", &is_ours(&catalog, branch))
-        .replace("{maker}", &is_named(catalog.owner_of(branch.project())));
-    let transaction = [&privileges, row_security::GUARD, HAS_ROW_SECURITY].concat();
-    let answers = in_each(state, branch, databases, &transaction).await?;
+    statements.push(row_security::guard_if_needed() + HAS_ROW_SECURITY);
+    let answers = in_each(state, branch, databases, &statements).await?;
     let guarded = answers.into_iter().filter(|(_, rows)| !rows.is_empty());
     let guarded = Vec::from_iter(guarded.map(|(database, _)| database));
     Ok((!guarded.is_empty()).then(|| {
@@ -196,20 +245,20 @@ pub async fn forget(state: &SharedState, branch: &Branch, role: &str) -> Result<
     );
     let rows = tasks::run(state, branch, &sql([query])).await?;
     let databases = rows.iter().flatten().flatten().map(|name| tasks::name_in(name)).collect();
-    in_each(state, branch, databases, &FORGET.replace("{role}", &role)).await.map(drop)
+    in_each(state, branch, databases, &[FORGET.replace("{role}", &role)]).await.map(drop)
 }
 
 async fn in_each(
     state: &SharedState,
     branch: &Branch,
     databases: Vec<String>,
-    statement: &str,
+    statements: &[String],
 ) -> Result<Vec<(String, Vec<Row>)>, ApiError> {
     // Two changes of one object's privileges at a time would fail.
     let _turn = state.process_lock(&format!("granting {}", branch.name)).lock_owned().await;
     let mut answers = Vec::new();
     for database in databases {
-        match tasks::run(state, branch, &sql_in(&database, [statement.into()])).await {
+        match tasks::run(state, branch, &sql_in(&database, statements.to_vec())).await {
             Ok(rows) => answers.push((database, rows)),
             Err(error) if error.code == ErrorCode::DatabaseNotFound => {}
             Err(error) => {

@@ -2,9 +2,7 @@ SET search_path = pg_catalog, pg_temp;
 DO $guard$ DECLARE
     trigger_states jsonb := (SELECT jsonb_object_agg(oid, evtenabled) FROM pg_event_trigger);
 BEGIN
-IF NOT EXISTS (SELECT FROM pg_default_acl, aclexplode(defaclacl)
-    WHERE grantee = to_regrole('varve_read_all_tables')) THEN RETURN;
-END IF;
+IF NOT {is_needed} THEN RETURN; END IF;
 
 -- The users' event triggers must neither record nor forbid these statements. No other transaction
 -- sees them disabled.
@@ -22,85 +20,138 @@ BEGIN
             UNION SELECT inhparent FROM pg_inherits, above WHERE inhrelid = id) TABLE above);
 END $$;
 
--- Above READ COMMITTED, no query sees the views and the row security that others have committed
--- since the transaction began. So a transaction that deals with these updates one of 64 comments on
--- this function, and fails if another has done so meanwhile: currtid2 finds a row's newest version
--- whatever the snapshot. A table for that would be part of every publication of all tables.
-CREATE OR REPLACE FUNCTION pg_catalog.varve_note_change() RETURNS void
+-- Whether the relations read rows that have row security. Postgres does not record what a function
+-- reads, and a materialized view stores what its owner has seen.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_reads_secured(relations oid[]) RETURNS bool
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    sources oid[] := varve_overlapping(ARRAY(WITH RECURSIVE source (id) AS (SELECT unnest(relations)
+        UNION SELECT refobjid FROM source, pg_rewrite r, pg_depend
+            WHERE ev_class = id AND classid = 'pg_rewrite'::regclass AND objid = r.oid
+                AND refclassid = 'pg_class'::regclass) TABLE source));
+BEGIN
+    RETURN EXISTS (SELECT FROM pg_class WHERE oid = ANY (sources) AND relrowsecurity)
+        OR EXISTS (SELECT FROM pg_class WHERE oid = ANY (sources) AND relkind = 'm')
+            AND EXISTS (SELECT FROM pg_class WHERE relrowsecurity);
+END $$;
+
+-- Whether a privilege on the relation leads around row security. A rule always runs with its
+-- owner's rights.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_leads_around(id oid) RETURNS bool
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN (EXISTS (SELECT FROM pg_rewrite WHERE ev_class = id AND ev_type <> '1')
+        OR EXISTS (SELECT FROM pg_class WHERE oid = id AND NOT relrowsecurity
+            AND (SELECT option_value::bool FROM pg_options_to_table(reloptions)
+                WHERE option_name = 'security_invoker') IS NOT TRUE))
+        AND varve_reads_secured(ARRAY[id]);
+END $$;
+
+-- Runs a GRANT or REVOKE in which %1$s is the relation, unless that is dropped meanwhile. Of two
+-- changes of one relation at a time, the second fails.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_change_privileges(id oid, statement text) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    FOR attempt IN 1..100 LOOP BEGIN
+        IF pg_table_is_visible(id) IS NOT NULL THEN EXECUTE format(statement, id::regclass); END IF;
+        RETURN;
+    EXCEPTION WHEN internal_error OR undefined_table THEN IF attempt = 100 THEN RAISE; END IF;
+    END; END LOOP;
+END $$;
+
+-- One transaction may build on a relation (side 0) while another brings row security to it (side
+-- 1), and neither sees the other's work. So the later one waits here until the earlier has ended.
+-- Those of one side do not wait for each other.
+--
+-- Above READ COMMITTED the later one would still not see that work, and has to fail. Each side has
+-- 100 comments on this function, of which a transaction updates one, and currtid2 finds a row's
+-- newest version whatever the snapshot. A table would be part of every publication of all tables.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_take_turn(side int, relations oid[]) RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    own oid := 'varve_note_change()'::regprocedure;
-    free int;
+    own oid := 'varve_take_turn(int, oid[])'::regprocedure;
+    -- Postgres has room for only so many locks.
+    keys int[] := ARRAY(SELECT DISTINCT id::bigint % 1021 FROM unnest(relations) id ORDER BY 1);
+    class int := x'76727600'::int; -- "vrv" in ASCII
 BEGIN
+    -- The first wait holds nothing. The second is for those that came at the same moment.
+    FOR round IN 1..2 LOOP
+        BEGIN
+            PERFORM pg_advisory_xact_lock(class + 1 - side, key) FROM unnest(keys) key;
+            RAISE no_data_found;
+        EXCEPTION WHEN no_data_found THEN -- This gives the locks back.
+        END;
+        PERFORM pg_advisory_xact_lock_shared(class + side, key) FROM unnest(keys) key;
+    END LOOP;
+
     IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
-        AND 64 > (SELECT count(*) FILTER (WHERE currtid2('pg_description', ctid) = ctid)
-            FROM pg_description WHERE objoid = own AND classoid = 'pg_proc'::regclass)
+        AND 100 > (SELECT count(*) FILTER (WHERE currtid2('pg_description', ctid) = ctid)
+            FROM pg_description
+            WHERE objoid = own AND classoid = 'pg_proc'::regclass AND objsubid / 1000 <> side)
     THEN
         RAISE serialization_failure USING
             MESSAGE = 'could not serialize access due to a concurrent change of the schema',
             DETAIL = 'This transaction cannot see whether the change leads around row security.',
             HINT = 'Repeat the transaction, or run it at READ COMMITTED.';
     END IF;
-    SELECT objsubid INTO free FROM pg_description
-    WHERE objoid = own AND classoid = 'pg_proc'::regclass LIMIT 1 FOR UPDATE SKIP LOCKED;
-    UPDATE pg_description SET description = ''
-    WHERE objoid = own AND classoid = 'pg_proc'::regclass AND objsubid = coalesce(free, 1);
+    FOR slot IN 1000 * side + 1..1000 * side + 100 LOOP BEGIN
+        UPDATE pg_description SET description = ''
+        WHERE objoid = own AND classoid = 'pg_proc'::regclass AND objsubid = slot
+            AND EXISTS (SELECT FROM pg_description WHERE objoid = own
+                AND classoid = 'pg_proc'::regclass AND objsubid = slot FOR UPDATE SKIP LOCKED);
+        IF FOUND THEN RETURN; END IF;
+    EXCEPTION WHEN serialization_failure THEN
+    END; END LOOP;
+    RAISE serialization_failure USING MESSAGE = 'too many transactions change the schema at once';
 END $$;
 INSERT INTO pg_description
-SELECT 'varve_note_change()'::regprocedure, 'pg_proc'::regclass, generate_series(1, 64), ''
-EXCEPT TABLE pg_description;
+SELECT 'varve_take_turn(int, oid[])'::regprocedure, 'pg_proc'::regclass, 1000 * side + slot, ''
+FROM generate_series(0, 1) side, generate_series(1, 100) slot EXCEPT TABLE pg_description;
 
--- Revokes what leads around the row security of the tables that the changed relations read. With
--- these settings it uses indexes, so that a migration does not slow down as the catalogs grow.
+-- Revokes what leads around row security because of the changed relations. With these settings it
+-- uses indexes, so that a migration does not slow down as the catalogs grow.
 CREATE OR REPLACE FUNCTION pg_catalog.varve_keep_row_security(changed oid[]) RETURNS void
 LANGUAGE plpgsql SET jit = off SET plan_cache_mode = force_generic_plan SET enable_seqscan = off
     SET enable_hashjoin = off SET enable_mergejoin = off
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    sources oid[] := varve_overlapping(ARRAY(WITH RECURSIVE source (id) AS (SELECT unnest(changed)
-        UNION SELECT refobjid FROM source, pg_rewrite r, pg_depend
-            WHERE ev_class = id AND classid = 'pg_rewrite'::regclass AND objid = r.oid
-                AND refclassid = 'pg_class'::regclass) TABLE source));
-    has_rules bool := EXISTS (SELECT FROM pg_rewrite WHERE ev_class = ANY (changed));
-    secured oid[];
+    -- What their rules name, and what this transaction has made a parent or a child. The id 0
+    -- stands for all that a materialized view may read.
+    built_on oid[] := ARRAY(
+        SELECT unnest(ARRAY[ev_class, refobjid]) FROM pg_rewrite r, pg_depend
+        WHERE ev_class = ANY (changed) AND classid = 'pg_rewrite'::regclass AND objid = r.oid
+            AND refclassid = 'pg_class'::regclass
+        UNION SELECT unnest(ARRAY[inhrelid, inhparent]) FROM pg_inherits
+        WHERE (inhrelid = ANY (changed) OR inhparent = ANY (changed)) AND age(xmin) <= 0
+        UNION SELECT 0 FROM pg_class WHERE oid = ANY (changed) AND relkind = 'm'
+            AND NOT varve_reads_secured(ARRAY[oid]));
+    has_own bool := EXISTS (SELECT FROM pg_class WHERE oid = ANY (changed) AND relrowsecurity);
+    readers oid[];
+    awaited oid[] := '{}';
     one record;
 BEGIN
-    -- A new view locks only what it names. Row security further down must wait for it too.
-    FOR one IN SELECT oid::regclass AS name FROM pg_class
-        WHERE oid = ANY (sources) AND relkind IN ('r', 'p') AND relpersistence <> 't' AND has_rules
-    LOOP EXECUTE format('LOCK ONLY %s IN ACCESS SHARE MODE', one.name);
-    END LOOP;
-    secured := ARRAY(SELECT oid FROM pg_class WHERE oid = ANY (sources) AND relrowsecurity);
-    IF has_rules OR secured <> '{}' OR NOT sources <@ changed THEN PERFORM varve_note_change();
-    END IF;
-    -- Postgres does not record what a function reads, and a materialized view stores what its owner
-    -- has seen.
-    IF secured = '{}' AND NOT (EXISTS (SELECT FROM pg_class WHERE oid = ANY (sources)
-        AND relkind = 'm') AND EXISTS (SELECT FROM pg_class WHERE relrowsecurity)) THEN RETURN;
-    END IF;
-    FOR one IN WITH RECURSIVE reader (id) AS (SELECT unnest(varve_overlapping(secured))
-            UNION SELECT oid FROM pg_class WHERE relkind = 'm'
+    IF built_on <> '{}' THEN PERFORM varve_take_turn(0, built_on); END IF;
+    IF NOT varve_reads_secured(changed) THEN RETURN; END IF;
+    -- Each wait may bring further readers.
+    LOOP
+        readers := ARRAY(WITH RECURSIVE reader (id) AS (SELECT unnest(varve_overlapping(changed))
+            UNION SELECT oid FROM pg_class WHERE has_own AND relkind = 'm'
+            UNION SELECT 0 WHERE has_own
             UNION SELECT ev_class FROM reader, pg_depend, pg_rewrite r
                 WHERE refclassid = 'pg_class'::regclass AND refobjid = id
-                    AND classid = 'pg_rewrite'::regclass AND r.oid = objid)
-        SELECT id::regclass AS name, string_agg(DISTINCT grantee::regrole::text, ', ') AS roles
-        FROM reader, pg_class c, aclexplode(relacl)
-        WHERE c.oid = id
-            AND grantee IN
-                (to_regrole('varve_read_all_tables'), to_regrole('varve_write_all_tables'))
-            AND (NOT relrowsecurity AND (SELECT option_value::bool
-                    FROM pg_options_to_table(reloptions)
-                    WHERE option_name = 'security_invoker') IS NOT TRUE
-                -- A rule always runs with its owner's rights.
-                OR EXISTS (SELECT FROM pg_rewrite WHERE ev_class = id AND ev_type <> '1'))
-        GROUP BY id
+                    AND classid = 'pg_rewrite'::regclass AND r.oid = objid) TABLE reader);
+        EXIT WHEN NOT EXISTS (SELECT unnest(readers) EXCEPT SELECT unnest(awaited));
+        PERFORM varve_take_turn(1, readers);
+        awaited := readers;
+    END LOOP;
+    FOR one IN SELECT oid::regclass AS name, string_agg(DISTINCT grantee::regrole::text, ', ') roles
+        FROM pg_class, aclexplode(relacl) WHERE oid = ANY (readers) AND grantee IN
+            (to_regrole('varve_read_all_tables'), to_regrole('varve_write_all_tables'))
+        GROUP BY oid ORDER BY oid
     LOOP
-        -- Of two changes of one relation's privileges at a time, the second fails.
-        FOR attempt IN 1..100 LOOP BEGIN
-            EXECUTE format('REVOKE ALL ON %s FROM %s CASCADE', one.name, one.roles);
-            EXIT;
-        EXCEPTION WHEN internal_error THEN IF attempt = 100 THEN RAISE; END IF;
-        END; END LOOP;
+        CONTINUE WHEN NOT varve_leads_around(one.name);
+        PERFORM varve_change_privileges(one.name,
+            'REVOKE ALL ON %1$s FROM ' || one.roles || ' CASCADE');
         RAISE NOTICE '% could lead around row security, so it is revoked from %',
             one.name, one.roles USING HINT = 'Grant it to the roles that need it.';
     END LOOP;
@@ -116,6 +167,20 @@ BEGIN
             AND schema_name IS DISTINCT FROM 'pg_temp'));
 END $$;
 
+-- The jobs of pg_restore, which turns row_security off, work on a table and on its partitions at
+-- once. A job that enables row security revokes what the others have locked, so it runs alone.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_order_restore() RETURNS event_trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF current_setting('row_security')::bool OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+        RETURN;
+    ELSIF current_query() ~ 'ENABLE ROW LEVEL SECURITY' THEN
+        PERFORM pg_advisory_xact_lock(x'76727602'::int, 0);
+    ELSE
+        PERFORM pg_advisory_xact_lock_shared(x'76727602'::int, 0);
+    END IF;
+END $$;
+
 IF NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname = 'varve_keep_row_security') THEN
     CREATE EVENT TRIGGER varve_keep_row_security ON ddl_command_end WHEN tag IN (
         'CREATE TABLE', 'ALTER TABLE', 'CREATE FOREIGN TABLE', 'ALTER FOREIGN TABLE', 'CREATE VIEW',
@@ -123,6 +188,10 @@ IF NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname = 'varve_keep_row_secu
     ) EXECUTE FUNCTION varve_keep_row_security();
     ALTER EVENT TRIGGER varve_keep_row_security ENABLE ALWAYS;
     ALTER EXTENSION plpgsql ADD EVENT TRIGGER varve_keep_row_security;
+    CREATE EVENT TRIGGER varve_order_restore ON ddl_command_start
+    WHEN tag IN ('ALTER TABLE', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
+    EXECUTE FUNCTION varve_order_restore();
+    ALTER EXTENSION plpgsql ADD EVENT TRIGGER varve_order_restore;
 END IF;
 PERFORM varve_keep_row_security(ARRAY(SELECT oid FROM pg_class WHERE relrowsecurity));
 

@@ -402,7 +402,7 @@ impl Restorer<'_> {
 
     /// Gathers the statistics of a database that has all its rows.
     pub fn complete(&self, database: &str) -> anyhow::Result<()> {
-        self.query(database, row_security::GUARD)?;
+        self.query(database, &row_security::guard_if_needed())?;
         self.query(database, compute_ctl::ANALYZE_ALL)?;
         let unlogged = self.query(database, UNLOGGED)?;
         if !unlogged.trim().is_empty() {

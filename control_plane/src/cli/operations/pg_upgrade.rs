@@ -116,7 +116,7 @@ impl Scratch {
         for name in self.query(superuser, "template1".as_ref(), DATABASES)?.lines() {
             let database = OsString::from_vec(hex::decode(name)?);
             let ownerships = self.query(superuser, &database, OWNERSHIPS)?;
-            found.push((database, ownerships + row_security::GUARD));
+            found.push((database, ownerships + &row_security::guard_if_needed()));
         }
         Ok(found)
     }
