@@ -111,7 +111,9 @@ impl Run {
         } else {
             let path = format!("{path}?keep_children=true");
             let deleting = on_any(&session.api, &others, async |api| api.delete(&path).await);
-            if let Err(error) = session.wait_despite_signal(deleting) {
+            if let Err(error) = session.wait_despite_signal(deleting)
+                && !is_gone(&error)
+            {
                 warn(format_args!("cannot delete '{name}', so it is left to expire: {error}"));
             }
         }
@@ -126,7 +128,9 @@ impl Run {
         let renew =
             async move |api| on_any(&api, &others, async |api| api.put(&path, &expiry).await).await;
         temporary::keep_renewing(session, interval, renew, |error| {
-            warn(format_args!("the branch will expire unless it can be renewed: {error:#}"));
+            if !is_gone(&error) {
+                warn(format_args!("the branch will expire unless it can be renewed: {error:#}"));
+            }
         })
     }
 
@@ -188,6 +192,11 @@ impl Run {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Whether a call has failed because somebody has deleted the branch.
+fn is_gone(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(CallError::is_not_found)
 }
 
 /// The other nodes to which the command can connect. It outlives a node, so its branch has to.

@@ -83,6 +83,13 @@ fn a_command_gets_a_branch_that_goes_however_it_ends() {
         run(&["--schema-only"], "$0 -Xc 'INSERT INTO sale VALUES (1)'; kill $PPID; exec sleep 99");
     assert!(code == 143 && said.contains("violates foreign key") && !has_branch(), "{code} {said}");
 
+    let varve = cluster.command(&[]).get_program().display().to_string();
+    let dir = cluster.dir.display();
+    let deleting =
+        format!("{varve} --dir {dir} branch delete $VARVE_RUN_BRANCH --project shop -y && sleep 3");
+    let (code, said) = run(&["--expires", "10s"], &deleting);
+    assert!(code == 0 && !has_branch() && !said.contains("expire"), "{said}");
+
     let outlasting = "sleep 12; $0 -XAtc 'TABLE sale' && kill -9 $PPID";
     let output =
         command(&["--expires", "10s"], outlasting).stderr(Stdio::inherit()).output().unwrap();
