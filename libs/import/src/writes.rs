@@ -16,6 +16,8 @@ use types::{FileTag, Lsn, Major, Oid, Xid};
 const STATISTICS: [Oid; 4] = [2619, 2840, 3429, 3430];
 /// The file of `pg_authid`.
 const ROLES: Oid = 1260;
+/// The number of Postgres's cache `AUTHOID`, in all majors.
+const ROLE_CACHE: u8 = 11;
 /// Flags of a commit or abort record.
 const HAS_DATABASE: u32 = 1 << 0;
 const HAS_SUBXACTS: u32 = 1 << 1;
@@ -32,8 +34,7 @@ pub enum Sought {
     /// The work of clients. The set has the database and the number of further files that hold
     /// statistics, and in the database 0 roles.
     Work(HashSet<(Oid, Oid)>),
-    /// A change of a role, or of another catalog that all databases share. Its transaction may have
-    /// begun before the WAL that is read.
+    /// A change of a role. Its transaction may have begun before the WAL that is read.
     Roles,
 }
 
@@ -73,7 +74,7 @@ impl Writes {
         let Sought::Work(moved) = &self.sought else {
             return record.rmid == rmgr::XACT
                 && (kind == xact::COMMIT || kind == xact::COMMIT_PREPARED)
-                && End::decode(record).map_or(true, |end| end.changes_shared_catalog);
+                && End::decode(record).map_or(true, |end| end.changes_role);
         };
         if record.rmid == rmgr::LOGICAL_MESSAGE {
             if LogicalMessage::decode(&record.main).is_ok_and(|own| own.prefix == OWN_TRANSACTION) {
@@ -114,7 +115,7 @@ fn changes_rows(record: &Record, moved: &HashSet<(Oid, Oid)>) -> bool {
 /// What a commit or abort record says.
 struct End {
     subxacts: Vec<Xid>,
-    changes_shared_catalog: bool,
+    changes_role: bool,
 }
 
 impl End {
@@ -135,10 +136,9 @@ impl End {
         let subxacts = subxacts.collect::<Result<_, _>>()?;
         list(HAS_RELATIONS, 12).map(drop)?;
         list(HAS_DROPPED_STATS, Layout::of(record.major).dropped_statistics_size).map(drop)?;
-        // An invalidation of one row begins with a cache's number that is not negative, and has the
-        // database at byte 4.
-        let is_shared = |message: &[u8]| message[0] < 0x80 && message[4..8] == [0; 4];
-        Ok(End { subxacts, changes_shared_catalog: list(HAS_INVALIDATIONS, 16)?.any(is_shared) })
+        // The invalidation of one row begins with the number of its cache.
+        let is_role = |message: &[u8]| message[0] == ROLE_CACHE;
+        Ok(End { subxacts, changes_role: list(HAS_INVALIDATIONS, 16)?.any(is_role) })
     }
 }
 
@@ -212,14 +212,14 @@ mod tests {
 
     #[test]
     fn a_change_of_roles_is_known_by_its_commit() {
-        let changes_roles = |cache: i32, database: u32| {
+        let changes_roles = |cache: i32| {
             let flags = HAS_RELATIONS | HAS_INVALIDATIONS;
-            let words = [0, 0, flags, 1, 1663, 5, 16400, 1, cache as u32, database, 99, 0];
+            let words = [0, 0, flags, 1, 1663, 5, 16400, 1, cache as u32, 0, 99, 0];
             let main = words.iter().flat_map(|word| word.to_le_bytes()).collect();
             let commit = record(7, (rmgr::XACT, xact::COMMIT | XACT_HAS_INFO), main);
             Writes::new(Lsn(1 << 24), Major::V17, 1 << 24, Sought::Roles).commits_write(&commit)
         };
-        assert!(changes_roles(11, 0));
-        assert!(!changes_roles(11, 5) && !changes_roles(-2, 0));
+        // A role, a database, and all of a relation.
+        assert_eq!([11, 21, -2].map(changes_roles), [true, false, false]);
     }
 }

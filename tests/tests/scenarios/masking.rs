@@ -204,7 +204,9 @@ fn no_planted_value_reaches_a_masked_project_or_its_key() {
     assert!(said.contains("SQLSTATE 22P02") && !said.contains(REAL), "{said}");
     let (_, said) = cluster.refused(&["refresh", &source.admin(), "--dump", "--project", "safe"]);
     assert!(said.contains("would mix masked data"), "{said}");
-    assert!(cluster.refused(&["promote", "safe"]).1.contains("would lose its rules"));
+    for promotion in [&["promote", "safe"][..], &["promote", "safe", "--check"]] {
+        assert!(cluster.refused(promotion).1.contains("would lose its rules"));
+    }
     walk_neons_routes(&cluster);
     walk_routes(&cluster);
 

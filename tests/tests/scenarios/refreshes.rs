@@ -40,6 +40,7 @@ fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     query(&owner, "VACUUM ANALYZE");
     cluster.varve(&["top", "prod:main"]);
 
+    assert!(refusal(&cluster, &[&source.admin()]).contains("add --dump"));
     source.sql(ADD_ROW);
     assert_eq!(refresh(&cluster, &[])["kind"], "import-dump");
     assert_eq!(query(&owner, ROWS), "2");
@@ -175,4 +176,12 @@ async fn a_refresh_loses_no_password() {
     let logs_in = |own| query(&format!("{url}&user=mover&password={own}"), "SELECT 1") == "1";
     assert!(logs_in(unanswered - 1) || logs_in(unanswered));
     assert_eq!(cluster.sql("prod:main", ROWS), "2");
+
+    // This one comes back after each stop, and only --keep-as ends that.
+    let mut command = cluster.command(&["refresh", "--project", "prod", "--keep-as", "kept"]);
+    let mut refreshing = command.spawn().unwrap();
+    while refreshing.try_wait().unwrap().is_none() {
+        query(&url, "ALTER ROLE mover NOCREATEDB");
+    }
+    assert!(refreshing.wait().unwrap().success());
 }

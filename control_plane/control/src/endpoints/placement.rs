@@ -125,8 +125,12 @@ pub fn check_startable(branch: &Branch, kind: EndpointKind) -> Result<(), ApiErr
     if branch.placement(kind).should_run || branch.is_startable_by_clients(kind) {
         return Ok(());
     }
-    let what = if kind.is_replica() { "read replica" } else { "endpoint" };
-    let message = format!("the {what} of '{}' is stopped", branch.name);
+    let what = match kind.number() {
+        0 => "the endpoint".into(),
+        1 => "the read replica".into(),
+        number => format!("read replica {number}"),
+    };
+    let message = format!("{what} of '{}' is stopped", branch.name);
     Err(ApiError::conflict(ErrorCode::EndpointStopped, message))
 }
 

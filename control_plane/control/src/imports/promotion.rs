@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use catalog::Catalog;
 use catalog::branch::Branch;
-use catalog::import::Source;
+use catalog::import::{Import, Source};
 use catalog::refresh::Refresh;
 use import::address::Address;
 use import::connection::{self, Purpose};
@@ -76,16 +76,12 @@ pub struct ConnectOut {
     pub allowed: bool,
 }
 
-/// Makes `main` a branch like any other, at the end of its log.
-pub async fn promote(
-    state: &SharedState,
+/// The import and the `main` of a project, unless it is of a kind that cannot be promoted.
+pub fn find_promotable<'a>(
+    catalog: &'a Catalog,
     project: &str,
-    Promote { force }: Promote,
-) -> Result<Promoted, ApiError> {
-    // Before the catalog is read, since another promotion may be under way.
-    let changing = state.locks.project(project).await;
-    let catalog = state.catalog.get().await?;
-    let (import, main) = find(&catalog, project)?;
+) -> Result<(&'a Import, &'a Branch), ApiError> {
+    let (import, main) = find(catalog, project)?;
     catalog.check_imported(main)?;
     catalog.check_restored(project)?;
     let refresh = catalog.live_project(project)?.refresh.as_ref();
@@ -95,6 +91,20 @@ pub async fn promote(
              {project}:main --connect-out' lets it connect to other servers"
         )));
     }
+    Ok((import, main))
+}
+
+/// Makes `main` a branch like any other, at the end of its log.
+pub async fn promote(
+    state: &SharedState,
+    project: &str,
+    Promote { force }: Promote,
+) -> Result<Promoted, ApiError> {
+    // Before the catalog is read, since another promotion may be under way.
+    let changing = state.locks.project(project).await;
+    let catalog = state.catalog.get().await?;
+    let (import, main) = find_promotable(&catalog, project)?;
+    let refresh = catalog.live_project(project)?.refresh.as_ref();
     let is_refreshed = catalog.check_no_operation_on(project).is_err()
         || refresh.is_some_and(Refresh::is_automatic);
     let ended = is_refreshed.then(|| format!("the refreshes of '{project}' have ended"));

@@ -1,6 +1,7 @@
 //! Notes with a new project how it is imported, so that a refresh can do the same again.
 
 use catalog::branch::Password;
+use catalog::import::Import;
 use catalog::project::Project;
 use catalog::refresh::{Recipe, Refresh, SERVER_KIND};
 use catalog::{Catalog, CatalogError};
@@ -33,7 +34,17 @@ pub fn prepare(
 ) -> Result<(), CatalogError> {
     if let Some(refresh) = catalog.refresh_with_copy(&project.name) {
         let target = &catalog.running_refresh(&refresh.id)?.subject;
-        project.become_copy_for(catalog.live_project(target)?)?;
+        let is_dump = |import: Option<&Import>| import.is_some_and(|own| own.is_dump);
+        let present = catalog.live_project(target)?;
+        // A dump's project has no system id of its source, unless a base backup came first.
+        if is_dump(present.import.as_ref())
+            && !is_dump(project.import.as_ref())
+            && present.system.system_id != project.system.system_id
+        {
+            let reason = "it is the copy of a dump, which no base backup can replace: add --dump";
+            return Err(CatalogError::NoRefresh { project: target.clone(), reason: reason.into() });
+        }
+        project.become_copy_for(present)?;
         if let Some(own) = catalog.main_of(target).and_then(|main| main.password.as_ref()) {
             password.clone_from(own);
         }

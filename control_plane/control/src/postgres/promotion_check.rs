@@ -14,7 +14,7 @@ use wire::http::ApiError;
 use super::promotion_findings::{self as findings, Kind, PromotionCheck, PromotionFinding};
 use super::tasks;
 use crate::branches::followed;
-use crate::imports::{self, checks, comparison, progress};
+use crate::imports::{self, checks, comparison, progress, promotion};
 
 /// What is looked for in the data. Each query answers with the code of one of these, and a name.
 const IN_DATA: [Kind; 8] = [
@@ -71,9 +71,7 @@ FROM cron.job WHERE active
 /// follows nothing has only its data checked.
 pub async fn check(state: &SharedState, project: &str) -> Result<PromotionCheck, ApiError> {
     let catalog = state.catalog.get().await?;
-    let (import, main) = imports::find(&catalog, project)?;
-    catalog.check_imported(main)?;
-    catalog.check_restored(project)?;
+    let (import, main) = promotion::find_promotable(&catalog, project)?;
 
     let mut found = Vec::new();
     if let Some(source) = &import.source {

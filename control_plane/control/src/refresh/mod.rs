@@ -180,8 +180,8 @@ fn recipe_for(
         return last_recipe(project).ok_or_else(|| {
             refused(format!(
                 "Varve does not know the source of '{0}'. Name it as for an import, as in 'varve \
-                 refresh URL --dump --project {0}'. A server's login is remembered only if a node \
-                 has a password_key",
+                 refresh URL --dump --project {0}'. A promotion forgets the source, and a \
+                 server's login is remembered only if a node has a password_key",
                 project.name
             ))
         });

@@ -28,19 +28,23 @@ const ATTEMPTS_MAX: usize = 3;
 
 /// Ends the refresh `id`, and returns warnings. It can be repeated.
 pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiError> {
-    for _ in 0..ATTEMPTS_MAX {
-        if let Some(warnings) = Box::pin(try_to_switch(state, id)).await? {
+    for attempt in 1..=ATTEMPTS_MAX {
+        if let Some(warnings) = Box::pin(try_to_switch(state, id, attempt == ATTEMPTS_MAX)).await? {
             return Ok(warnings);
         }
     }
     let message = "the roles of 'main' keep changing, so their passwords cannot be kept: pause \
-                   what changes them, and repeat the refresh";
+                   what changes them and repeat the refresh, or give --keep-as";
     Err(ApiError::conflict(ErrorCode::MainHasWork, message))
 }
 
 /// Leaves the old `main` and returns `None` if a role has changed between the reading of the
-/// passwords and the stop of its endpoints.
-async fn try_to_switch(state: &SharedState, id: &str) -> Result<Option<Vec<String>>, ApiError> {
+/// passwords and the stop of its endpoints. The last attempt goes on if the old `main` is kept.
+async fn try_to_switch(
+    state: &SharedState,
+    id: &str,
+    is_last: bool,
+) -> Result<Option<Vec<String>>, ApiError> {
     let catalog = state.catalog.get().await?;
     let asked = catalog.operation(id)?;
     if catalog.has_switched(asked) {
@@ -90,7 +94,8 @@ async fn try_to_switch(state: &SharedState, id: &str) -> Result<Option<Vec<Strin
         if let (Some(start), None) = (before_passwords, &passwords.warning)
             && written::has_role_change(state, fenced, start..end.lsn).await?
         {
-            return Ok(None);
+            let Some(kept) = switch.keep_as.as_ref().filter(|_| is_last) else { return Ok(None) };
+            warnings.push(format!("only '{kept}' has the very last changes of passwords"));
         }
         switch_stopped(state, &switch, written, passwords.owner).await.map(Some)
     };
