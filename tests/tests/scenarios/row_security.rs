@@ -81,6 +81,8 @@ async fn of_two_migrations_the_later_waits_for_the_earlier_and_sees_it() {
     let of_parent = "CREATE VIEW s.v AS TABLE s.p";
     let attach = "ALTER TABLE s.p ATTACH PARTITION s.t DEFAULT";
     let child = "CREATE TABLE child () INHERITS (t); CREATE TABLE first () INHERITS (child)";
+    let secured_child =
+        "CREATE TABLE child () INHERITS (t); ALTER TABLE child ENABLE ROW LEVEL SECURITY";
     let grandchild = "CREATE TABLE s.grandchild () INHERITS (s.child)";
     let function = "CREATE FUNCTION f() RETURNS SETOF int LANGUAGE sql AS 'TABLE s.t'";
     let stored = "CREATE MATERIALIZED VIEW s.m AS SELECT s.f() WITH NO DATA";
@@ -91,6 +93,7 @@ async fn of_two_migrations_the_later_waits_for_the_earlier_and_sees_it() {
         (parent, [of_parent, attach], "t"),
         (child, [grandchild, SECURE], "t"),
         (function, [stored, SECURE], "t"),
+        (secured_child, ["ALTER TABLE s.child DISABLE ROW LEVEL SECURITY", SECURE], ""),
         (union, ["ALTER TABLE s.u ENABLE ROW LEVEL SECURITY", SECURE], "t u"),
     ] {
         for [earlier, later] in [pair, [pair[1], pair[0]]] {
@@ -101,6 +104,20 @@ async fn of_two_migrations_the_later_waits_for_the_earlier_and_sees_it() {
     }
     owner.sql(FRESH);
     overlap((&one, "DROP VIEW s.early"), (&other, SECURE)).await;
+
+    // Migrations of different schemas do not wait, whatever ids their relations get.
+    let tenant = |name| {
+        format!(
+            "BEGIN; SET LOCAL lock_timeout = '1s'; CREATE SCHEMA {name};
+             DO $$ BEGIN FOR i IN 1..100 LOOP EXECUTE format('CREATE TABLE {name}.t%s (x text);
+                 ALTER TABLE {name}.t%1$s ENABLE ROW LEVEL SECURITY;
+                 CREATE VIEW {name}.v%1$s AS TABLE {name}.t%1$s', i);
+             END LOOP; END $$"
+        )
+    };
+    one.batch_execute(&tenant("a")).await.unwrap();
+    other.batch_execute(&(tenant("b") + "; COMMIT")).await.unwrap();
+    one.batch_execute("COMMIT").await.unwrap();
 
     // Without row security, nothing waits that does not in stock Postgres.
     owner.sql(FRESH);
@@ -135,6 +152,16 @@ async fn a_migration_that_cannot_see_another_has_to_be_repeated() {
         assert_eq!(refusal.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{refusal:?}");
         one.batch_execute(&format!("ROLLBACK; {begin}; {later}; COMMIT")).await.unwrap();
         assert_eq!(owner.sql(READABLE), "t", "{later}");
+    }
+
+    // Other changes of the table are no reason, and do not hide its row security. Whether an index
+    // finds that depends on the room in the row's page.
+    for _ in 0..5 {
+        owner.sql(FRESH);
+        one.batch_execute(begin).await.unwrap();
+        other.batch_execute("ALTER TABLE s.t ADD m int").await.unwrap();
+        one.batch_execute(&format!("{SECURE}; {VIEW}; COMMIT")).await.unwrap();
+        assert_eq!(owner.sql(READABLE), "t");
     }
 
     // Without row security, none has to.
@@ -178,7 +205,9 @@ async fn access_is_given_beside_open_migrations() {
     let [one, other] = two_sessions(&owner).await;
     owner.sql(&format!("{FRESH}; CREATE TABLE u (); CREATE TABLE w ()"));
 
-    // This transaction would run its next statement without the guard.
+    // A restored dump brings such privileges along, and no guard. The open transaction would run
+    // its next statement without that.
+    owner.sql("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO varve_read_all_tables");
     one.batch_execute("BEGIN").await.unwrap();
     let pid: i32 = one.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
     let (_, refusal) = cluster.refused(&GIVE_ACCESS);
@@ -186,6 +215,10 @@ async fn access_is_given_beside_open_migrations() {
     one.batch_execute(&format!("{SECURE}; COMMIT")).await.unwrap();
     cluster.varve(&GIVE_ACCESS);
     assert_eq!(owner.sql(READABLE), "t u w");
+
+    one.batch_execute(&format!("BEGIN; {VIEW}")).await.unwrap();
+    cluster.varve(&GIVE_ACCESS);
+    one.batch_execute("COMMIT").await.unwrap();
 
     owner.sql("REVOKE ALL ON s.u, s.w FROM varve_read_all_tables");
     one.batch_execute("BEGIN; ALTER TABLE s.t ADD m int; ALTER TABLE s.w ADD m int").await.unwrap();

@@ -34,23 +34,6 @@ const DECLARE: &str = "DECLARE
     writers regrole := 'varve_write_all_tables';
     one record;";
 
-/// A transaction that is older than the guard may run a statement without it. So the first
-/// privileges wait for such transactions. `{has_privileges}` says that they are not the first.
-const AWAIT_OLDER: &str = "DO $$DECLARE pids text; BEGIN
-    IF {has_privileges} THEN RETURN; END IF;
-    LOOP
-        SELECT string_agg(pid::text, ', ') INTO pids FROM pg_stat_activity
-        WHERE datname = current_database() AND backend_type = 'client backend'
-            AND xact_start < now() AND pid <> pg_backend_pid();
-        EXIT WHEN pids IS NULL;
-        IF clock_timestamp() > now() + '5 s' THEN
-            RAISE 'the first use of --access waits for all open transactions, and these sessions \
-                   still have one: %. Repeat it once they have ended', pids;
-        END IF;
-        PERFORM pg_sleep(0.02), pg_stat_clear_snapshot();
-    END LOOP;
-END$$";
-
 /// `{maker}` is the role that gets default privileges everywhere, because it makes databases from
 /// `template1`.
 const ON_FUTURE_RELATIONS: &str = "DO $${declare} BEGIN
@@ -189,7 +172,7 @@ pub async fn spread(
     let maker = is_named(catalog.owner_of(branch.project()));
     let statements = vec![
         row_security::guard(),
-        AWAIT_OLDER.replace("{has_privileges}", row_security::HAS_DEFAULT_PRIVILEGES),
+        row_security::AWAIT_OLDER.into(),
         ON_FUTURE_RELATIONS.replace("{maker}", &maker).replace("{declare}", &declare),
         ON_PRESENT_RELATIONS.replace("{declare}", &declare),
     ];
@@ -203,7 +186,8 @@ pub async fn spread(
 
 /// Takes from the two roles what leads around row security, and returns the same warning.
 pub async fn restrict(state: &SharedState, branch: &Branch) -> Result<Option<String>, ApiError> {
-    adjust(state, branch, None, Vec::new()).await
+    let statements = vec![row_security::guard_if_needed(), row_security::AWAIT_OLDER.into()];
+    adjust(state, branch, None, statements).await
 }
 
 /// Runs `statements` and then the guard of row security in each database. The guard's commit also

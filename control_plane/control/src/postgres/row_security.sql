@@ -20,6 +20,16 @@ BEGIN
             UNION SELECT inhparent FROM pg_inherits, above WHERE inhrelid = id) TABLE above);
 END $$;
 
+-- The rows of pg_class. Above READ COMMITTED, an index may find only an old version of one that
+-- first another transaction and then this one have changed. currtid2 finds the newest.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_classes(relations oid[]) RETURNS SETOF pg_class
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN QUERY SELECT own.* FROM pg_class seen, currtid2('pg_class', seen.ctid) newest,
+        LATERAL (SELECT * FROM pg_class WHERE ctid = newest UNION ALL SELECT seen.* LIMIT 1) own
+    WHERE seen.oid = ANY (relations);
+END $$;
+
 -- Whether the relations read rows that have row security. Postgres does not record what a function
 -- reads, and a materialized view stores what its owner has seen.
 CREATE OR REPLACE FUNCTION pg_catalog.varve_reads_secured(relations oid[]) RETURNS bool
@@ -30,7 +40,7 @@ DECLARE
             WHERE ev_class = id AND classid = 'pg_rewrite'::regclass AND objid = r.oid
                 AND refclassid = 'pg_class'::regclass) TABLE source));
 BEGIN
-    RETURN EXISTS (SELECT FROM pg_class WHERE oid = ANY (sources) AND relrowsecurity)
+    RETURN EXISTS (SELECT FROM varve_classes(sources) WHERE relrowsecurity)
         OR EXISTS (SELECT FROM pg_class WHERE oid = ANY (sources) AND relkind = 'm')
             AND EXISTS (SELECT FROM pg_class WHERE relrowsecurity);
 END $$;
@@ -41,7 +51,7 @@ CREATE OR REPLACE FUNCTION pg_catalog.varve_leads_around(id oid) RETURNS bool
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     RETURN (EXISTS (SELECT FROM pg_rewrite WHERE ev_class = id AND ev_type <> '1')
-        OR EXISTS (SELECT FROM pg_class WHERE oid = id AND NOT relrowsecurity
+        OR EXISTS (SELECT FROM varve_classes(ARRAY[id]) WHERE NOT relrowsecurity
             AND (SELECT option_value::bool FROM pg_options_to_table(reloptions)
                 WHERE option_name = 'security_invoker') IS NOT TRUE))
         AND varve_reads_secured(ARRAY[id]);
@@ -56,34 +66,63 @@ BEGIN
         IF pg_table_is_visible(id) IS NOT NULL THEN EXECUTE format(statement, id::regclass); END IF;
         RETURN;
     EXCEPTION WHEN internal_error OR undefined_table THEN IF attempt = 100 THEN RAISE; END IF;
+    WHEN lock_not_available THEN RAISE lock_not_available USING MESSAGE =
+        format('an open transaction is changing %s: repeat this once it has ended', id::regclass);
     END; END LOOP;
+END $$;
+
+-- Takes from the two roles those of the relations that lead around row security.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_revoke(relations oid[]) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE one record;
+BEGIN
+    FOR one IN SELECT oid::regclass AS name, string_agg(DISTINCT grantee::regrole::text, ', ') roles
+        FROM pg_class, aclexplode(relacl) WHERE oid = ANY (relations) AND grantee IN
+            (to_regrole('varve_read_all_tables'), to_regrole('varve_write_all_tables'))
+        GROUP BY oid ORDER BY oid
+    LOOP
+        CONTINUE WHEN NOT varve_leads_around(one.name);
+        PERFORM varve_change_privileges(one.name,
+            'REVOKE ALL ON %1$s FROM ' || one.roles || ' CASCADE');
+        RAISE NOTICE '% could lead around row security, so it is revoked from %',
+            one.name, one.roles USING HINT = 'Grant it to the roles that need it.';
+    END LOOP;
 END $$;
 
 -- One transaction may build on a relation (side 0) while another brings row security to it (side
 -- 1), and neither sees the other's work. So the later one waits here until the earlier has ended.
 -- Those of one side do not wait for each other.
---
--- Above READ COMMITTED the later one would still not see that work, and has to fail. Each side has
--- 100 comments on this function, of which a transaction updates one, and currtid2 finds a row's
--- newest version whatever the snapshot. A table would be part of every publication of all tables.
 CREATE OR REPLACE FUNCTION pg_catalog.varve_take_turn(side int, relations oid[]) RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    own oid := 'varve_take_turn(int, oid[])'::regprocedure;
-    -- Postgres has room for only so many locks.
-    keys int[] := ARRAY(SELECT DISTINCT id::bigint % 1021 FROM unnest(relations) id ORDER BY 1);
     class int := x'76727600'::int; -- "vrv" in ASCII
+    -- Postgres has room for only so many locks. The key 1 stands for some relation, and 2 for all.
+    is_large bool := cardinality(relations) > 500;
+    held oid[] := CASE WHEN is_large THEN '{1,2}' ELSE relations || '{1}' END;
+    awaited oid[] := CASE WHEN is_large THEN '{1}' ELSE relations || '{2}' END;
+    key oid;
 BEGIN
-    -- The first wait holds nothing. The second is for those that came at the same moment.
+    -- The first round waits and holds nothing. The second is for those that came at the same time.
     FOR round IN 1..2 LOOP
-        BEGIN
-            PERFORM pg_advisory_xact_lock(class + 1 - side, key) FROM unnest(keys) key;
+        FOREACH key IN ARRAY awaited LOOP BEGIN
+            PERFORM pg_advisory_xact_lock(class + 1 - side, key::int);
             RAISE no_data_found;
-        EXCEPTION WHEN no_data_found THEN -- This gives the locks back.
-        END;
-        PERFORM pg_advisory_xact_lock_shared(class + side, key) FROM unnest(keys) key;
+        EXCEPTION WHEN no_data_found THEN -- This gives the lock back.
+        END; END LOOP;
+        PERFORM pg_advisory_xact_lock_shared(class + side, id::int) FROM unnest(held) id;
     END LOOP;
+    PERFORM varve_note_turn(side);
+END $$;
 
+-- Above READ COMMITTED the later one would still not see that work, and has to fail. Each side has
+-- 100 comments on this function, of which a transaction updates one, and currtid2 shows that
+-- whatever the snapshot. A table for them would be part of every publication of all tables.
+CREATE OR REPLACE FUNCTION pg_catalog.varve_note_turn(side int) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    own oid := 'varve_note_turn(int)'::regprocedure;
+    noted text := 'varve.noted_side_' || side;
+BEGIN
     IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
         AND 100 > (SELECT count(*) FILTER (WHERE currtid2('pg_description', ctid) = ctid)
             FROM pg_description
@@ -94,6 +133,8 @@ BEGIN
             DETAIL = 'This transaction cannot see whether the change leads around row security.',
             HINT = 'Repeat the transaction, or run it at READ COMMITTED.';
     END IF;
+    IF current_setting(noted, true) = pg_current_xact_id()::text THEN RETURN; END IF;
+    PERFORM set_config(noted, pg_current_xact_id()::text, true);
     FOR slot IN 1000 * side + 1..1000 * side + 100 LOOP BEGIN
         UPDATE pg_description SET description = ''
         WHERE objoid = own AND classoid = 'pg_proc'::regclass AND objsubid = slot
@@ -105,7 +146,7 @@ BEGIN
     RAISE serialization_failure USING MESSAGE = 'too many transactions change the schema at once';
 END $$;
 INSERT INTO pg_description
-SELECT 'varve_take_turn(int, oid[])'::regprocedure, 'pg_proc'::regclass, 1000 * side + slot, ''
+SELECT 'varve_note_turn(int)'::regprocedure, 'pg_proc'::regclass, 1000 * side + slot, ''
 FROM generate_series(0, 1) side, generate_series(1, 100) slot EXCEPT TABLE pg_description;
 
 -- Revokes what leads around row security because of the changed relations. With these settings it
@@ -115,23 +156,28 @@ LANGUAGE plpgsql SET jit = off SET plan_cache_mode = force_generic_plan SET enab
     SET enable_hashjoin = off SET enable_mergejoin = off
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    -- What their rules name, and what this transaction has made a parent or a child. The id 0
-    -- stands for all that a materialized view may read.
-    built_on oid[] := ARRAY(
+    callers text;
+    built_on oid[];
+    has_own bool;
+    readers oid[];
+    awaited oid[] := '{}';
+BEGIN
+    -- What their rules name, and what this transaction has made a parent or a child, or may have
+    -- opened: only its text shows that a statement has disabled row security. The id 0 stands for
+    -- all that a materialized view may read.
+    GET DIAGNOSTICS callers = PG_CONTEXT;
+    built_on := ARRAY(
         SELECT unnest(ARRAY[ev_class, refobjid]) FROM pg_rewrite r, pg_depend
         WHERE ev_class = ANY (changed) AND classid = 'pg_rewrite'::regclass AND objid = r.oid
             AND refclassid = 'pg_class'::regclass
         UNION SELECT unnest(ARRAY[inhrelid, inhparent]) FROM pg_inherits
-        WHERE (inhrelid = ANY (changed) OR inhparent = ANY (changed)) AND age(xmin) <= 0
+        WHERE (inhrelid = ANY (changed) OR inhparent = ANY (changed))
+            AND (age(xmin) <= 0 OR (SELECT concat(current_query(), callers) ~* 'disable'))
         UNION SELECT 0 FROM pg_class WHERE oid = ANY (changed) AND relkind = 'm'
             AND NOT varve_reads_secured(ARRAY[oid]));
-    has_own bool := EXISTS (SELECT FROM pg_class WHERE oid = ANY (changed) AND relrowsecurity);
-    readers oid[];
-    awaited oid[] := '{}';
-    one record;
-BEGIN
     IF built_on <> '{}' THEN PERFORM varve_take_turn(0, built_on); END IF;
     IF NOT varve_reads_secured(changed) THEN RETURN; END IF;
+    has_own := EXISTS (SELECT FROM varve_classes(changed) WHERE relrowsecurity);
     -- Each wait may bring further readers.
     LOOP
         readers := ARRAY(WITH RECURSIVE reader (id) AS (SELECT unnest(varve_overlapping(changed))
@@ -144,17 +190,7 @@ BEGIN
         PERFORM varve_take_turn(1, readers);
         awaited := readers;
     END LOOP;
-    FOR one IN SELECT oid::regclass AS name, string_agg(DISTINCT grantee::regrole::text, ', ') roles
-        FROM pg_class, aclexplode(relacl) WHERE oid = ANY (readers) AND grantee IN
-            (to_regrole('varve_read_all_tables'), to_regrole('varve_write_all_tables'))
-        GROUP BY oid ORDER BY oid
-    LOOP
-        CONTINUE WHEN NOT varve_leads_around(one.name);
-        PERFORM varve_change_privileges(one.name,
-            'REVOKE ALL ON %1$s FROM ' || one.roles || ' CASCADE');
-        RAISE NOTICE '% could lead around row security, so it is revoked from %',
-            one.name, one.roles USING HINT = 'Grant it to the roles that need it.';
-    END LOOP;
+    PERFORM varve_revoke(readers);
 END $$;
 
 CREATE OR REPLACE FUNCTION pg_catalog.varve_keep_row_security() RETURNS event_trigger
@@ -163,8 +199,8 @@ BEGIN
     PERFORM varve_keep_row_security(ARRAY(SELECT coalesce(ev_class, objid)
         FROM pg_event_trigger_ddl_commands()
             LEFT JOIN pg_rewrite r ON classid = 'pg_rewrite'::regclass AND r.oid = objid
-        WHERE classid IN ('pg_class'::regclass, 'pg_rewrite'::regclass)
-            AND schema_name IS DISTINCT FROM 'pg_temp'));
+        WHERE classid IN ('pg_class'::regclass, 'pg_rewrite'::regclass) AND 't' IS DISTINCT FROM
+            (SELECT relpersistence FROM pg_class WHERE oid = coalesce(ev_class, objid) LIMIT 1)));
 END $$;
 
 -- The jobs of pg_restore, which turns row_security off, work on a table and on its partitions at
@@ -193,7 +229,8 @@ IF NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname = 'varve_keep_row_secu
     EXECUTE FUNCTION varve_order_restore();
     ALTER EXTENSION plpgsql ADD EVENT TRIGGER varve_order_restore;
 END IF;
-PERFORM varve_keep_row_security(ARRAY(SELECT oid FROM pg_class WHERE relrowsecurity));
+PERFORM varve_revoke(ARRAY(SELECT oid FROM pg_class))
+WHERE EXISTS (SELECT FROM pg_class WHERE relrowsecurity);
 
 UPDATE pg_event_trigger SET evtenabled = (trigger_states ->> oid::text)::"char"
 WHERE trigger_states ? oid::text;

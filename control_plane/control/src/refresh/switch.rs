@@ -94,7 +94,7 @@ async fn try_to_switch(
         if let (Some(start), None) = (before_passwords, &passwords.warning)
             && written::has_role_change(state, fenced, start..end.lsn).await?
         {
-            let Some(kept) = switch.keep_as.as_ref().filter(|_| is_last) else { return Ok(None) };
+            let (Some(kept), true) = (&switch.keep_as, is_last) else { return Ok(None) };
             warnings.push(format!("only '{kept}' has the very last changes of passwords"));
         }
         switch_stopped(state, &switch, written, passwords.owner).await.map(Some)
