@@ -110,8 +110,11 @@ fn an_upgraded_project_has_the_same_owner_settings_and_protection() {
     let [old, new] = ["shop:main", "next:main"].map(|branch| cluster.way(branch).plain().0);
     assert_eq!(query(&new, FACTS), "app|off|ddl|1GB");
     cluster.way("next:main").sql("ALTER EXTENSION citext UPDATE");
-    let triggers = query(&new, "SELECT evtname FROM pg_event_trigger ORDER BY 1");
-    assert_eq!(triggers, "varve_keep_row_security\nvarve_order_restore");
+    query(&new, "CREATE DATABASE blank TEMPLATE template0");
+    for url in [&new, &format!("{new}&dbname=blank")] {
+        let triggers = query(url, "SELECT evtname FROM pg_event_trigger ORDER BY 1");
+        assert_eq!(triggers, "varve_keep_row_security\nvarve_order_restore");
+    }
     assert_eq!(old.split('@').next(), new.split('@').next());
     assert!(cluster.refused(&["project", "delete", "next"]).1.contains("protected"));
     let [before, after] = ["shop", "next"].map(|project| {

@@ -190,12 +190,17 @@ fn a_dump_with_row_security_is_restored_with_several_jobs() {
     let dump = tempfile::NamedTempFile::new().unwrap();
     let dump = dump.path().to_str().unwrap();
     postgres_tool("pg_dump", &["-Fc", "-ns", "-f", dump, &owner.plain().0]);
-    owner.sql("CREATE DATABASE again");
+    owner.sql("CREATE DATABASE again TEMPLATE template0");
     owner.sql("ALTER DATABASE again SET default_transaction_isolation = serializable");
     let again = way_to(&cluster, "again");
     postgres_tool("pg_restore", &["-j4", "-d", &again.plain().0, dump]);
     assert_eq!(again.sql(&format!("{READABLE} AND NOT relrowsecurity")), "early t");
     assert_eq!(again.sql("SELECT count(*) FROM pg_class WHERE relrowsecurity"), "12");
+
+    again.sql(SECURE);
+    assert_eq!(again.sql(&format!("{READABLE} AND NOT relrowsecurity")), "");
+    let closed = "SELECT datallowconn, datconnlimit FROM pg_database WHERE datname = 'template0'";
+    assert_eq!(owner.sql(closed), "f|-1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

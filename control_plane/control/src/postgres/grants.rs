@@ -146,8 +146,7 @@ pub fn granting(owner: &str, role: &str, access: TableAccess) -> Result<String, 
 
 /// Whether the two roles have ever got their privileges in all databases.
 pub async fn is_spread(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
-    let query = "SELECT shobj_description(to_regrole('varve_read_all_tables'), 'pg_authid')";
-    Ok(tasks::run(state, branch, &sql([query.into()])).await? != [[None]])
+    Ok(!tasks::run(state, branch, &sql([row_security::IS_IN_USE.into()])).await?.is_empty())
 }
 
 /// A condition of SQL: a key for the branch's project may act for the role `r`.
@@ -176,12 +175,23 @@ pub async fn spread(
         ON_FUTURE_RELATIONS.replace("{maker}", &maker).replace("{declare}", &declare),
         ON_PRESENT_RELATIONS.replace("{declare}", &declare),
     ];
+    if database.is_none() {
+        guard_template0(state, branch).await?;
+    }
     let warning = adjust(state, branch, database, statements).await?;
     if !is_spread(state, branch).await? {
         let mark = "COMMENT ON ROLE varve_read_all_tables IS 'See varve role set --access.'";
         tasks::run(state, branch, &sql([mark.into()])).await?;
     }
     Ok(warning)
+}
+
+async fn guard_template0(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
+    // Each turn closes it again.
+    let _turn = state.process_lock(&format!("template0 of {}", branch.name)).lock_owned().await;
+    tasks::run(state, branch, &sql([row_security::OPEN_TEMPLATE0.into()])).await?;
+    let statements = [row_security::guard_template0()];
+    in_each(state, branch, vec!["template0".into()], &statements).await.map(drop)
 }
 
 /// Takes from the two roles what leads around row security, and returns the same warning.
@@ -202,7 +212,7 @@ async fn adjust(
         Some(name) => vec![name.into()],
         None => tasks::open_databases(state, branch, None).await?,
     };
-    statements.push(row_security::guard_if_needed() + HAS_ROW_SECURITY);
+    statements.push(row_security::apply_again() + HAS_ROW_SECURITY);
     let answers = in_each(state, branch, databases, &statements).await?;
     let guarded = answers.into_iter().filter(|(_, rows)| !rows.is_empty());
     let guarded = Vec::from_iter(guarded.map(|(database, _)| database));

@@ -1,13 +1,3 @@
-SET search_path = pg_catalog, pg_temp;
-DO $guard$ DECLARE
-    trigger_states jsonb := (SELECT jsonb_object_agg(oid, evtenabled) FROM pg_event_trigger);
-BEGIN
-IF NOT {is_needed} THEN RETURN; END IF;
-
--- The users' event triggers must neither record nor forbid these statements. No other transaction
--- sees them disabled.
-UPDATE pg_event_trigger SET evtenabled = 'D';
-
 -- The tables that have rows in common with the given ones. Each function needs a search_path of its
 -- own: any role may call it first, and PL/pgSQL then keeps the types that it has found.
 CREATE OR REPLACE FUNCTION pg_catalog.varve_overlapping(tables oid[]) RETURNS oid[]
@@ -131,7 +121,8 @@ BEGIN
         RAISE serialization_failure USING
             MESSAGE = 'could not serialize access due to a concurrent change of the schema',
             DETAIL = 'This transaction cannot see whether the change leads around row security.',
-            HINT = 'Repeat the transaction, or run it at READ COMMITTED.';
+            HINT = E'Repeat the transaction, or run it at READ COMMITTED. For pg_restore, set '
+                'PGOPTIONS=''-c default_transaction_isolation=read\\ committed''.';
     END IF;
     IF current_setting(noted, true) = pg_current_xact_id()::text THEN RETURN; END IF;
     PERFORM set_config(noted, pg_current_xact_id()::text, true);
@@ -229,9 +220,3 @@ IF NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname = 'varve_keep_row_secu
     EXECUTE FUNCTION varve_order_restore();
     ALTER EXTENSION plpgsql ADD EVENT TRIGGER varve_order_restore;
 END IF;
-PERFORM varve_revoke(ARRAY(SELECT oid FROM pg_class))
-WHERE EXISTS (SELECT FROM pg_class WHERE relrowsecurity);
-
-UPDATE pg_event_trigger SET evtenabled = (trigger_states ->> oid::text)::"char"
-WHERE trigger_states ? oid::text;
-END $guard$;

@@ -118,6 +118,9 @@ impl Scratch {
             let ownerships = self.query(superuser, &database, OWNERSHIPS)?;
             found.push((database, ownerships + &row_security::guard_if_needed()));
         }
+        if !self.query(superuser, "template1".as_ref(), row_security::IS_IN_USE)?.is_empty() {
+            found.extend(row_security::guard_templates().map(|(name, sql)| (name.into(), sql)));
+        }
         Ok(found)
     }
 
