@@ -1,13 +1,17 @@
 //! `varve endpoint clients`
 
+use catalog::branch_name;
+use catalog::roles::EndpointKind;
 use clap::Args;
+use control::endpoints::{Endpoint, EndpointState};
 use control::postgres::clients::ClientFilter;
 use wire::proxy::{Client, ClientKind};
 
 use crate::cli::database_role::printable;
 use crate::cli::replica::Which;
 use crate::cli::{
-    Options, Session, confirm, duration, path_among, print, print_json, print_table, warn, word,
+    Options, Session, confirm, duration, path_among, path_in, print, print_json, print_table, warn,
+    word,
 };
 
 /// Options of `varve endpoint clients`.
@@ -58,6 +62,9 @@ impl Clients {
         } else {
             session.wait(session.api.get(&format!("{path}/clients?{query}"), &[]))?
         };
+        if clients.is_empty() {
+            tell_unless_running(session, &options.branch(&branch), which.kind())?;
+        }
         clients.retain(|client| filter.matches(client));
         if end && clients.is_empty() && filter.ids.is_some() {
             anyhow::bail!("'{branch}' has no such client: without --end, this command lists them");
@@ -89,4 +96,19 @@ impl Clients {
             ["ID", "KIND", "ROLE", "DATABASE", "ADDRESS", "CONNECTED", "STATE", "APPLICATION"];
         print_table(&header, &Vec::from_iter(rows))
     }
+}
+
+/// An endpoint that does not run has no clients either. A key for single branches cannot ask.
+fn tell_unless_running(session: &Session, branch: &str, kind: EndpointKind) -> anyhow::Result<()> {
+    let path = path_in(branch_name::project(branch), "endpoints")?;
+    let Ok(all) = session.wait(session.api.get::<Vec<Endpoint>>(&path, &[])) else { return Ok(()) };
+    let is_meant = |one: &&Endpoint| {
+        branch_name::short(&one.branch) == branch_name::short(branch) && one.number == kind.number()
+    };
+    let state = all.iter().find(is_meant).map_or(EndpointState::Stopped, |one| one.state);
+    if state != EndpointState::Running {
+        let which = if kind.is_replica() { "this replica" } else { "the primary" };
+        warn(format_args!("{which} of '{branch}' is {}", word(state)));
+    }
+    Ok(())
 }
