@@ -177,11 +177,32 @@ async fn a_refresh_loses_no_password() {
     assert!(logs_in(unanswered - 1) || logs_in(unanswered));
     assert_eq!(cluster.sql("prod:main", ROWS), "2");
 
-    // This one comes back after each stop, and only --keep-as ends that.
-    let mut command = cluster.command(&["refresh", "--project", "prod", "--keep-as", "kept"]);
-    let mut refreshing = command.spawn().unwrap();
-    while refreshing.try_wait().unwrap().is_none() {
-        query(&url, "ALTER ROLE mover NOCREATEDB");
-    }
-    assert!(refreshing.wait().unwrap().success());
+    // This one comes back after each stop, until it finds the new copy. Only --keep-as ends that.
+    source.sql("INSERT INTO t VALUES (3)");
+    let way = cluster.way("prod:main").plain();
+    let changing = tokio::spawn(async move {
+        let mut count = 0;
+        loop {
+            let Ok(client) = way.connect().await else { continue };
+            match client.query("SELECT FROM t WHERE a = 3", &[]).await {
+                Ok(rows) if !rows.is_empty() => return count,
+                _ => {}
+            }
+            while client
+                .batch_execute(&format!("ALTER ROLE mover PASSWORD '{count}'"))
+                .await
+                .is_ok()
+            {
+                count += 1;
+            }
+        }
+    });
+    let output = cluster.output(&["refresh", "--project", "prod", "--keep-as", "kept"]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{said}");
+    assert!(said.contains("only 'prod:kept' has the very last changes of passwords"), "{said}");
+    let unanswered: u32 = changing.await.unwrap();
+    let url = cluster.url("prod:kept");
+    let logs_in = |own| query(&format!("{url}&user=mover&password={own}"), "SELECT 1") == "1";
+    assert!(logs_in(unanswered - 1) || logs_in(unanswered));
 }
