@@ -28,6 +28,7 @@ mod proposer;
 
 mod export;
 mod follower;
+mod plain;
 
 mod supervisor;
 
@@ -39,7 +40,7 @@ pub use config::{
 };
 pub use configuration::access::{OWN_ROLE, READER_ROLE, exceeds_owner};
 pub use configuration::command_line::parse_megabytes;
-pub use configuration::locale::initdb_locale_options;
+pub use configuration::locale::{checksum_option, initdb_locale_options, initdb_options};
 pub use configuration::settings::{check as check_setting, lines as settings_as_lines};
 pub use endpoint::load::read as read_load;
 pub use endpoint::notes::Notes;
@@ -50,6 +51,7 @@ pub use files::seal::{LOGGED as SEALED_PAGES, UNLOGGED as SEALED_UNLOGGED_TABLES
 pub use follower::folder::import_folder;
 pub use follower::needs::needs_of;
 pub use launch::cron::HOLD as HOLD_CRON_JOBS;
+pub use plain::{NewSystem, PlainPostgres};
 pub use postgres::abilities::{HostAbilities, host_abilities};
 pub use postgres::isolation::cut_off;
 pub use postgres::local_dir::{abort_mount, clean_up_after, unmount_below};

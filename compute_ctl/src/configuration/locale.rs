@@ -29,6 +29,30 @@ pub fn initdb_locale_options(postgres_dir: &Path, major: Major) -> Vec<String> {
     options(major, has_unicode)
 }
 
+/// `initdb`'s option for data checksums, if its default differs.
+pub fn checksum_option(major: Major, has_checksums: bool) -> Option<String> {
+    if has_checksums {
+        return Some("--data-checksums".into());
+    }
+    (major >= Major::V18).then(|| "--no-data-checksums".into())
+}
+
+/// `initdb`'s options for a further project, which may have a `locale` of its own.
+pub fn initdb_options(
+    postgres_dir: &Path,
+    major: Major,
+    locale: Option<&str>,
+    has_checksums: bool,
+) -> Vec<String> {
+    let mut options = match locale {
+        Some(locale) => vec!["--encoding=UTF8".into(), format!("--locale={locale}")],
+        None => initdb_locale_options(postgres_dir, major),
+    };
+    options.extend(checksum_option(major, has_checksums));
+    options.push(format!("--username={}", access::OWN_ROLE));
+    options
+}
+
 fn needs_c_library(major: Major) -> bool {
     major < Major::V19
 }

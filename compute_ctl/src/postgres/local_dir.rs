@@ -165,6 +165,11 @@ impl LocalDir {
         }
     }
 
+    /// A short path to `run/`, for other processes of this user.
+    pub fn socket_dir_for_others(&self) -> PathBuf {
+        format!("/proc/{}/fd/{}", std::process::id(), self.run.as_raw_fd()).into()
+    }
+
     /// The socket on which Postgres listens for compute_ctl alone.
     pub fn socket(&self, port: u16) -> Address {
         Address::Unix(format!("/proc/self/fd/{}/.s.PGSQL.{port}", self.run.as_raw_fd()).into())

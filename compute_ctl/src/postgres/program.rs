@@ -8,8 +8,20 @@ use std::process::{Command, Stdio};
 use crate::Config;
 use crate::postgres::confinement::{Confinement, needs_namespace};
 use crate::postgres::isolation::{self, Sandbox};
-use crate::postgres::owner::Owner;
+use crate::postgres::owner::{Measure, Owner};
 use crate::postgres::{cgroup, postgres_log, postmaster};
+
+/// Finds out how this host can isolate the Postgres of `config`, which keeps only the directories
+/// that can be hidden. Returns its user, and the reason for each measure that it goes without.
+pub fn choose_owner(config: &mut Config) -> anyhow::Result<(Owner, Vec<(Measure, String)>)> {
+    let identity = format!("{} {} {}", config.tenant_id, config.timeline_id, config.endpoint_id);
+    let owner = Owner::of_compute(&config.postgres_user, &identity)?;
+    if !owner.is_other_user && !config.hidden.is_empty() {
+        config.hidden = can_hide(config);
+    }
+    let confinement = Confinement::of(config)?;
+    Ok(confinement.map_or((owner, Vec::new()), |confinement| confinement.choose(owner)))
+}
 
 /// `postgres`, run by `owner`, with nothing of this process's environment.
 pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
@@ -108,7 +120,7 @@ fn sandbox(config: &Config) -> io::Result<Sandbox> {
 
 /// Which directories can be hidden from a Postgres that runs as this process's user: all that the
 /// configuration names, or none.
-pub fn can_hide(config: &Config) -> Vec<PathBuf> {
+fn can_hide(config: &Config) -> Vec<PathBuf> {
     match sandbox(config)
         .map_err(|error| error.to_string())
         .and_then(|sandbox| sandbox.try_run(version(&config.postgres_dir)))

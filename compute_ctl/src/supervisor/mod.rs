@@ -49,8 +49,6 @@ use wire::task::spawn_blocking;
 use self::compute::Compute;
 use crate::endpoint::status::Board;
 use crate::files::handover;
-use crate::postgres::confinement::Confinement;
-use crate::postgres::owner::Owner;
 use crate::postgres::version::check_postgres;
 use crate::postgres::{cgroup, local_dir, program};
 use crate::{Config, follower};
@@ -128,18 +126,12 @@ async fn live(compute: &mut Compute, requests: handover::Requests) -> anyhow::Re
     compute.installed_major =
         Some(spawn_blocking(move || check_postgres(&postgres_dir)).await??.major);
 
-    let identity = format!("{} {} {}", config.tenant_id, config.timeline_id, config.endpoint_id);
-    let mut owner = Owner::of_compute(&config.postgres_user, &identity)?;
-    if !owner.is_other_user && !config.hidden.is_empty() {
-        let config = config.clone();
-        compute.config.hidden = spawn_blocking(move || program::can_hide(&config)).await?;
-    }
-    if let Some(confinement) = Confinement::of(&compute.config)? {
-        let refused;
-        (owner, refused) = spawn_blocking(move || confinement.choose(owner)).await?;
-        for (measure, reason) in refused {
-            tracing::warn!(?measure, reason, "this host isolates the project only in part");
-        }
+    let mut config = config.clone();
+    let choose = move || program::choose_owner(&mut config).map(|chosen| (config, chosen));
+    let (config, (owner, refused)) = spawn_blocking(choose).await??;
+    compute.config = config;
+    for (measure, reason) in refused {
+        tracing::warn!(?measure, reason, "this host isolates the project only in part");
     }
 
     if compute.config.replica {

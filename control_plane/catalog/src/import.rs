@@ -25,7 +25,7 @@ pub struct Import {
     pub source: Option<Source>,
     /// Whether `main` stays with the source after the base backup.
     pub follows: bool,
-    /// Its data is restored from a dump, into an ordinary `main`.
+    /// Its data is restored from a dump: into an ordinary `main`, or into files that it imports.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_dump: bool,
     /// The random number of the last command that has begun to restore that dump.

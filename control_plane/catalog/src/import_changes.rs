@@ -20,6 +20,13 @@ use crate::project::Project;
 use crate::roles::EndpointKind;
 use crate::{Catalog, CatalogError, branch_name};
 
+impl Branch {
+    /// Whether no primary has ever run on its timeline, so that it has nothing of a client's.
+    pub fn is_unused_by_clients(&self) -> bool {
+        self.stage == Stage::Empty || self.is_followed
+    }
+}
+
 impl Catalog {
     /// How a project was imported, if it was.
     pub fn import_of(&self, project: &str) -> Option<&Import> {
@@ -124,6 +131,35 @@ impl Catalog {
         self.change_project(project, |project| {
             project.import = Some(Import { restorer: Some(restorer), ..import });
         })
+    }
+
+    /// As [`Catalog::begin_dump`], and gives `main` the empty timeline `id`. With a `database`,
+    /// that is filled with the files of a Postgres which has restored the dump under this name, and
+    /// otherwise by SQL. The former timeline is deleted, so its importer can no longer end.
+    pub fn restart_dump(
+        &mut self,
+        project: &str,
+        (previous, restorer): (Option<u32>, u32),
+        id: TimelineId,
+        database: Option<&str>,
+    ) -> Result<(), CatalogError> {
+        self.begin_dump(project, previous, restorer)?;
+        let old = self.main_of(project).filter(|main| main.is_unused_by_clients()).cloned();
+        let old = old.ok_or_else(|| CatalogError::Changed(project.into()))?;
+        let nowhere = Boundary { lsn: Lsn::default(), prev_record_lsn: Lsn::default() };
+        let mut draft = Branch::new(old.name.clone(), id, PgTimelineId(1), nowhere, old.created_at);
+        draft.hide();
+        self.branches.put(Branch { stage: Stage::Draft, is_followed: database.is_some(), ..draft });
+
+        let unprotected = self.change_branch(&old, |main| main.protected = false)?;
+        self.switch_timeline(&unprotected, id, None)?;
+        self.branches.change(id, |main| {
+            main.stage = Stage::Empty;
+            main.restored_at = None;
+            main.protected = old.protected;
+            main.placement.should_run = false;
+        });
+        self.change_project(project, |project| project.database = database.map(String::from))
     }
 
     /// Records that the dump of a project is restored, as `database`, with WAL up to `end`. It can
@@ -300,6 +336,38 @@ mod tests {
         catalog.end_dump("prod", Some(2), "a", None, NOW).unwrap();
         assert!(catalog.begin_dump("prod", Some(2), 3).is_err());
         assert_eq!(can_end(&catalog), [false, false, true]);
+    }
+
+    #[test]
+    fn a_dump_begins_again_on_a_new_timeline_until_clients_may_have_used_one() {
+        let mut catalog = catalog();
+        let import = Import { is_dump: true, ..Import::new(PgTimelineId(1), Vec::new()) };
+        add_project(&mut catalog, "prod", ROOT).unwrap();
+        catalog.change_project("prod", |project| project.import = Some(import)).unwrap();
+        let [first, second, third] = [11, 12, 13].map(|byte| TimelineId([byte; 16]));
+        let password = main_of(&catalog).password;
+
+        catalog.restart_dump("prod", (None, 1), first, Some("shop")).unwrap();
+        catalog.note_backup_start(first, at(1000));
+        let interrupted = main_of(&catalog);
+        assert!(catalog.is_importing(&interrupted) && interrupted.password == password);
+        assert!(catalog.clone().restart_dump("prod", (None, 2), second, None).is_err());
+
+        let mut by_sql = catalog.clone();
+        by_sql.restart_dump("prod", (Some(1), 2), second, None).unwrap();
+        assert!(!main_of(&by_sql).is_followed && by_sql.check_restored("prod").is_err());
+        by_sql.note_first_data(second, at(500));
+        assert!(by_sql.restart_dump("prod", (Some(2), 3), third, Some("shop")).is_err());
+
+        catalog.restart_dump("prod", (Some(1), 2), second, Some("shop")).unwrap();
+        assert!(catalog.branches.get(first).unwrap().deleting);
+        let end = (at(2000), vec![]);
+        assert!(catalog.clone().note_consistent(&interrupted, end.clone(), third, NOW).is_err());
+        catalog.note_backup_start(second, at(1500));
+        catalog.note_consistent(&main_of(&catalog), end, third, NOW).unwrap();
+        assert!(catalog.check_restored("prod").is_ok() && catalog.database_of("prod") == "shop");
+        assert_eq!(catalog.end_of_copy(&main_of(&catalog)), Some(Lsn(2000)));
+        assert!(catalog.restart_dump("prod", (Some(2), 3), ROOT, None).is_err());
     }
 
     #[test]

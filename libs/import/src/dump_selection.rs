@@ -37,6 +37,8 @@ pub struct Relation {
     pub references: Vec<u32>,
     /// Whether it is a sequence.
     pub is_sequence: bool,
+    /// Whether it is unlogged.
+    pub is_unlogged: bool,
     /// The role lacks a privilege that `pg_dump` needs.
     pub is_unreadable: bool,
     /// Row security hides rows from the role.

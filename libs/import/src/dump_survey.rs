@@ -19,6 +19,7 @@ SELECT c.oid, nspname, relname,
     array_to_string(ARRAY(SELECT confrelid FROM pg_constraint
                           WHERE conrelid = c.oid AND contype = 'f'), ' '),
     relkind = 'S',
+    relpersistence = 'u',
     relkind IN ('r', 'p', 'S')
         AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE')),
     relkind = 'r' AND row_security_active(c.oid),
@@ -97,6 +98,8 @@ pub struct Database {
     pub bytes: u64,
     /// Whether it has the extension pg_cron.
     pub has_cron: bool,
+    /// One of the unlogged tables or sequences whose content is copied.
+    pub unlogged: Option<String>,
     contents: Contents,
 }
 
@@ -199,6 +202,7 @@ impl Survey {
 
         let is_left = |one: &&Relation| selection.extent(&contents, one) != Extent::Rows;
         let left: u64 = contents.relations.values().filter(is_left).map(|one| one.bytes).sum();
+        let unlogged = contents.relations.values().find(|one| one.is_unlogged && !is_left(one));
         self.major = version.parse::<u32>()? / 10_000;
         self.databases.push(Database {
             address: address.clone(),
@@ -206,6 +210,7 @@ impl Survey {
             options: selection.options(&contents),
             bytes: bytes.parse::<u64>()?.saturating_sub(left),
             has_cron: has_cron == "t",
+            unlogged: unlogged.map(Relation::to_string),
             contents,
         });
         Ok(all)
@@ -215,15 +220,16 @@ impl Survey {
 async fn read_contents(client: &mut Client) -> anyhow::Result<Contents> {
     let schemas = rows::<1>(client, SCHEMAS).await?.into_iter().flatten().collect();
     let mut contents = Contents { schemas, ..Contents::default() };
-    for [oid, schema, name, parent, references, is_sequence, is_unreadable, hides_rows, bytes] in
-        rows(client, RELATIONS).await?
+    for [oid, schema, name, parent, references, facts @ ..] in rows::<10>(client, RELATIONS).await?
     {
+        let [is_sequence, is_unlogged, is_unreadable, hides_rows, bytes] = facts;
         let relation = Relation {
             schema,
             name,
             parent: parent.parse().ok(),
             references: references.split(' ').filter_map(|oid| oid.parse().ok()).collect(),
             is_sequence: is_sequence == "t",
+            is_unlogged: is_unlogged == "t",
             is_unreadable: is_unreadable == "t",
             hides_rows: hides_rows == "t",
             // A partitioned table has -1 pages.

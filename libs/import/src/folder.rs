@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
@@ -30,6 +31,7 @@ use crate::{Fatal, course};
 
 const CONFIGURATION_FILE: &str = "postgresql.conf";
 const LABEL_FILE: &str = "backup_label";
+const STATISTICS_FILE: &str = "pg_stat/pgstat.stat";
 /// How much WAL is read at a time.
 const WAL_BYTES: u64 = 1 << 20;
 /// No configuration file, label or history is longer.
@@ -62,6 +64,24 @@ fn version(metadata: &fs::Metadata) -> Version {
     (metadata.len(), metadata.mtime(), metadata.mtime_nsec())
 }
 
+/// Fails if the disk has refused a write to `file` that nobody has synced. A read may then have
+/// returned older bytes. Unlike a sync, this does not make the kernel write anything.
+fn check_writes(file: &File) -> anyhow::Result<()> {
+    // SAFETY: a plain system call.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE) }
+        == 0
+    {
+        return Ok(());
+    }
+    match std::io::Error::last_os_error() {
+        error if matches!(error.raw_os_error(), Some(libc::EIO | libc::ENOSPC | libc::EDQUOT)) => {
+            bail!(Fatal(format!("the disk has lost a write to it: {error}")))
+        }
+        // Some systems do not have this call.
+        _ => Ok(()),
+    }
+}
+
 /// All files of a source, by their paths below the data directory.
 #[derive(Default)]
 struct Index {
@@ -82,6 +102,8 @@ pub struct Folder {
     pub warnings: Vec<String>,
     /// Its control file.
     pub control: ControlFile,
+    /// Whether its cumulative statistics are imported too, by which autovacuum knows what to do.
+    pub has_statistics: bool,
     /// Whether it was copied while Postgres ran.
     pub is_backup: bool,
     /// The timeline of its WAL.
@@ -199,9 +221,10 @@ impl Index {
             None if place.is_compressed => {
                 self.cursors.read(&place.file, place.offset + offset, &mut bytes)
             }
-            None => File::open(&place.file)
-                .and_then(|file| file.read_exact_at(&mut bytes, place.offset + offset))
-                .map_err(Into::into),
+            None => File::open(&place.file).map_err(Into::into).and_then(|file| {
+                file.read_exact_at(&mut bytes, place.offset + offset)?;
+                check_writes(&file)
+            }),
         };
         // Files of different times would show parts of transactions.
         if place.file.metadata().is_ok_and(|now| version(&now) != place.version) {
@@ -275,6 +298,7 @@ impl Folder {
             manifest: Manifest::default(),
             warnings: Vec::new(),
             control,
+            has_statistics: false,
             is_backup: label.is_some(),
             timeline,
             start,
@@ -507,11 +531,14 @@ impl Folder {
         let tag = |path: &str| pagefs::parse(path).map(|(file, _)| file);
         let inits = all().filter_map(|(path, _)| tag(path)).filter(|file| file.fork == Fork::Init);
         let inits = BTreeSet::from_iter(inits);
-        let mut files = Vec::from_iter(all().filter(move |(path, _)| {
+        let mut files = Vec::from_iter(all().filter(move |(path, len)| {
             let is_emptied = tag(path).is_some_and(|file| {
                 file.fork != Fork::Init && inits.contains(&file.with_fork(Fork::Init))
             });
-            files::is_imported(path, self.control.major) && !is_emptied
+            let are_statistics = self.has_statistics
+                && *path == STATISTICS_FILE
+                && files::part_len(path, *len).is_ok();
+            (files::is_imported(path, self.control.major) && !is_emptied) || are_statistics
         }));
         files.sort_by_cached_key(|(path, _)| self.rank(path));
         files.into_iter()

@@ -80,6 +80,22 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
 }
 
 #[test]
+fn unlogged_rows_reach_main_unless_they_are_left_out() {
+    let source = Source::new("");
+    source.sql("CREATE UNLOGGED TABLE cache AS SELECT 1");
+    let cluster = Cluster::start(&[]);
+    for (project, options, rows) in
+        [("all", "--jobs=2", "1"), ("some", "--exclude-table-data=cache", "")]
+    {
+        let (is_done, said) =
+            import(&cluster, &[&source.admin(), "--dump", options, "--project", project]);
+        assert!(is_done, "{said}");
+        assert_eq!(said.contains("importing the restored files"), rows.is_empty(), "{said}");
+        assert_eq!(cluster.sql(&format!("{project}:main"), "TABLE cache"), rows);
+    }
+}
+
+#[test]
 fn each_format_of_a_file_is_known() {
     const WRITTEN_AT: &str = "2020-01-02T03:04:05Z";
     let source = Source::new("");

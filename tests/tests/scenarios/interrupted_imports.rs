@@ -3,11 +3,12 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Stdio};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use harness::source::{ROWS, Source, send_signal};
-use harness::{Cluster, eventually};
+use harness::{Cluster, Disk, eventually};
 use libc::{SIGCONT, SIGHUP, SIGKILL, SIGSTOP, SIGTERM};
 
 const WATCH: &[&str] = &["import", "--project", "prod"];
@@ -171,7 +172,8 @@ fn a_dump_begins_again_after_the_loss_of_its_lock_or_its_worker() {
          CREATE INDEX slowly ON t (slow(a));
          DO $$BEGIN EXECUTE format('COMMENT ON INDEX slowly IS %L', repeat('x', 2000000)); END$$",
     );
-    let import = ["import", &source.admin(), "--project", "prod", "--dump"];
+    // With one job, it is restored in the project's own Postgres.
+    let import = ["import", &source.admin(), "--project", "prod", "--dump", "--jobs=1"];
     let sql =
         |sql: &str| cluster.varve(&["psql", "prod:main", "--", "-d", "postgres", "-XAtc", sql]);
     let sessions = |with: &str| sql(&format!("SELECT count(*) FROM pg_stat_activity WHERE {with}"));
@@ -198,6 +200,69 @@ fn a_dump_begins_again_after_the_loss_of_its_lock_or_its_worker() {
     });
     sql("DROP ROLE brake");
     assert!(command.wait().unwrap().success());
+    assert_eq!(cluster.sql("prod:main", ROWS), "1");
+}
+
+#[test]
+fn the_files_of_a_restored_dump_outlast_the_pageserver_and_not_their_worker() {
+    let source = Source::new("log_statement = all");
+    source.sql(
+        "CREATE MATERIALIZED VIEW process AS SELECT pg_read_file('/proc/self/status') AS status",
+    );
+    let dumps =
+        || fs::read_to_string(source.path("log")).unwrap().matches("COPY public.t ").count();
+    let cluster = Cluster::start(&[]);
+    let restores = cluster.dir.join("dump-restores");
+    let pageserver = cluster.process("pageserver")["pid"].to_string();
+    let mut command = spawn(&cluster, &["import", &source.admin(), "--project", "prod", "--dump"]);
+    await_line(&mut command, "copying the roles");
+    send_signal(&pageserver, SIGSTOP);
+    await_line(&mut command, "importing the restored files");
+    await_line(&mut command, "still waiting");
+    let first = pause_worker_after_first_request(&cluster, &pageserver);
+    let abandoned = cluster.files_with("objects", "files_checksum");
+
+    send_signal(&first, SIGKILL);
+    eventually("the first attempt is deleted", || {
+        !abandoned.iter().any(|file| Path::new(file).exists())
+    });
+    cluster.kill("pageserver");
+    await_line(&mut command, "trying again");
+    cluster.varve(&["up"]);
+    assert!(command.wait().unwrap().success());
+    assert_eq!(dumps(), 2);
+    assert_eq!(fs::read_dir(restores).unwrap().count(), 0);
+
+    let on_replica = ["psql", "prod:main", "--replica", "--", "-XAtc", ROWS];
+    assert_eq!(cluster.varve(&on_replica), "1");
+    // The source's code has run as the project's own user, and could not connect out.
+    let isolation = r"SELECT substring(status FROM 'Uid:\s+(\d+)')::bigint >= x'70000000'::int,
+        status ~ 'Seccomp:\s+2' FROM process";
+    assert_eq!(cluster.sql("prod:main", isolation), "t|t");
+    let inserted = "SELECT n_tup_ins FROM pg_stat_user_tables WHERE relname = 't'";
+    assert_eq!(cluster.sql("prod:main", inserted), "1", "autovacuum goes by this");
+}
+
+#[test]
+fn a_dump_goes_on_in_its_project_when_the_local_disk_fills_up() {
+    let source = Source::new("max_prepared_transactions = 1");
+    let disk = Disk::new(8 << 30).unwrap();
+    let cluster = Cluster::start(&[]);
+    std::os::unix::fs::symlink(&disk.path, cluster.dir.join("dump-restores")).unwrap();
+    fs::remove_dir(disk.path.join("lost+found")).unwrap();
+    source.sql("BEGIN; LOCK t; PREPARE TRANSACTION 'obstacle'");
+    let mut command = spawn(&cluster, &["import", &source.admin(), "--project", "prod", "--dump"]);
+    source.await_answer("SELECT count(*) FROM pg_locks WHERE NOT granted", "1");
+
+    let restore = fs::read_dir(&disk.path).unwrap().next().unwrap().unwrap().path();
+    let mut filling = Command::new("fallocate");
+    assert!(filling.args(["--length=7G"]).arg(restore.join("filler")).status().unwrap().success());
+    let pid = fs::read_to_string(restore.join("local/postgres.pid")).unwrap();
+    let process = Path::new("/proc").join(pid.split(' ').next().unwrap());
+    eventually("its Postgres has ended", || !process.exists());
+    source.sql("ROLLBACK PREPARED 'obstacle'");
+    await_line(&mut command, "because this host's disk has become too full");
+    assert!(command.wait().unwrap().success() && !restore.exists());
     assert_eq!(cluster.sql("prod:main", ROWS), "1");
 }
 

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use catalog::branch_name;
 use catalog::project::BranchScript;
-use catalog::{Catalog, branch_name};
-use jiff::Timestamp;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 use types::TimelineId;
@@ -17,11 +16,9 @@ use wire::safekeeper::Boundary;
 
 use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
-use crate::branches::history;
+use crate::imports::dump::{self, Place, Restart, Restored, Restoring};
 use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
-use crate::imports::{
-    self, ImportInfo, ImportState, NewImport, Restored, Restoring, Storage, progress, script,
-};
+use crate::imports::{self, ImportInfo, ImportState, NewImport, Storage, progress, script};
 use crate::postgres::promotion_findings::PromotionCheck;
 use crate::postgres::{promotion_check, subscriptions};
 
@@ -190,14 +187,23 @@ pub async fn begin_dump(
 pub async fn end_dump(
     InProject(name): InProject,
     State(state): Shared,
-    Json(Restored { database, restorer }): Json<Restored>,
+    Json(restored): Json<Restored>,
 ) -> Answer<()> {
-    let main = imports::find(&*state.catalog.get().await?, &name)?.1.clone();
-    let end = Some((main.timeline_id, history::position_at(&state, &main, None).await?.lsn));
-    let note = |catalog: &mut Catalog| {
-        Ok(catalog.end_dump(&name, restorer, &database, end, Timestamp::now())?)
-    };
-    state.catalog.update(note).await.map(Json)
+    dump::end(&state, &name, restored).await.map(Json)
+}
+
+/// For the same command.
+pub async fn get_dump_place(InProject(name): InProject, State(state): Shared) -> Answer<Place> {
+    dump::place(&*state.catalog.get().await?, &name).map(Json)
+}
+
+/// For the same command.
+pub async fn restart_dump(
+    InProject(name): InProject,
+    State(state): Shared,
+    Json(new): Json<Restart>,
+) -> Answer<()> {
+    dump::restart(&state, &name, new).await.map(Json)
 }
 
 /// For the commands that import and export files.

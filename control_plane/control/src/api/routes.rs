@@ -123,6 +123,8 @@ fn of_named_project() -> Vec<Route> {
         post   "/promote/check" Cluster Nothing imports::check_promotion;
         get    "/refresh"       Project Nothing refresh::get_refresh;
         put    "/refresh"       Cluster Body    refresh::schedule_refresh;
+        get    "/import/place"  Cluster Nothing imports::get_dump_place;
+        post   "/import/restart" Cluster Body   imports::restart_dump;
         post   "/import/begin"  Cluster Body    imports::begin_dump;
         post   "/import/end"    Cluster Body    imports::end_dump;
         get    "/branch-script" Project Nothing imports::get_branch_script;

@@ -21,7 +21,6 @@ use std::time::SystemTime;
 use anyhow::{Context as _, bail};
 use catalog::project::Project;
 use catalog::roster::Roster;
-use compute_ctl::OWN_ROLE;
 use node::directory::cluster::Cluster;
 use node::directory::local_dirs;
 use node::directory::private_files::{make_private_dir, write_private};
@@ -60,7 +59,7 @@ pub fn for_cluster(cluster: &Cluster, roster: &Roster) -> anyhow::Result<Vec<u8>
     scratch.hand_over(&password_file)?;
 
     let mut options = compute_ctl::initdb_locale_options(postgres_dir, major);
-    options.extend(checksum_option(major, roster.data_checksums));
+    options.extend(compute_ctl::checksum_option(major, roster.data_checksums));
     options.extend(["--username=postgres".into(), format!("--pwfile={}", password_file.display())]);
     scratch.initdb(&options)?;
     scratch.pack()
@@ -73,7 +72,13 @@ pub fn for_project(
     project: &Project,
     verifier: &str,
 ) -> anyhow::Result<Vec<u8>> {
-    let options = project_options(postgres_dir, project);
+    let origin = &project.origin;
+    let options = compute_ctl::initdb_options(
+        postgres_dir,
+        project.system.postgres_version,
+        origin.locale.as_deref(),
+        origin.data_checksums,
+    );
     let blank = blank_verifier(verifier);
     let sql = owner_sql(project, &blank);
     let copy = |sql: &str| copy_path(cluster, postgres_dir, &options, sql);
@@ -92,27 +97,8 @@ pub fn for_project(
     })?;
 
     set_identity(file_in(&mut tar, "global/pg_control")?, project.system.system_id)?;
-    let has_checksums = project.origin.data_checksums;
-    set_verifier(file_in(&mut tar, ROLES_FILE)?, &blank, verifier, has_checksums)?;
+    set_verifier(file_in(&mut tar, ROLES_FILE)?, &blank, verifier, origin.data_checksums)?;
     Ok(tar)
-}
-
-fn checksum_option(major: Major, has_checksums: bool) -> Option<String> {
-    if has_checksums {
-        return Some("--data-checksums".into());
-    }
-    (major >= Major::V18).then(|| "--no-data-checksums".into())
-}
-
-fn project_options(postgres_dir: &Path, project: &Project) -> Vec<String> {
-    let major = project.system.postgres_version;
-    let mut options = match &project.origin.locale {
-        Some(locale) => vec!["--encoding=UTF8".into(), format!("--locale={locale}")],
-        None => compute_ctl::initdb_locale_options(postgres_dir, major),
-    };
-    options.extend(checksum_option(major, project.origin.data_checksums));
-    options.push(format!("--username={OWN_ROLE}"));
-    options
 }
 
 /// Where the result of `initdb` with these `options` is kept, after `sql` has run on it. The
@@ -243,7 +229,7 @@ fn set_verifier(
 
 /// Makes a project's owner and first database: one statement a line. Neither their names nor a
 /// verifier have quotes.
-fn owner_sql(project: &Project, verifier: &str) -> String {
+pub fn owner_sql(project: &Project, verifier: &str) -> String {
     let origin = &project.origin;
     let major = project.system.postgres_version;
     let rights = if origin.owner_is_superuser {

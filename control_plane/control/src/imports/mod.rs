@@ -7,6 +7,7 @@
 
 pub mod checks;
 pub mod comparison;
+pub mod dump;
 pub mod progress;
 pub mod promotion;
 pub mod recipe;
@@ -119,27 +120,6 @@ pub struct Files {
     pub database: Option<String>,
 }
 
-/// A command begins to restore a dump.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Restoring {
-    /// See [`Import::restorer`].
-    pub restorer: u32,
-    /// The one that it replaces.
-    pub previous: Option<u32>,
-}
-
-/// The end of the import of a dump.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Restored {
-    /// The database that it has made.
-    pub database: String,
-    /// See [`Import::restorer`].
-    #[serde(default)]
-    pub restorer: Option<u32>,
-}
-
 /// Where an import is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -205,6 +185,9 @@ pub struct Storage {
     /// See [`Import::restorer`].
     #[serde(default)]
     pub restorer: Option<u32>,
+    /// Whether it is filled with files, so that no primary can run on it.
+    #[serde(default)]
+    pub is_followed: bool,
 }
 
 pub(crate) fn refused(reason: impl std::fmt::Display) -> ApiError {
@@ -222,6 +205,7 @@ pub fn storage_of(catalog: &Catalog, branch: &Branch) -> Storage {
         postgres_version: catalog.system_of(branch).postgres_version,
         settings: catalog.settings_for(branch, EndpointKind::Primary, BTreeMap::new()),
         restorer: catalog.import_of(branch.project()).and_then(|import| import.restorer),
+        is_followed: branch.is_followed,
     }
 }
 

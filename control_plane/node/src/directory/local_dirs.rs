@@ -24,6 +24,8 @@ pub const LOCAL: &str = "local";
 pub const SEALS: &str = "seals";
 /// What the name of each directory [of an upgrade](of_upgrade) begins with.
 pub const UPGRADE: &str = "upgrade-";
+/// Beside the directories of processes: has one for each operation that restores a dump locally.
+pub const RESTORES: &str = "dump-restores";
 /// The folder in a node's directory with copies of what `initdb` has made, for new projects.
 pub const TEMPLATES: &str = "initdb-copies";
 
@@ -56,6 +58,20 @@ pub fn logs_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
 /// The directory in which the primary of a timeline leaves its pages.
 pub fn of_seal(cluster: &Cluster, id: TimelineId) -> anyhow::Result<PathBuf> {
     Ok(of_endpoints(cluster)?.join(SEALS).join(id.to_string()))
+}
+
+/// The directory in which the worker of the operation `id` restores a dump.
+pub fn of_restore(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
+    Ok(reachable_by_postgres(cluster, RESTORES)?.join(id))
+}
+
+/// Deletes such a directory, if it exists, and ends what still runs in it.
+pub fn delete_restore(dir: &Path) -> anyhow::Result<()> {
+    if !dir.exists() {
+        return Ok(());
+    }
+    compute_ctl::clean_up_after(&dir.join(LOCAL))?;
+    std::fs::remove_dir_all(dir).with_context(|| format!("cannot delete {}", dir.display()))
 }
 
 /// Deletes the local files of the compute `id`, which does not run.

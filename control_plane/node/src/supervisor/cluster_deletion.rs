@@ -137,7 +137,8 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
     });
     files.contains(&name)
         || is_unfinished
-        || ["run", SOCKETS_DIR, OBJECTS_DIR, "initdb", local_dirs::TEMPLATES].contains(&name)
+        || ["run", SOCKETS_DIR, OBJECTS_DIR, "initdb"].contains(&name)
+        || [local_dirs::TEMPLATES, local_dirs::RESTORES].contains(&name)
 }
 
 /// Deletes a file, a directory with everything in it, or a link without what it leads to. It may be

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use types::NodeId;
 use wire::problems::ProblemCode;
 
+use crate::directory::local_dirs;
 use crate::directory::private_files::make_private_dir;
 use crate::processes::background;
 use crate::shared::state::SharedState;
@@ -117,9 +118,13 @@ pub async fn run(state: Arc<SharedState>) {
         .jobs
         .add("start the workers of operations", POLL_INTERVAL)
         .failing_as(ProblemCode::JobFailing);
+    let restores = local_dirs::reachable_by_postgres(&state.cluster, local_dirs::RESTORES).ok();
     loop {
         let ids = own(&state.node.view());
-        let starting = async { start_all(&state, &ids) };
+        let starting = async {
+            let deleted = delete_abandoned_restores(&state, restores.as_deref()).await;
+            start_all(&state, &ids).and(deleted)
+        };
         job.round_until(starting, state.node.until(|view| (own(view) != ids).then_some(()))).await;
     }
 }
@@ -154,6 +159,20 @@ fn start_all(state: &SharedState, operations: &[(String, Option<u32>)]) -> anyho
             state.problems.set(ProblemCode::Waiting, "operations", message);
         }
         None => state.problems.clear(ProblemCode::Waiting, "operations"),
+    }
+    Ok(())
+}
+
+/// Frees the disk of the databases that killed workers have left in `restores`.
+async fn delete_abandoned_restores(
+    state: &SharedState,
+    restores: Option<&Path>,
+) -> anyhow::Result<()> {
+    let entries = restores.into_iter().flat_map(fs::read_dir).flatten().flatten();
+    for entry in Vec::from_iter(entries) {
+        if !WorkerDir::of(&state.cluster.dir, &entry.file_name().to_string_lossy()).has_worker() {
+            wire::task::spawn_blocking(move || local_dirs::delete_restore(&entry.path())).await??;
+        }
     }
     Ok(())
 }

@@ -4,10 +4,11 @@
 //! The schemas of all databases are tried before any row is copied. Each database is then dumped
 //! to this host's disk and restored from there, both with several jobs, so the source is free while
 //! it is restored. Without room for that, the rows flow directly from `pg_dump` to `pg_restore`.
+//! The restore runs in a Postgres of the worker's (`dump_locally`), or else in the project's own.
 //!
 //! # Crash story
-//! The import counts as unfinished until all is restored. A repeated step drops the databases, and
-//! restores them again.
+//! The import counts as unfinished until all is restored. A repeated step dumps and restores all
+//! databases again.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -31,6 +32,7 @@ use types::Major;
 use wire::http::ErrorCode;
 use wire::import::Progress;
 
+use super::dump_locally::{LocalRestore, NotLocal};
 use super::dump_restore::{self, Restorer, Trial};
 use super::dump_target::{self, Target};
 use super::own_import::{OwnImport, find_project};
@@ -164,33 +166,53 @@ impl ImportDump {
     }
 
     fn restore(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
-        let session = &worker.session;
-        begun.import.fill(worker, |progress, storage| {
+        let Begun { import, database: first } = begun;
+        let project = &worker.operation.subject;
+        if let Some(storage) = import.unfinished(worker)? {
             let Survey { databases, .. } = self.survey(worker)?;
             if let Some(database) = databases.iter().find(|one| one.has_cron) {
                 dump_restore::load_cron(worker, &storage, &database.name)?;
             }
             let bin = programs(worker, storage.postgres_version)?;
-            let target = Target::lock(session, &worker.operation.subject, storage.restorer)?;
-            warn("copying the roles, without their passwords");
-            let address = &self.source(worker)?;
-            let dumper = dumper(worker, &bin.join("pg_dumpall"), address)?;
-            target.run(dump_roles(session, dumper, &address.database)?, "")?;
-
             let jobs = dump_restore::jobs(self.options.jobs);
-            let restorer = Restorer { target, bin, jobs, progress };
-            warn("trying the schema");
-            let trials = databases.iter().map(|one| try_schema(worker, &restorer, one));
-            let trials = trials.collect::<anyhow::Result<Vec<_>>>()?;
-            dump_restore::check_trials(&trials, self.options.skip_unsupported)?;
-            for (database, trial) in databases.iter().zip(&trials) {
-                copy_database(worker, &restorer, database, trial)?;
+            let copy = |restorer: &Restorer<'_>| self.copy(worker, restorer, &databases);
+
+            let local = LocalRestore { worker, import, databases: &databases, bin: &bin, jobs };
+            if let Err(NotLocal(reason)) = local.run(first, copy)? {
+                warn(printable(&format!(
+                    "restoring in the project's own Postgres, which is slower, because {reason}"
+                )));
+                import.fill_by_sql(worker, |progress, storage| {
+                    let target = Target::lock(&worker.session, project, storage.restorer)?;
+                    let restorer = Restorer { target, bin, jobs, progress };
+                    copy(&restorer)?;
+                    restorer.target.end(project, first)
+                })?;
             }
-            remove_archive(worker)?;
-            restorer.target.end(&begun.database)
-        })?;
+        }
         self.forget_source(worker);
         Ok(())
+    }
+
+    /// Copies the roles and the `databases`.
+    fn copy(
+        &self,
+        worker: &Worker,
+        restorer: &Restorer<'_>,
+        databases: &[Database],
+    ) -> anyhow::Result<()> {
+        warn("copying the roles, without their passwords");
+        let address = &self.source(worker)?;
+        let dumper = dumper(worker, &restorer.bin.join("pg_dumpall"), address)?;
+        restorer.target.run(dump_roles(&worker.session, dumper, &address.database)?, "")?;
+
+        warn("trying the schema");
+        let trials = databases.iter().map(|one| try_schema(worker, restorer, one));
+        let trials = trials.collect::<anyhow::Result<Vec<_>>>()?;
+        dump_restore::check_trials(&trials, self.options.skip_unsupported)?;
+        let mut all = databases.iter().zip(&trials);
+        let copied = all.try_for_each(|(one, trial)| copy_database(worker, restorer, one, trial));
+        copied.and(remove_archive(worker).map(drop))
     }
 
     fn survey(&self, worker: &Worker) -> anyhow::Result<Survey> {

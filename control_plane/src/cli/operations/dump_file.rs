@@ -100,7 +100,7 @@ impl ImportDumpFile {
 
     fn restore(&self, worker: &Worker, import: &mut OwnImport) -> anyhow::Result<()> {
         let session = &worker.session;
-        import.fill(worker, |progress, storage| {
+        import.fill_by_sql(worker, |progress, storage| {
             let settings = &session.cluster()?.settings;
             let bin = postgres_for(settings, storage.postgres_version)?.join("bin");
             let listing = dump_restore::list(&bin, &self.path)?;
@@ -118,7 +118,7 @@ impl ImportDumpFile {
             let trial = self.try_with_roles(&restorer, &listing.database)?;
             dump_restore::check_trials(std::slice::from_ref(&trial), self.skip_unsupported)?;
             restorer.restore(&self.path, &trial, 0)?;
-            restorer.target.end(&listing.database)
+            restorer.target.end(&worker.operation.subject, &listing.database)
         })
     }
 

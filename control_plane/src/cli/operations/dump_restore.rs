@@ -48,9 +48,9 @@ const READ_ONLY: &str = "SELECT 'yes' FROM pg_catalog.pg_db_role_setting, pg_cat
     WHERE d.oid = setdatabase AND setrole = 0 AND datname = current_database()
         AND setconfig::text ~* 'default_transaction_read_only=(on|t|y|1)'";
 
-/// Restores archives into one project.
+/// Restores archives for one project.
 pub struct Restorer<'a> {
-    /// The project's `main`.
+    /// The Postgres that gets them.
     pub target: Target<'a>,
     /// The directory with the programs of its major.
     pub bin: PathBuf,
@@ -403,6 +403,11 @@ impl Restorer<'_> {
     /// Gathers the statistics of a database that has all its rows.
     pub fn complete(&self, database: &str) -> anyhow::Result<()> {
         self.query(database, &row_security::guard_if_needed())?;
+        if !self.query(database, row_security::IS_IN_USE)?.is_empty() {
+            for (template, statements) in row_security::guard_templates() {
+                self.query(template, &statements)?;
+            }
+        }
         self.query(database, compute_ctl::ANALYZE_ALL)?;
         let unlogged = self.query(database, UNLOGGED)?;
         if !unlogged.trim().is_empty() {

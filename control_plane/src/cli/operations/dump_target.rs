@@ -11,15 +11,16 @@
 //! itself in the catalog, which takes the import's end only from the last.
 
 use std::io::{BufRead as _, BufReader, Seek as _, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Mutex;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
+use catalog::import::OWNER;
 use catalog::{MAIN, branch_name};
-use control::imports::{Restored, Restoring};
+use control::imports::dump::{Restored, Restoring};
 use types::sql::{identifier, literal};
 
 use super::worker::Temporary;
@@ -38,12 +39,10 @@ const OPTIONS: &str = "-c default_transaction_read_only=off -c statement_timeout
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The `main` of a project, into which only this worker restores.
+/// A Postgres into which only this worker restores.
 pub struct Target<'a> {
     session: &'a Session,
-    branch: String,
-    /// That of the import in the API.
-    path: String,
+    server: Server,
     /// See [`catalog::import::Import::restorer`].
     restorer: u32,
     /// The `application_name` of the session that has the lock.
@@ -51,6 +50,39 @@ pub struct Target<'a> {
     /// That session's psql, which ends when its input is closed.
     _psql: (Child, Route),
     pipes: Mutex<Pipes>,
+}
+
+/// Which Postgres that is.
+pub enum Server {
+    /// The primary of this project's `main`.
+    Project(String),
+    /// One that the worker has started.
+    Local {
+        /// The directory with its programs.
+        bin: PathBuf,
+        /// The directory with its socket.
+        host: PathBuf,
+    },
+}
+
+impl Server {
+    /// A psql that connects to `template1` as the project's owner.
+    fn psql(&self, session: &Session) -> anyhow::Result<(Command, Route)> {
+        let (bin, host) = match self {
+            Server::Project(name) => {
+                return psql::for_template(session, &branch_name::full(name, MAIN));
+            }
+            Server::Local { bin, host } => (bin, host),
+        };
+        let mut command = Command::new(bin.join("psql"));
+        let inherited = std::env::vars_os().map(|(name, _)| name);
+        for name in inherited.filter(|name| name.as_encoded_bytes().starts_with(b"PG")) {
+            command.env_remove(name);
+        }
+        command.env("PGHOST", host).env("PGPORT", "5432").env("PGUSER", OWNER);
+        command.args(["-XqAt", "-d", "template1"]);
+        Ok((command, Route::default()))
+    }
 }
 
 /// The input and the output of a psql.
@@ -76,11 +108,17 @@ impl<'a> Target<'a> {
         project: &str,
         previous: Option<u32>,
     ) -> anyhow::Result<Target<'a>> {
-        let branch = branch_name::full(project, MAIN);
-        let path = format!("{}/import", project_path(project)?);
+        let target = Target::open(session, Server::Project(project.into()))?;
+        let restoring = Restoring { restorer: target.restorer, previous };
+        let path = format!("{}/import/begin", project_path(project)?);
+        session.wait(session.api.post(&path, &restoring)).map(|()| target)
+    }
+
+    /// Takes the lock.
+    pub fn open(session: &'a Session, server: Server) -> anyhow::Result<Target<'a>> {
         let restorer = rand::random::<u32>();
         let holder = format!("{APPLICATION} {restorer}");
-        let (mut command, route) = psql::for_template(session, &branch)?;
+        let (mut command, route) = server.psql(session)?;
         command.args(["-v", "ON_ERROR_STOP=1"]).env("PGAPPNAME", &holder);
         let mut psql =
             interrupt::spawn_dependent(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
@@ -89,31 +127,22 @@ impl<'a> Target<'a> {
         let mut pipes = Pipes(input, BufReader::new(output));
         let locking =
             format!("SET idle_session_timeout = 0; SELECT pg_try_advisory_lock({LOCK_KEY})");
-        ensure!(
-            pipes.ask(&locking)? == "t",
-            Temporary(format!(
+        if pipes.ask(&locking)? != "t"
+            && let Server::Project(project) = &server
+        {
+            bail!(Temporary(format!(
                 "another process is restoring a dump into '{project}'. If its host is lost, run \
                  'varve endpoint restart --project {project}'"
-            ))
-        );
-        let restoring = Restoring { restorer, previous };
-        session.wait(session.api.post::<()>(&format!("{path}/begin"), &restoring))?;
-        Ok(Target {
-            session,
-            branch,
-            path,
-            restorer,
-            holder,
-            _psql: (psql, route),
-            pipes: pipes.into(),
-        })
+            )));
+        }
+        Ok(Target { session, server, restorer, holder, _psql: (psql, route), pipes: pipes.into() })
     }
 
-    /// Records that the dump is restored as `database`. Since that may have taken hours, this waits
-    /// for a control plane that is away.
-    pub fn end(&self, database: &str) -> anyhow::Result<()> {
+    /// Records that the dump is restored as `database` of `project`. Since that may have taken
+    /// hours, this waits for a control plane that is away.
+    pub fn end(&self, project: &str, database: &str) -> anyhow::Result<()> {
         let restored = Restored { database: database.into(), restorer: Some(self.restorer) };
-        let path = format!("{}/end", self.path);
+        let path = format!("{}/import/end", project_path(project)?);
         let mut has_warned = false;
         self.session.wait(async {
             loop {
@@ -129,7 +158,7 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// The `program` in the directory `bin`, with the variables that lead it to the project.
+    /// The `program` in the directory `bin`, with the variables that lead it here.
     pub fn command(&self, bin: &Path, program: &str) -> anyhow::Result<(Command, Route)> {
         let (psql, route) = self.psql()?;
         let mut command = Command::new(bin.join(program));
@@ -145,7 +174,7 @@ impl<'a> Target<'a> {
     }
 
     fn psql(&self) -> anyhow::Result<(Command, Route)> {
-        let (mut command, route) = psql::for_template(self.session, &self.branch)?;
+        let (mut command, route) = self.server.psql(self.session)?;
         let mut options = command.get_envs().filter(|(name, _)| *name == "PGOPTIONS");
         let options = options.find_map(|(_, value)| value).unwrap_or_default().display();
         let options = format!("{options} {OPTIONS}");
@@ -171,6 +200,11 @@ impl<'a> Target<'a> {
             let answer = pipes.lock().ok().and_then(|mut pipes| pipes.ask(&sql).ok());
             answer.and_then(|bytes| bytes.parse().ok()).into_iter().for_each(&report);
         })
+    }
+
+    /// Whether the session that has the lock is still there.
+    pub fn is_alive(&self) -> bool {
+        self.pipes.lock().is_ok_and(|mut pipes| pipes.ask("SELECT 1").is_ok())
     }
 
     /// Drops a database if it is there. Fails if this worker has lost its lock.

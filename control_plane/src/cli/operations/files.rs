@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use catalog::{MAIN, branch_name};
+use compute_ctl::Config;
 use control::imports::{Files, NewImport, checks};
 use control::postgres::subscriptions;
 use control::projects::ProjectState;
@@ -16,7 +17,9 @@ use import::settings::Settings;
 use node::directory::settings::postgres_for;
 use node::supervisor::workers::WorkerDir;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use wire::auth::Scope;
+use wire::import::Progress;
 
 use super::own_import::OwnImport;
 use super::storage;
@@ -142,7 +145,6 @@ impl ImportFiles {
 
     /// Fills that project.
     pub(super) fn copy(&self, worker: &Worker, begun: &mut Begun) -> anyhow::Result<()> {
-        let session = &worker.session;
         if begun.import.state(worker)? == Some(ProjectState::Active) {
             return Ok(());
         }
@@ -151,26 +153,32 @@ impl ImportFiles {
         begun.import.fill(worker, |progress, _| {
             progress.send_modify(|progress| progress.total_bytes = begun.bytes);
             let main = branch_name::full(&worker.operation.subject, MAIN);
-            let (config, _token) = storage::open(session, &main, Scope::Compute)?;
-            let mut seen = progress.subscribe();
-            let telling = async move {
-                if seen.wait_for(|progress| progress.is_resumed).await.is_ok() {
-                    warn("resuming: what an earlier run has stored is not sent again");
-                }
-                std::future::pending().await
-            };
-            let importing = compute_ctl::import_folder(
-                &config,
-                &session.cluster()?.settings.api,
-                Arc::new(folder),
-                progress.clone(),
-            );
-            let importing = waiting::with_reports(&session.api, |line| warn(line), importing);
-            session.block_on(interrupt::wait(async {
-                tokio::select! { biased; never = telling => never, outcome = importing => outcome }
-            }))?
+            let (config, _token) = storage::open(&worker.session, &main, Scope::Compute)?;
+            send(&worker.session, &config, Arc::new(folder), &progress)
         })
     }
+}
+
+/// Fills the timeline of `config` from `folder`, and leaves out what an earlier call has stored.
+pub(super) fn send(
+    session: &Session,
+    config: &Config,
+    folder: Arc<Folder>,
+    progress: &watch::Sender<Progress>,
+) -> anyhow::Result<()> {
+    let mut seen = progress.subscribe();
+    let telling = async move {
+        if seen.wait_for(|progress| progress.is_resumed).await.is_ok() {
+            warn("resuming: what an earlier run has stored is not sent again");
+        }
+        std::future::pending().await
+    };
+    let api = &session.cluster()?.settings.api;
+    let importing = compute_ctl::import_folder(config, api, folder, progress.clone());
+    let importing = waiting::with_reports(&session.api, |line| warn(line), importing);
+    session.block_on(interrupt::wait(async {
+        tokio::select! { biased; never = telling => never, outcome = importing => outcome }
+    }))?
 }
 
 fn check_signal() -> anyhow::Result<()> {

@@ -151,7 +151,7 @@ fn fill(mask: &MaskProject, worker: &Worker, made: &mut OwnImport) -> anyhow::Re
             warn(printable(&format!("building the indexes and views of '{name}'")));
             restorer.restore_after_rows(archive.path(), name)?;
         }
-        restorer.target.end(&database)
+        restorer.target.end(&worker.operation.subject, &database)
     })
 }
 

@@ -13,12 +13,14 @@ mod pg_upgrade;
 pub mod watch;
 
 mod dump_restore;
+pub mod files;
 mod mask_sessions;
+
+mod dump_locally;
 
 pub mod dump;
 pub mod dump_file;
 pub mod export;
-pub mod files;
 mod refresh;
 
 pub mod mask;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use catalog::{MAIN, branch_name, refresh};
+use control::imports::dump::{Restart, Restoring};
 use control::imports::{ImportInfo, NewImport, Storage};
 use control::projects::{ProjectInfo, ProjectState};
 use jiff::Timestamp;
@@ -56,6 +57,15 @@ impl OwnImport {
         Ok(own.map(|project| project.state))
     }
 
+    /// The storage of the project's `main`, unless the project is complete.
+    pub fn unfinished(&self, worker: &Worker) -> anyhow::Result<Option<Storage>> {
+        if is_complete(worker, self.state(worker)?)? {
+            return Ok(None);
+        }
+        let path = storage::path(&branch_name::full(&worker.operation.subject, MAIN))?;
+        worker.session.wait(worker.session.api.get(&path, &[])).map(Some)
+    }
+
     /// Calls `fill` unless the project is complete. The control plane and the operation's users get
     /// the progress that it sends.
     pub fn fill(
@@ -63,22 +73,23 @@ impl OwnImport {
         worker: &Worker,
         fill: impl FnOnce(watch::Sender<Progress>, Storage) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let project = &worker.operation.subject;
-        let is_complete = |state| match state {
-            Some(ProjectState::Importing) => Ok(false),
-            Some(ProjectState::Active) => Ok(true),
-            _ => bail!("the project '{project}' was deleted meanwhile"),
-        };
-        if is_complete(self.state(worker)?)? {
-            return Ok(());
-        }
-
-        let path = storage::path(&branch_name::full(project, MAIN))?;
-        let storage: Storage = worker.session.wait(worker.session.api.get(&path, &[]))?;
+        let Some(storage) = self.unfinished(worker)? else { return Ok(()) };
         fill(start_reports(worker, &storage)?, storage).or_else(|error| match self.state(worker) {
-            Ok(state) if is_complete(state)? => Ok(()),
+            Ok(state) if is_complete(worker, state)? => Ok(()),
             _ => Err(error),
         })
+    }
+
+    /// As [`OwnImport::fill`], for a dump that is restored in the project's own Postgres.
+    pub fn fill_by_sql(
+        &self,
+        worker: &Worker,
+        fill: impl FnOnce(watch::Sender<Progress>, Storage) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        if let Some(storage) = self.unfinished(worker)?.filter(|storage| storage.is_followed) {
+            restart_dump(worker, &storage, None)?;
+        }
+        self.fill(worker, fill)
     }
 
     /// Says what to do with a project that stays unfinished.
@@ -94,6 +105,28 @@ impl OwnImport {
         }
         Ok(())
     }
+}
+
+fn is_complete(worker: &Worker, state: Option<ProjectState>) -> anyhow::Result<bool> {
+    match state {
+        Some(ProjectState::Importing) => Ok(false),
+        Some(ProjectState::Active) => Ok(true),
+        _ => bail!("the project '{}' was deleted meanwhile", worker.operation.subject),
+    }
+}
+
+/// Gives the `main` of a dump's project an empty timeline in place of `storage`: for files that
+/// have `database`, or else for SQL. Returns the number of this worker as its restorer.
+pub fn restart_dump(
+    worker: &Worker,
+    storage: &Storage,
+    database: Option<&str>,
+) -> anyhow::Result<u32> {
+    let restorer = rand::random();
+    let restoring = Restoring { restorer, previous: storage.restorer };
+    let restart = Restart { restoring, database: database.map(String::from) };
+    let path = format!("{}/import/restart", project_path(&worker.operation.subject)?);
+    worker.session.wait(worker.session.api.post(&path, &restart)).map(|()| restorer)
 }
 
 /// The reports have a thread, since the step may be waiting for a disk.
