@@ -95,6 +95,7 @@ fn an_upgraded_project_has_the_same_owner_settings_and_protection() {
     cluster.varve(&["role", "reset-password", "app", "--branch", "shop:main"]);
     cluster.way("shop:main").sql("CREATE EXTENSION citext");
     cluster.varve(&["role", "create", "reader", "--access", "read", "--project", "shop"]);
+    cluster.way("shop:main").sql("CREATE DATABASE blank TEMPLATE template0");
     cluster.varve(&["branch", "set", "shop:main", "--protected"]);
     cluster.varve(&[
         "upgrade",
@@ -110,9 +111,10 @@ fn an_upgraded_project_has_the_same_owner_settings_and_protection() {
     let [old, new] = ["shop:main", "next:main"].map(|branch| cluster.way(branch).plain().0);
     assert_eq!(query(&new, FACTS), "app|off|ddl|1GB");
     cluster.way("next:main").sql("ALTER EXTENSION citext UPDATE");
-    query(&new, "CREATE DATABASE blank TEMPLATE template0");
-    for url in [&new, &format!("{new}&dbname=blank")] {
-        let triggers = query(url, "SELECT evtname FROM pg_event_trigger ORDER BY 1");
+    query(&new, "CREATE DATABASE later TEMPLATE template0");
+    for database in ["postgres", "blank", "later"] {
+        let url = format!("{new}&dbname={database}");
+        let triggers = query(&url, "SELECT evtname FROM pg_event_trigger ORDER BY 1");
         assert_eq!(triggers, "varve_keep_row_security\nvarve_order_restore");
     }
     assert_eq!(old.split('@').next(), new.split('@').next());

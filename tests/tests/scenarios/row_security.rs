@@ -199,6 +199,14 @@ fn a_dump_with_row_security_is_restored_with_several_jobs() {
 
     again.sql(SECURE);
     assert_eq!(again.sql(&format!("{READABLE} AND NOT relrowsecurity")), "");
+    // That dump is older than the row security, and has a GRANT for the view.
+    let script = postgres_tool("pg_restore", &["-f-", "-tearly", dump]);
+    let grants = Vec::from_iter(script.lines().filter(|line| line.starts_with("GRANT")));
+    assert!(!grants.is_empty(), "{script}");
+    for grant in grants {
+        again.sql(grant);
+    }
+    assert_eq!(again.sql(&format!("{READABLE} AND NOT relrowsecurity")), "");
     let closed = "SELECT datallowconn, datconnlimit FROM pg_database WHERE datname = 'template0'";
     assert_eq!(owner.sql(closed), "f|-1");
 }

@@ -14,6 +14,7 @@ use catalog::branch::Branch;
 use catalog::settings;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedMutexGuard;
 use wire::client::Row;
 use wire::http::{ApiError, ErrorCode};
 
@@ -175,23 +176,12 @@ pub async fn spread(
         ON_FUTURE_RELATIONS.replace("{maker}", &maker).replace("{declare}", &declare),
         ON_PRESENT_RELATIONS.replace("{declare}", &declare),
     ];
-    if database.is_none() {
-        guard_template0(state, branch).await?;
-    }
     let warning = adjust(state, branch, database, statements).await?;
     if !is_spread(state, branch).await? {
         let mark = "COMMENT ON ROLE varve_read_all_tables IS 'See varve role set --access.'";
         tasks::run(state, branch, &sql([mark.into()])).await?;
     }
     Ok(warning)
-}
-
-async fn guard_template0(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
-    // Each turn closes it again.
-    let _turn = state.process_lock(&format!("template0 of {}", branch.name)).lock_owned().await;
-    tasks::run(state, branch, &sql([row_security::OPEN_TEMPLATE0.into()])).await?;
-    let statements = [row_security::guard_template0()];
-    in_each(state, branch, vec!["template0".into()], &statements).await.map(drop)
 }
 
 /// Takes from the two roles what leads around row security, and returns the same warning.
@@ -208,9 +198,14 @@ async fn adjust(
     database: Option<&str>,
     mut statements: Vec<String>,
 ) -> Result<Option<String>, ApiError> {
-    let databases = match database {
-        Some(name) => vec![name.into()],
-        None => tasks::open_databases(state, branch, None).await?,
+    let _turn = take_turn(state, branch).await;
+    let databases = if let Some(name) = database {
+        vec![name.into()]
+    } else {
+        tasks::run(state, branch, &sql([row_security::OPEN_TEMPLATE0.into()])).await?;
+        let guarding = [row_security::guard_template0()];
+        in_each(state, branch, vec!["template0".into()], &guarding).await?;
+        tasks::open_databases(state, branch, None).await?
     };
     statements.push(row_security::apply_again() + HAS_ROW_SECURITY);
     let answers = in_each(state, branch, databases, &statements).await?;
@@ -239,7 +234,13 @@ pub async fn forget(state: &SharedState, branch: &Branch, role: &str) -> Result<
     );
     let rows = tasks::run(state, branch, &sql([query])).await?;
     let databases = rows.iter().flatten().flatten().map(|name| tasks::name_in(name)).collect();
+    let _turn = take_turn(state, branch).await;
     in_each(state, branch, databases, &[FORGET.replace("{role}", &role)]).await.map(drop)
+}
+
+/// Two changes of one object's privileges at a time would fail.
+async fn take_turn(state: &SharedState, branch: &Branch) -> OwnedMutexGuard<()> {
+    state.process_lock(&format!("granting {}", branch.name)).lock_owned().await
 }
 
 async fn in_each(
@@ -248,8 +249,6 @@ async fn in_each(
     databases: Vec<String>,
     statements: &[String],
 ) -> Result<Vec<(String, Vec<Row>)>, ApiError> {
-    // Two changes of one object's privileges at a time would fail.
-    let _turn = state.process_lock(&format!("granting {}", branch.name)).lock_owned().await;
     let mut answers = Vec::new();
     for database in databases {
         match tasks::run(state, branch, &sql_in(&database, statements.to_vec())).await {

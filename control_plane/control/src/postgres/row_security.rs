@@ -9,9 +9,11 @@
 //! has to run [`guard_if_needed`]. A dump that the owner restores gets the guard from the template
 //! of its database. That is often `template0`, so this has it too.
 
-/// A condition of SQL: the two roles get the future tables of this database.
-const HAS_DEFAULT_PRIVILEGES: &str = "EXISTS (SELECT FROM pg_default_acl, aclexplode(defaclacl)
-    WHERE grantee = to_regrole('varve_read_all_tables'))";
+/// A condition of SQL: the two roles have privileges in this database.
+const HAS_PRIVILEGES: &str = "EXISTS (SELECT FROM pg_shdepend, pg_database d
+    WHERE refclassid = 'pg_authid'::regclass AND dbid = d.oid AND datname = current_database()
+        AND refobjid IN
+            (to_regrole('varve_read_all_tables'), to_regrole('varve_write_all_tables')))";
 
 /// Statements of PL/pgSQL that make the guard's functions and triggers.
 const DEFINITIONS: &str = include_str!("row_security.sql");
@@ -40,7 +42,8 @@ pub const IS_IN_USE: &str = "SELECT true FROM pg_catalog.pg_roles
 pub const OPEN_TEMPLATE0: &str =
     "UPDATE pg_catalog.pg_database SET datallowconn = true, datconnlimit = 0
     WHERE datname = 'template0' AND NOT datallowconn;";
-const CLOSE_TEMPLATE0: &str = "BEGIN;
+/// Takes that back.
+pub const CLOSE_TEMPLATE0: &str = "BEGIN;
     UPDATE pg_catalog.pg_database SET datallowconn = false, datconnlimit = -1
     WHERE datname = 'template0' AND datconnlimit = 0;
     COMMIT;";
@@ -78,9 +81,9 @@ pub fn guard() -> String {
     application("true", DEFINITIONS)
 }
 
-/// The same, but they do nothing in a database that the two roles have no access to.
+/// The same, but only if `--access` was ever used, or a dump has brought its privileges.
 pub fn guard_if_needed() -> String {
-    application(HAS_DEFAULT_PRIVILEGES, DEFINITIONS)
+    application(&format!("(EXISTS ({IS_IN_USE}) OR {HAS_PRIVILEGES})"), DEFINITIONS)
 }
 
 /// Statements that apply the guard again, after [`guard_if_needed`] has installed it.
@@ -88,9 +91,10 @@ pub fn apply_again() -> String {
     application("(to_regproc('pg_catalog.varve_revoke') IS NOT NULL)", "")
 }
 
-/// Statements for `template0`, which close it again and install the guard.
+/// Statements for `template0`, which close it again and install the guard. No transaction in a
+/// database that is made from it can be older than that.
 pub fn guard_template0() -> String {
-    CLOSE_TEMPLATE0.to_owned() + &guard()
+    CLOSE_TEMPLATE0.to_owned() + &guard() + AWAIT_OLDER
 }
 
 /// What a copy of a database system needs if [`IS_IN_USE`] has a row: each database, with its

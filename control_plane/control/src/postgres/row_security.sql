@@ -186,7 +186,19 @@ END $$;
 
 CREATE OR REPLACE FUNCTION pg_catalog.varve_keep_row_security() RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE granted oid[];
 BEGIN
+    -- A dump has the privileges of its time. Postgres does not say what a GRANT was about, so this
+    -- reads the statements that pg_dump writes.
+    IF tg_tag = 'GRANT' THEN
+        granted := ARRAY(SELECT DISTINCT id FROM regexp_matches(current_query(),
+                'ON TABLE ((?:[a-z0-9_]+|(?:"[^"]+")+)[.](?:[a-z0-9_]+|(?:"[^"]+")+)) '
+                'TO "?varve_(?:read|write)_all_tables', 'g') name, to_regclass(name[1]) id
+            WHERE EXISTS (SELECT FROM pg_rewrite WHERE ev_class = id)
+                OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id OR inhparent = id));
+        IF granted <> '{}' THEN PERFORM varve_take_turn(0, granted), varve_revoke(granted); END IF;
+        RETURN;
+    END IF;
     PERFORM varve_keep_row_security(ARRAY(SELECT coalesce(ev_class, objid)
         FROM pg_event_trigger_ddl_commands()
             LEFT JOIN pg_rewrite r ON classid = 'pg_rewrite'::regclass AND r.oid = objid
@@ -211,7 +223,7 @@ END $$;
 IF NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname = 'varve_keep_row_security') THEN
     CREATE EVENT TRIGGER varve_keep_row_security ON ddl_command_end WHEN tag IN (
         'CREATE TABLE', 'ALTER TABLE', 'CREATE FOREIGN TABLE', 'ALTER FOREIGN TABLE', 'CREATE VIEW',
-        'ALTER VIEW', 'CREATE MATERIALIZED VIEW', 'CREATE RULE', 'CREATE SCHEMA'
+        'ALTER VIEW', 'CREATE MATERIALIZED VIEW', 'CREATE RULE', 'CREATE SCHEMA', 'GRANT'
     ) EXECUTE FUNCTION varve_keep_row_security();
     ALTER EVENT TRIGGER varve_keep_row_security ENABLE ALWAYS;
     ALTER EXTENSION plpgsql ADD EVENT TRIGGER varve_keep_row_security;

@@ -60,6 +60,8 @@ impl Scratch {
         );
         let superuser = self.make_new(&old)?;
         self.start(&self.old_postgres, "old")?;
+        // pg_upgrade refuses it if an interrupted --access has left it open.
+        self.query(&superuser, "template1".as_ref(), row_security::CLOSE_TEMPLATE0)?;
         let repairs = self.find_repairs(&superuser)?;
         run(self.stop_command("old", "fast"))?;
 
