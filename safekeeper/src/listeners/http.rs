@@ -183,6 +183,15 @@ async fn carry_through(
     Ok(Json(timeline.state()))
 }
 
+/// How far WAL is committed. If that is not up to `wanted`, this asks the other members first: a
+/// compute may have ended before it has announced its last commit.
+async fn commit_lsn_for(state: &AppState, timeline: &Timeline, wanted: Lsn) -> Lsn {
+    if wanted > timeline.commit_lsn() && timeline.has_uncommitted_wal() {
+        leaderless_commit::learn_commit_lsn(&state.peers, timeline).await;
+    }
+    timeline.commit_lsn()
+}
+
 /// The answer if the WAL before `lsn` could not be read.
 fn unreadable(lsn: Lsn, error: &std::io::Error) -> ApiError {
     match expired_before(error) {
@@ -406,10 +415,7 @@ async fn get_boundary(
         ));
     }
 
-    if at.lsn > timeline.commit_lsn() && timeline.has_uncommitted_wal() {
-        leaderless_commit::learn_commit_lsn(&state.peers, &timeline).await;
-    }
-    let commit_lsn = timeline.commit_lsn();
+    let commit_lsn = commit_lsn_for(&state, &timeline, at.lsn).await;
     if at.lsn > commit_lsn {
         let message = format!(
             "WAL is committed up to {commit_lsn} as far as safekeeper {} knows, not up to {}",
@@ -505,7 +511,7 @@ async fn get_wal(
     let timeline = state.timelines.get(id)?;
 
     let size = timeline.identity.wal_segment_size;
-    let commit_lsn = timeline.commit_lsn();
+    let commit_lsn = commit_lsn_for(&state, &timeline, part.to).await;
     let in_one_segment = part.from < part.to
         && Lsn(part.to.0 - 1).segment_number(size) == part.from.segment_number(size);
     if !in_one_segment || part.to > commit_lsn {

@@ -28,7 +28,8 @@ fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     let source = Source::new("");
     source.sql("CREATE ROLE locked LOGIN");
     let crashes = vec![("VARVE_TEST_REPEAT_STEPS".into(), "1".into())];
-    let cluster = Cluster::start_with(&[], crashes);
+    // Such a compute writes WAL while it stops, and may not announce that this is committed.
+    let cluster = Cluster::start_with(&["--hydrate", "eager"], crashes);
     cluster.varve(&["import", &source.admin(), "--project", "prod", "--dump"]);
     cluster.varve(&["branch", "create", "prod:dev"]);
     let owner = cluster.url("prod:main");
