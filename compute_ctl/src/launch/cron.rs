@@ -20,6 +20,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
+use import::writes::OWN_TRANSACTION;
 use types::TimelineId;
 
 use crate::configuration::parameters::Settings;
@@ -227,6 +228,10 @@ impl Plan {
         statements.push(format!(
             "ALTER DATABASE U&\"{name}\" SET varve.cron_home = '{}'",
             home.trim_end()
+        ));
+        // A refresh must not take this for somebody's work.
+        statements.push(format!(
+            "SELECT pg_catalog.pg_logical_emit_message(true, '{OWN_TRANSACTION}', '')"
         ));
         Some(statements.join("; ") + ";\n")
     }

@@ -135,6 +135,12 @@ fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
     let (is_done, said) = import(&cluster, &dump);
     assert!(is_done, "{said}");
     assert_eq!([JOBS, LAUNCHERS].map(|sql| cluster.sql("prod:main", sql)), ["TABLE t", "0"]);
+    // Each start on another port moves the jobs, which is nobody's work.
+    for _ in 0..2 {
+        cluster.varve(&["refresh", "--project", "prod"]);
+        cluster.varve(&["endpoint", "stop", "prod:main"]);
+        cluster.varve(&["endpoint", "start", "prod:main"]);
+    }
     cluster.varve(&["promote", "--project", "prod"]);
     eventually("pg_cron runs", || cluster.sql("prod:main", LAUNCHERS) == "1");
     let is_here = "SELECT active AND nodeport = current_setting('port')::int FROM cron.job";

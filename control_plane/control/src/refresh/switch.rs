@@ -22,6 +22,7 @@ use super::written::{self, Written};
 use crate::branches::{age, branch_reconciler, fence, followed, history};
 use crate::endpoints::{self, Paused};
 use crate::imports::progress;
+use crate::postgres::tasks;
 
 /// Each attempt restarts the endpoints of `main`.
 const ATTEMPTS_MAX: usize = 3;
@@ -60,6 +61,10 @@ async fn try_to_switch(
     let mut written = Written::default();
     if request.keep_as.is_none() {
         written.check_running(state, project).await?;
+    }
+    if old.preparation.is_under_way() && !old.is_followed {
+        // A first start changes roles. If it fails, so does the reading of the passwords.
+        let _ = tasks::run(state, old, &tasks::sql([])).await;
     }
     let before_passwords = match old.is_followed {
         true => None,
