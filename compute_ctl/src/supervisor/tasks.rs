@@ -52,6 +52,10 @@ pub async fn run(postgres: &Postgres, task: &Task) -> Result<Vec<Row>, ApiError>
         Some(WireError::Server { message, .. }) => {
             ApiError::conflict(ErrorCode::PostgresRefused, message)
         }
+        Some(WireError::Io(cause)) => {
+            let message = format!("the session in the endpoint's Postgres has broken off: {cause}");
+            ApiError::unavailable(ErrorCode::EndpointStartFailed, message)
+        }
         _ => ApiError::unavailable(ErrorCode::EndpointStartFailed, format!("{error:#}")),
     })
 }

@@ -108,7 +108,14 @@ impl Catalog {
         let refresh = has_data(project).and(project.refresh.as_ref())?;
         let original =
             refresh.recipe.masked_project().and_then(|name| self.live_project(name).ok());
-        refresh.due_at(original.and_then(has_data).map(|consistent| consistent.time))
+        // After its switch, a refresh starts and stops the new `main`, which would fail a reader.
+        let has_settled = |original: &&Project| {
+            !self
+                .active_operations()
+                .any(|one| one.subject == original.name && self.has_switched(one))
+        };
+        let original = original.filter(has_settled).and_then(has_data);
+        refresh.due_at(original.map(|consistent| consistent.time))
     }
 
     /// Adds the operation for the refresh that was `due`, unless something has changed since.

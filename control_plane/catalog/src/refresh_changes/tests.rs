@@ -63,6 +63,28 @@ fn switch_for(catalog: &Catalog, keep_as: Option<&str>) -> Switch {
 }
 
 #[test]
+fn a_masked_copy_is_refreshed_once_the_refresh_of_its_original_has_ended() {
+    let mut catalog = copied(false);
+    add_refreshable(&mut catalog, "masked", id(40), false).unwrap();
+    end_backup(&mut catalog, "masked", 1000, id(41));
+    let mask_prod = |masked: &mut Project| {
+        let own = masked.refresh.get_or_insert_default();
+        own.recipe.kind = refresh::MASK_KIND.into();
+        own.recipe.parameters = serde_json::json!({"project": "prod"});
+        own.copied_at = Timestamp::MIN;
+    };
+    catalog.change_project("masked", mask_prod).unwrap();
+    let is_due =
+        |catalog: &Catalog| catalog.refresh_due(catalog.live_project("masked").unwrap()).is_some();
+
+    assert!(is_due(&catalog), "the original has a copy that it has not masked");
+    catalog.switch_to_copy(&switch_for(&catalog, None)).unwrap();
+    assert!(!is_due(&catalog));
+    catalog.operations.clear();
+    assert!(is_due(&catalog));
+}
+
+#[test]
 fn main_gets_the_copy_and_its_branches_keep_their_own_import() {
     for follows in [false, true] {
         let mut catalog = copied(follows);
