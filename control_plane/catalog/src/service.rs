@@ -32,7 +32,12 @@ impl Catalog {
     /// After how long without work an endpoint sleeps, if it ever does. A view of the past ends
     /// with its compute, and a standby is of use only while it runs.
     pub fn sleep_period(&self, branch: &Branch, kind: EndpointKind) -> Option<Duration> {
-        let stays = if kind.is_replica() { branch.is_standby(kind) } else { branch.is_followed };
+        let has_source =
+            || self.import_of(branch.project()).is_some_and(|own| own.source.is_some());
+        let stays = match kind.is_replica() {
+            true => branch.is_standby(kind),
+            false => branch.is_followed && has_source(),
+        };
         if branch.ephemeral || stays {
             return None;
         }

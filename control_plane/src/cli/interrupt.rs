@@ -59,6 +59,12 @@ pub fn signal() -> Option<c_int> {
     Some(SIGNAL.load(Ordering::Relaxed)).filter(|signal| *signal != 0)
 }
 
+/// Fails if a signal has come.
+pub fn check() -> anyhow::Result<()> {
+    ensure!(signal().is_none(), INTERRUPTED);
+    Ok(())
+}
+
 /// Has the same effect as a signal.
 pub fn raise() {
     SIGNAL.store(SIGTERM, Ordering::Relaxed);
@@ -110,7 +116,7 @@ pub fn output(command: &mut Command) -> anyhow::Result<Output> {
     }
 
     let output = waiting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    ensure!(signal().is_none(), INTERRUPTED);
+    check()?;
     Ok(output?)
 }
 
@@ -130,7 +136,7 @@ pub fn spawn_dependent(command: &mut Command) -> anyhow::Result<Child> {
 pub async fn wait_for_child(child: &mut Child) -> anyhow::Result<ExitStatus> {
     loop {
         let status = child.try_wait()?;
-        ensure!(signal().is_none(), INTERRUPTED);
+        check()?;
         match status {
             Some(status) => return Ok(status),
             None => tokio::time::sleep(PROGRAM_POLL_INTERVAL).await,

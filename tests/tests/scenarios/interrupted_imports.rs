@@ -224,7 +224,9 @@ fn the_files_of_a_restored_dump_outlast_the_pageserver_and_not_their_worker() {
 
     send_signal(&first, SIGKILL);
     eventually("the first attempt is deleted", || {
-        !abandoned.iter().any(|file| Path::new(file).exists())
+        let log = fs::read_to_string(cluster.dir.join("safekeeper-1/log")).unwrap();
+        let mut deleted = log.lines().filter_map(|line| line.split_once("deleted timeline="));
+        deleted.any(|(_, id)| abandoned[0].contains(id))
     });
     cluster.kill("pageserver");
     await_line(&mut command, "trying again");

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use catalog::Catalog;
 use catalog::branch::Branch;
 use catalog::import::Import;
+use catalog::operation::Operation;
 use node::shared::state::SharedState;
 use types::TimelineId;
 use wire::http::ApiError;
@@ -102,7 +103,9 @@ fn of_worker(
     report: Option<(Progress, Duration)>,
 ) -> Option<Progress> {
     let is_fresh = report.as_ref().is_some_and(|(_, age)| *age < REPORT_AGE_MAX);
-    if is_fresh || catalog.active_operations().any(|operation| operation.subject == project) {
+    // The command of an earlier version reports without an operation.
+    let mut own = catalog.operations.iter().filter(|operation| operation.subject == project);
+    if (is_fresh && own.clone().next().is_none()) || own.any(Operation::is_active) {
         return report.map(|(progress, _)| progress);
     }
     let trouble = format!(

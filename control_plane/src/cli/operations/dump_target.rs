@@ -35,7 +35,8 @@ const STATEMENT_FAILED: i32 = 3;
 /// A dump brings the settings of its database along, which may have been made read-only for its
 /// move.
 const OPTIONS: &str = "-c default_transaction_read_only=off -c statement_timeout=0 \
-                       -c lock_timeout=0 -c idle_session_timeout=0";
+                       -c lock_timeout=0 -c idle_session_timeout=0 \
+                       -c default_transaction_isolation=read\\ committed";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -230,6 +231,8 @@ impl<'a> Target<'a> {
 
     /// Runs the SQL in `input`, and then the statement `last`. psql prints errors itself.
     pub fn run(&self, input: impl Into<Stdio>, last: &str) -> anyhow::Result<()> {
+        // A signal also ends the session that has the lock.
+        interrupt::check()?;
         // The session of a killed worker lasts until its statement ends.
         let check = format!(
             "DO $$ BEGIN
