@@ -31,12 +31,18 @@ SELECT database, format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts";
 /// Statistics have samples of the old values, and `ANALYZE` keeps those of an empty table.
 const FORGET_STATISTICS: &str =
     "DELETE FROM pg_statistic WHERE starelid >= 16384; DELETE FROM pg_statistic_ext_data";
-/// `ANALYZE`, without the tables for which it fails: it cannot reach foreign partitions.
+/// `ANALYZE`, without the tables for which it fails: it cannot reach foreign partitions. A
+/// partitioned table takes its partitions along, so they get a turn only if it has failed.
 pub const ANALYZE_ALL: &str = "\
-DO $$ DECLARE one regclass; BEGIN
-    FOR one IN SELECT oid FROM pg_catalog.pg_class WHERE relkind IN ('r', 'm', 'p') AND oid >= 16384
+DO $$ DECLARE one oid; root oid; done oid; BEGIN
+    FOR one, root IN SELECT oid, pg_catalog.pg_partition_root(oid)::oid FROM pg_catalog.pg_class
+        WHERE relkind IN ('r', 'm', 'p') AND oid >= 16384 ORDER BY 2, relispartition
     LOOP
-        BEGIN EXECUTE 'ANALYZE ' || one::text; EXCEPTION WHEN OTHERS THEN END;
+        CONTINUE WHEN root = done;
+        BEGIN
+            EXECUTE 'ANALYZE ' || one::regclass::text;
+            done := one;
+        EXCEPTION WHEN OTHERS THEN END;
         COMMIT;
     END LOOP;
 END $$";

@@ -310,7 +310,10 @@ fn a_branch_script_hides_old_values_in_statistics_and_in_the_past() {
     source.sql(
         "CREATE EXTENSION postgres_fdw; CREATE SERVER s FOREIGN DATA WRAPPER postgres_fdw;
          CREATE TABLE spread (a int) PARTITION BY LIST (a);
-         CREATE FOREIGN TABLE far PARTITION OF spread DEFAULT SERVER s",
+         CREATE FOREIGN TABLE far PARTITION OF spread DEFAULT SERVER s;
+         CREATE TABLE near PARTITION OF spread FOR VALUES IN (1); INSERT INTO near VALUES (1);
+         CREATE TABLE whole (a int) PARTITION BY LIST (a);
+         CREATE TABLE part PARTITION OF whole DEFAULT; INSERT INTO whole VALUES (1)",
     );
     // As on data that another cluster has masked and exported.
     source.sql("INSERT INTO pg_shdescription SELECT generate_series(1, 20), 1, 'other marks'");
@@ -333,6 +336,9 @@ fn a_branch_script_hides_old_values_in_statistics_and_in_the_past() {
     set_script("BEGIN; UPDATE people SET mail = mail || '!'; UPDATE people SET mail = 'x'");
     assert_eq!(cluster.sql("prod:test", SEEN), "0");
     assert_eq!(cluster.sql_at("prod:test", start.as_str().unwrap(), SEEN), "0");
+    let analyzed = "SELECT tablename, pg_stat_get_analyze_count(tablename::text::regclass)
+        FROM pg_stats WHERE tablename IN ('near', 'whole', 'part') ORDER BY 1";
+    assert_eq!(cluster.sql("prod:test", analyzed), "near|1\npart|1\nwhole|1");
 
     cluster.sql("prod:test", "INSERT INTO people VALUES ('own')");
     cluster.varve(&["branch", "create", "prod:child", "--from", "test"]);
