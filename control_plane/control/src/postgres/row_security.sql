@@ -189,13 +189,17 @@ LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE granted oid[];
 BEGIN
     -- A dump has the privileges of its time. Postgres does not say what a GRANT was about, so this
-    -- reads the statements that pg_dump writes.
+    -- reads the query. A restore turns row security off, and sends one query for each relation.
     IF tg_tag = 'GRANT' THEN
-        granted := ARRAY(SELECT DISTINCT id FROM regexp_matches(current_query(),
-                'ON TABLE ((?:[a-z0-9_]+|(?:"[^"]+")+)[.](?:[a-z0-9_]+|(?:"[^"]+")+)) '
-                'TO "?varve_(?:read|write)_all_tables', 'g') name, to_regclass(name[1]) id
-            WHERE EXISTS (SELECT FROM pg_rewrite WHERE ev_class = id)
-                OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id OR inhparent = id));
+        IF current_setting('row_security')::bool OR strpos(current_query(), '_all_tables') = 0 THEN
+            RETURN;
+        END IF;
+        granted := ARRAY(SELECT c.oid FROM pg_class c
+            WHERE c.oid = to_regclass(substring(left(current_query(), 8192) FROM
+                    'ON TABLE ((?:[a-z0-9_]+|"(?:[^"]|"")+")[.](?:[a-z0-9_]+|"(?:[^"]|"")+")) TO'))
+                AND pg_has_role(session_user, relowner, 'MEMBER')
+                AND (relhasrules OR relhassubclass
+                    OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid)));
         IF granted <> '{}' THEN PERFORM varve_take_turn(0, granted), varve_revoke(granted); END IF;
         RETURN;
     END IF;
