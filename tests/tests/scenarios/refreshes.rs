@@ -26,7 +26,7 @@ fn await_no_copy(cluster: &Cluster) {
 #[test]
 fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     let source = Source::new("");
-    source.sql("CREATE ROLE locked LOGIN");
+    source.sql("CREATE ROLE locked LOGIN; CREATE ROLE locked_too LOGIN");
     let crashes = vec![("VARVE_TEST_REPEAT_STEPS".into(), "1".into())];
     // Such a compute writes WAL while it stops, and may not announce that this is committed.
     let cluster = Cluster::start_with(&["--hydrate", "eager"], crashes);
@@ -37,7 +37,7 @@ fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     // None of this is work.
     query(&owner, "ALTER ROLE mover PASSWORD 'own'");
     query(&owner, "BEGIN; DELETE FROM t; ROLLBACK");
-    query(&owner, "ALTER ROLE locked NOLOGIN PASSWORD 'own'");
+    query(&owner, "ALTER ROLE locked NOLOGIN PASSWORD 'own'; ALTER ROLE locked_too NOLOGIN");
     query(&owner, "VACUUM ANALYZE");
     cluster.varve(&["top", "prod:main"]);
 
@@ -46,7 +46,7 @@ fn a_dump_is_refreshed_through_crashes_and_no_work_is_destroyed() {
     assert_eq!(refresh(&cluster, &[])["kind"], "import-dump");
     assert_eq!(query(&owner, ROWS), "2");
     assert_eq!(query(&mover, "SELECT current_user"), "mover");
-    assert_eq!(query(&mover, "SELECT rolcanlogin FROM pg_roles WHERE rolname = 'locked'"), "f");
+    assert_eq!(query(&mover, "SELECT rolcanlogin FROM pg_roles WHERE rolname ~ 'locked'"), "f\nf");
     assert_eq!(cluster.sql("prod:dev", ROWS), "1");
     let old_data = cluster.refused(&["branch", "create", "prod:ci", "--max-age", "1s"]).1;
     assert!(old_data.contains("it is a copy from"), "{old_data}");

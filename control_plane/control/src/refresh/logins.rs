@@ -79,16 +79,15 @@ pub async fn keep(
     Ok(kept)
 }
 
-/// A password that is kept must open no role that was locked, on `main` or on the source. A dump
-/// file says nothing about its roles, so there `main` decides alone.
+/// A refresh must open no role that was locked, on `main` or on the source. A dump file says
+/// nothing about its roles, so there `main` decides alone.
 fn changed_logins<'a>(
     old: &[Role],
     new: &'a [Role],
     has_invented_roles: bool,
 ) -> Vec<(&'a str, bool)> {
-    let with_password = old.iter().filter(|role| role.stored.is_some() && !role.is_owner);
-    let before =
-        BTreeMap::from_iter(with_password.map(|role| (role.name.as_str(), role.can_login)));
+    let others = old.iter().filter(|role| !role.is_owner);
+    let before = BTreeMap::from_iter(others.map(|role| (role.name.as_str(), role.can_login)));
     let change = |role: &'a Role| {
         let can_login = *before.get(role.name.as_str())? && (role.can_login || has_invented_roles);
         (can_login != role.can_login).then_some((role.name.as_str(), can_login))
