@@ -124,7 +124,7 @@ fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
     const LAUNCHERS: &str =
         "SELECT count(*) FROM pg_stat_activity WHERE backend_type ~ 'pg_cron' AND datname = 'app'";
     let source = Source::new("shared_preload_libraries = pg_cron\ncron.database_name = app");
-    source.sql("CREATE EXTENSION pg_cron; SELECT cron.schedule('0 0 1 1 *', 'TABLE t')");
+    source.sql("CREATE EXTENSION pg_cron; SELECT cron.schedule('@reboot', 'TABLE t')");
     source.sql("GRANT pg_read_all_data TO mover");
     let cluster = Cluster::start(&[]);
     let dump = [&source.url(), "--project", "prod", "--dump"];
@@ -142,7 +142,9 @@ fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
         cluster.varve(&["endpoint", "start", "prod:main"]);
     }
     cluster.varve(&["promote", "--project", "prod"]);
-    eventually("pg_cron runs", || cluster.sql("prod:main", LAUNCHERS) == "1");
+    let runs = "SELECT DISTINCT status FROM cron.job_run_details
+        WHERE start_time > pg_postmaster_start_time()";
+    eventually("the job has run", || cluster.sql("prod:main", runs) == "succeeded");
     let is_here = "SELECT active AND nodeport = current_setting('port')::int FROM cron.job";
     assert_eq!(cluster.sql("prod:main", is_here), "t");
 }

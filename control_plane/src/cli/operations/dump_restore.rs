@@ -116,6 +116,7 @@ pub fn check_trials(trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
 /// be created. This restarts the project's Postgres.
 pub fn load_cron(worker: &Worker, storage: &Storage, database: &str) -> anyhow::Result<()> {
     const LIBRARIES: &str = "shared_preload_libraries";
+    const BACKGROUND_JOBS: &str = "cron.use_background_workers";
     let session = &worker.session;
     let installation = postgres_for(&session.cluster()?.settings, storage.postgres_version)?;
     let loaded = storage.settings.get(LIBRARIES).map_or("", String::as_str);
@@ -124,9 +125,17 @@ pub fn load_cron(worker: &Worker, storage: &Storage, database: &str) -> anyhow::
     {
         return Ok(());
     }
-    warn("the project now loads pg_cron. Its jobs do not run before 'varve promote'");
+    warn(format_args!(
+        "the project now loads pg_cron, with {BACKGROUND_JOBS} = on since jobs could not log in \
+         here. They do not run before 'varve promote'"
+    ));
     let libraries = format!("{loaded},pg_cron").trim_start_matches(',').into();
-    for (name, value) in [("cron.database_name", database.into()), (LIBRARIES, libraries)] {
+    let settings = [
+        ("cron.database_name", database.into()),
+        (BACKGROUND_JOBS, "on".into()),
+        (LIBRARIES, libraries),
+    ];
+    for (name, value) in settings {
         let now = name == LIBRARIES;
         let change =
             SetConfig { name: name.into(), value: Some(value), now, ..SetConfig::default() };
