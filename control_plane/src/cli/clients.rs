@@ -105,10 +105,11 @@ fn tell_unless_running(session: &Session, branch: &str, kind: EndpointKind) -> a
     let is_meant = |one: &&Endpoint| {
         branch_name::short(&one.branch) == branch_name::short(branch) && one.number == kind.number()
     };
-    let state = all.iter().find(is_meant).map_or(EndpointState::Stopped, |one| one.state);
-    if state != EndpointState::Running {
-        let which = if kind.is_replica() { "this replica" } else { "the primary" };
-        warn(format_args!("{which} of '{branch}' is {}", word(state)));
+    let which = if kind.is_replica() { "this replica" } else { "the primary" };
+    match all.iter().find(is_meant).map(|one| one.state) {
+        Some(EndpointState::Running) => {}
+        Some(state) => warn(format_args!("{which} of '{branch}' is {}", word(state))),
+        None => warn(format_args!("{which} of '{branch}' does not exist")),
     }
     Ok(())
 }

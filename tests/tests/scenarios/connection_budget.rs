@@ -109,7 +109,7 @@ fn clients_wait_briefly_and_can_be_listed_and_ended() {
     });
 
     let said = cluster.output(&["endpoint", "clients", "shop:main", "--replica"]).stderr;
-    assert!(String::from_utf8_lossy(&said).contains("this replica of 'shop:main' is stopped"));
+    assert!(String::from_utf8_lossy(&said).contains("replica of 'shop:main' does not exist"));
     let (_, said) = cluster.refused(&["endpoint", "clients", "shop:main", "--end", "--id", "1"]);
     assert!(said.contains("no such client"), "{said}");
     assert_eq!(clients(&cluster, &["--end", "--application", "one"])[0]["role"], "app");
