@@ -204,7 +204,7 @@ fn a_dump_with_row_security_is_restored_with_several_jobs() {
     let grants = Vec::from_iter(script.lines().filter(|line| line.starts_with("GRANT")));
     assert!(!grants.is_empty(), "{script}");
     for grant in grants {
-        again.sql(&format!("SET row_security = off; {grant}"));
+        again.sql(&format!("SET check_function_bodies = off; {grant}"));
     }
     assert_eq!(again.sql(&format!("{READABLE} AND NOT relrowsecurity")), "");
     let closed = "SELECT datallowconn, datconnlimit FROM pg_database WHERE datname = 'template0'";

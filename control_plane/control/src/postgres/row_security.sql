@@ -189,10 +189,10 @@ LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE granted oid[];
 BEGIN
     -- A dump has the privileges of its time. Postgres does not say what a GRANT was about, so this
-    -- reads the query. A restore turns row security off, and sends one query for each relation.
+    -- reads the query. A restore turns check_function_bodies off, and has a query for each relation.
     IF tg_tag = 'GRANT' THEN
-        IF current_setting('row_security')::bool OR strpos(current_query(), '_all_tables') = 0 THEN
-            RETURN;
+        IF current_setting('check_function_bodies')::bool
+            OR strpos(current_query(), '_all_tables') = 0 THEN RETURN;
         END IF;
         granted := ARRAY(SELECT c.oid FROM pg_class c
             WHERE c.oid = to_regclass(substring(left(current_query(), 8192) FROM
@@ -210,13 +210,13 @@ BEGIN
             (SELECT relpersistence FROM pg_class WHERE oid = coalesce(ev_class, objid) LIMIT 1)));
 END $$;
 
--- The jobs of pg_restore, which turns row_security off, work on a table and on its partitions at
--- once. A job that enables row security revokes what the others have locked, so it runs alone.
+-- The jobs of pg_restore work on a table and on its partitions at once. A job that enables row
+-- security revokes what the others have locked, so it runs alone.
 CREATE OR REPLACE FUNCTION pg_catalog.varve_order_restore() RETURNS event_trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    IF current_setting('row_security')::bool OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-        RETURN;
+    IF current_setting('check_function_bodies')::bool
+        OR pg_current_xact_id_if_assigned() IS NOT NULL THEN RETURN;
     ELSIF current_query() ~ 'ENABLE ROW LEVEL SECURITY' THEN
         PERFORM pg_advisory_xact_lock(x'76727602'::int, 0);
     ELSE
