@@ -116,6 +116,12 @@ fn each_format_of_a_file_is_known() {
             assert_eq!(shown["data_time"], WRITTEN_AT);
         }
     }
+
+    // Nobody has locked the roles that were invented for a file.
+    let can_log_in = "SELECT rolcanlogin FROM pg_roles WHERE rolname = 'admin'";
+    assert_eq!(cluster.sql("tar:main", can_log_in), "f");
+    cluster.varve(&["refresh", &source.admin(), "--dump", "--project", "tar"]);
+    assert_eq!(cluster.sql("tar:main", can_log_in), "t");
 }
 
 #[test]

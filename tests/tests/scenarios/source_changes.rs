@@ -63,13 +63,18 @@ fn a_promoted_project_runs_the_jobs_of_the_real_pg_cron() {
     source.sql(
         "CREATE EXTENSION pg_cron;
          SELECT cron.schedule('* * * * *', job)
-         FROM unnest(ARRAY['SELECT 1', 'SELECT 2', 'BEGIN; SELECT 3; COMMIT']) AS job;
+         FROM unnest(ARRAY['SELECT 1', 'SELECT 2', 'BEGIN; SELECT 3; COMMIT', 'SELECT 4']) AS job;
+         CREATE ROLE locked; UPDATE cron.job SET username = 'locked' WHERE jobid = 4;
          UPDATE cron.job SET nodename = 'elsewhere.invalid', schedule = '0 0 31 2 *'
          WHERE jobid = 2;
          UPDATE cron.job SET schedule = '@reboot' WHERE jobid = 1",
     );
     let cluster = source.follow();
-    let expected = json!([["cron-jobs-off", ["job 2"]], ["cron-jobs-begin", ["job 3"]]]);
+    let expected = json!([
+        ["cron-jobs-off", ["job 2"]],
+        ["cron-jobs-role-locked", ["job 4"]],
+        ["cron-jobs-begin", ["job 3"]]
+    ]);
     assert_eq!(what_breaks(&cluster), expected);
 
     source.stop("fast");

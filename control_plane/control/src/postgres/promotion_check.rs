@@ -17,7 +17,7 @@ use crate::branches::followed;
 use crate::imports::{self, checks, comparison, progress, promotion};
 
 /// What is looked for in the data. Each query answers with the code of one of these, and a name.
-const IN_DATA: [Kind; 8] = [
+const IN_DATA: [Kind; 9] = [
     findings::MD5,
     findings::READ_ONLY,
     findings::UNLOGGED,
@@ -25,6 +25,7 @@ const IN_DATA: [Kind; 8] = [
     findings::JOBS_NOT_LOADED,
     findings::JOBS_ELSEWHERE,
     findings::JOBS_LOG_IN,
+    findings::JOBS_ROLE_LOCKED,
     findings::JOBS_BEGIN,
 ];
 
@@ -59,6 +60,8 @@ SELECT CASE
             (SELECT setting FROM pg_file_settings WHERE lower(name) = 'cron.database_name'
              ORDER BY seqno DESC LIMIT 1), 'postgres')) THEN 'cron-not-loaded'
     WHEN NOT active THEN 'cron-jobs-off'
+    WHEN NOT EXISTS (SELECT FROM pg_roles WHERE rolname = username AND rolcanlogin)
+        THEN 'cron-jobs-role-locked'
     WHEN current_setting('cron.use_background_workers', true) IS DISTINCT FROM 'on'
         THEN 'cron-jobs-log-in'
     WHEN command ~* '^\s*(begin|start\s+transaction)\M' THEN 'cron-jobs-begin'

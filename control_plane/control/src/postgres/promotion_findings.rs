@@ -109,6 +109,11 @@ pub(super) const JOBS_LOG_IN: Kind = breaks(
     "these jobs of pg_cron connect like clients, and fail without a password",
     "Run 'varve config set cron.use_background_workers on' for the project",
 );
+pub(super) const JOBS_ROLE_LOCKED: Kind = breaks(
+    "cron-jobs-role-locked",
+    "these jobs of pg_cron fail, because their roles may not log in",
+    "Run ALTER ROLE … LOGIN for the username of each in cron.job",
+);
 pub(super) const JOBS_BEGIN: Kind = breaks(
     "cron-jobs-begin",
     "these jobs of pg_cron begin a transaction, which fails in a background worker",

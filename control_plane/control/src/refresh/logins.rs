@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use catalog::branch::Branch;
+use catalog::project::Project;
 use node::shared::state::SharedState;
 use wire::compute::StoredPassword;
 use wire::http::ApiError;
@@ -63,9 +64,11 @@ pub async fn keep(
             return Err(ApiError { message, ..error });
         }
     };
-    let has_invented_roles =
-        project.refresh.as_ref().is_some_and(|own| own.recipe.kind == DUMP_FILE_KIND);
-    for (name, can_login) in changed_logins(&old_roles, &new_roles, has_invented_roles) {
+    let is_from_file = |project: &Project| {
+        project.refresh.as_ref().is_some_and(|own| own.recipe.kind == DUMP_FILE_KIND)
+    };
+    let are_invented = [catalog.live_project(old.project())?, project].map(is_from_file);
+    for (name, can_login) in changed_logins(&old_roles, &new_roles, are_invented) {
         let option = if can_login { "LOGIN" } else { "NOLOGIN" };
         let statement = format!("ALTER ROLE {} {option}", tasks::quoted(name)?);
         tasks::run(state, copy, &tasks::sql([statement])).await?;
@@ -80,16 +83,18 @@ pub async fn keep(
 }
 
 /// A refresh must open no role that was locked, on `main` or on the source. A dump file says
-/// nothing about its roles, so there `main` decides alone.
+/// nothing about its roles, so Varve has invented them: `main` decides alone about such new roles,
+/// and such an old one counts once somebody has given it a password or a login.
 fn changed_logins<'a>(
     old: &[Role],
     new: &'a [Role],
-    has_invented_roles: bool,
+    [were_invented, are_invented]: [bool; 2],
 ) -> Vec<(&'a str, bool)> {
-    let others = old.iter().filter(|role| !role.is_owner);
+    let is_as_invented = |role: &Role| were_invented && !role.can_login && role.stored.is_none();
+    let others = old.iter().filter(|role| !role.is_owner && !is_as_invented(role));
     let before = BTreeMap::from_iter(others.map(|role| (role.name.as_str(), role.can_login)));
     let change = |role: &'a Role| {
-        let can_login = *before.get(role.name.as_str())? && (role.can_login || has_invented_roles);
+        let can_login = *before.get(role.name.as_str())? && (role.can_login || are_invented);
         (can_login != role.can_login).then_some((role.name.as_str(), can_login))
     };
     new.iter().filter_map(change).collect()
