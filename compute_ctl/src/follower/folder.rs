@@ -81,7 +81,7 @@ async fn run(
         own.copied_bytes = if has_all { own.total_bytes } else { 0 };
     });
     tokio::select! {
-        appended = append_wal(config, &folder) => appended?,
+        appended = append_wal(config, &folder, stored.consistent_lsn.is_none()) => appended?,
         error = await_deletion(&destination, start) => return Err(error),
     }
     let end_lsn = folder.end_lsn;
@@ -122,8 +122,8 @@ async fn finish(destination: &Destination<'_>, end_lsn: Lsn) -> anyhow::Result<(
     }
 }
 
-async fn append_wal(config: &Config, folder: &Folder) -> anyhow::Result<()> {
-    let leader = proposer::elect_for(config, &Board::new(config), true).await?;
+async fn append_wal(config: &Config, folder: &Folder, is_importing: bool) -> anyhow::Result<()> {
+    let leader = proposer::elect_for(config, &Board::new(config), is_importing).await?;
     let mut at = leader.end_lsn();
     let control = &folder.control;
     let mut records = Records::new(at, None, control.major, control.segment_size());

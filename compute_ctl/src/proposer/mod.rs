@@ -89,7 +89,7 @@ pub struct Config {
     /// round (hazard H-N10).
     pub generation: Generation,
     /// `host:port` of the pageserver's management API: it knows of commits that a safekeeper with a
-    /// restored disk has forgotten. `None` in tests.
+    /// restored disk has forgotten. `None` if it cannot have applied any WAL.
     pub pageserver: Option<String>,
     /// Longest to wait for a quorum in [`elect`]; `None` for as long as it takes.
     pub time_limit: Option<Duration>,

@@ -40,11 +40,11 @@ impl Witnesses {
     /// Every position that a witness knows to be committed; `None` if the pageserver does not
     /// answer.
     pub async fn ask(self) -> Option<Vec<Committed>> {
-        let pageserver = self.pageserver.as_deref()?;
         let applied = async {
+            let pageserver = self.pageserver.as_deref()?;
             loop {
                 match self.get(pageserver, "position").await {
-                    Ok(applied) => return applied,
+                    Ok(applied) => return Some(applied),
                     Err(error) => {
                         tracing::debug!(
                             "the pageserver does not report what it has applied: {error}"
@@ -65,7 +65,7 @@ impl Witnesses {
 
         let (applied, archived) =
             tokio::time::timeout(TIMEOUT, async { tokio::join!(applied, archived) }).await.ok()?;
-        Some(std::iter::once(applied).chain(archived.into_iter().flatten()).collect())
+        Some(applied.into_iter().chain(archived.into_iter().flatten()).collect())
     }
 
     async fn get(&self, address: &str, what: &str) -> Result<Committed, Error> {
