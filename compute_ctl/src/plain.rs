@@ -46,6 +46,7 @@ const FOR_LOADING: [&str; 11] = [
 const CONFIGURATION_FILE: &str = "postgresql.conf";
 /// Has the messages of all programs, in the local directory.
 const LOG: &str = "log";
+const WARNINGS_AT_ONCE: usize = 1000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a new database system begins with.
@@ -102,6 +103,21 @@ impl PlainPostgres {
     /// Ends it at once, with all that it has started.
     pub fn kill(&self) {
         self.postmaster.kill();
+    }
+
+    /// Returns a function that gives the warnings which it has logged since the last call.
+    pub fn warnings(&self) -> std::io::Result<impl FnMut() -> Vec<String> + Send + use<>> {
+        let mut log = BufReader::new(File::open(self.files.local.join(LOG))?);
+        Ok(move || {
+            let lines = (&mut log).split(b'\n').map_while(Result::ok);
+            let warning = |line: Vec<u8>| {
+                let line = String::from_utf8_lossy(&line);
+                let (_, text) = line.split_once("WARNING:  ")?;
+                // That level is only this Postgres's.
+                (!text.contains("wal_level")).then(|| text.to_owned())
+            };
+            lines.filter_map(warning).take(WARNINGS_AT_ONCE).collect()
+        })
     }
 
     /// Its last message about a failure of the server.

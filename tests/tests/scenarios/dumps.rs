@@ -82,7 +82,12 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
 #[test]
 fn unlogged_rows_reach_main_unless_they_are_left_out() {
     let source = Source::new("");
-    source.sql("CREATE UNLOGGED TABLE cache AS SELECT 1");
+    source.sql(
+        "CREATE UNLOGGED TABLE cache AS SELECT 1; CREATE PUBLICATION news;
+         CREATE FUNCTION noisy(int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+             AS $$ BEGIN RAISE WARNING 'noise'; RETURN 1; END $$;
+         CREATE INDEX ON t (noisy(a))",
+    );
     let cluster = Cluster::start(&[]);
     for (project, options, rows) in
         [("all", "--jobs=2", "1"), ("some", "--exclude-table-data=cache", "")]
@@ -91,6 +96,8 @@ fn unlogged_rows_reach_main_unless_they_are_left_out() {
             import(&cluster, &[&source.admin(), "--dump", options, "--project", project]);
         assert!(is_done, "{said}");
         assert_eq!(said.contains("importing the restored files"), rows.is_empty(), "{said}");
+        // The other Postgres has a log of its own.
+        assert_eq!(said.matches("Postgres warns").count(), usize::from(rows.is_empty()), "{said}");
         assert_eq!(cluster.sql(&format!("{project}:main"), "TABLE cache"), rows);
     }
 }

@@ -6,6 +6,7 @@
 //! earlier attempt has sent, and keeps its worker from ending the import. The node deletes the
 //! local files of a worker that has died.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -32,6 +33,7 @@ use super::dump_target::{self, Server, Target};
 use super::own_import::{self, OwnImport};
 use super::worker::{Temporary, Worker};
 use super::{files, storage};
+use crate::cli::database_role::printable;
 use crate::cli::{interrupt, project_path, warn};
 
 /// What stays free on this host's disk, which safekeepers and computes need too. The restore gives
@@ -40,6 +42,8 @@ const RESERVE_BYTES: u64 = 4 << 30;
 /// The import of the files is tried again until it has stored nothing new for this long.
 const STANDSTILL_MAX: Duration = Duration::from_mins(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How many of the local Postgres's warnings are shown.
+const WARNINGS_MAX: usize = 20;
 
 /// Why a dump has to be restored in the project's own Postgres.
 #[derive(Debug, thiserror::Error)]
@@ -183,10 +187,13 @@ impl LocalRestore<'_> {
                 postgres.kill();
             }
         };
+        let mut tell = tell_each_once(postgres.warnings()?);
         let copied = std::thread::scope(|scope| {
             let _guarding = dump_target::repeat(scope, guard_disk);
+            let _telling = dump_target::repeat(scope, &mut tell);
             copy(&restorer)
         });
+        tell();
         ensure!(!is_full.into_inner(), NotLocal("this host's disk has become too full".into()));
         if copied.is_err() && interrupt::signal().is_none() && !restorer.target.is_alive() {
             bail!(has_failed(anyhow::Error::msg(postgres.last_error())));
@@ -233,6 +240,21 @@ impl LocalRestore<'_> {
                 told = message;
             }
             session.block_on(interrupt::wait(async { tokio::time::sleep(RETRY_DELAY).await }))?;
+        }
+    }
+}
+
+/// Returns a function that prints new `warnings`. The trial and the restore have many in common.
+fn tell_each_once(mut warnings: impl FnMut() -> Vec<String>) -> impl FnMut() {
+    let mut told = BTreeSet::new();
+    move || {
+        for warning in warnings() {
+            if told.len() < WARNINGS_MAX && told.insert(warning.clone()) {
+                warn(printable(&format!("Postgres warns: {warning}")));
+                if told.len() == WARNINGS_MAX {
+                    warn("further warnings are not shown");
+                }
+            }
         }
     }
 }

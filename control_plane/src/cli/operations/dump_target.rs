@@ -262,7 +262,7 @@ impl<'a> Target<'a> {
 /// Calls `work` each second on a thread of `scope`, until the returned value is dropped.
 pub fn repeat<'scope>(
     scope: &'scope std::thread::Scope<'scope, '_>,
-    work: impl Fn() + Send + 'scope,
+    mut work: impl FnMut() + Send + 'scope,
 ) -> mpsc::Sender<()> {
     let (sender, end) = mpsc::channel();
     scope.spawn(move || {
