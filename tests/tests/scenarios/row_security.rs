@@ -1,6 +1,6 @@
 //! The roles with access to all tables get no way around row security, and migrations go on.
 
-use harness::{Cluster, TIMEOUT, Way, postgres_tool};
+use harness::{Cluster, TIMEOUT, Way, eventually, postgres_tool};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
@@ -169,6 +169,25 @@ async fn a_migration_that_cannot_see_another_has_to_be_repeated() {
     one.batch_execute(begin).await.unwrap();
     other.batch_execute(VIEW).await.unwrap();
     one.batch_execute(&format!("{child}; COMMIT")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_enables_row_security_after_the_load_of_a_partition() {
+    let cluster = start_with_reader();
+    let owner = cluster.way("shop:main");
+    owner.sql(
+        "CREATE SCHEMA s CREATE TABLE t (n int) PARTITION BY LIST (n)
+             CREATE TABLE part PARTITION OF t FOR VALUES IN (1)",
+    );
+    let [loader, other] = two_sessions(&owner).await;
+    loader.batch_execute("BEGIN; TRUNCATE ONLY s.part").await.unwrap();
+    other.batch_execute("SET check_function_bodies = off").await.unwrap();
+    let securing = tokio::spawn(async move { other.batch_execute(SECURE).await });
+    eventually("it waits", || owner.sql("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1");
+
+    loader.batch_execute("INSERT INTO s.part VALUES (1); COMMIT").await.unwrap();
+    securing.await.unwrap().unwrap();
+    assert_eq!(owner.sql(READABLE), "t");
 }
 
 #[test]

@@ -211,14 +211,21 @@ BEGIN
 END $$;
 
 -- The jobs of pg_restore work on a table and on its partitions at once. A job that enables row
--- security revokes what the others have locked, so it runs alone.
+-- security revokes what the others have locked, so it runs alone. Those that load a partition fire
+-- no trigger and need its parent, so it waits for them before it locks that.
 CREATE OR REPLACE FUNCTION pg_catalog.varve_order_restore() RETURNS event_trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE parent regclass;
 BEGIN
     IF current_setting('check_function_bodies')::bool
         OR pg_current_xact_id_if_assigned() IS NOT NULL THEN RETURN;
     ELSIF current_query() ~ 'ENABLE ROW LEVEL SECURITY' THEN
         PERFORM pg_advisory_xact_lock(x'76727602'::int, 0);
+        parent := to_regclass(substring(left(current_query(), 8192) FROM
+            'TABLE ((?:[a-z0-9_]+|"(?:[^"]|"")+")[.](?:[a-z0-9_]+|"(?:[^"]|"")+")) ENABLE ROW'));
+        IF EXISTS (SELECT FROM pg_class WHERE oid = parent AND relkind = 'p') THEN
+            EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', parent);
+        END IF;
     ELSE
         PERFORM pg_advisory_xact_lock_shared(x'76727602'::int, 0);
     END IF;
