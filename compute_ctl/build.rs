@@ -1,18 +1,21 @@
-//! Compiles the module that `src/replication/decoding.rs` gives to Postgres: a shared library of a
-//! few kilobytes that needs no other.
+//! Compiles the modules that `src/postgres/modules.rs` gives to Postgres: shared libraries of a few
+//! kilobytes that need no other.
 
 use std::env;
 use std::path::PathBuf;
 use std::process::Command;
 
-const SOURCE: &str = "module/decoding.rs";
-
 fn main() {
-    println!("cargo::rerun-if-changed={SOURCE}");
+    println!("cargo::rerun-if-changed=module");
     println!("cargo::rerun-if-env-changed=RUSTC_LINKER");
+    compile("decoding");
+    compile("no_cron_jobs");
+}
 
+fn compile(name: &str) {
+    let source = format!("module/{name}.rs");
     let variable = |name: &str| env::var(name).unwrap_or_else(|_| panic!("cargo sets {name}"));
-    let module = PathBuf::from(variable("OUT_DIR")).join("decoding.so");
+    let module = PathBuf::from(variable("OUT_DIR")).join(format!("{name}.so"));
     let mut command = Command::new(variable("RUSTC"));
     command
         .args([
@@ -22,7 +25,7 @@ fn main() {
             "cdylib",
             "--target",
             &variable("TARGET"),
-            SOURCE,
+            &source,
             "-o",
         ])
         .arg(&module);
@@ -46,6 +49,6 @@ fn main() {
     let status = command.status();
     assert!(
         status.as_ref().is_ok_and(|status| status.success()),
-        "compiling {SOURCE} failed: {status:?}"
+        "compiling {source} failed: {status:?}"
     );
 }

@@ -6,10 +6,10 @@
 //! the decoder, and then in front of the latter. So records that nothing decodes are held back too,
 //! and with them the position that a walsender reports.
 //!
-//! `src/replication/decoding.rs` says when this is loaded. `build.rs` compiles this file, without
-//! any library, and `compute_ctl` contains the result. An error of Postgres jumps over the
-//! functions here, so none of them may own anything.
+//! An error of Postgres jumps over the functions here, so none of them may own anything.
 #![no_std]
+
+mod common;
 
 use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -42,48 +42,11 @@ unsafe extern "C" {
     static mut RmgrTable: [ResourceManager; 256];
     static InterruptPending: c_int;
 
-    fn GetConfigOption(
-        name: *const c_char,
-        missing_ok: bool,
-        restrict_privileged: bool,
-    ) -> *const c_char;
     fn GetFlushRecPtr(timeline: *mut u32) -> u64;
     fn ProcessInterrupts();
     fn SearchNamedReplicationSlot(name: *const c_char, need_lock: bool) -> *mut u8;
     fn WaitLatch(latch: *mut c_void, events: c_int, millis: c_long, wait_event: u32) -> c_int;
 }
-
-/// `Pg_magic_struct` (fmgr.h): the build of Postgres that this module was made for. Postgres
-/// refuses a module that does not fit.
-#[repr(C)]
-pub struct Magic {
-    len: c_int,
-    version: c_int,
-    arguments_max: c_int,
-    index_keys_max: c_int,
-    name_len: c_int,
-    float8_by_value: c_int,
-    abi: [u8; 32],
-    /// From 18: pointers to the name and the version of the module, which may be null.
-    names: [usize; 2],
-}
-
-const fn magic(major: c_int) -> Magic {
-    Magic {
-        len: (if major < 18 { core::mem::offset_of!(Magic, names) } else { size_of::<Magic>() })
-            as c_int,
-        version: major * 100,
-        arguments_max: 100,
-        index_keys_max: 32,
-        name_len: 64,
-        float8_by_value: 1,
-        abi: *b"PostgreSQL\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
-        names: [0; 2],
-    }
-}
-
-/// The majors whose structures are laid out as this module expects.
-static MAGIC: [Magic; 5] = [magic(15), magic(16), magic(17), magic(18), magic(19)];
 
 /// The proposer's slot.
 const SLOT: [u8; 6] = *b"varve\0";
@@ -102,19 +65,6 @@ const WAITS_IN_EXTENSION: u32 = 0x0700_0000;
 static mut DECODERS: [Option<Decode>; 22] = [None; 22];
 /// Postgres's own function for the decoder that this process runs. It has one at a time.
 static mut READ_PAGE: Option<ReadPage> = None;
-
-#[unsafe(no_mangle)]
-pub extern "C" fn Pg_magic_func() -> *const Magic {
-    // SAFETY: every Postgres has this setting, and its text has five digits or more.
-    let major = unsafe {
-        GetConfigOption(c"server_version_num".as_ptr(), false, false).cast::<[u8; 2]>().read()
-    };
-    // Any other major gets the magic block of 15, and refuses it.
-    match major {
-        [b'1', digit @ b'5'..=b'9'] => MAGIC.as_ptr().wrapping_add(usize::from(digit - b'5')),
-        _ => MAGIC.as_ptr(),
-    }
-}
 
 /// # Safety
 /// For the postmaster to call, when it has loaded this module.
@@ -196,10 +146,4 @@ unsafe fn await_quorum(lsn: u64) -> u64 {
             }
         }
     }
-}
-
-#[panic_handler]
-fn panic(_: &core::panic::PanicInfo) -> ! {
-    // Nothing above can panic.
-    loop {}
 }

@@ -26,8 +26,8 @@ use types::TimelineId;
 use crate::configuration::parameters::Settings;
 use crate::postgres::single_user::{Rows, TOLERATE_ERRORS, select, texts};
 
-/// With this setting `pg_cron` starts no job: its launcher finds no database, and logs that every
-/// second (hazard H-P86).
+/// Keeps jobs from running where Postgres has no module for that: the launcher finds no database,
+/// and logs that every second. `cron.schedule` fails too (hazard H-P86).
 pub const HOLD: &str = "cron.database_name=varve_holds_all_jobs";
 
 /// Lists the home and the jobs. The last line fails where the extension has not been created yet.

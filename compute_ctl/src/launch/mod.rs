@@ -42,8 +42,7 @@ use crate::launch::trial::Trials;
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::owner::replace_file;
 use crate::postgres::postmaster::Postmaster;
-use crate::postgres::{program, trusted_extensions};
-use crate::replication::decoding;
+use crate::postgres::{modules, program, trusted_extensions};
 
 /// The library from which `varve top` gets the costliest statements.
 const STATEMENTS: &str = "pg_stat_statements";
@@ -214,10 +213,10 @@ impl<'a> Launch<'a> {
             && command_line::allows_logical_slots(&self.settings(), self.instance.major)
     }
 
-    /// Whether Postgres can load the module that holds decoding back.
-    pub async fn can_hold_decoding(&self) -> anyhow::Result<bool> {
+    /// Whether Postgres can load Varve's own modules.
+    pub async fn can_load_modules(&self) -> anyhow::Result<bool> {
         let data = self.local.data();
-        Ok(spawn_blocking(move || decoding::can_load_from(&data)).await?)
+        Ok(spawn_blocking(move || modules::can_load_from(&data)).await?)
     }
 
     /// The port on which this Postgres will listen.
@@ -269,7 +268,7 @@ impl<'a> Launch<'a> {
         files.push(("postgresql.conf".into(), postgresql_conf.into()));
         files.push((AUTO_CONF.into(), self.auto_conf.clone()));
         if !self.config.replica {
-            files.push((decoding::MODULE_PATH.into(), Bytes::from_static(decoding::MODULE)));
+            files.extend(modules::ALL.map(|module| (module.path.into(), module.content.into())));
         }
         files
     }
@@ -325,11 +324,7 @@ impl<'a> Launch<'a> {
                 line.push(format!("{name}={}", effective.get(name).map_or("", String::as_str)));
             }
         }
-        if (self.hold_jobs || audience == Audience::Nobody) && cron::database(&effective).is_some()
-        {
-            line.push(cron::HOLD.into());
-        }
-        line.extend(self.own_libraries(&effective).await?);
+        line.extend(self.own_libraries(&effective, audience).await?);
         if self.hold_subscriptions {
             line.extend(
                 ["max_logical_replication_workers=0", "default_transaction_read_only=on"]
@@ -378,33 +373,43 @@ impl<'a> Launch<'a> {
         Ok(())
     }
 
-    /// The settings that add Varve's libraries to those that the user has Postgres load.
-    async fn own_libraries(&self, effective: &Settings) -> anyhow::Result<Vec<String>> {
-        let of_user = effective.get(settings::SHARED_LIBRARIES);
-        let mut libraries = of_user.cloned();
+    /// The settings that add Varve's libraries to those that the user has Postgres load, and that
+    /// restrain the user's.
+    async fn own_libraries(
+        &self,
+        effective: &Settings,
+        audience: Audience,
+    ) -> anyhow::Result<Vec<String>> {
+        let of_user = effective.get(settings::SHARED_LIBRARIES).map_or("", |list| list.trim());
+        let mut added = Vec::new();
         let mut line = Vec::new();
-        if self.lists_statement_statistics()
-            && !of_user.is_some_and(|list| list.contains(STATEMENTS))
-        {
-            libraries = Some(match of_user.filter(|list| !list.trim().is_empty()) {
-                Some(list) => format!("{list},{STATEMENTS}"),
-                None => STATEMENTS.into(),
-            });
+        if self.lists_statement_statistics() && !of_user.contains(STATEMENTS) {
+            added.push(STATEMENTS);
         }
         if self.config.project.is_some()
-            && libraries.as_ref().is_some_and(|list| list.contains(STATEMENTS))
+            && (of_user.contains(STATEMENTS) || added.contains(&STATEMENTS))
         {
             // Utility statements keep their constants, and so would show passwords.
             let utility = format!("{STATEMENTS}.track_utility");
             line.extend((!effective.contains_key(&utility)).then(|| format!("{utility}=off")));
         }
         if (self.may_decode_early() || self.requirements.slots > 0)
-            && self.can_hold_decoding().await?
+            && self.can_load_modules().await?
         {
-            libraries = Some(decoding::with_module(libraries.as_deref()));
+            added.push(modules::DECODING.path);
         }
-        let changed = libraries.filter(|list| Some(list) != of_user);
-        line.extend(changed.map(|list| format!("{}={list}", settings::SHARED_LIBRARIES)));
+        if (self.hold_jobs || audience == Audience::Nobody) && cron::database(effective).is_some() {
+            match !self.config.replica && self.can_load_modules().await? {
+                true => added.push(modules::NO_CRON_JOBS.path),
+                false => line.push(cron::HOLD.into()),
+            }
+        }
+
+        if !added.is_empty() {
+            let all =
+                Vec::from_iter([of_user].into_iter().chain(added).filter(|own| !own.is_empty()));
+            line.push(format!("{}={}", settings::SHARED_LIBRARIES, all.join(",")));
+        }
         Ok(line)
     }
 

@@ -205,7 +205,7 @@ async fn jobs_are_secured_if_the_configurations_libraries_may_come_back() {
 
 /// H-P86. Another library stands in for `pg_cron`, which need not be installed.
 #[tokio::test(flavor = "multi_thread")]
-async fn held_jobs_are_hidden_from_their_launcher() {
+async fn the_module_that_holds_jobs_leaves_sessions_and_other_workers_alone() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
     let mut pg_config = std::process::Command::new(stock.config.postgres_dir.join("bin/pg_config"));
     let libraries =
@@ -213,19 +213,20 @@ async fn held_jobs_are_hidden_from_their_launcher() {
     let library = stock.local.join("tmp/pg_cron.so");
     std::os::unix::fs::symlink(format!("{}/auto_explain.so", libraries.trim()), &library).unwrap();
 
-    let auto_conf = format!(
-        "shared_preload_libraries = '{}'\ncron.database_name = 'postgres'\n",
-        library.display()
-    );
+    let auto_conf = format!("shared_preload_libraries = '{}'\n", library.display());
     let mut launch = relaunch(&stock, &auto_conf);
     launch.hold_jobs = true;
 
     let mut postmaster = None;
     assert_eq!(launch.start(&mut postmaster).await.unwrap().left_out, []);
 
-    let found =
-        "SELECT count(*) FROM pg_database WHERE datname = current_setting('cron.database_name')";
-    assert_eq!(value(&mut stock.connect("postgres").await, found).await, "0");
+    let mut session = stock.connect("postgres").await;
+    let loaded = value(&mut session, "SHOW shared_preload_libraries").await;
+    assert!(loaded.ends_with(modules::NO_CRON_JOBS.path), "{loaded}");
+    let in_worker = "SELECT set_config(name, 'on', false) FROM pg_settings
+        WHERE name IN ('force_parallel_mode', 'debug_parallel_query')";
+    assert_eq!(value(&mut session, in_worker).await, "on");
+    assert_eq!(value(&mut session, "SELECT count(*) > 0 FROM pg_class").await, "t");
 }
 
 /// H-P5

@@ -7,6 +7,7 @@ pub mod cgroup;
 pub mod confinement;
 pub mod isolation;
 pub mod local_dir;
+pub mod modules;
 pub mod owner;
 pub mod pg_catalog;
 pub mod postgres_log;

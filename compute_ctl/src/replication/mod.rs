@@ -2,7 +2,6 @@
 //! of a replica's WAL receiver.
 
 mod backlog;
-pub mod decoding;
 pub mod old_wal;
 pub mod slots;
 pub mod wal_relay;

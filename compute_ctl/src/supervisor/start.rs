@@ -183,7 +183,7 @@ pub async fn start(
         notes.forget_early_crashes();
     }
     report::left_out_settings(board, launched.left_out);
-    if launch.may_decode_early() && !launch.can_hold_decoding().await? {
+    if launch.may_decode_early() && !launch.can_load_modules().await? {
         report::unprotected_slots(board);
     }
     let socket = launch.socket();

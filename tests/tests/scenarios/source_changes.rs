@@ -3,7 +3,7 @@
 use std::fs;
 
 use harness::source::{ROWS, SLOTS, Source};
-use harness::{Cluster, eventually};
+use harness::{Cluster, eventually, query};
 use serde_json::{Value, json};
 
 const CHECK: [&str; 4] = ["promote", "--check", "--project", "prod"];
@@ -77,10 +77,20 @@ fn a_promoted_project_runs_the_jobs_of_the_real_pg_cron() {
     ]);
     assert_eq!(what_breaks(&cluster), expected);
 
-    source.stop("fast");
-    cluster.varve(&["promote", "--project", "prod"]);
+    // Hazard H-P86. A migration may schedule jobs on a branch, where none runs.
     let runs = "SELECT DISTINCT status FROM cron.job_run_details
                 WHERE jobid = 1 AND start_time > pg_postmaster_start_time()";
+    cluster.varve(&["branch", "create", "prod:dev"]);
+    assert_eq!(cluster.sql("prod:dev", "SELECT cron.schedule('@reboot', 'SELECT 5')"), "5");
+    // This waits for the launcher if that is connected, and fails if it stays.
+    let elsewhere = format!("{}&dbname=postgres", cluster.url("prod:dev"));
+    query(&elsewhere, "CREATE DATABASE copy TEMPLATE app");
+    assert_eq!(cluster.sql("prod:dev", runs), "");
+    cluster.varve(&["branch", "set", "prod:dev", "--connect-out"]);
+    eventually("the job has run on the branch", || cluster.sql("prod:dev", runs) == "succeeded");
+
+    source.stop("fast");
+    cluster.varve(&["promote", "--project", "prod"]);
     eventually("the job has run", || cluster.sql("prod:main", runs) == "succeeded");
 }
 
