@@ -8,7 +8,7 @@ use crate::connection::{row, rows};
 use crate::settings::{Settings, is_kept, is_same_value};
 
 /// With this setting the jobs of `pg_cron` need neither a host nor a password.
-const BACKGROUND_JOBS: &str = "cron.use_background_workers";
+pub const BACKGROUND_JOBS: &str = "cron.use_background_workers";
 
 /// The limits of each query would hide the server's values of those settings.
 const SETTINGS: &str = "\

@@ -129,6 +129,11 @@ fn each_format_of_a_file_is_known() {
     assert_eq!(cluster.sql("tar:main", can_log_in), "f");
     cluster.varve(&["refresh", &source.admin(), "--dump", "--project", "tar"]);
     assert_eq!(cluster.sql("tar:main", can_log_in), "t");
+    // A lock outlasts a file, also that of a role without a password.
+    cluster.sql("tar:main", "ALTER ROLE admin NOLOGIN PASSWORD NULL");
+    cluster.varve(&["refresh", &source.path("tar"), "--project", "tar"]);
+    cluster.varve(&["refresh", &source.admin(), "--dump", "--project", "tar"]);
+    assert_eq!(cluster.sql("tar:main", can_log_in), "f");
 }
 
 #[test]

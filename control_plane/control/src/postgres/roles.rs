@@ -31,15 +31,21 @@ const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest that a restore waits to learn the present passwords.
 const PASSWORDS_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The comment on a role that [`invent`] has made.
+const INVENTED: &str = "Made by Varve, because a dump file names this role and does not have it";
+
 /// All roles but Postgres's and Varve's own. An expiry is cut to the years 1970 to 9999, since
-/// `to_timestamp` does not take every value back.
+/// `to_timestamp` does not take every value back. An invented role is unchanged as long as its row
+/// is from the same transaction as its comment.
 const LIST: &str = "\
 SELECT encode(namesend(rolname), 'hex'), rolcanlogin, encode(textsend(rolpassword), 'hex'),
        {exceeds_owner}, rolsuper,
        CASE WHEN rolvaliduntil < 'infinity'
             THEN least(greatest(extract(epoch FROM rolvaliduntil), 0), 253402300799)::bigint END,
        (SELECT max(roleid::regrole::text) FROM pg_auth_members
-        WHERE member = r.oid AND roleid::regrole::text ~ '^varve_(read|write)_all_tables$')
+        WHERE member = r.oid AND roleid::regrole::text ~ '^varve_(read|write)_all_tables$'),
+       EXISTS (SELECT FROM pg_shdescription c
+               WHERE objoid = r.oid AND c.xmin = r.xmin AND description = '{invented}')
 FROM pg_authid r
 WHERE rolname !~ '^pg_'
         AND rolname !~ '^varve_(compute|compute_reader|(read|write)_all_tables)$' ORDER BY oid";
@@ -68,6 +74,9 @@ pub struct Role {
     pub warning: Option<String>,
     #[serde(skip)]
     pub(crate) stored: Option<StoredPassword>,
+    /// It is as [`invent`] has made it, so nobody has decided whether it may log in.
+    #[serde(skip)]
+    pub(crate) is_invented: bool,
 }
 
 /// What a new role should be.
@@ -103,14 +112,15 @@ pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, Api
     let catalog = state.catalog.get().await?;
     let owner = catalog.owner_of(branch.project());
     let has_superuser = catalog.has_superuser(branch.project());
-    let query = sql([LIST.replace("{exceeds_owner}", &compute_ctl::exceeds_owner(owner))]);
+    let query = LIST.replace("{invented}", INVENTED);
+    let query = sql([query.replace("{exceeds_owner}", &compute_ctl::exceeds_owner(owner))]);
     let rows = tasks::read(state, branch, None, &query).await?;
     let roles = rows.iter().filter_map(|row| {
         let [Some(name), Some(can_login), verifier, Some(exceeds_owner), rest @ ..] = &row[..]
         else {
             return None;
         };
-        let [is_superuser, valid_until, group] = rest else { return None };
+        let [is_superuser, valid_until, group, is_invented] = rest else { return None };
         let name = name_in(name);
         let [_, writers] = grants::GROUPS;
         let access = |group: &str| match group == writers {
@@ -129,10 +139,17 @@ pub async fn list(state: &SharedState, branch: &Branch) -> Result<Vec<Role>, Api
                 valid_until: valid_until.as_ref().and_then(|seconds| seconds.parse().ok()),
                 is_trusted: has_superuser || is_superuser.as_deref() == Some("t"),
             }),
+            is_invented: is_invented.as_deref() == Some("t"),
             name,
         })
     });
     Ok(roles.collect())
+}
+
+/// A script that makes a role of which only the name is known. It cannot log in.
+pub fn invent(name: &str) -> String {
+    let role = types::sql::identifier(name);
+    format!("BEGIN; CREATE ROLE {role}; COMMENT ON ROLE {role} IS '{INVENTED}'; COMMIT;\n")
 }
 
 /// One role.
@@ -230,6 +247,7 @@ pub async fn create(state: &SharedState, branch: &Branch, new: &NewRole) -> Resu
         password,
         warning,
         stored: None,
+        is_invented: false,
     })
 }
 

@@ -1,9 +1,8 @@
 //! Lets the roles of a refreshed `main` log in as they did before.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::branch::Branch;
-use catalog::project::Project;
 use node::shared::state::SharedState;
 use wire::compute::StoredPassword;
 use wire::http::ApiError;
@@ -11,8 +10,8 @@ use wire::http::ApiError;
 use crate::postgres::roles::{self, Role};
 use crate::postgres::tasks;
 
-/// The kind of import that has to invent its roles.
-const DUMP_FILE_KIND: &str = "import-dump-file";
+/// How many roles a message names.
+const NAMES_MAX: usize = 5;
 
 /// The passwords that the first start of the new `main` sets.
 #[derive(Default)]
@@ -25,6 +24,31 @@ pub struct KeptPasswords {
     pub warning: Option<String>,
 }
 
+/// The roles of the old `main`, as each attempt of one refresh has found them.
+#[derive(Default)]
+pub struct Readings(Vec<Vec<Role>>);
+
+impl Readings {
+    /// Says which roles were not the same each time.
+    pub fn changing(&self) -> String {
+        let is_steady = |role: &Role| {
+            let is_same = |other: &Role| {
+                (&other.name, other.can_login, &other.stored)
+                    == (&role.name, role.can_login, &role.stored)
+            };
+            self.0.iter().all(|roles| roles.iter().any(is_same))
+        };
+        let changed = self.0.iter().flatten().filter(|role| !is_steady(role));
+        let names = BTreeSet::from_iter(changed.map(|role| format!("{:?}", role.name)));
+        let mut text = String::from("the roles of 'main' keep changing");
+        if !names.is_empty() {
+            let first = Vec::from_iter(names.into_iter().take(NAMES_MAX));
+            text += &format!(", such as {}", first.join(", "));
+        }
+        text
+    }
+}
+
 /// The roles of the `old` main keep their passwords, and new roles have those of the `copy`. Asking
 /// the copy for them also shows that Postgres starts on it. Fails if the old ones cannot be read,
 /// unless that branch `is_kept`.
@@ -33,6 +57,7 @@ pub async fn keep(
     old: &Branch,
     copy: &Branch,
     is_kept: bool,
+    readings: &mut Readings,
 ) -> Result<KeptPasswords, ApiError> {
     if copy.is_followed {
         return Ok(KeptPasswords::default());
@@ -50,7 +75,7 @@ pub async fn keep(
     }
 
     let old_roles = match roles::list(state, old).await {
-        Ok(roles) => roles,
+        Ok(roles) => Vec::from_iter(roles.into_iter().filter(|role| !role.is_invented)),
         Err(error) if is_kept => {
             kept.warning = Some(format!("the passwords of '{}' were not kept: {error}", old.name));
             return Ok(kept);
@@ -64,11 +89,8 @@ pub async fn keep(
             return Err(ApiError { message, ..error });
         }
     };
-    let is_from_file = |project: &Project| {
-        project.refresh.as_ref().is_some_and(|own| own.recipe.kind == DUMP_FILE_KIND)
-    };
-    let are_invented = [catalog.live_project(old.project())?, project].map(is_from_file);
-    for (name, can_login) in changed_logins(&old_roles, &new_roles, are_invented) {
+    readings.0.push(old_roles.clone());
+    for (name, can_login) in changed_logins(&old_roles, &new_roles) {
         let option = if can_login { "LOGIN" } else { "NOLOGIN" };
         let statement = format!("ALTER ROLE {} {option}", tasks::quoted(name)?);
         tasks::run(state, copy, &tasks::sql([statement])).await?;
@@ -82,20 +104,16 @@ pub async fn keep(
     Ok(kept)
 }
 
-/// A refresh must open no role that was locked, on `main` or on the source. A dump file says
-/// nothing about its roles, so Varve has invented them: `main` decides alone about such new roles,
-/// and such an old one counts once somebody has given it a password or a login.
-fn changed_logins<'a>(
-    old: &[Role],
-    new: &'a [Role],
-    [were_invented, are_invented]: [bool; 2],
-) -> Vec<(&'a str, bool)> {
-    let is_as_invented = |role: &Role| were_invented && !role.can_login && role.stored.is_none();
-    let others = old.iter().filter(|role| !role.is_owner && !is_as_invented(role));
+/// Whether each `new` role that has to be altered may log in. A refresh must open no role that was
+/// locked, on `main` or on the source. An invented role is altered in any case, so that the next
+/// refresh does not take it for a new one.
+fn changed_logins<'a>(old: &[Role], new: &'a [Role]) -> Vec<(&'a str, bool)> {
+    let others = old.iter().filter(|role| !role.is_owner);
     let before = BTreeMap::from_iter(others.map(|role| (role.name.as_str(), role.can_login)));
     let change = |role: &'a Role| {
-        let can_login = *before.get(role.name.as_str())? && (role.can_login || are_invented);
-        (can_login != role.can_login).then_some((role.name.as_str(), can_login))
+        let could_login = *before.get(role.name.as_str())?;
+        (role.is_invented || role.can_login && !could_login)
+            .then_some((role.name.as_str(), could_login))
     };
     new.iter().filter_map(change).collect()
 }

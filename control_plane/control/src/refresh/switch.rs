@@ -29,13 +29,18 @@ const ATTEMPTS_MAX: usize = 3;
 
 /// Ends the refresh `id`, and returns warnings. It can be repeated.
 pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiError> {
+    let mut readings = logins::Readings::default();
     for attempt in 1..=ATTEMPTS_MAX {
-        if let Some(warnings) = Box::pin(try_to_switch(state, id, attempt == ATTEMPTS_MAX)).await? {
+        let switching = try_to_switch(state, id, attempt == ATTEMPTS_MAX, &mut readings);
+        if let Some(warnings) = Box::pin(switching).await? {
             return Ok(warnings);
         }
     }
-    let message = "the roles of 'main' keep changing, so their passwords cannot be kept: pause \
-                   what changes them and repeat the refresh, or give --keep-as";
+    let message = format!(
+        "{}, so their passwords cannot be kept: pause what changes them and repeat the refresh, or \
+         give --keep-as",
+        readings.changing()
+    );
     Err(ApiError::conflict(ErrorCode::MainHasWork, message))
 }
 
@@ -45,6 +50,7 @@ async fn try_to_switch(
     state: &SharedState,
     id: &str,
     is_last: bool,
+    readings: &mut logins::Readings,
 ) -> Result<Option<Vec<String>>, ApiError> {
     let catalog = state.catalog.get().await?;
     let asked = catalog.operation(id)?;
@@ -70,7 +76,7 @@ async fn try_to_switch(
         true => None,
         false => Some(history::position_at(state, old, None).await?.lsn),
     };
-    let passwords = logins::keep(state, old, copy, request.keep_as.is_some()).await?;
+    let passwords = logins::keep(state, old, copy, request.keep_as.is_some(), readings).await?;
     let mut warnings = differences(state, &catalog, project, copy.project());
 
     let changing = (state.locks.project(project).await, state.locks.project(copy.project()).await);
@@ -100,7 +106,8 @@ async fn try_to_switch(
             && written::has_role_change(state, fenced, start..end.lsn).await?
         {
             let (Some(kept), true) = (&switch.keep_as, is_last) else { return Ok(None) };
-            warnings.push(format!("only '{kept}' has the very last changes of passwords"));
+            let roles = readings.changing();
+            warnings.push(format!("{roles}: only '{kept}' has the very last changes of passwords"));
         }
         switch_stopped(state, &switch, written, passwords.owner).await.map(Some)
     };

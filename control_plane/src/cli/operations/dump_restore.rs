@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use control::endpoints::config::{ConfigChanged, SetConfig};
 use control::imports::Storage;
-use control::postgres::row_security;
+use control::postgres::{roles, row_security};
+use import::configuration::BACKGROUND_JOBS;
 use import::dump_archive::{Failure, Listing, Passes};
 use node::directory::postgres;
 use node::directory::settings::postgres_for;
@@ -116,7 +117,6 @@ pub fn check_trials(trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
 /// be created. This restarts the project's Postgres.
 pub fn load_cron(worker: &Worker, storage: &Storage, database: &str) -> anyhow::Result<()> {
     const LIBRARIES: &str = "shared_preload_libraries";
-    const BACKGROUND_JOBS: &str = "cron.use_background_workers";
     let session = &worker.session;
     let installation = postgres_for(&session.cluster()?.settings, storage.postgres_version)?;
     let loaded = storage.settings.get(LIBRARIES).map_or("", String::as_str);
@@ -125,16 +125,13 @@ pub fn load_cron(worker: &Worker, storage: &Storage, database: &str) -> anyhow::
     {
         return Ok(());
     }
-    warn(format_args!(
-        "the project now loads pg_cron, with {BACKGROUND_JOBS} = on since jobs could not log in \
-         here. They do not run before 'varve promote'"
-    ));
-    let libraries = format!("{loaded},pg_cron").trim_start_matches(',').into();
-    let settings = [
-        ("cron.database_name", database.into()),
-        (BACKGROUND_JOBS, "on".into()),
-        (LIBRARIES, libraries),
-    ];
+    warn("the project now loads pg_cron, whose jobs do not run before 'varve promote'");
+    let mut settings = vec![("cron.database_name", database.into())];
+    if !storage.settings.contains_key(BACKGROUND_JOBS) {
+        warn(format_args!("they could not log in here, so it also gets {BACKGROUND_JOBS} = on"));
+        settings.push((BACKGROUND_JOBS, "on".into()));
+    }
+    settings.push((LIBRARIES, format!("{loaded},pg_cron").trim_start_matches(',').into()));
     for (name, value) in settings {
         let now = name == LIBRARIES;
         let change =
@@ -172,7 +169,7 @@ fn run_with_input<T: Send + 'static>(
     // The command holds the pipe open.
     drop(command);
     while !feeding.is_finished() {
-        ensure!(interrupt::signal().is_none(), "the command was interrupted");
+        interrupt::check()?;
         std::thread::sleep(POLL_INTERVAL);
     }
     let fed = feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -212,7 +209,7 @@ impl Restorer<'_> {
 
     /// Makes roles that cannot log in.
     pub fn make_roles(&self, names: &BTreeSet<String>) -> anyhow::Result<()> {
-        let statements = names.iter().map(|name| format!("CREATE ROLE {};\n", identifier(name)));
+        let statements = names.iter().map(|name| roles::invent(name));
         self.target.run_text(&String::from_iter(statements))
     }
 
@@ -327,9 +324,9 @@ impl Restorer<'_> {
         Ok(failures)
     }
 
-    /// pg_cron can be created only in the database that `cron.database_name` names. Until a
-    /// promotion that is a database which does not exist, so that no job runs. The empty `database`
-    /// takes that name for a moment. After a crash, the next attempt drops it under either name.
+    /// pg_cron can be created only in the database that `cron.database_name` names. That may be one
+    /// which does not exist, so that no job runs. The empty `database` then takes that name for a
+    /// moment. After a crash, the next attempt drops it under either name.
     fn create_cron(&self, database: &str) -> anyhow::Result<()> {
         let setting = self.query("template1", CRON_DATABASE)?;
         if setting.trim_end() != compute_ctl::HOLD_CRON_JOBS {
