@@ -482,6 +482,11 @@ async fn the_last_commits_of_a_killed_compute_become_known() {
         proposer.lead().await;
         proposer.append(START, &wal, START).await;
     }
+    // A safekeeper that is asked for that WAL does not wait for its job to find out.
+    let found = cluster.nodes[0]
+        .get(&format!("timelines/{TIMELINE}/boundary?lsn={}", Lsn(end.0 - 1)))
+        .await;
+    assert_eq!(found, (200, json!({ "lsn": START, "prev_record_lsn": PREV })));
 
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     for node in &cluster.nodes[..2] {
@@ -492,10 +497,6 @@ async fn the_last_commits_of_a_killed_compute_become_known() {
     }
     assert_eq!(cluster.nodes[2].timeline().await["commit_lsn"], json!(START));
 
-    let found = cluster.nodes[0]
-        .get(&format!("timelines/{TIMELINE}/boundary?lsn={}", Lsn(end.0 - 1)))
-        .await;
-    assert_eq!(found, (200, json!({ "lsn": START, "prev_record_lsn": PREV })));
     let path = format!("timelines/{TIMELINE}?last_record=true");
     assert_eq!(cluster.nodes[0].get(&path).await.1["last_record_lsn"], json!(START));
     assert_eq!(

@@ -142,6 +142,8 @@ fn kill_cancels_a_dump_and_the_loss_of_its_terminal_does_not() {
         let said = String::from_utf8(killed.wait_with_output().unwrap().stderr).unwrap();
         assert_eq!(said.contains("begins the import again"), signal == SIGTERM, "{said}");
         source.await_answer(DUMPS, if signal == SIGTERM { "0" } else { "1" });
+        let problems = cluster.json(&["status"])["problem_details"].to_string();
+        assert_eq!(problems.contains("import-stopped"), signal == SIGTERM, "{problems}");
     }
 
     assert!(cluster.refused(&import[..4]).1.contains("has an unfinished import"));

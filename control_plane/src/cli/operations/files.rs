@@ -6,7 +6,6 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::ensure;
 use catalog::{MAIN, branch_name};
 use compute_ctl::Config;
 use control::imports::{Files, NewImport, checks};
@@ -82,7 +81,7 @@ impl ImportFiles {
         let dir = WorkerDir::of(&worker.session.cluster()?.dir, &worker.operation.id);
         let watch: Watch = Arc::new(move |done_bytes, total_bytes| {
             dir.note_progress(done_bytes, total_bytes);
-            check_signal()
+            interrupt::check()
         });
         Folder::open_watched(&self.path, Some(watch))
     }
@@ -137,7 +136,7 @@ impl ImportFiles {
             ..NewImport::default()
         };
         // After a signal, settings and catalogs may have been left unread.
-        check_signal()?;
+        interrupt::check()?;
         begun.bytes = needs.bytes;
         begun.listed = folder.is_compressed().then_some(folder);
         begun.import.begin(worker, &new)
@@ -179,11 +178,6 @@ pub(super) fn send(
     session.block_on(interrupt::wait(async {
         tokio::select! { biased; never = telling => never, outcome = importing => outcome }
     }))?
-}
-
-fn check_signal() -> anyhow::Result<()> {
-    ensure!(interrupt::signal().is_none(), "the command was interrupted");
-    Ok(())
 }
 
 /// Prints a statement for each subscription that Varve has disabled on the `main` of `project`.
