@@ -129,5 +129,7 @@ fn settings_of_users(configured: &Settings, mut altered: Settings, major: Major)
         )
     });
     let all = configured.clone().into_iter().chain(altered);
-    all.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect()
+    let mut all = all.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
+    import::configuration::remove_own_modules(&mut all);
+    all
 }

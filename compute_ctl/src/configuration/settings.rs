@@ -145,6 +145,10 @@ fn objection(setting: &UserSetting, major: Major) -> Option<String> {
     if !is_name(name) || value.contains('\0') {
         return Some("Postgres knows no such names".into());
     }
+    // People copy it from what SHOW prints.
+    if is_library_list(name) && value.contains(import::configuration::OWN_MODULES) {
+        return Some("Varve loads this module itself, where it is needed".into());
+    }
 
     match parameters::handling(name, major) {
         Some(Handling::Fixed(fixed)) if is_same_value(value, fixed) => return None,
@@ -378,6 +382,14 @@ mod tests {
             settings(&[("work_mem", "2MB")]),
             "a replica follows whom it is told to"
         );
+    }
+
+    #[test]
+    fn a_module_of_varve_is_no_library_of_the_user() {
+        let list = format!("pg_cron, \"{}\"", crate::postgres::modules::NO_CRON_JOBS.path);
+        let altered = Settings::from([(SHARED_LIBRARIES.to_owned(), list)]);
+        let (usable, left_out) = user_settings(&Settings::new(), &altered, Major::V17, false);
+        assert_eq!((&*effective(&usable)[SHARED_LIBRARIES], left_out.len()), ("pg_cron", 1));
     }
 
     #[test]

@@ -267,9 +267,7 @@ impl<'a> Launch<'a> {
             access.into_iter().map(|(name, content)| (name, content.into())).collect();
         files.push(("postgresql.conf".into(), postgresql_conf.into()));
         files.push((AUTO_CONF.into(), self.auto_conf.clone()));
-        if !self.config.replica {
-            files.extend(modules::ALL.map(|module| (module.path.into(), module.content.into())));
-        }
+        files.extend(modules::ALL.map(|module| (module.path.into(), module.content.into())));
         files
     }
 
@@ -398,8 +396,10 @@ impl<'a> Launch<'a> {
         {
             added.push(modules::DECODING.path);
         }
-        if (self.hold_jobs || audience == Audience::Nobody) && cron::database(effective).is_some() {
-            match !self.config.replica && self.can_load_modules().await? {
+        // A superuser may promote a replica.
+        let holds_jobs = self.hold_jobs || self.config.replica || audience == Audience::Nobody;
+        if holds_jobs && cron::database(effective).is_some() {
+            match self.can_load_modules().await? {
                 true => added.push(modules::NO_CRON_JOBS.path),
                 false => line.push(cron::HOLD.into()),
             }

@@ -10,6 +10,9 @@ use crate::settings::{Settings, is_kept, is_same_value};
 /// With this setting the jobs of `pg_cron` need neither a host nor a password.
 pub const BACKGROUND_JOBS: &str = "cron.use_background_workers";
 
+/// How the modules begin that a source preloads if it is itself an endpoint of Varve. Each endpoint
+/// decides about those for itself.
+pub const OWN_MODULES: &str = "pg_dynshmem/varve_";
 /// The limits of each query would hide the server's values of those settings.
 const SETTINGS: &str = "\
 RESET ALL;
@@ -37,6 +40,14 @@ const NOT_MISSED: [&str; 13] = [
     "shared_buffers",
     "unix_socket_directories",
 ];
+
+/// Takes Varve's modules out of the preloaded libraries.
+pub fn remove_own_modules(settings: &mut Settings) {
+    if let Some(list) = settings.get_mut("shared_preload_libraries") {
+        let others = list.split(',').filter(|library| !library.contains(OWN_MODULES));
+        *list = Vec::from_iter(others).join(",");
+    }
+}
 
 /// The settings of a server.
 #[derive(Debug, Default)]
@@ -85,6 +96,7 @@ impl Configuration {
             own.defaults.insert(name, (default, unit));
         }
         own.add_custom(session).await?;
+        remove_own_modules(&mut own.kept);
         Ok(own)
     }
 

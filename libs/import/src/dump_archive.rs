@@ -5,6 +5,7 @@
 //! restore gets a list without those entries, and stops at any error.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// One object in an archive, or its rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,10 +45,23 @@ pub struct Passes {
     pub database: String,
     /// All else that has to succeed.
     pub first: String,
+    /// The bytes of `first` from the first to the last entry that attaches a partition's index.
+    attaching: Option<Range<usize>>,
     /// Event triggers whose owners are no superusers, and the rows of materialized views.
     pub last: String,
     /// The tables and sequences whose contents are left out with them.
     pub without_place: Vec<String>,
+}
+
+impl Passes {
+    /// `first` in consecutive parts, each with whether several jobs may restore it. Jobs that
+    /// attach indexes on different levels of one partitioned table can deadlock.
+    pub fn parts_of_first(&self) -> Vec<(&str, bool)> {
+        let Some(Range { start, end }) = self.attaching else { return vec![(&self.first, true)] };
+        let parts = [(0..start, true), (start..end, false), (end..self.first.len(), true)];
+        let needed = parts.into_iter().filter(|(bytes, _)| !bytes.is_empty());
+        needed.map(|(bytes, is_parallel)| (&self.first[bytes], is_parallel)).collect()
+    }
 }
 
 impl Entry {
@@ -165,6 +179,7 @@ impl Listing {
             }
             let is_late = entry.is("MATERIALIZED VIEW DATA")
                 || (!ownerless.is_empty() && entry.is_about("EVENT TRIGGER"));
+            let start = passes.first.len();
             let pass = if entry.is_about("DATABASE") {
                 &mut passes.database
             } else if is_late {
@@ -173,6 +188,9 @@ impl Listing {
                 &mut passes.first
             };
             *pass += &format!("{};\n", entry.id);
+            if entry.is("INDEX ATTACH") {
+                passes.attaching.get_or_insert(start..start).end = passes.first.len();
+            }
         }
         passes
     }
@@ -223,5 +241,19 @@ pg_restore: error: could not execute query: ERROR:  permission denied to change 
         assert_eq!(lists, ["20;\n", "13;\n15;\n18;\n19;\n", "17;\n"]);
         assert_eq!(passes.without_place, ["TABLE DATA public odd app"]);
         assert_eq!(whole.passes(&[], &BTreeSet::new()).first.lines().count(), 8);
+    }
+
+    #[test]
+    fn one_job_attaches_all_indexes() {
+        let listing = Listing::parse(
+            "1; 1259 1 INDEX public a app\n2; 0 0 INDEX ATTACH public b app
+3; 1259 2 INDEX public c app\n4; 0 0 INDEX ATTACH public c app
+5; 2606 3 FK CONSTRAINT public t f app",
+        );
+        let passes = listing.passes(&[], &BTreeSet::new());
+        assert_eq!(
+            passes.parts_of_first(),
+            [("1;\n", true), ("2;\n3;\n4;\n", false), ("5;\n", true)]
+        );
     }
 }

@@ -131,7 +131,9 @@ fn each_format_of_a_file_is_known() {
     assert_eq!(cluster.sql("tar:main", can_log_in), "t");
     // A lock outlasts a file, also that of a role without a password.
     cluster.sql("tar:main", "ALTER ROLE admin NOLOGIN PASSWORD NULL");
-    cluster.varve(&["refresh", &source.path("tar"), "--project", "tar"]);
+    let said = cluster.output(&["refresh", &source.path("tar"), "--project", "tar"]).stderr;
+    let said = String::from_utf8_lossy(&said);
+    assert!(said.contains("passwords and locks are gone too: \"mover\""), "{said}");
     cluster.varve(&["refresh", &source.admin(), "--dump", "--project", "tar"]);
     assert_eq!(cluster.sql("tar:main", can_log_in), "f");
 }
@@ -159,6 +161,26 @@ fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
         cluster.varve(&["endpoint", "stop", "prod:main"]);
         cluster.varve(&["endpoint", "start", "prod:main"]);
     }
+    // A copy of the database has the extension too, where Postgres would not create it.
+    let other = source.url_of("admin", "postgres");
+    for statement in [
+        "ALTER DATABASE app ALLOW_CONNECTIONS false",
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'app'",
+        "CREATE DATABASE copy TEMPLATE app",
+        "ALTER DATABASE app ALLOW_CONNECTIONS true",
+    ] {
+        postgres_tool("psql", &[&other, "-c", statement]);
+    }
+    let file = source.path("copy");
+    postgres_tool("pg_dump", &["-Fc", "-f", &file, &source.url_of("admin", "copy")]);
+    cluster.varve(&["refresh", &file, "--project", "prod"]);
+    assert_eq!(cluster.sql("prod:main", "SHOW cron.database_name"), "copy");
+    let all = [&source.admin(), "--dump", "--jobs=1", "--database=copy"];
+    cluster.varve(&[&["refresh", "--project", "prod"], &all[..]].concat());
+    let in_app = format!("{}&dbname=app", cluster.url("prod:main"));
+    assert_eq!(harness::query(&in_app, JOBS), "TABLE t");
+    cluster.varve(&["refresh", &source.admin(), "--dump", "--project", "prod"]);
+
     cluster.varve(&["promote", "--project", "prod"]);
     let runs = "SELECT DISTINCT status FROM cron.job_run_details
         WHERE start_time > pg_postmaster_start_time()";

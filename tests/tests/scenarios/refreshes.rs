@@ -201,7 +201,7 @@ async fn a_refresh_loses_no_password() {
     let output = cluster.output(&["refresh", "--project", "prod", "--keep-as", "kept"]);
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
-    assert!(said.contains("such as \"mover\": only 'prod:kept' has the very last"), "{said}");
+    assert!(said.contains("(\"mover\"): only 'prod:kept' has the very last"), "{said}");
     let unanswered: u32 = changing.await.unwrap();
     let url = cluster.url("prod:kept");
     let logs_in = |own| query(&format!("{url}&user=mover&password={own}"), "SELECT 1") == "1";

@@ -86,6 +86,9 @@ fn a_promoted_project_runs_the_jobs_of_the_real_pg_cron() {
     let elsewhere = format!("{}&dbname=postgres", cluster.url("prod:dev"));
     query(&elsewhere, "CREATE DATABASE copy TEMPLATE app");
     assert_eq!(cluster.sql("prod:dev", runs), "");
+    // An import neither misses the module that holds them, nor waits for an endpoint's WAL.
+    let (_, refusal) = cluster.refused(&["import", &cluster.url("prod:dev"), "--project", "again"]);
+    assert!(refusal.contains("Copy this source with --dump"), "{refusal}");
     cluster.varve(&["branch", "set", "prod:dev", "--connect-out"]);
     eventually("the job has run on the branch", || cluster.sql("prod:dev", runs) == "succeeded");
 

@@ -223,7 +223,9 @@ BEGIN
         PERFORM pg_advisory_xact_lock(x'76727602'::int, 0);
         parent := to_regclass(substring(left(current_query(), 8192) FROM
             'TABLE ((?:[a-z0-9_]+|"(?:[^"]|"")+")[.](?:[a-z0-9_]+|"(?:[^"]|"")+")) ENABLE ROW'));
-        IF EXISTS (SELECT FROM pg_class WHERE oid = parent AND relkind = 'p') THEN
+        IF EXISTS (SELECT FROM pg_class WHERE oid = parent AND relkind = 'p'
+            AND has_table_privilege(oid, 'SELECT'))
+        THEN
             EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', parent);
         END IF;
     ELSE

@@ -11,7 +11,7 @@ use crate::postgres::roles::{self, Role};
 use crate::postgres::tasks;
 
 /// How many roles a message names.
-const NAMES_MAX: usize = 5;
+const NAMES_MAX: usize = 20;
 
 /// The passwords that the first start of the new `main` sets.
 #[derive(Default)]
@@ -22,13 +22,20 @@ pub struct KeptPasswords {
     pub others: BTreeMap<String, StoredPassword>,
     /// Why some are missing.
     pub warning: Option<String>,
+    /// Names the roles that the copy lacks.
+    pub lost_roles: Option<String>,
 }
 
-/// The roles of the old `main`, as each attempt of one refresh has found them.
+/// What the attempts of one refresh have found and done so far.
 #[derive(Default)]
-pub struct Readings(Vec<Vec<Role>>);
+pub struct Attempts {
+    /// The roles of the old `main`, as each has read them.
+    readings: Vec<Vec<Role>>,
+    /// The roles of the copy that no longer have the source's right to log in.
+    altered: BTreeSet<String>,
+}
 
-impl Readings {
+impl Attempts {
     /// Says which roles were not the same each time.
     pub fn changing(&self) -> String {
         let is_steady = |role: &Role| {
@@ -36,17 +43,22 @@ impl Readings {
                 (&other.name, other.can_login, &other.stored)
                     == (&role.name, role.can_login, &role.stored)
             };
-            self.0.iter().all(|roles| roles.iter().any(is_same))
+            self.readings.iter().all(|roles| roles.iter().any(is_same))
         };
-        let changed = self.0.iter().flatten().filter(|role| !is_steady(role));
-        let names = BTreeSet::from_iter(changed.map(|role| format!("{:?}", role.name)));
-        let mut text = String::from("the roles of 'main' keep changing");
-        if !names.is_empty() {
-            let first = Vec::from_iter(names.into_iter().take(NAMES_MAX));
-            text += &format!(", such as {}", first.join(", "));
-        }
-        text
+        let changed = names(self.readings.iter().flatten().filter(|role| !is_steady(role)));
+        let which = changed.map(|names| format!(" ({names})")).unwrap_or_default();
+        format!("the roles of 'main' keep changing{which}")
     }
+}
+
+/// The names of `roles` for a message, unless there are none.
+fn names<'a>(roles: impl Iterator<Item = &'a Role>) -> Option<String> {
+    let all = BTreeSet::from_iter(roles.map(|role| &role.name));
+    let mut named = Vec::from_iter(all.iter().take(NAMES_MAX).map(|name| format!("{name:?}")));
+    if all.len() > NAMES_MAX {
+        named.push(format!("and {} more", all.len() - NAMES_MAX));
+    }
+    (!named.is_empty()).then(|| named.join(", "))
 }
 
 /// The roles of the `old` main keep their passwords, and new roles have those of the `copy`. Asking
@@ -57,7 +69,7 @@ pub async fn keep(
     old: &Branch,
     copy: &Branch,
     is_kept: bool,
-    readings: &mut Readings,
+    attempts: &mut Attempts,
 ) -> Result<KeptPasswords, ApiError> {
     if copy.is_followed {
         return Ok(KeptPasswords::default());
@@ -89,8 +101,9 @@ pub async fn keep(
             return Err(ApiError { message, ..error });
         }
     };
-    readings.0.push(old_roles.clone());
-    for (name, can_login) in changed_logins(&old_roles, &new_roles) {
+    attempts.readings.push(old_roles.clone());
+    for (name, can_login) in changed_logins(&old_roles, &new_roles, &attempts.altered) {
+        attempts.altered.insert(name.into());
         let option = if can_login { "LOGIN" } else { "NOLOGIN" };
         let statement = format!("ALTER ROLE {} {option}", tasks::quoted(name)?);
         tasks::run(state, copy, &tasks::sql([statement])).await?;
@@ -98,6 +111,11 @@ pub async fn keep(
     for role in &old_roles {
         kept.others.remove(&role.name);
     }
+    let new_names = BTreeSet::from_iter(new_roles.iter().map(|role| &role.name));
+    let lost = old_roles.iter().filter(|role| !new_names.contains(&role.name));
+    kept.lost_roles = names(lost).map(|names| {
+        format!("the new copy lacks roles, so their passwords and locks are gone too: {names}")
+    });
     let (owner, others) = roles::passwords_of(old_roles);
     kept.owner = owner;
     kept.others.extend(others);
@@ -107,12 +125,16 @@ pub async fn keep(
 /// Whether each `new` role that has to be altered may log in. A refresh must open no role that was
 /// locked, on `main` or on the source. An invented role is altered in any case, so that the next
 /// refresh does not take it for a new one.
-fn changed_logins<'a>(old: &[Role], new: &'a [Role]) -> Vec<(&'a str, bool)> {
+fn changed_logins<'a>(
+    old: &[Role],
+    new: &'a [Role],
+    altered: &BTreeSet<String>,
+) -> Vec<(&'a str, bool)> {
     let others = old.iter().filter(|role| !role.is_owner);
     let before = BTreeMap::from_iter(others.map(|role| (role.name.as_str(), role.can_login)));
     let change = |role: &'a Role| {
         let could_login = *before.get(role.name.as_str())?;
-        (role.is_invented || role.can_login && !could_login)
+        (role.is_invented || altered.contains(&role.name) || (role.can_login && !could_login))
             .then_some((role.name.as_str(), could_login))
     };
     new.iter().filter_map(change).collect()

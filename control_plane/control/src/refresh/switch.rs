@@ -29,9 +29,9 @@ const ATTEMPTS_MAX: usize = 3;
 
 /// Ends the refresh `id`, and returns warnings. It can be repeated.
 pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiError> {
-    let mut readings = logins::Readings::default();
+    let mut attempts = logins::Attempts::default();
     for attempt in 1..=ATTEMPTS_MAX {
-        let switching = try_to_switch(state, id, attempt == ATTEMPTS_MAX, &mut readings);
+        let switching = try_to_switch(state, id, attempt == ATTEMPTS_MAX, &mut attempts);
         if let Some(warnings) = Box::pin(switching).await? {
             return Ok(warnings);
         }
@@ -39,7 +39,7 @@ pub async fn switch(state: &SharedState, id: &str) -> Result<Vec<String>, ApiErr
     let message = format!(
         "{}, so their passwords cannot be kept: pause what changes them and repeat the refresh, or \
          give --keep-as",
-        readings.changing()
+        attempts.changing()
     );
     Err(ApiError::conflict(ErrorCode::MainHasWork, message))
 }
@@ -50,7 +50,7 @@ async fn try_to_switch(
     state: &SharedState,
     id: &str,
     is_last: bool,
-    readings: &mut logins::Readings,
+    attempts: &mut logins::Attempts,
 ) -> Result<Option<Vec<String>>, ApiError> {
     let catalog = state.catalog.get().await?;
     let asked = catalog.operation(id)?;
@@ -76,8 +76,9 @@ async fn try_to_switch(
         true => None,
         false => Some(history::position_at(state, old, None).await?.lsn),
     };
-    let passwords = logins::keep(state, old, copy, request.keep_as.is_some(), readings).await?;
+    let passwords = logins::keep(state, old, copy, request.keep_as.is_some(), attempts).await?;
     let mut warnings = differences(state, &catalog, project, copy.project());
+    warnings.extend(passwords.lost_roles);
 
     let changing = (state.locks.project(project).await, state.locks.project(copy.project()).await);
     for name in [&old.name, &copy.name] {
@@ -106,7 +107,7 @@ async fn try_to_switch(
             && written::has_role_change(state, fenced, start..end.lsn).await?
         {
             let (Some(kept), true) = (&switch.keep_as, is_last) else { return Ok(None) };
-            let roles = readings.changing();
+            let roles = attempts.changing();
             warnings.push(format!("{roles}: only '{kept}' has the very last changes of passwords"));
         }
         switch_stopped(state, &switch, written, passwords.owner).await.map(Some)

@@ -170,9 +170,8 @@ impl ImportDump {
         let project = &worker.operation.subject;
         if let Some(storage) = import.unfinished(worker)? {
             let Survey { databases, .. } = self.survey(worker)?;
-            if let Some(database) = databases.iter().find(|one| one.has_cron) {
-                dump_restore::load_cron(worker, &storage, &database.name)?;
-            }
+            let with_cron = databases.iter().filter(|one| one.has_cron).map(|one| &*one.name);
+            dump_restore::load_cron(worker, &storage, &Vec::from_iter(with_cron))?;
             let bin = programs(worker, storage.postgres_version)?;
             let jobs = dump_restore::jobs(self.options.jobs);
             let copy = |restorer: &Restorer<'_>| self.copy(worker, restorer, &databases);

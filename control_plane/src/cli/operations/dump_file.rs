@@ -105,7 +105,7 @@ impl ImportDumpFile {
             let bin = postgres_for(settings, storage.postgres_version)?.join("bin");
             let listing = dump_restore::list(&bin, &self.path)?;
             if listing.has_cron() {
-                dump_restore::load_cron(worker, &storage, &listing.database)?;
+                dump_restore::load_cron(worker, &storage, &[&listing.database])?;
             }
             if listing.entries.iter().any(|entry| entry.is("SUBSCRIPTION")) {
                 warn("the dump's subscriptions are not restored");
@@ -125,15 +125,21 @@ impl ImportDumpFile {
     /// An archive names roles, and does not have them. So the trial is repeated with those that it
     /// has missed.
     fn try_with_roles(&self, restorer: &Restorer<'_>, database: &str) -> anyhow::Result<Trial> {
-        loop {
+        let mut made = Vec::new();
+        let trial = loop {
             let trial = restorer.try_schema(&self.path, database)?;
             let roles = trial.missing_roles();
             if roles.is_empty() {
-                return Ok(trial);
+                break trial;
             }
             restorer.make_roles(&roles)?;
-            let names = printable(&Vec::from_iter(roles).join(", "));
+            made.extend(roles);
+        };
+        if !made.is_empty() {
+            made.sort();
+            let names = printable(&made.join(", "));
             warn(format_args!("the dump names roles, which are made without a login: {names}"));
         }
+        Ok(trial)
     }
 }

@@ -18,7 +18,6 @@ use node::directory::settings::postgres_for;
 use tempfile::NamedTempFile;
 use tokio::sync::watch;
 use types::Major;
-use types::sql::identifier;
 use wire::import::Progress;
 
 use super::dump_target::{Target, dbname};
@@ -40,8 +39,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RELATIONS: &str = r"SELECT translate(nspname || ' ' || relname, E'\n\r', '  ')
     FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
     WHERE relkind IN ('r', 'p', 'm', 'f', 'S')";
-const CRON_DATABASE: &str =
-    "SELECT name || '=' || setting FROM pg_settings WHERE name = 'cron.database_name'";
+/// pg_cron can be created only in the database that `cron.database_name` names, but a copy of that
+/// database has it too. So this one takes that name, in a transaction that gives it back.
+const CREATE_CRON: &str = "SET search_path = pg_catalog, pg_temp; DO $$DECLARE
+        own name := current_database();
+        wanted name := (SELECT setting FROM pg_settings WHERE name = 'cron.database_name');
+        aside name := 'varve_' || gen_random_uuid();
+    BEGIN
+        IF wanted IS NULL OR wanted = own THEN RETURN; END IF;
+        UPDATE pg_database SET datname = aside WHERE datname = wanted;
+        UPDATE pg_database SET datname = wanted WHERE datname = own;
+        CREATE EXTENSION pg_cron SCHEMA pg_catalog;
+        UPDATE pg_database SET datname = own WHERE datname = wanted;
+        UPDATE pg_database SET datname = wanted WHERE datname = aside;
+    END$$";
 const UNLOGGED: &str =
     "SELECT left(string_agg(oid::regclass::text, ', '), 1000) FROM pg_catalog.pg_class
     WHERE relpersistence = 'u' AND relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 0";
@@ -113,27 +124,37 @@ pub fn check_trials(trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has the project load pg_cron for `database`, if this host has it. Otherwise the extension cannot
-/// be created. This restarts the project's Postgres.
-pub fn load_cron(worker: &Worker, storage: &Storage, database: &str) -> anyhow::Result<()> {
+/// Has the project load pg_cron for one of the `databases` that have it, if this host has it too.
+/// Otherwise the extension cannot be created. A change restarts the project's Postgres.
+pub fn load_cron(worker: &Worker, storage: &Storage, databases: &[&str]) -> anyhow::Result<()> {
     const LIBRARIES: &str = "shared_preload_libraries";
+    const DATABASE: &str = "cron.database_name";
+    let Some(first) = databases.first() else { return Ok(()) };
     let session = &worker.session;
     let installation = postgres_for(&session.cluster()?.settings, storage.postgres_version)?;
-    let loaded = storage.settings.get(LIBRARIES).map_or("", String::as_str);
-    if loaded.contains("pg_cron")
-        || !postgres::extensions(&installation).is_some_and(|all| all.contains("pg_cron"))
-    {
+    if !postgres::extensions(&installation).is_some_and(|all| all.contains("pg_cron")) {
         return Ok(());
     }
-    warn("the project now loads pg_cron, whose jobs do not run before 'varve promote'");
-    let mut settings = vec![("cron.database_name", database.into())];
-    if !storage.settings.contains_key(BACKGROUND_JOBS) {
-        warn(format_args!("they could not log in here, so it also gets {BACKGROUND_JOBS} = on"));
-        settings.push((BACKGROUND_JOBS, "on".into()));
+
+    let mut settings = Vec::new();
+    if !databases.contains(&storage.settings.get(DATABASE).map_or("postgres", String::as_str)) {
+        settings.push((DATABASE, first.to_string()));
     }
-    settings.push((LIBRARIES, format!("{loaded},pg_cron").trim_start_matches(',').into()));
+    let loaded = storage.settings.get(LIBRARIES).map_or("", String::as_str);
+    if !loaded.contains("pg_cron") {
+        warn("the project now loads pg_cron, whose jobs do not run before 'varve promote'");
+        if !storage.settings.contains_key(BACKGROUND_JOBS) {
+            warn(format_args!("they could not log in here, so it gets {BACKGROUND_JOBS} = on"));
+            settings.push((BACKGROUND_JOBS, "on".into()));
+        }
+        settings.push((LIBRARIES, format!("{loaded},pg_cron").trim_start_matches(',').into()));
+    } else if !settings.is_empty() {
+        warn(printable(&format!("{DATABASE} is now '{first}', since that has the jobs")));
+    }
+
+    let last = settings.last().map(|(name, _)| *name);
     for (name, value) in settings {
-        let now = name == LIBRARIES;
+        let now = Some(name) == last;
         let change =
             SetConfig { name: name.into(), value: Some(value), now, ..SetConfig::default() };
         let path = path_in(&worker.operation.subject, "config")?;
@@ -154,7 +175,7 @@ fn last_messages(command: &Command, Output { status, stderr, .. }: &Output) -> S
     let lines = Vec::from_iter(said.lines().filter(|line| !line.is_empty()).map(printable));
     let last = lines[lines.len().saturating_sub(MESSAGE_LINES_MAX)..].join("\n");
     let program = Path::new(command.get_program()).file_name().unwrap_or_default();
-    format!("{} has failed ({status}):\n{last}", program.display())
+    format!("{} has failed ({status}): {last}", program.display())
 }
 
 /// As [`run`], while `feed` writes the program's input on a thread. After a failure that thread is
@@ -218,9 +239,7 @@ impl Restorer<'_> {
     pub fn restore(&self, archive: &Path, trial: &Trial, bytes: u64) -> anyhow::Result<()> {
         let listing = list(&self.bin, archive)?;
         let passes = self.make_database(&listing, archive, trial)?;
-        self.restore_first(&passes, trial, bytes, |mut command| {
-            run(command.arg(format!("--jobs={}", self.jobs)).arg(archive)).map(drop)
-        })?;
+        self.with_progress(trial, bytes, || self.run_jobs(&passes, &trial.database, archive, &[]))?;
         self.restore_last(&listing, archive, &passes, trial)
     }
 
@@ -256,13 +275,11 @@ impl Restorer<'_> {
             }
             outcome => outcome,
         };
-        self.restore_first(&passes, trial, bytes, |mut command| {
+        self.with_progress(trial, bytes, || {
+            let (mut command, _needed) = self.strict(&passes.first, &trial.database)?;
             command.args(["--section=pre-data", "--section=data"]);
-            run_with_input(command, feed).map(drop)
-        })?;
-        self.restore_first(&passes, trial, bytes, |mut command| {
-            command.arg("--section=post-data").arg(format!("--jobs={}", self.jobs));
-            run(command.arg(head.path())).map(drop)
+            self.unless_lock_is_lost(run_with_input(command, feed))?;
+            self.run_jobs(&passes, &trial.database, head.path(), &["--section=post-data"])
         })?;
         self.restore_last(&listing, head.path(), &passes, trial)
     }
@@ -272,7 +289,7 @@ impl Restorer<'_> {
     pub fn restore_before_rows(&self, archive: &Path, database: &str) -> anyhow::Result<()> {
         let trial = Trial::without_failures(database);
         let passes = self.make_database(&list(&self.bin, archive)?, archive, &trial)?;
-        let (mut command, _needed) = self.first_pass(&passes, database)?;
+        let (mut command, _needed) = self.strict(&passes.first, database)?;
         self.unless_lock_is_lost(run(command.arg("--section=pre-data").arg(archive))).map(drop)
     }
 
@@ -280,9 +297,7 @@ impl Restorer<'_> {
     pub fn restore_after_rows(&self, archive: &Path, database: &str) -> anyhow::Result<()> {
         let listing = list(&self.bin, archive)?;
         let passes = listing.passes_without_events();
-        let (mut command, _needed) = self.first_pass(&passes, database)?;
-        command.arg("--section=post-data").arg(format!("--jobs={}", self.jobs));
-        self.unless_lock_is_lost(run(command.arg(archive)))?;
+        self.run_jobs(&passes, database, archive, &["--section=post-data"])?;
         self.restore_last(&listing, archive, &passes, &Trial::without_failures(database))
     }
 
@@ -319,64 +334,56 @@ impl Restorer<'_> {
         let failures =
             self.restore_what_can_be(listing, archive, Some(&passes.database), &options)?;
         if listing.has_cron() {
-            self.create_cron(database)?;
+            self.query(database, CREATE_CRON)?;
         }
         Ok(failures)
     }
 
-    /// pg_cron can be created only in the database that `cron.database_name` names. That may be one
-    /// which does not exist, so that no job runs. The empty `database` then takes that name for a
-    /// moment. After a crash, the next attempt drops it under either name.
-    fn create_cron(&self, database: &str) -> anyhow::Result<()> {
-        let setting = self.query("template1", CRON_DATABASE)?;
-        if setting.trim_end() != compute_ctl::HOLD_CRON_JOBS {
-            return Ok(());
-        }
-        let held = setting.trim_end().rsplit('=').next().unwrap_or_default();
-        let own = identifier(database);
-        self.target.drop_database(held)?;
-        self.target.run_text(&format!("ALTER DATABASE {own} RENAME TO {held}"))?;
-        self.query(held, "CREATE EXTENSION pg_cron SCHEMA pg_catalog")?;
-        // pg_cron's launcher may have connected meanwhile.
-        self.target.run_text(&format!(
-            "ALTER DATABASE {held} ALLOW_CONNECTIONS false;
-             SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{held}';
-             ALTER DATABASE {held} RENAME TO {own};
-             ALTER DATABASE {own} ALLOW_CONNECTIONS true;"
-        ))
-    }
-
-    /// A `pg_restore` for the entries that have to succeed, and what it needs while it runs.
-    fn first_pass(
+    /// A `pg_restore` for `entries` that have to succeed, and what it needs while it runs.
+    fn strict(
         &self,
-        passes: &Passes,
+        entries: &str,
         database: &str,
     ) -> anyhow::Result<(Command, (Route, NamedTempFile))> {
         let (mut command, route) = self.target.command(&self.bin, "pg_restore")?;
         command.args(LEFT_OUT).args(["--exit-on-error", "--dbname", &dbname(database)]);
-        let list = use_list(&mut command, &passes.first)?;
+        let list = use_list(&mut command, entries)?;
         self.target.run_text("")?;
         Ok((command, (route, list)))
     }
 
-    /// Gives that program to `run`, and reports its progress.
-    fn restore_first(
+    /// Restores the first pass, with several jobs where that is safe.
+    fn run_jobs(
         &self,
         passes: &Passes,
+        database: &str,
+        archive: &Path,
+        options: &[&str],
+    ) -> anyhow::Result<()> {
+        for (entries, is_parallel) in passes.parts_of_first() {
+            let (mut command, _needed) = self.strict(entries, database)?;
+            command.arg(format!("--jobs={}", if is_parallel { self.jobs } else { 1 }));
+            self.unless_lock_is_lost(run(command.args(options).arg(archive)))?;
+        }
+        Ok(())
+    }
+
+    /// Reports the database's size while `restore` runs.
+    fn with_progress(
+        &self,
         Trial { database, .. }: &Trial,
         bytes: u64,
-        run: impl FnOnce(Command) -> anyhow::Result<()>,
+        restore: impl FnOnce() -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (command, _needed) = self.first_pass(passes, database)?;
         let progress = &self.progress;
         let report = |copied_bytes| {
             let total_bytes = if bytes == 0 { 0 } else { bytes.max(copied_bytes) };
             progress.send_replace(Progress { copied_bytes, total_bytes, ..Progress::default() });
         };
-        self.unless_lock_is_lost(std::thread::scope(|scope| {
+        std::thread::scope(|scope| {
             let _watching = self.target.watch_size(scope, database, report);
-            run(command)
-        }))
+            restore()
+        })
     }
 
     fn restore_last(
