@@ -9,6 +9,7 @@ fn main() {
     println!("cargo::rerun-if-changed=module");
     println!("cargo::rerun-if-env-changed=RUSTC_LINKER");
     compile("decoding");
+    compile("free_space");
     compile("no_cron_jobs");
 }
 

@@ -3,7 +3,7 @@
 use core::ffi::{c_char, c_int};
 
 unsafe extern "C" {
-    fn GetConfigOption(
+    pub fn GetConfigOption(
         name: *const c_char,
         missing_ok: bool,
         restrict_privileged: bool,

@@ -12,7 +12,7 @@ const CORE: &[&str] =
     &["types", "pgformat", "redo", "consensus", "pagefs", "keyspace", "planner", "mask"];
 /// Libraries that only compute.
 const PURE_LIBRARIES: &[&str] =
-    &["bytes", "crc32c", "lz4_flex", "serde", "siphasher", "thiserror", "toml", "zstd"];
+    &["bytes", "crc32c", "lz4_flex", "serde", "siphasher", "smallvec", "thiserror", "toml", "zstd"];
 /// What the planner may use besides. The catalog's crate also has its stores, but they are async,
 /// and the planner has no runtime. It takes dates from jiff, and `core-clippy.toml` forbids reading
 /// the clock.

@@ -93,7 +93,7 @@ impl Buffers {
     pub fn hottest(&self, earlier: &Hottest, bytes: u64) -> Hottest {
         let mut all = earlier.clone();
         all.values_mut().for_each(|(hits, _)| *hits -= hits.div_ceil(4));
-        for (place, chunk) in &self.chunks {
+        for (place, chunk) in self.chunks.iter().filter(|(_, chunk)| chunk.hits > 0) {
             let (hits, hot) = all.entry(*place).or_default();
             *hits = hits.saturating_add(chunk.hits);
             *hot |= chunk.hot;

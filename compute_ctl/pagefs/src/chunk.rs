@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
 use types::{BLOCK_SIZE, BlockNumber};
 
 /// Bytes in a block.
@@ -27,6 +28,8 @@ pub type Halves = u64;
 /// One chunk that takes space on the local disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
+    /// Which chunk of its file it is.
+    pub number: ChunkNumber,
     /// Take space in the local file.
     pub resident: Halves,
     /// May differ from the pageserver's version, in a way that no kept difference describes.
@@ -40,8 +43,8 @@ pub struct Chunk {
     pub unverified: Halves,
     /// Belong to blocks that have a kept difference.
     pub with_difference: Halves,
-    /// The CRC-32C of each half. Absent while `summed` is empty.
-    pub sums: Option<Box<[u32; 64]>>,
+    /// The CRC-32C of each half in `summed`, in their order.
+    pub sums: SmallVec<[u32; 4]>,
     /// Bytes of the kept differences, as they are stored.
     pub differences_len: u32,
     /// When the chunk was last read or written.
@@ -73,25 +76,37 @@ impl Chunk {
 
     /// Notes the checksum of the half with this index.
     pub fn set_sum(&mut self, index: u32, sum: u32) {
-        self.sums.get_or_insert_with(|| Box::new([0; 64]))[index as usize] = sum;
+        let position = self.position_of_sum(index);
+        match self.summed & 1 << index {
+            0 => self.sums.insert(position, sum),
+            _ => self.sums[position] = sum,
+        }
         self.summed |= 1 << index;
     }
 
     /// The checksum of a half that is in `summed`.
     pub fn sum(&self, index: u32) -> u32 {
-        self.sums.as_ref().map_or(0, |sums| sums[index as usize])
+        self.sums[self.position_of_sum(index)]
+    }
+
+    fn position_of_sum(&self, index: u32) -> usize {
+        (self.summed & ((1 << index) - 1)).count_ones() as usize
     }
 
     /// `halves` take no space any more.
     pub fn release(&mut self, halves: Halves) {
+        if self.summed & halves != 0 {
+            let mut summed = indexes(self.summed);
+            self.sums.retain(|_| summed.next().is_some_and(|index| halves & 1 << index == 0));
+            if self.sums.len() <= self.sums.capacity() / 4 {
+                self.sums.shrink_to_fit();
+            }
+        }
         self.resident &= !halves;
         self.written &= !halves;
         self.split &= !halves;
         self.summed &= !halves;
         self.unverified &= !halves;
-        if self.summed == 0 {
-            self.sums = None;
-        }
     }
 }
 

@@ -17,7 +17,6 @@
 
 pub mod eviction;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -27,6 +26,7 @@ use crate::chunk::{
     self, BLOCK, Chunk, ChunkNumber, HALF, Halves, Millis, bytes_of_block, bytes_of_chunk,
     chunks_in, covered_halves, touched_blocks, touched_halves, whole_blocks,
 };
+use crate::chunks::Chunks;
 use crate::ranges::RangeSet;
 use crate::read_ahead::Runs;
 use crate::seal::SealedChunk;
@@ -75,7 +75,7 @@ pub struct Contents {
     /// The ranges that are being read.
     reading: Vec<Range<u64>>,
     /// The chunks that take space on disk.
-    chunks: BTreeMap<ChunkNumber, Chunk>,
+    chunks: Chunks,
     /// The space that they take.
     disk_bytes: u64,
     /// The last [`Chunk::stamp`].
@@ -155,10 +155,10 @@ impl Contents {
 
     /// As [`Contents::hand_over`], for the next start. Returns the blocks that have checksums.
     pub fn seal(&mut self) -> Vec<SealedChunk> {
-        let seal = |(number, chunk): (&ChunkNumber, &Chunk)| {
+        let seal = |chunk: &Chunk| {
             let halves = whole_blocks(chunk.summed);
             SealedChunk {
-                number: *number,
+                number: chunk.number,
                 halves,
                 // The next compute has no differences.
                 written: (chunk.written | chunk.with_difference) & halves,
@@ -193,13 +193,23 @@ impl Contents {
 
     /// The chunks with local blocks: the halves of those, and when the chunk was last used.
     pub fn in_use(&self) -> impl Iterator<Item = (ChunkNumber, Halves, Millis)> + '_ {
-        let chunks = self.chunks.iter().filter(|(_, chunk)| chunk.resident != 0);
-        chunks.map(|(number, chunk)| (*number, touched_blocks(chunk.resident), chunk.used_at))
+        let chunks = self.chunks.iter().filter(|chunk| chunk.resident != 0);
+        chunks.map(|chunk| (chunk.number, touched_blocks(chunk.resident), chunk.used_at))
+    }
+
+    /// The blocks that were written and are wholly local.
+    pub fn written_blocks(&self) -> impl Iterator<Item = BlockNumber> + '_ {
+        let of_chunk = |chunk: &Chunk| chunk::blocks(chunk.number, touched_blocks(chunk.written));
+        self.chunks.iter().flat_map(of_chunk).filter(|block| self.has_whole(*block))
+    }
+
+    fn has_whole(&self, block: BlockNumber) -> bool {
+        bytes_of_block(block).end <= self.size && self.is_local(bytes_of_block(block))
     }
 
     /// Notes that Postgres has used a chunk `at` this time, without a read that reached the mount.
     pub fn note_use(&mut self, number: ChunkNumber, at: Millis) {
-        if let Some(chunk) = self.chunks.get_mut(&number) {
+        for chunk in self.chunks.range_mut(number..number.saturating_add(1)) {
             chunk.used_at = at.max(chunk.used_at);
         }
     }
@@ -209,7 +219,7 @@ impl Contents {
     pub fn begin_read(&mut self, range: Range<u64>, now: Millis) -> Range<u64> {
         let blocks = range.start / BLOCK * BLOCK..range.end.div_ceil(BLOCK).saturating_mul(BLOCK);
         self.stamp += 1;
-        for (_, chunk) in self.chunks.range_mut(chunks_in(&blocks)) {
+        for chunk in self.chunks.range_mut(chunks_in(&blocks)) {
             (chunk.used_at, chunk.stamp) = (now.max(chunk.used_at), self.stamp);
         }
 
@@ -226,13 +236,13 @@ impl Contents {
 
     /// What a read of these `blocks` must check before it may use the local file.
     pub fn checks(&self, blocks: &Range<u64>) -> Checks {
-        let of_chunk = |(number, chunk): (&ChunkNumber, &Chunk)| {
-            let start = bytes_of_chunk(*number).start;
-            chunk::indexes(chunk.unverified & covered_halves(*number, blocks))
+        let of_chunk = |chunk: &Chunk| {
+            let start = bytes_of_chunk(chunk.number).start;
+            chunk::indexes(chunk.unverified & covered_halves(chunk.number, blocks))
                 .map(|index| (start + u64::from(index) * HALF, chunk.sum(index)))
                 .collect::<Vec<_>>()
         };
-        Checks(self.chunks.range(chunks_in(blocks)).flat_map(of_chunk).collect())
+        Checks(self.chunks.range(chunks_in(blocks)).iter().flat_map(of_chunk).collect())
     }
 
     /// The [`Contents::checks`] of these `blocks` were made. If some have `failed`, the read has to
@@ -384,8 +394,8 @@ impl Contents {
             self.note_written(&(size..size.next_multiple_of(BLOCK)), now);
 
             let cut = size.next_multiple_of(BLOCK)..u64::MAX;
-            let numbers: Vec<_> = self.chunks.range(chunks_in(&cut)).map(|(at, _)| *at).collect();
-            for number in numbers {
+            let numbers = self.chunks.range(chunks_in(&cut)).iter().map(|chunk| chunk.number);
+            for number in Vec::from_iter(numbers.rev()) {
                 self.touch(number, now, |chunk| {
                     chunk.release(covered_halves(number, &cut));
                     chunk.with_difference &= !covered_halves(number, &cut);
@@ -458,16 +468,12 @@ impl Contents {
 
     /// Changes one chunk, and keeps count of the space. A chunk that takes none is forgotten.
     fn change<T>(&mut self, number: ChunkNumber, change: impl FnOnce(&mut Chunk) -> T) -> T {
-        let chunk = self.chunks.entry(number).or_default();
-        let before = chunk.disk_bytes();
-        let result = change(chunk);
-
-        let after = chunk.disk_bytes();
-        self.disk_bytes = self.disk_bytes + after - before;
-        if after == 0 {
-            self.chunks.remove(&number);
-        }
-        result
+        self.chunks.change(number, |chunk| {
+            let before = chunk.disk_bytes();
+            let result = change(chunk);
+            self.disk_bytes = self.disk_bytes + chunk.disk_bytes() - before;
+            result
+        })
     }
 }
 

@@ -8,8 +8,11 @@
 //! ```text
 //! differences  difference ... | CRC-32C of all before u32
 //! difference   block u32 | lsn u64 | CRC-32C of the written page u32 | length u16
-//!              | LZ4 of the written page XOR the pageserver's
+//!              | LZ4 of (the written page XOR the pageserver's | columns)
 //! ```
+//! What WAL leaves out of each row's header is moved from the page to the *columns*. Rows have any
+//! length, so in the page those bytes follow no pattern, and would hardly compress.
+//!
 //! Numbers are little-endian. These bytes do not outlive the compute.
 
 use std::collections::BTreeMap;
@@ -27,6 +30,12 @@ const FIRST_LSN: Lsn = Lsn(1 << 20);
 const GIST_BUILD_LSN: Lsn = Lsn(1);
 /// What the special space of a sequence's page contains (`SEQ_MAGIC`, commands/sequence.c).
 const SEQUENCE_MAGIC: u32 = 0x1717;
+
+/// Where the header of a row has its command id, and its flags with the hint bits.
+const COMMAND_ID_AT: usize = 8;
+const FLAGS_AT: usize = 18;
+/// `MaxHeapTuplesPerPage` (access/htup_details.h).
+const ROWS_MAX: usize = 291;
 
 /// Local bytes that do not match their checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -98,9 +107,7 @@ impl Verdict {
             return Some(Verdict::Same);
         }
 
-        let mut bits = *written;
-        xor(&mut bits, stored);
-        let packed = lz4_flex::block::compress(&bits);
+        let packed = pack(written, stored);
         // With data checksums, Postgres logs that it sets hint bits, in a record that changes no
         // page and moves the LSN only of its own copy. So the written page may have the higher LSN.
         // The pageserver has read all WAL up to there, and has found no later version.
@@ -123,10 +130,7 @@ pub struct Difference {
 impl Difference {
     /// The written page, if `stored` is still the version that it was compared with.
     pub fn apply(&self, stored: &Page) -> Option<Page> {
-        let mut written = [0; BLOCK_SIZE];
-        lz4_flex::block::decompress_into(&self.packed, &mut written).ok()?;
-        xor(&mut written, stored);
-        (crc32c::crc32c(&written) == self.sum).then_some(written)
+        unpack(&self.packed, stored).filter(|written| crc32c::crc32c(written) == self.sum)
     }
 
     /// The LSN as of which the pageserver has the version that this applies to.
@@ -149,6 +153,57 @@ impl Difference {
         let is_replaced = version > self.lsn && !has_first_half;
         self.apply(stored).or(is_replaced.then_some(*stored)).ok_or(Damaged)
     }
+}
+
+/// Where the rows of a table's page begin. Any other page may have some too, by chance: that costs
+/// space, and the difference stays exact.
+fn rows(stored: &Page) -> Vec<usize> {
+    let count = if page::special(stored) == BLOCK_SIZE { page::item_count(stored) } else { 0 };
+    let pointers =
+        (0..count.min(ROWS_MAX)).map(|at| page::u32_at(stored, page::HEADER_SIZE + 4 * at));
+    // 15 bits of offset, and two that are 1 for a pointer to a row (storage/itemid.h).
+    let starts = pointers.filter(|pointer| pointer >> 15 & 3 == 1).map(|pointer| pointer & 0x7FFF);
+    starts.map(|start| start as usize).filter(|start| start + FLAGS_AT + 4 <= BLOCK_SIZE).collect()
+}
+
+fn pack(written: &Page, stored: &Page) -> Vec<u8> {
+    let mut bits = *written;
+    xor(&mut bits, stored);
+    let mut take = |at: usize| {
+        let value = page::u32_at(&bits, at);
+        bits[at..at + 4].fill(0);
+        value
+    };
+
+    let mut columns = Vec::new();
+    let mut last_id = 0;
+    for row in rows(stored) {
+        // Rows that were inserted one by one have rising ids.
+        let id = take(row + COMMAND_ID_AT);
+        columns.extend(id.wrapping_sub(std::mem::replace(&mut last_id, id)).to_le_bytes());
+        columns.extend(take(row + FLAGS_AT).to_le_bytes());
+    }
+    lz4_flex::block::compress(&[&bits[..], &columns].concat())
+}
+
+fn unpack(packed: &[u8], stored: &Page) -> Option<Page> {
+    let mut all = [0; BLOCK_SIZE + 8 * ROWS_MAX];
+    lz4_flex::block::decompress_into(packed, &mut all).ok()?;
+    let (written, columns) = all.split_first_chunk_mut::<BLOCK_SIZE>()?;
+    // If rows overlap, `pack` has taken each byte once, and zeros after that.
+    let mut put = |at: usize, value: u32| {
+        written[at..].iter_mut().zip(value.to_le_bytes()).for_each(|(byte, bits)| *byte |= bits);
+    };
+
+    let mut columns = Cursor::new(columns);
+    let mut id = 0_u32;
+    for row in rows(stored) {
+        id = id.wrapping_add(columns.u32().ok()?);
+        put(row + COMMAND_ID_AT, id);
+        put(row + FLAGS_AT, columns.u32().ok()?);
+    }
+    xor(written, stored);
+    Some(*written)
 }
 
 fn xor(page: &mut Page, other: &Page) {
@@ -251,6 +306,44 @@ mod tests {
 
         assert_eq!(Verdict::of(&written, &stored, LSN), None, "its WAL was not read");
         assert_eq!(Verdict::of(&stored, &written, later), None, "Postgres has a newer one");
+    }
+
+    /// A page of a table with rows at these offsets.
+    fn with_rows(starts: &[u32]) -> Page {
+        let mut content = page_at(LSN);
+        content[12..14].copy_from_slice(&(24 + 4 * starts.len() as u16).to_le_bytes());
+        content[16..18].copy_from_slice(&(BLOCK_SIZE as u16).to_le_bytes());
+        for (pointer, start) in content[24..].as_chunks_mut().0.iter_mut().zip(starts) {
+            *pointer = (start | 1 << 15).to_le_bytes();
+        }
+        content
+    }
+
+    #[test]
+    fn rows_of_unequal_length_that_were_inserted_one_by_one_leave_little() {
+        let starts = Vec::from_iter((0..150).map(|row| 8100 - 48 * row - 8 * (row * row % 7 % 3)));
+        let stored = with_rows(&starts);
+        let mut written = stored;
+        for (start, id) in starts.iter().map(|start| *start as usize).zip(70_000_u32..) {
+            let id = id ^ page::u32_at(&stored, start + COMMAND_ID_AT);
+            written[start + COMMAND_ID_AT..][..4].copy_from_slice(&id.to_le_bytes());
+            written[start + 21] ^= 1;
+        }
+        let packed = pack(&written, &stored);
+        assert!(packed.len() < BLOCK_SIZE / 100, "{} bytes", packed.len());
+        assert_eq!(unpack(&packed, &stored), Some(written));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_difference_is_exact_wherever_the_rows_lie(
+            starts in proptest::collection::vec(7800..8300_u32, 0..400),
+            seed: u32,
+        ) {
+            let stored = with_rows(&starts);
+            let written = page_at(Lsn(seed.into()));
+            assert_eq!(unpack(&pack(&written, &stored), &stored), Some(written));
+        }
     }
 
     /// Hazard H-S24.

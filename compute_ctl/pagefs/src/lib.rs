@@ -31,6 +31,7 @@ mod tree;
 mod warm;
 
 mod buffers;
+mod chunks;
 
 mod difference;
 mod misses;
@@ -50,7 +51,7 @@ pub use misses::Misses;
 pub use names::{BLOCKS_PER_SEGMENT, Segment, TABLESPACES_DIRECTORY, parse, path};
 pub use read_ahead::window;
 pub use seal::{LoggedFile, Seal, SealedChunk, UnloggedFile};
-pub use survey::{ChunkUse, Survey};
+pub use survey::{ChunkUse, HOTTEST, Survey};
 pub use tree::{Entry, Inode, Node, Object, ROOT, Tree, TreeError};
 pub use warm::needed_first;
 pub use working_set::{REQUEST_BLOCKS, WorkingSet};

@@ -1,12 +1,20 @@
 //! What all files of a mount have on the local disk, and which of it is evicted first: what was
-//! used longest ago.
+//! used longest ago. A survey's memory is bounded, however many chunks there are.
 
-use crate::chunk::{ChunkNumber, Millis};
+use crate::chunk::{BLOCK, ChunkNumber, Millis};
 
 /// The number of groups in [`Survey::by_last_use`].
 const GROUPS: u64 = 32;
 /// Bounds the work that [`Survey::next_written`] causes: 1 GiB.
 const NEXT_CHUNKS_MAX: usize = 4096;
+/// One round of eviction takes no more chunks: 16 GiB of full ones, or 512 MiB of single blocks.
+const VICTIMS_MAX: usize = 1 << 16;
+/// Chunks that are compared again in one round while the cache is within its limit.
+const RETRIES_MAX: usize = 256;
+/// The ages of all chunks are estimated from half as many as this, or more.
+const SAMPLES_MAX: usize = 4096;
+/// Stands for the last use of the hottest chunks, which go last however fast a scan brings others.
+pub const HOTTEST: Millis = Millis::MAX;
 
 /// The space that one chunk takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,32 +33,119 @@ pub struct ChunkUse {
     pub differences: u64,
 }
 
+impl ChunkUse {
+    fn evictable(&self) -> u64 {
+        self.clean + self.comparable
+    }
+}
+
+/// The least recently used of the chunks that it was shown.
+#[derive(Clone, Debug)]
+struct Oldest<F> {
+    count: usize,
+    /// Up to twice `count` of them.
+    chunks: Vec<(F, ChunkUse)>,
+    /// It has `count` chunks that were not used after this.
+    newest: Option<Millis>,
+}
+
+impl<F: Copy> Oldest<F> {
+    fn new(count: usize) -> Oldest<F> {
+        Oldest { count, chunks: Vec::new(), newest: (count == 0).then_some(0) }
+    }
+
+    fn add(&mut self, file: F, chunk: ChunkUse) {
+        if self.newest.is_none_or(|newest| chunk.used_at < newest) {
+            self.chunks.push((file, chunk));
+            if self.chunks.len() == 2 * self.count {
+                self.sort();
+                self.newest = self.chunks.last().map(|(_, chunk)| chunk.used_at);
+            }
+        }
+    }
+
+    fn sort(&mut self) {
+        // Stable: chunks of the same age stay in the order of their files.
+        self.chunks.sort_by_key(|(_, chunk)| chunk.used_at);
+        self.chunks.truncate(self.count);
+    }
+}
+
 /// The chunks of all files. `F` names a file.
 #[derive(Clone, Debug)]
 pub struct Survey<F> {
-    /// Those with evictable bytes, the least recently used first.
-    evictable: Vec<(F, ChunkUse)>,
+    /// Of those with evictable bytes, with clean blocks, and with comparisons to repeat.
+    oldest: Oldest<F>,
+    clean: Oldest<F>,
+    retries: Oldest<F>,
+    /// How many chunks have evictable bytes, and how many of those they have.
+    count: usize,
+    evictable_bytes: u64,
+    /// The last use and the evictable bytes of every `stride`th of them.
+    samples: Vec<(Millis, u64)>,
+    stride: usize,
+    /// The last use of any chunk but the hottest.
+    newest: Millis,
     /// Bytes that cannot be evicted now, including differences.
     pub unevictable_bytes: u64,
     /// Bytes of kept differences.
     pub difference_bytes: u64,
 }
 
-impl<F> FromIterator<(F, ChunkUse)> for Survey<F> {
-    fn from_iter<I: IntoIterator<Item = (F, ChunkUse)>>(chunks: I) -> Survey<F> {
-        let mut survey =
-            Survey { evictable: Vec::new(), unevictable_bytes: 0, difference_bytes: 0 };
-        for (file, chunk) in chunks {
-            survey.unevictable_bytes += chunk.unevictable + chunk.differences;
-            survey.difference_bytes += chunk.differences;
-            if chunk.clean + chunk.comparable > 0 {
-                survey.evictable.push((file, chunk));
-            }
+impl<F: Copy> Survey<F> {
+    /// Surveys all `chunks`, and keeps enough of them to free `bytes`.
+    pub fn new(chunks: impl IntoIterator<Item = (F, ChunkUse)>, bytes: u64) -> Survey<F> {
+        let victims = match bytes {
+            0 => 0,
+            _ => (bytes / BLOCK).clamp(NEXT_CHUNKS_MAX as u64, VICTIMS_MAX as u64) as usize,
+        };
+        let mut survey = Survey {
+            oldest: Oldest::new(victims),
+            clean: Oldest::new(victims),
+            retries: Oldest::new(RETRIES_MAX),
+            count: 0,
+            evictable_bytes: 0,
+            samples: Vec::new(),
+            stride: 1,
+            newest: 0,
+            unevictable_bytes: 0,
+            difference_bytes: 0,
+        };
+        chunks.into_iter().for_each(|(file, chunk)| survey.add(file, chunk));
+        survey.oldest.sort();
+        survey.clean.sort();
+        survey.retries.sort();
+        survey.samples.sort_by_key(|(used_at, _)| *used_at);
+        survey
+    }
+
+    fn add(&mut self, file: F, chunk: ChunkUse) {
+        self.unevictable_bytes += chunk.unevictable + chunk.differences;
+        self.difference_bytes += chunk.differences;
+        if chunk.used_at != HOTTEST {
+            self.newest = self.newest.max(chunk.used_at);
+        }
+        if chunk.evictable() == 0 {
+            return;
         }
 
-        // Stable: chunks of the same age stay in the order of their files.
-        survey.evictable.sort_by_key(|(_, chunk)| chunk.used_at);
-        survey
+        self.oldest.add(file, chunk);
+        if chunk.clean > 0 {
+            self.clean.add(file, chunk);
+        }
+        if chunk.comparable > 0 && chunk.unevictable > 0 {
+            self.retries.add(file, chunk);
+        }
+
+        if self.count.is_multiple_of(self.stride) {
+            self.samples.push((chunk.used_at, chunk.evictable()));
+        }
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples = self.samples.iter().copied().step_by(2).collect();
+            self.stride *= 2;
+        }
+        self.count += 1;
+        self.evictable_bytes += chunk.evictable();
     }
 }
 
@@ -58,49 +153,52 @@ impl<F> Survey<F> {
     /// The least recently used chunks, as many as it takes to free `bytes`.
     pub fn victims(&self, bytes: u64) -> &[(F, ChunkUse)] {
         let mut freed = 0;
-        let needed = self.evictable.iter().take_while(|(_, chunk)| {
+        let needed = self.oldest.chunks.iter().take_while(|(_, chunk)| {
             let is_needed = freed < bytes;
-            freed += chunk.clean + chunk.comparable;
+            freed += chunk.evictable();
             is_needed
         });
-        &self.evictable[..needed.count()]
+        &self.oldest.chunks[..needed.count()]
     }
 
-    /// The chunks with clean blocks, the least recently used first. They have to go while written
-    /// blocks wait for the pageserver.
+    /// The least recently used chunks with clean blocks. They have to go if the disk runs short
+    /// while written blocks wait for the pageserver.
     pub fn clean(&self) -> impl Iterator<Item = &(F, ChunkUse)> {
-        self.evictable.iter().filter(|(_, chunk)| chunk.clean > 0)
+        self.clean.chunks.iter()
     }
 
     /// The chunks with written blocks in the half of the cache that goes next. There are none until
     /// one of them is in the first quarter, so that they come in large batches.
     pub fn next_written(&self) -> impl Iterator<Item = &(F, ChunkUse)> {
         let is_written = |(_, chunk): &&(F, ChunkUse)| chunk.comparable > 0;
-        let next = &self.evictable[..self.evictable.len().div_ceil(2).min(NEXT_CHUNKS_MAX)];
+        let oldest = &self.oldest.chunks;
+        let next = &oldest[..self.count.div_ceil(2).min(NEXT_CHUNKS_MAX).min(oldest.len())];
         let is_due = next[..next.len().div_ceil(2)].iter().any(|chunk| is_written(&chunk));
         next.iter().filter(move |chunk| is_due && is_written(chunk))
     }
 
-    /// The chunks that count as not evictable, and whose next comparison is due.
+    /// Some of the chunks that count as not evictable, and whose next comparison is due.
     pub fn retries(&self) -> impl Iterator<Item = &(F, ChunkUse)> {
-        self.evictable.iter().filter(|(_, chunk)| chunk.comparable > 0 && chunk.unevictable > 0)
+        self.retries.chunks.iter()
     }
 
     /// The evictable bytes in groups of about the same size, each with the time of its last use.
     pub fn by_last_use(&self) -> Vec<(Millis, u64)> {
-        let bytes_of = |chunk: &ChunkUse| chunk.clean + chunk.comparable;
-        let total: u64 = self.evictable.iter().map(|(_, chunk)| bytes_of(chunk)).sum();
-
+        let sampled: u64 = self.samples.iter().map(|(_, bytes)| bytes).sum();
         let mut groups: Vec<(Millis, u64)> = Vec::new();
-        for (_, chunk) in &self.evictable {
+        for (used_at, bytes) in &self.samples {
+            let used_at = (self.newest + 1).min(*used_at);
             match groups.last_mut() {
-                Some(last) if last.1 < total.div_ceil(GROUPS) => {
-                    *last = (chunk.used_at, last.1 + bytes_of(chunk))
+                Some(last) if last.1 < sampled.div_ceil(GROUPS) => {
+                    *last = (used_at, last.1 + bytes)
                 }
-                _ => groups.push((chunk.used_at, bytes_of(chunk))),
+                _ => groups.push((used_at, *bytes)),
             }
         }
-        groups
+
+        let share =
+            |bytes| u128::from(self.evictable_bytes) * u128::from(bytes) / u128::from(sampled);
+        groups.into_iter().map(|(used_at, bytes)| (used_at, share(bytes) as u64)).collect()
     }
 }
 
@@ -118,12 +216,15 @@ mod tests {
             unevictable,
             differences: 1,
         };
-        let survey = Survey::from_iter([
-            ("hot", chunk(9, 10, 0, 0)),
-            ("unlogged", chunk(1, 0, 0, 10)),
-            ("written", chunk(2, 0, 10, 0)),
-            ("read", chunk(3, 10, 0, 0)),
-        ]);
+        let survey = Survey::new(
+            [
+                ("hot", chunk(HOTTEST, 10, 0, 0)),
+                ("unlogged", chunk(1, 0, 0, 10)),
+                ("written", chunk(2, 0, 10, 0)),
+                ("read", chunk(3, 10, 0, 0)),
+            ],
+            1,
+        );
 
         let names = |bytes| Vec::from_iter(survey.victims(bytes).iter().map(|(name, _)| *name));
         assert!(names(0).is_empty());
@@ -131,7 +232,32 @@ mod tests {
         assert_eq!(names(11), ["written", "read"]);
         assert_eq!(names(1000), ["written", "read", "hot"]);
         assert_eq!(Vec::from_iter(survey.clean().map(|(name, _)| *name)), ["read", "hot"]);
-        assert_eq!(survey.by_last_use(), [(2, 10), (3, 10), (9, 10)]);
+        assert_eq!(survey.by_last_use(), [(2, 10), (3, 10), (4, 10)]);
         assert_eq!((survey.unevictable_bytes, survey.difference_bytes), (14, 4));
+    }
+
+    #[test]
+    fn a_million_chunks_take_little_memory_and_the_oldest_are_found() {
+        const COUNT: u64 = 1_000_003;
+        let chunk = |at: u64| ChunkUse {
+            number: 0,
+            used_at: at * 7919 % COUNT,
+            clean: BLOCK,
+            comparable: 0,
+            unevictable: 0,
+            differences: 0,
+        };
+        let survey = Survey::new((0..COUNT).map(|at| ((), chunk(at))), 5000 * BLOCK);
+
+        let victims = survey.victims(5000 * BLOCK).iter().map(|(_, chunk)| chunk.used_at);
+        assert!(victims.eq(0..5000));
+        assert!(survey.oldest.chunks.capacity() < 20_000 && survey.samples.len() < SAMPLES_MAX);
+
+        let mut older = 0;
+        for (used_at, bytes) in survey.by_last_use() {
+            older += bytes / BLOCK;
+            assert!(older.abs_diff(used_at) < COUNT / 50, "{older} chunks up to {used_at}");
+        }
+        assert!(COUNT - older <= GROUPS);
     }
 }

@@ -38,9 +38,9 @@ impl WorkingSet {
     /// recently used first. Each of those comes as [`crate::Contents::in_use`] has it.
     pub fn new(
         mut hottest: Hottest,
-        local: Vec<(Segment, (ChunkNumber, Halves, Millis))>,
+        local: impl IntoIterator<Item = (Segment, (ChunkNumber, Halves, Millis))>,
     ) -> WorkingSet {
-        let mut chunks = Vec::with_capacity(local.len());
+        let mut chunks = Vec::new();
         for (file, (number, halves, used_at)) in local {
             let (hits, hot) = hottest.remove(&(file, number)).unwrap_or_default();
             chunks.push(((hits, used_at), (file, number, halves | hot)));
@@ -50,8 +50,10 @@ impl WorkingSet {
                 .into_iter()
                 .map(|((file, number), (hits, hot))| ((hits, 0), (file, number, hot))),
         );
-        chunks.sort_by_key(|(heat, _)| Reverse(*heat));
-        WorkingSet(chunks.into_iter().take(CHUNKS_MAX).map(|(_, chunk)| chunk).collect())
+        chunks.sort_unstable_by_key(|(heat, chunk)| (Reverse(*heat), *chunk));
+        let mut chunks = Vec::from_iter(chunks.into_iter().take(CHUNKS_MAX).map(|(_, own)| own));
+        chunks.shrink_to_fit();
+        WorkingSet(chunks)
     }
 
     /// Its chunks, each with a time of last use that falls from `newest` in their order.
@@ -67,10 +69,11 @@ impl WorkingSet {
     pub fn replaces(&self, stored: &WorkingSet, order_counts: bool) -> bool {
         let all = self.0.iter().map(|(_, _, halves)| chunk::bytes_in(*halves)).sum::<u64>();
         let new_among_first = |bytes| {
-            let known = stored.first(bytes).map(|(file, number, halves)| ((file, number), *halves));
-            let known = BTreeMap::from_iter(known);
+            let mut known = Vec::from_iter(stored.first(bytes));
+            known.sort_unstable();
             let new = self.first(bytes).map(|(file, number, halves)| {
-                chunk::bytes_in(halves & !known.get(&(file, number)).unwrap_or(&0))
+                let found = known.binary_search_by_key(&(file, number), |old| (&old.0, &old.1));
+                chunk::bytes_in(halves & !found.map_or(0, |index| known[index].2))
             });
             new.sum::<u64>()
         };
@@ -182,7 +185,7 @@ mod tests {
             let file = (FileTag { rel, ..FILE.0 }, 0);
             (0..count).map(move |number| (file, (number, Halves::MAX, used_at)))
         });
-        WorkingSet::new(Hottest::new(), chunks.collect())
+        WorkingSet::new(Hottest::new(), chunks)
     }
 
     #[test]

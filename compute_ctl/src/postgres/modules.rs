@@ -1,5 +1,5 @@
-//! The shared libraries that Varve has Postgres preload where no setting does the job. Each has a
-//! few kilobytes. Their sources are in `module/`, and a primary has them in its data directory.
+//! The shared libraries that Varve has Postgres load where no setting does the job. Each has a
+//! few kilobytes. Their sources are in `module/`, and each data directory has them.
 
 use std::path::Path;
 
@@ -26,8 +26,14 @@ pub const NO_CRON_JOBS: Module = Module {
     content: include_bytes!(concat!(env!("OUT_DIR"), "/no_cron_jobs.so")),
 };
 
+/// Logs pages of free space maps. Only a session of compute_ctl loads it.
+pub const FREE_SPACE: Module = Module {
+    path: "pg_dynshmem/varve_free_space.so",
+    content: include_bytes!(concat!(env!("OUT_DIR"), "/free_space.so")),
+};
+
 /// All modules.
-pub const ALL: [Module; 2] = [DECODING, NO_CRON_JOBS];
+pub const ALL: [Module; 3] = [DECODING, FREE_SPACE, NO_CRON_JOBS];
 
 /// Whether Postgres could load a module from the data directory `data`. It always can from a mount
 /// of ours, but not from a disk that is mounted with `noexec`. Blocks.

@@ -20,8 +20,8 @@ use crate::files::fuse::Mounted;
 use crate::postgres::owner::Owner;
 use crate::postgres::postmaster::Postmaster;
 use crate::postgres::sessions;
-use crate::supervisor::differences;
 use crate::supervisor::running::{Postgres, Running};
+use crate::supervisor::{differences, free_space};
 
 /// How often the number of fetched pages is published.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
@@ -125,6 +125,14 @@ impl Compute {
     pub async fn forget_differences(&self, socket: &Socket, role: Option<&str>) {
         match self.mount.as_ref().zip(role) {
             Some((mount, role)) => differences::keep_forgetting(mount, socket, role).await,
+            None => pending().await,
+        }
+    }
+
+    /// Keeps free space maps in the WAL, until the caller drops the future.
+    pub async fn log_free_space(&self) {
+        match &self.mount {
+            Some(mount) => free_space::keep_logging(mount, &self.running).await,
             None => pending().await,
         }
     }

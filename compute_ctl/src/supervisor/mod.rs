@@ -16,6 +16,7 @@ mod differences;
 mod disk_guard;
 pub mod dump_filter;
 mod epilogue;
+mod free_space;
 pub mod http;
 mod inherited;
 mod leadership;

@@ -229,6 +229,7 @@ async fn accompany(compute: &Compute, started: &Started, working_set: &mut Optio
         () = collations::check(compute, started) => {}
         () = compute.keep_users_settings() => {}
         () = compute.forget_differences(&started.socket, Some(&started.role)) => {}
+        () = compute.log_free_space() => {}
         () = follow_working_set(compute, started, working_set) => {}
         () = lease::follow_slots(&started.page_client, &started.local),
             if compute.mount.is_none() => {}

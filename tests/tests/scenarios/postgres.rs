@@ -1,6 +1,6 @@
 //! What a Postgres user relies on, over clean and unclean stops.
 
-use harness::{Cluster, postgres_user};
+use harness::{Cluster, eventually, postgres_user};
 
 const SETUP: &str = "
     CREATE TABLE big AS SELECT g AS id, repeat(md5(g::text), 300) AS body FROM generate_series(1, \
@@ -118,6 +118,27 @@ fn free_space_and_statistics_survive_a_clean_stop() {
         "0",
         "statistics are kept"
     );
+}
+
+#[test]
+fn free_space_survives_a_crash_and_reaches_a_branch_after_a_checkpoint() {
+    const ROWS: &str = "INSERT INTO t SELECT g, repeat('x', 500) FROM generate_series(1, 5000) g";
+    const SIZE: &str = "SELECT pg_relation_size('t')";
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE EXTENSION pageinspect; CREATE TABLE t (id int, body text)");
+    cluster.sql("main", &format!("{ROWS}; DELETE FROM t WHERE id % 10 > 0"));
+    cluster.sql("main", "VACUUM FREEZE t");
+    let size = cluster.sql("main", SIZE);
+    cluster.sql("main", "CHECKPOINT");
+    let is_logged = "SELECT lsn > '0/0' FROM page_header(get_raw_page('t', 'fsm', 2))";
+    eventually("the map is in the WAL", || cluster.sql("main", is_logged) == "t");
+    cluster.sql("main", "CREATE TABLE committed ()");
+
+    cluster.varve(&["branch", "create", "dev"]);
+    cluster.lose("endpoint-main");
+    for branch in ["main", "dev"] {
+        assert_eq!(cluster.sql(branch, &format!("{ROWS} WHERE g % 10 > 1; {SIZE}")), size);
+    }
 }
 
 /// The record is larger than all WAL that a compute keeps in memory while it waits for the quorum.

@@ -62,11 +62,11 @@ impl Contents {
     /// The space that each chunk takes. Written blocks can be compared only if the file
     /// `is_logged`: if it is the main fork of a logged relation (hazard H-S25).
     pub fn uses(&self, is_logged: bool, now: Millis) -> impl Iterator<Item = ChunkUse> + '_ {
-        self.chunks.iter().map(move |(number, chunk)| {
+        self.chunks.iter().map(move |chunk| {
             let written = bytes_in(chunk.resident & !chunk.clean());
             let is_stuck = !is_logged || chunk.failures >= FAILURES_OF_UNEVICTABLE;
             ChunkUse {
-                number: *number,
+                number: chunk.number,
                 used_at: chunk.used_at,
                 clean: bytes_in(chunk.clean()),
                 comparable: if is_logged && chunk.retry_at <= now { written } else { 0 },
@@ -81,7 +81,7 @@ impl Contents {
         let bytes = bytes_of_chunk(number);
         let is_read = |blocks: &Range<u64>| blocks.start < bytes.end && bytes.start < blocks.end;
         let is_busy = self.reading.iter().any(is_read) || self.fetching.intersects(bytes.clone());
-        if is_busy { None } else { self.chunks.get(&number) }
+        if is_busy { None } else { self.chunks.get(number) }
     }
 
     /// Whether the chunk has not been used since it was named.
@@ -105,10 +105,8 @@ impl Contents {
     pub fn begin_comparison(&self, number: ChunkNumber) -> Option<Comparison> {
         let chunk = self.idle(number)?;
         let written = touched_blocks(chunk.written) & !touched_blocks(chunk.unverified);
-        let is_whole = |block: &BlockNumber| {
-            bytes_of_block(*block).end <= self.size && self.is_local(bytes_of_block(*block))
-        };
-        let blocks = chunk::blocks(number, written).filter(is_whole).collect();
+        let blocks =
+            chunk::blocks(number, written).filter(|block| self.has_whole(*block)).collect();
         let chunk = Unused { number, stamp: chunk.stamp };
         Some(Comparison { chunk, blocks, was_truncated: self.was_truncated })
     }
@@ -176,7 +174,7 @@ impl Contents {
         let mut all = Differences::default();
         for neighbours in blocks.chunk_by(|a, b| chunk::locate(*a).0 == chunk::locate(*b).0) {
             let number = chunk::locate(neighbours[0]).0;
-            let Some(chunk) = self.chunks.get(&number).filter(|chunk| chunk.with_difference != 0)
+            let Some(chunk) = self.chunks.get(number).filter(|chunk| chunk.with_difference != 0)
             else {
                 continue;
             };
@@ -193,11 +191,9 @@ impl Contents {
 
     /// The chunks that consist of nothing but differences.
     pub fn forgettable(&self) -> Vec<Unused> {
-        let old = self.chunks.keys().filter_map(|number| {
-            let chunk = self.idle(*number).filter(|chunk| chunk.resident == 0)?;
-            Some(Unused { number: *number, stamp: chunk.stamp })
-        });
-        old.collect()
+        let is_old = |chunk: &&Chunk| chunk.resident == 0 && self.idle(chunk.number).is_some();
+        let old = self.chunks.iter().filter(is_old);
+        old.map(|chunk| Unused { number: chunk.number, stamp: chunk.stamp }).collect()
     }
 
     /// Forgets the differences of a chunk, if that is still unused. Returns whether it did.

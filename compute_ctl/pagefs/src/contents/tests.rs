@@ -411,7 +411,7 @@ proptest! {
         for step in steps {
             world.take_step(step);
             prop_assert_eq!(world.contents.size(), world.plain.len() as u64);
-            let chunks = world.contents.chunks.values();
+            let chunks = world.contents.chunks.iter();
             let bytes: u64 = chunks.map(Chunk::disk_bytes).sum();
             prop_assert_eq!(world.contents.disk_bytes(), bytes);
         }

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use pagefs::{ChunkNumber, ChunkUse, Inode, Survey};
+use pagefs::{ChunkNumber, ChunkUse, HOTTEST, Inode, Survey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use types::DiskSpace;
+use types::{DiskSpace, Lsn};
 use wire::problems::{ProblemCode, Problems};
 use wire::task::spawn_blocking;
 
@@ -28,9 +28,7 @@ use crate::page_client::PageClientError;
 /// Chunks that are compared at the same time, and as many while the object store is waited for.
 const COMPARISONS_MAX: usize = 8;
 const FAR_COMPARISONS_MAX: usize = 128;
-/// Chunks that are compared again in one round while the cache is within its limit.
-const RETRIES_MAX: usize = 256;
-/// If a comparison takes longer, the pageserver is behind or away, and clean pages go instead.
+/// If a comparison takes longer, the pageserver is behind or away.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 /// A round frees a 128th of the limit beyond what it must, within these bounds. A tiny cache frees
 /// a sixteenth.
@@ -49,8 +47,20 @@ const WRITE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Longest that it waits in all. A trickle of evictions must not hold a write for ever.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-type File = (Inode, Arc<MountedFile>);
-type Chunks = Survey<File>;
+/// The files that take space, and a survey that names each by its index.
+struct Chunks {
+    files: Vec<(Inode, Arc<MountedFile>)>,
+    survey: Survey<usize>,
+}
+
+impl Chunks {
+    fn numbers<'a>(
+        &self,
+        chunks: impl Iterator<Item = &'a (usize, ChunkUse)>,
+    ) -> Vec<(Arc<MountedFile>, ChunkNumber)> {
+        chunks.map(|(index, chunk)| (self.files[*index].1.clone(), chunk.number)).collect()
+    }
+}
 
 /// Evicts pages of one mount.
 pub struct Evictor {
@@ -110,16 +120,15 @@ impl Evictor {
 
             if is_over || ((exceeds_share || surveyed != state) && Instant::now() >= next_survey) {
                 let began = Instant::now();
-                let (survey, cost) = self.survey().await;
+                let (chunks, cost) = self.survey(is_over).await;
                 // With many files a survey takes a while. Statistics may take 2 % of the time.
                 (surveyed, next_survey) = (state, began + POLL_INTERVAL.max(50 * cost));
 
                 self.check_disk();
-                if is_over && !self.make_room(&survey).await {
+                if is_over && !self.make_room(&chunks).await {
                     sleep(SHORT_POLL_INTERVAL.max(4 * cost)).await;
                 } else if !is_over && exceeds_share {
-                    let retries = survey.retries().take(RETRIES_MAX);
-                    self.evict_written(numbers(retries)).await;
+                    self.evict_written(chunks.numbers(chunks.survey.retries())).await;
                 }
             }
 
@@ -152,50 +161,53 @@ impl Evictor {
         if disk.room_for_caches(0) < 2 << 30 { SHORT_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
-    /// Returns the chunks of all files, and what it has cost to list them.
-    async fn survey(&self) -> (Chunks, Duration) {
-        let files = self.files.clone();
-        let now = self.store.cache.now();
-        let hottest = self.store.hottest.lock().clone();
-        let list = move || -> Chunks {
-            let uses = |(inode, file): File| {
-                let contents = file.contents();
-                Vec::from_iter(
-                    contents
-                        .uses(file.is_logged(), now)
-                        .map(|chunk| ((inode, file.clone()), chunk)),
-                )
-            };
-            let mut chunks = Vec::from_iter(files.on_disk().into_iter().flat_map(uses));
+    /// Where a round of eviction ends.
+    fn goal(&self) -> u64 {
+        let limit = self.store.cache.limit();
+        limit - (limit / 128).clamp(MARGIN_MIN, MARGIN_MAX).min(limit / 16)
+    }
 
-            // The hottest chunks go last, however fast a scan brings new ones.
-            let newest = chunks.iter().map(|(_, chunk)| chunk.used_at).max().unwrap_or(0);
-            for ((_, file), chunk) in &mut chunks {
-                if file.origin().is_some_and(|origin| {
-                    hottest.contains_key(&((origin.file, origin.segment), chunk.number))
-                }) {
-                    chunk.used_at = newest + 1;
+    /// Returns the chunks of all files, and what it has cost to list them. Victims are chosen only
+    /// if the cache `is_over` its limit.
+    async fn survey(&self, is_over: bool) -> (Chunks, Duration) {
+        let cache = &self.store.cache;
+        let files = self.files.clone();
+        let now = cache.now();
+        let hottest = self.store.hottest.lock().clone();
+        let to_free = if is_over { cache.bytes().saturating_sub(self.goal()).max(1) } else { 0 };
+        let list = move || {
+            let files = files.on_disk();
+            let uses = |(index, (_, file)): (usize, &(Inode, Arc<MountedFile>))| {
+                let segment = file.origin().map(|origin| (origin.file, origin.segment));
+                let mut chunks = Vec::from_iter(file.contents().uses(file.is_logged(), now));
+                for chunk in &mut chunks {
+                    if segment.is_some_and(|own| hottest.contains_key(&(own, chunk.number))) {
+                        chunk.used_at = HOTTEST;
+                    }
                 }
-            }
-            chunks.into_iter().collect()
+                chunks.into_iter().map(move |chunk| (index, chunk))
+            };
+            let survey = Survey::new(files.iter().enumerate().flat_map(uses), to_free);
+            Chunks { files, survey }
         };
         let listed = spawn_blocking(|| cost::measure(list)).await;
-        let (survey, cost) = listed.unwrap_or_else(|_| (Survey::from_iter([]), Duration::ZERO));
+        let none = |_| (Chunks { files: Vec::new(), survey: Survey::new([], 0) }, Duration::ZERO);
+        let (chunks, cost) = listed.unwrap_or_else(none);
 
-        let cache = &self.store.cache;
-        cache.note_survey(&survey);
+        let Chunks { files, survey } = &chunks;
+        cache.note_survey(survey);
         let differences = survey.difference_bytes > cache.share().min(cache.limit()) / 4;
         // Without the object store a comparison is better: it keeps hint bits and the kernel's
         // copy.
         let needs_store = cache.bytes() > cache.limit() && !self.store.delay().is_zero();
         let next = survey.next_written().take_while(|_| needs_store);
-        let written = Vec::from_iter(next.map(|((inode, _), chunk)| (*inode, chunk.number)));
+        let written = Vec::from_iter(next.map(|(index, chunk)| (files[*index].0, chunk.number)));
         if differences || !written.is_empty() {
             *self.wanted.lock() = Wanted { differences, written };
             self.has_wanted.notify_one();
         }
         self.report(survey.unevictable_bytes);
-        (survey, cost)
+        (chunks, cost)
     }
 
     fn report(&self, unevictable: u64) {
@@ -216,20 +228,29 @@ impl Evictor {
     }
 
     /// Evicts what was used longest ago. Returns whether that has freed anything.
-    async fn make_room(&self, survey: &Chunks) -> bool {
+    async fn make_room(&self, chunks: &Chunks) -> bool {
         let cache = &self.store.cache;
         let evicted_before = cache.evicted_bytes();
-        let limit = cache.limit();
-        let goal = limit - (limit / 128).clamp(MARGIN_MIN, MARGIN_MAX).min(limit / 16);
-        let victims = survey.victims(cache.bytes().saturating_sub(goal));
-
-        let written = numbers(victims.iter().filter(|(_, chunk)| chunk.comparable > 0));
+        let goal = self.goal();
+        let victims = chunks.survey.victims(cache.bytes().saturating_sub(goal));
+        let written = chunks.numbers(victims.iter().filter(|(_, chunk)| chunk.comparable > 0));
         self.has_backlog.store(!written.is_empty(), Relaxed);
-        self.evict_clean(numbers(victims.iter().filter(|(_, chunk)| chunk.clean > 0)), 0).await;
-        self.evict_written(written).await;
 
+        // While the pageserver is away, no page could be fetched again. So only those go whose
+        // space the disk needs (hazard H-S15).
+        let room = || self.disk().room_for_caches(cache.bytes());
+        let answer = || timeout(COMPARISON_TIMEOUT, self.store.await_ingest(Lsn::INVALID));
+        if cache.bytes() <= room() && !matches!(answer().await, Ok(Ok(()))) {
+            self.is_stalled.store(true, Relaxed);
+            return false;
+        }
+
+        let clean = chunks.numbers(victims.iter().filter(|(_, chunk)| chunk.clean > 0));
+        self.evict_clean(clean, 0).await;
+        self.evict_written(written).await;
         if self.is_stalled.load(Relaxed) || self.disk().is_short() {
-            self.evict_clean(numbers(survey.clean()), goal).await;
+            self.check_disk();
+            self.evict_clean(chunks.numbers(chunks.survey.clean()), room()).await;
         }
         cache.evicted_bytes() > evicted_before
     }
@@ -261,9 +282,9 @@ impl Evictor {
                     self.progress.notify_waiters();
                 }
                 Ok(None) | Err(_) => return,
-                Ok(Some(Err(ReadError::Remote(
-                    error @ (PageClientError::Refused { .. } | PageClientError::Unreachable { .. }),
-                )))) => return tracing::debug!(%error, "pages cannot be compared"),
+                Ok(Some(Err(ReadError::Remote(error @ PageClientError::Unreachable { .. })))) => {
+                    return tracing::debug!(%error, "pages cannot be compared");
+                }
                 // Differences may be lost, or the compute has been replaced.
                 Ok(Some(Err(error))) => {
                     return self.health.fail(format!("evicting pages failed: {error}"));
@@ -322,10 +343,4 @@ impl Evictor {
             () = self.health.stopped() => {}
         }
     }
-}
-
-fn numbers<'a>(
-    chunks: impl Iterator<Item = &'a (File, ChunkUse)>,
-) -> Vec<(Arc<MountedFile>, ChunkNumber)> {
-    chunks.map(|((_, file), chunk)| (file.clone(), chunk.number)).collect()
 }

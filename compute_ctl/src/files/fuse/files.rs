@@ -268,15 +268,12 @@ impl Files {
 
     /// The blocks that were used last, of those that the pageserver has.
     pub fn working_set(&self, hottest: Hottest) -> WorkingSet {
-        let mut chunks = Vec::new();
-        for (_, file) in self.on_disk() {
-            if !file.is_unlogged()
-                && let Some(Origin { file: tag, segment }) = file.origin()
-            {
-                chunks.extend(file.contents().in_use().map(|chunk| ((tag, segment), chunk)));
-            }
-        }
-        WorkingSet::new(hottest, chunks)
+        let of_file = |(_, file): (Inode, Arc<MountedFile>)| {
+            let Origin { file: tag, segment } = file.origin().filter(|_| !file.is_unlogged())?;
+            let chunks = Vec::from_iter(file.contents().in_use());
+            Some(chunks.into_iter().map(move |chunk| ((tag, segment), chunk)))
+        };
+        WorkingSet::new(hottest, self.on_disk().into_iter().filter_map(of_file).flatten())
     }
 
     /// Files of pages in which anything was written since the mount.

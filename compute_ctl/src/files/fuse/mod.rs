@@ -52,6 +52,7 @@ mod evictor;
 mod files;
 mod filesystem;
 mod forgetting;
+mod free_space;
 mod health;
 mod kept_files;
 mod kernel;
@@ -68,6 +69,7 @@ mod tests;
 mod warming;
 mod writeback;
 
+pub use free_space::{ChangedMap, LoggedMaps};
 pub use kernel::{available, try_mount};
 pub use mount::{MountError, Mounted, Options, mount};
 pub use reserve::reserve_len;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Session, SessionACL};
 use futures::FutureExt as _;
 use pagefs::{LoggedFile, UnloggedFile, WorkingSet};
+use pgformat::control::ControlFile;
 use rustix::process::geteuid;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
@@ -21,6 +22,7 @@ use super::evictor::Evictor;
 use super::files::{Files, InvalidFile};
 use super::filesystem::PageFs;
 use super::forgetting::Forgetting;
+use super::free_space::{ChangedMap, LoggedMaps};
 use super::health::Health;
 use super::kept_files::KeptFiles;
 use super::kernel;
@@ -256,6 +258,26 @@ impl Mounted {
     /// Postgres has ended.
     pub fn written_files(&self) -> Vec<FileTag> {
         self.files.written()
+    }
+
+    /// Where the last checkpoint is, unless the control file is being written.
+    pub async fn checkpoint_lsn(&self) -> Option<Lsn> {
+        let files = self.files.clone();
+        let control = spawn_blocking(move || files.read_small_file("global/pg_control"));
+        Some(ControlFile::decode(&control.await.ok()?.ok()??).ok()?.check_point_lsn)
+    }
+
+    /// The free space maps that Postgres has written, as far as they differ from the `logged` ones.
+    pub async fn changed_maps(&self, logged: &mut LoggedMaps) -> io::Result<Vec<ChangedMap>> {
+        let files = self.files.clone();
+        let mountpoint = self.health.mountpoint().to_owned();
+        let mut known = std::mem::take(logged);
+        let finding = spawn_blocking(move || {
+            (kernel::sync_mount(&mountpoint).and_then(|()| known.changes(&files)), known)
+        });
+        let changes;
+        (changes, *logged) = finding.await?;
+        changes
     }
 
     /// Gives all pages to another mount, through `directory`, which is emptied or created first.

@@ -199,6 +199,17 @@ impl MountedFile {
         Ok(content.into())
     }
 
+    /// Shows each written block that is wholly local to `visit`. Blocks on the disk.
+    pub fn visit_written(&self, mut visit: impl FnMut(BlockNumber, &[u8])) -> io::Result<()> {
+        let blocks = Vec::from_iter(self.contents().written_blocks());
+        let mut page = [0; BLOCK_SIZE];
+        for block in blocks {
+            self.read_local(u64::from(block) * BLOCK_SIZE as u64, &mut page)?;
+            visit(block, &page);
+        }
+        Ok(())
+    }
+
     /// Fills `buffer` with what the local file has from `offset` on.
     fn read_local(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let file = self.store.files.open(&self.local)?;

@@ -512,7 +512,7 @@ async fn sealed_pages_get_their_order_of_use_from_the_working_set() {
     let warm = [(PATH.to_owned(), WarmFile { content: seal.path().join("0"), contents })];
     let second: Setup = Setup::with_warm_files(128, |_| (), warm.into()).await;
     let last_is_busiest = (0..4).map(|number| ((FILE, 0), (number, u64::MAX, number.into())));
-    let stored = pagefs::WorkingSet::new(Default::default(), last_is_busiest.collect());
+    let stored = pagefs::WorkingSet::new(Default::default(), last_is_busiest);
     assert_ne!(second.mounted.working_set().await, stored);
 
     second.mounted.prefetch(&stored).await;

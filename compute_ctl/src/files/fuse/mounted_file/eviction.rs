@@ -11,10 +11,12 @@ use std::sync::Arc;
 use pagefs::{CHUNK_BYTES, Candidate, ChunkNumber, Comparison, Contents, Unused, Verdict};
 use rustix::fs::{FallocateFlags, fallocate};
 use types::{BLOCK_SIZE, BlockNumber, Lsn};
+use wire::pages::Versions;
 use wire::task::spawn_blocking;
 
 use super::{MountedFile, ReadError};
 use crate::files::fuse::local_files::LocalFile;
+use crate::page_client::PageClientError;
 
 impl MountedFile {
     /// Evicts the clean blocks of a chunk. Blocks on the disk.
@@ -55,9 +57,16 @@ impl MountedFile {
         }
 
         let stored = if logged.is_empty() {
-            wire::pages::Versions::default()
+            Versions::default()
         } else {
-            self.store.get_versions(origin.file, &origin.numbers(&logged), lsn).await?
+            match self.store.get_versions(origin.file, &origin.numbers(&logged), lsn).await {
+                // These blocks stay, so that damage in their layer holds up no others.
+                Err(error @ PageClientError::Refused { .. }) => {
+                    tracing::debug!(%error, "pages cannot be compared");
+                    Versions::default()
+                }
+                stored => stored?,
+            }
         };
 
         blocking(move || {

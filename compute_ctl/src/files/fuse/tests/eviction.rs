@@ -17,6 +17,8 @@ struct Log {
     store: tokio::sync::Mutex<()>,
     /// Nothing is answered while this is held, as if ingest lagged.
     ingest: tokio::sync::Mutex<()>,
+    /// Blocks before this one are refused, as if their layer were damaged.
+    first_readable: Mutex<BlockNumber>,
 }
 
 fn logged_page(block: BlockNumber, lsn: Lsn) -> Page {
@@ -54,6 +56,10 @@ impl PageSource for Log {
         drop(self.ingest.lock().await);
         if !blocks.is_empty() {
             drop(self.store.lock().await);
+        }
+        if blocks.iter().any(|block| *block < *self.first_readable.lock()) {
+            let (question, message) = Default::default();
+            return Err(PageClientError::Refused { question, reason: Reason::Unreadable, message });
         }
         let version = *self.version.lock();
         let page =
@@ -139,6 +145,34 @@ async fn written_pages_go_once_the_pageserver_has_them_and_come_back_exactly() {
     for block in 0..BLOCKS {
         assert!(read_page(&setup, block).await.unwrap() == written_page(block), "{block}");
     }
+    setup.mounted.unmount().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_that_cannot_be_compared_hold_up_no_others() {
+    let setup = with_table(None).await;
+    *setup.fake.first_readable.lock() = BLOCKS / 2;
+    *setup.fake.version.lock() = Some(LOGGED_AT);
+    until(&setup, |cache| cache.bytes() <= 5 * SHARE).await;
+    assert!(read_page(&setup, 0).await.unwrap() == written_page(0));
+    setup.mounted.unmount().await.unwrap();
+}
+
+/// Hazard H-S15.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_page_goes_while_the_pageserver_is_away_and_the_disk_has_room() {
+    let setup = with_table(Some(LOGGED_AT)).await;
+    until(&setup, |cache| cache.bytes() <= SHARE).await;
+    setup.cache.set_share(u64::MAX);
+    setup.blocking(|mount| fs::read(mount.join("base/5/20000")).unwrap()).await;
+    let bytes = setup.cache.bytes();
+
+    let is_away = setup.fake.ingest.lock().await;
+    setup.cache.set_share(SHARE);
+    tokio::time::sleep(Duration::from_millis(2500)).await;
+    assert_eq!(setup.cache.bytes(), bytes);
+    drop(is_away);
+    until(&setup, |cache| cache.bytes() <= SHARE).await;
     setup.mounted.unmount().await.unwrap();
 }
 
