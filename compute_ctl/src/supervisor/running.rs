@@ -107,6 +107,17 @@ impl Postgres {
         access::connect_to_database(&self.socket, &self.role, database, QUIET).await
     }
 
+    /// The same, which takes none of the clients' connections if those are limited.
+    pub async fn connect_beside_clients(&self, database: &str) -> Result<Client, WireError> {
+        if self.config.limits.connections.is_some()
+            && let Ok(client) =
+                access::connect_uncounted(&self.socket, &self.role, database, QUIET).await
+        {
+            return Ok(client);
+        }
+        self.connect_to(database).await
+    }
+
     async fn connect_for_reading_in(&self, database: &str) -> Result<Client, WireError> {
         if let Some(reader) = self.reader()
             && let Ok(client) =

@@ -129,7 +129,7 @@ fn free_space_survives_a_crash_and_reaches_a_branch_after_a_checkpoint() {
     cluster.sql("main", &format!("{ROWS}; DELETE FROM t WHERE id % 10 > 0"));
     cluster.sql("main", "VACUUM FREEZE t");
     let size = cluster.sql("main", SIZE);
-    cluster.sql("main", "CHECKPOINT");
+    cluster.sql("main", "BEGIN; LOCK t; CHECKPOINT; SELECT pg_sleep(2); COMMIT");
     let is_logged = "SELECT lsn > '0/0' FROM page_header(get_raw_page('t', 'fsm', 2))";
     eventually("the map is in the WAL", || cluster.sql("main", is_logged) == "t");
     cluster.sql("main", "CREATE TABLE committed ()");

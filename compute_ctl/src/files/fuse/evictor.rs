@@ -238,19 +238,19 @@ impl Evictor {
 
         // While the pageserver is away, no page could be fetched again. So only those go whose
         // space the disk needs (hazard H-S15).
-        let room = || self.disk().room_for_caches(cache.bytes());
-        let answer = || timeout(COMPARISON_TIMEOUT, self.store.await_ingest(Lsn::INVALID));
-        if cache.bytes() <= room() && !matches!(answer().await, Ok(Ok(()))) {
+        let answer = timeout(COMPARISON_TIMEOUT, self.store.await_ingest(Lsn::INVALID)).await;
+        if matches!(answer, Ok(Ok(()))) {
+            let clean = chunks.numbers(victims.iter().filter(|(_, chunk)| chunk.clean > 0));
+            self.evict_clean(clean, 0).await;
+            self.evict_written(written).await;
+        } else {
             self.is_stalled.store(true, Relaxed);
-            return false;
         }
 
-        let clean = chunks.numbers(victims.iter().filter(|(_, chunk)| chunk.clean > 0));
-        self.evict_clean(clean, 0).await;
-        self.evict_written(written).await;
         if self.is_stalled.load(Relaxed) || self.disk().is_short() {
             self.check_disk();
-            self.evict_clean(chunks.numbers(chunks.survey.clean()), room()).await;
+            let room = self.disk().room_for_caches(cache.bytes());
+            self.evict_clean(chunks.numbers(chunks.survey.clean()), room).await;
         }
         cache.evicted_bytes() > evicted_before
     }

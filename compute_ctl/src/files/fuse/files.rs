@@ -269,11 +269,12 @@ impl Files {
     /// The blocks that were used last, of those that the pageserver has.
     pub fn working_set(&self, hottest: Hottest) -> WorkingSet {
         let of_file = |(_, file): (Inode, Arc<MountedFile>)| {
-            let Origin { file: tag, segment } = file.origin().filter(|_| !file.is_unlogged())?;
+            let Origin { file: tag, segment } = file.origin()?;
             let chunks = Vec::from_iter(file.contents().in_use());
             Some(chunks.into_iter().map(move |chunk| ((tag, segment), chunk)))
         };
-        WorkingSet::new(hottest, self.on_disk().into_iter().filter_map(of_file).flatten())
+        let logged = self.on_disk().into_iter().filter(|(_, file)| !file.is_unlogged());
+        WorkingSet::new(hottest, logged.filter_map(of_file).flatten())
     }
 
     /// Files of pages in which anything was written since the mount.
