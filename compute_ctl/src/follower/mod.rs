@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use import::Fatal;
 use import::address::Address;
-use import::connection::{self, Host, NoConnection, Purpose, is_missing_file, is_unsupported};
+use import::connection::{self, Host, NoConnection, Purpose, is_missing_file};
 use import::overlap::Reach;
 use import::slot::Slot;
 use tokio::sync::Mutex;
@@ -221,10 +221,6 @@ impl Follower<'_> {
                     }
                     Fatal(format!("the source no longer has the WAL after {}", leader.end_lsn()))
                         .into()
-                }
-                // That is what an endpoint of Varve says.
-                Err(error) if is_unsupported(&error) => {
-                    Fatal(format!("{error:#}. Copy this source with --dump")).into()
                 }
                 Err(error) => error,
                 Ok(()) => anyhow::anyhow!("the source has stopped, or has left its timeline"),

@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use types::Lsn;
 use wire::client::{CopyReader, CopyWriter};
+use wire::frame::WireError;
 use wire::import::Finding;
 use wire::replication::{FromSender, StandbyStatus};
 
@@ -58,7 +59,13 @@ impl Receiver {
             follower.config.pg_timeline_id
         );
         let started = timeout(SILENCE_MAX, client.copy_both(&command)).await;
-        let (reader, writer) = started.context("the source does not answer")??;
+        let (reader, writer) = match started.context("the source does not answer")? {
+            // The feature is not supported: that is what an endpoint of Varve says.
+            Err(WireError::Server { code, message, .. }) if code == "0A000" => {
+                bail!(Fatal(format!("{message}. Copy this source with --dump")))
+            }
+            started => started?,
+        };
         Ok(Receiver {
             reader,
             writer,

@@ -404,11 +404,6 @@ pub fn is_missing_file(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(WireError::Server { code, .. }) if code == "58P01")
 }
 
-/// Whether the server has said that it never does what it was asked for.
-pub fn is_unsupported(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(WireError::Server { code, .. }) if code == "0A000")
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;

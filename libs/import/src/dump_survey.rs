@@ -34,10 +34,13 @@ const SCHEMAS: &str =
     "SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'";
 const DATABASES: &str = "SELECT datname, has_database_privilege(oid, 'CONNECT') FROM pg_database \
     WHERE datallowconn AND NOT datistemplate ORDER BY 1";
-/// The server's version, the database's name and size, and whether it has pg_cron.
+/// The server's version, the database's name and size, whether it has pg_cron, and whether that
+/// takes its jobs from here. Few roles see the setting, and a standby has no launcher.
 const FACTS: &str = "\
 SELECT current_setting('server_version_num'), current_database(), pg_database_size(oid),
-    EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron')
+    EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron'),
+    datname IN (SELECT datname FROM pg_stat_activity WHERE application_name ~ '^pg_cron.scheduler$'
+        UNION SELECT setting FROM pg_settings WHERE name = 'cron.database_name')
 FROM pg_database WHERE datname = current_database()";
 /// What `pg_dump` leaves out without a word, each with a query for the names.
 const OMISSIONS: [(&str, &str); 4] = [
@@ -98,6 +101,8 @@ pub struct Database {
     pub bytes: u64,
     /// Whether it has the extension pg_cron.
     pub has_cron: bool,
+    /// Whether the source runs its jobs. Copies of that database have jobs that never run.
+    pub runs_jobs: bool,
     /// One of the unlogged tables or sequences whose content is copied.
     pub unlogged: Option<String>,
     contents: Contents,
@@ -185,7 +190,7 @@ impl Survey {
             bail!("{to} cannot stay empty, since {from} refers to it: leave that empty too");
         }
 
-        let [version, name, bytes, has_cron] = row(&mut client, FACTS).await?;
+        let [version, name, bytes, has_cron, runs_jobs] = row(&mut client, FACTS).await?;
         for (words, query) in OMISSIONS {
             // PostgreSQL 9 lacks the catalog of subscriptions.
             let names = rows::<1>(&mut client, query).await.unwrap_or_default().concat();
@@ -210,6 +215,7 @@ impl Survey {
             options: selection.options(&contents),
             bytes: bytes.parse::<u64>()?.saturating_sub(left),
             has_cron: has_cron == "t",
+            runs_jobs: runs_jobs == "t",
             unlogged: unlogged.map(Relation::to_string),
             contents,
         });

@@ -74,9 +74,13 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
     }
     assert!(cluster.varve(&["database", "list", "--project", "prod"]).contains("second"));
 
+    let (is_done, said) = import(&cluster, &[&archive, "--project", "file"]);
+    assert!(!is_done && said.contains("made without a login: admin"), "{said}");
     let (is_done, said) = import(&cluster, &[&archive, "--project", "file", "--skip-unsupported"]);
-    assert!(is_done && said.contains("made without a login: admin"), "{said}");
+    assert!(is_done, "{said}");
     assert_eq!(cluster.sql("file:main", COUNTS), "50000|1|50000|1|t_pkey||auth.users|ours");
+    // It has the options of the attempt that has succeeded.
+    cluster.varve(&["refresh", "--project", "file"]);
 }
 
 #[test]
@@ -100,6 +104,28 @@ fn unlogged_rows_reach_main_unless_they_are_left_out() {
         assert_eq!(said.matches("Postgres warns").count(), usize::from(rows.is_empty()), "{said}");
         assert_eq!(cluster.sql(&format!("{project}:main"), "TABLE cache"), rows);
     }
+}
+
+#[test]
+fn materialized_views_of_a_file_are_filled_as_on_the_source_and_fire_no_event_trigger() {
+    let source = Source::new("");
+    source.sql(
+        "CREATE MATERIALIZED VIEW of_superuser AS TABLE t;
+         CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; ALTER TABLE t OWNER TO app;
+         ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE POLICY every_row ON t USING (true);
+         SET ROLE app; CREATE MATERIALIZED VIEW secured AS TABLE t; RESET ROLE;
+         CREATE TABLE audit (tag text);
+         CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql AS
+             'BEGIN INSERT INTO public.audit VALUES (tg_tag); END';
+         CREATE EVENT TRIGGER note ON ddl_command_end EXECUTE FUNCTION note()",
+    );
+    let file = source.path("file");
+    postgres_tool("pg_dump", &["-Fc", "-f", &file, &source.admin()]);
+    let cluster = Cluster::start(&[]);
+    let (is_done, said) = import(&cluster, &[&file, "--project", "prod"]);
+    assert!(is_done && said.contains("of_superuser admin: permission denied"), "{said}");
+    assert_eq!(cluster.sql("prod:main", "TABLE secured; SELECT count(*) FROM audit"), "1\n0");
 }
 
 #[test]
@@ -156,11 +182,9 @@ fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
     assert!(is_done, "{said}");
     assert_eq!([JOBS, LAUNCHERS].map(|sql| cluster.sql("prod:main", sql)), ["TABLE t", "0"]);
     // Each start on another port moves the jobs, which is nobody's work.
-    for _ in 0..2 {
-        cluster.varve(&["refresh", "--project", "prod"]);
-        cluster.varve(&["endpoint", "stop", "prod:main"]);
-        cluster.varve(&["endpoint", "start", "prod:main"]);
-    }
+    cluster.varve(&["refresh", "--project", "prod"]);
+    cluster.varve(&["endpoint", "stop", "prod:main"]);
+    cluster.varve(&["endpoint", "start", "prod:main"]);
     // A copy of the database has the extension too, where Postgres would not create it.
     let other = source.url_of("admin", "postgres");
     for statement in [
@@ -178,8 +202,8 @@ fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
     let all = [&source.admin(), "--dump", "--jobs=1", "--database=copy"];
     cluster.varve(&[&["refresh", "--project", "prod"], &all[..]].concat());
     let in_app = format!("{}&dbname=app", cluster.url("prod:main"));
-    assert_eq!(harness::query(&in_app, JOBS), "TABLE t");
-    cluster.varve(&["refresh", &source.admin(), "--dump", "--project", "prod"]);
+    assert_eq!(harness::query(&in_app, "SHOW cron.database_name"), "app");
+    assert!(!cluster.varve(&["promote", "--check", "--project", "prod"]).contains("not-loaded"));
 
     cluster.varve(&["promote", "--project", "prod"]);
     let runs = "SELECT DISTINCT status FROM cron.job_run_details

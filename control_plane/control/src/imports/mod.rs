@@ -316,7 +316,10 @@ async fn begin_again(
         false => system_id == Some(catalog.system(name).system_id),
     };
     let reason = match (&import.source, &new.server, import.consistent) {
-        (None, _, None) if is_same => return describe(state, catalog, name),
+        (None, _, None) if is_same => {
+            state.catalog.update(|catalog| Ok(recipe::renew(catalog, name)?)).await?;
+            return describe(state, catalog, name);
+        }
         (Some(source), Some(server), _) => {
             return repetition::repeat(state, name, (import, source), server).await;
         }

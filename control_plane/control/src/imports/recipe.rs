@@ -51,7 +51,6 @@ pub fn prepare(
     }
 
     let Some(import) = &mut project.import else { return Ok(()) };
-    let operation = catalog.active_operations().find(|one| one.subject == project.name).cloned();
     let recipe = match import.source.as_ref().zip(options) {
         Some((source, options)) => Some(Recipe {
             kind: SERVER_KIND.into(),
@@ -59,14 +58,7 @@ pub fn prepare(
             encrypted_source: Some(source.encrypted_address.clone()),
             ..Recipe::default()
         }),
-        None => operation.map(|operation| Recipe {
-            kind: operation.kind,
-            parameters: operation.parameters,
-            encrypted_source: operation.encrypted_source,
-            is_remote: operation.is_remote,
-            node_id: if operation.has_local_files { operation.node_id } else { None },
-            user: operation.user,
-        }),
+        None => of_operation(catalog, &project.name),
     };
 
     if import.is_dump {
@@ -84,4 +76,27 @@ pub fn prepare(
         ..Refresh::default()
     });
     Ok(())
+}
+
+/// An operation goes on with the unfinished import of `project`, perhaps with other options.
+pub fn renew(catalog: &mut Catalog, project: &str) -> Result<(), CatalogError> {
+    let Some(recipe) = of_operation(catalog, project) else { return Ok(()) };
+    catalog.change_project(project, |project| {
+        if let Some(refresh) = &mut project.refresh {
+            refresh.recipe = recipe;
+        }
+    })
+}
+
+/// That of the operation which fills `project`.
+fn of_operation(catalog: &Catalog, project: &str) -> Option<Recipe> {
+    let operation = catalog.active_operations().find(|one| one.subject == project)?.clone();
+    Some(Recipe {
+        kind: operation.kind,
+        parameters: operation.parameters,
+        encrypted_source: operation.encrypted_source,
+        is_remote: operation.is_remote,
+        node_id: if operation.has_local_files { operation.node_id } else { None },
+        user: operation.user,
+    })
 }

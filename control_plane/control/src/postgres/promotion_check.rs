@@ -51,14 +51,17 @@ UNION ALL
 SELECT 'cron', '' FROM pg_extension WHERE extname = 'pg_cron'";
 
 /// The start of this branch has switched off the jobs for other hosts, as that of `main` will, and
-/// has listed them in `varve.cron_home`. It has also hidden the name of the jobs' database, which
-/// `pg_file_settings` still has.
+/// has listed them in `varve.cron_home`. It may have hidden the name of the jobs' database, which
+/// `pg_file_settings` still has. The code `cron-loaded` says that this is that database.
 const JOBS: &str = r"
+WITH loaded AS (SELECT FROM pg_settings WHERE name = 'cron.database_name' AND current_database() =
+    CASE WHEN setting <> 'varve_holds_all_jobs' THEN setting ELSE coalesce(
+        (SELECT setting FROM pg_file_settings WHERE lower(name) = 'cron.database_name'
+         ORDER BY seqno DESC LIMIT 1), 'postgres') END)
+SELECT 'cron-loaded', '' FROM loaded
+UNION ALL
 SELECT CASE
-    WHEN NOT EXISTS (SELECT FROM pg_settings WHERE name = 'cron.database_name')
-        OR current_database() NOT IN (current_setting('cron.database_name'), coalesce(
-            (SELECT setting FROM pg_file_settings WHERE lower(name) = 'cron.database_name'
-             ORDER BY seqno DESC LIMIT 1), 'postgres')) THEN 'cron-not-loaded'
+    WHEN NOT EXISTS (TABLE loaded) THEN 'cron-not-loaded'
     WHEN NOT active THEN 'cron-jobs-off'
     WHEN NOT EXISTS (SELECT FROM pg_roles WHERE rolname = username AND rolcanlogin)
         THEN 'cron-jobs-role-locked'
@@ -132,6 +135,10 @@ async fn read_data(
         }
     }
 
+    // The jobs in copies of their database do not run on the source either.
+    if rows.iter().any(|(code, _)| code == "cron-loaded") {
+        rows.retain(|(code, _)| code != findings::JOBS_NOT_LOADED.code);
+    }
     found.extend(IN_DATA.iter().filter_map(|kind| {
         let own = rows.iter().filter(|(code, _)| code == kind.code);
         kind.of(own.map(|(_, name)| name.clone()).collect())

@@ -170,7 +170,10 @@ impl ImportDump {
         let project = &worker.operation.subject;
         if let Some(storage) = import.unfinished(worker)? {
             let Survey { databases, .. } = self.survey(worker)?;
-            let with_cron = databases.iter().filter(|one| one.has_cron).map(|one| &*one.name);
+            let is_known = databases.iter().any(|one| one.has_cron && one.runs_jobs);
+            let with_cron =
+                databases.iter().filter(|one| one.has_cron && one.runs_jobs == is_known);
+            let with_cron = with_cron.map(|one| &*one.name);
             dump_restore::load_cron(worker, &storage, &Vec::from_iter(with_cron))?;
             let bin = programs(worker, storage.postgres_version)?;
             let jobs = dump_restore::jobs(self.options.jobs);

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use types::Major;
 use wire::import::Progress;
 
-use super::dump_target::{Target, dbname};
+use super::dump_target::{Target, add_options, dbname};
 use super::worker::Worker;
 use crate::cli::database_role::printable;
 use crate::cli::psql::Route;
@@ -34,6 +34,8 @@ const JOBS_MAX: u16 = 64;
 const USUAL_JOBS_MAX: u16 = 4;
 /// How many lines of a failed program's messages its error has.
 const MESSAGE_LINES_MAX: usize = 10;
+/// The kind of entry that refreshes a materialized view.
+const VIEW_ROWS: &str = "MATERIALIZED VIEW DATA";
 const CHUNK_BYTES: usize = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RELATIONS: &str = r"SELECT translate(nspname || ' ' || relname, E'\n\r', '  ')
@@ -138,6 +140,7 @@ pub fn load_cron(worker: &Worker, storage: &Storage, databases: &[&str]) -> anyh
 
     let mut settings = Vec::new();
     if !databases.contains(&storage.settings.get(DATABASE).map_or("postgres", String::as_str)) {
+        warn(printable(&format!("the project takes the jobs of pg_cron from '{first}'")));
         settings.push((DATABASE, first.to_string()));
     }
     let loaded = storage.settings.get(LIBRARIES).map_or("", String::as_str);
@@ -148,8 +151,6 @@ pub fn load_cron(worker: &Worker, storage: &Storage, databases: &[&str]) -> anyh
             settings.push((BACKGROUND_JOBS, "on".into()));
         }
         settings.push((LIBRARIES, format!("{loaded},pg_cron").trim_start_matches(',').into()));
-    } else if !settings.is_empty() {
-        warn(printable(&format!("{DATABASE} is now '{first}', since that has the jobs")));
     }
 
     let last = settings.last().map(|(name, _)| *name);
@@ -224,6 +225,8 @@ impl Restorer<'_> {
         let mut failures = self.replace_database(&listing, archive, &all, database)?;
         let options = ["--schema-only", "--dbname", &dbname(database)];
         failures.extend(self.restore_what_can_be(&listing, archive, None, &options)?);
+        // Whether a materialized view can be filled shows only with the rows.
+        failures.retain(|failure| !failure.entry.is(VIEW_ROWS));
         let relations = self.query(database, RELATIONS)?.lines().map(String::from).collect();
         Ok(Trial { database: database.into(), failures, relations })
     }
@@ -395,13 +398,17 @@ impl Restorer<'_> {
     ) -> anyhow::Result<()> {
         let database = &trial.database;
         if !passes.last.is_empty() {
-            let options = ["--no-owner", "--dbname", &dbname(database)];
+            // A view is filled with what the policies show to its owner, as on the source.
+            let options = ["--no-owner", "--enable-row-security", "--dbname", &dbname(database)];
             for failure in
                 self.restore_what_can_be(listing, archive, Some(&passes.last), &options)?
             {
-                let is_view = failure.entry.is("MATERIALIZED VIEW DATA");
+                let is_view = failure.entry.is(VIEW_ROWS);
                 ensure!(is_view, "in '{database}', Postgres has refused {failure}");
-                warn(printable(&format!("in '{database}', this view stays empty: {failure}")));
+                warn(printable(&format!(
+                    "in '{database}', this view stays empty until you remove the cause and refresh \
+                     it: {failure}"
+                )));
             }
         }
         if trial.failures.iter().any(Failure::needs_superuser) {
@@ -448,6 +455,8 @@ impl Restorer<'_> {
         options: &[&str],
     ) -> anyhow::Result<Vec<Failure>> {
         let (mut command, _route) = self.target.command(&self.bin, "pg_restore")?;
+        // The source's event triggers must not record what a restore does.
+        add_options(&mut command, "-c session_replication_role=replica");
         let _list = entries.map(|entries| use_list(&mut command, entries)).transpose()?;
         let output =
             interrupt::output(command.args(LEFT_OUT).args(options).arg("--verbose").arg(archive))?;

@@ -97,6 +97,13 @@ impl Pipes {
     }
 }
 
+/// Adds to the options that `command` sends when it connects.
+pub fn add_options(command: &mut Command, more: &str) {
+    let mut options = command.get_envs().filter(|(name, _)| *name == "PGOPTIONS");
+    let options = options.find_map(|(_, value)| value).unwrap_or_default().display();
+    command.env("PGOPTIONS", format!("{options} {more}"));
+}
+
 /// The value of an option `--dbname`. A bare name could be taken for a connection string.
 pub fn dbname(name: &str) -> String {
     format!("dbname='{}'", name.replace('\\', "\\\\").replace('\'', "\\'"))
@@ -176,10 +183,7 @@ impl<'a> Target<'a> {
 
     fn psql(&self) -> anyhow::Result<(Command, Route)> {
         let (mut command, route) = self.server.psql(self.session)?;
-        let mut options = command.get_envs().filter(|(name, _)| *name == "PGOPTIONS");
-        let options = options.find_map(|(_, value)| value).unwrap_or_default().display();
-        let options = format!("{options} {OPTIONS}");
-        command.env("PGAPPNAME", APPLICATION).env("PGOPTIONS", options);
+        add_options(command.env("PGAPPNAME", APPLICATION), OPTIONS);
         Ok((command, route))
     }
 
