@@ -11,6 +11,9 @@
 //! - Any other job acts on another server. It stays as it is on the same timeline, and is switched
 //!   off on a new one.
 //!
+//! A dump brings jobs without a home, into a timeline that has started already. So its restore
+//! leaves the word `imported` there.
+//!
 //! # After a crash
 //! Jobs and home change in one transaction, before Postgres starts. If that is lost, the next start
 //! finds the same work.
@@ -30,6 +33,16 @@ use crate::postgres::single_user::{Rows, TOLERATE_ERRORS, select, texts};
 /// and logs that every second. `cron.schedule` fails too (hazard H-P86).
 pub const HOLD: &str = "cron.database_name=varve_holds_all_jobs";
 
+/// An SQL condition for a row of `cron.job`: its host is this machine.
+pub const IS_LOCAL: &str = "nodename ~* '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$'";
+/// Has the next start treat the jobs of this database as those of another server.
+pub const MARK_AS_IMPORTED: &str = "DO $$BEGIN
+    IF EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_cron') THEN
+        EXECUTE pg_catalog.format(
+            'ALTER DATABASE %I SET varve.cron_home = imported', pg_catalog.current_database());
+    END IF;
+END$$";
+
 /// Lists the home and the jobs. The last line fails where the extension has not been created yet.
 /// Until then any user may have made a `cron.job`, with code that a superuser must not run: the
 /// division by zero ends the line before that is read (hazard H-P85).
@@ -42,10 +55,10 @@ pub fn read() -> String {
          AND setting LIKE 'varve.cron_home=%'",
     );
     let tables = select(&format!("SELECT 'tables=' || count(*) {TABLE}"));
-    let jobs = select(
-        "SELECT 'jobs=' || coalesce(string_agg(concat_ws(' ', jobid, nodeport, \
-         nodename ~* '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$', active), ','), '') FROM cron.job",
-    );
+    let jobs = select(&format!(
+        "SELECT 'jobs=' || coalesce(string_agg(concat_ws(' ', jobid, nodeport, {IS_LOCAL}, \
+         active), ','), '') FROM cron.job"
+    ));
     format!(
         "{home}{tables}{TOLERATE_ERRORS}SELECT 1 / count(*) {TABLE} AND (rolsuper OR \
          EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron')); {jobs}"
@@ -71,6 +84,17 @@ pub struct Start {
     pub port: u16,
     /// Whether the timeline comes from another.
     pub has_ancestors: bool,
+}
+
+/// What a start finds beside the jobs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Last {
+    /// Nothing: no start has had pg_cron, or only one of an earlier version.
+    Unknown,
+    /// A dump has brought them.
+    Imported,
+    /// A start has been here.
+    Home(Home),
 }
 
 /// What the last start wrote down, in the database's setting `varve.cron_home`.
@@ -137,7 +161,10 @@ impl Plan {
         let rows = texts(rows);
         let value =
             |name: &str| rows.iter().find_map(|row| row.strip_prefix(name)?.strip_prefix('='));
-        let home = value("varve.cron_home").and_then(Home::parse);
+        let home = match value("varve.cron_home") {
+            Some("imported") => Last::Imported,
+            text => text.and_then(Home::parse).map_or(Last::Unknown, Last::Home),
+        };
         if value("tables") == Some("0") {
             return Ok(Plan { has_table: false, ..Plan::decide(home, &[], start) });
         }
@@ -147,16 +174,18 @@ impl Plan {
         Ok(Plan::decide(home, &jobs.context("the table cron.job is not that of pg_cron")?, start))
     }
 
-    fn decide(last: Option<Home>, jobs: &[Job], start: Start) -> Plan {
+    fn decide(last: Last, jobs: &[Job], start: Start) -> Plan {
         // Without a home, a job with this start's port shows that the port has stayed. If there is
         // none, every job for this machine can only be taken to mean this server, as
         // `cron.schedule` does.
         let has_stayed = jobs.iter().any(|job| job.is_local && job.port == i64::from(start.port));
-        let last_port = last.as_ref().map(|home| home.port).or(has_stayed.then_some(start.port));
+        let (last_port, is_inherited, last) = match last {
+            Last::Unknown => (has_stayed.then_some(start.port), start.has_ancestors, None),
+            Last::Imported => (None, true, None),
+            Last::Home(home) => (Some(home.port), home.timeline != start.timeline, Some(home)),
+        };
         let is_for_this_server =
             |job: &Job| job.is_local && last_port.is_none_or(|port| job.port == i64::from(port));
-        let is_inherited =
-            last.as_ref().map_or(start.has_ancestors, |home| home.timeline != start.timeline);
 
         let mut to_move = BTreeSet::new();
         let mut to_switch_off = BTreeSet::new();
@@ -254,6 +283,7 @@ mod tests {
     ];
 
     fn plan(last: Option<Home>, jobs: &[Job], timeline: TimelineId, port: u16) -> Plan {
+        let last = last.map_or(Last::Unknown, Last::Home);
         Plan::decide(last, jobs, Start { timeline, port, has_ancestors: timeline == CHILD })
     }
 
@@ -279,6 +309,9 @@ mod tests {
             "a branch of an earlier version"
         );
         assert_eq!(changes(&plan(None, &JOBS, PARENT, 5000)), (vec![], vec![]), "an upgrade");
+
+        let start = Start { timeline: PARENT, port: 5000, has_ancestors: false };
+        assert_eq!(changes(&Plan::decide(Last::Imported, &JOBS, start)), (vec![2], vec![3]));
     }
 
     #[test]

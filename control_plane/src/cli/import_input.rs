@@ -107,12 +107,17 @@ pub enum Method {
 }
 
 impl Input {
+    /// Whether `--skip-unsupported` is given without a source, and so for that of the last copy.
+    pub fn skips_in_last_source(&self) -> bool {
+        self.source.is_none() && self.of_dump.skip_unsupported
+    }
+
     /// `None` if no source was named.
     pub fn method(self) -> anyhow::Result<Option<Method>> {
         let Input { follow, lasting_slot, max_rate: rate, accept_collations, .. } = self;
         let options = dump::Options::from(self.of_dump);
         let Some(source) = &self.source else {
-            ensure!(options.is_usual(), "--jobs and --skip-unsupported need a source");
+            ensure!(options.jobs.is_none(), "--jobs needs the source, with all of its options");
             return Ok(None);
         };
 

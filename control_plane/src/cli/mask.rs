@@ -171,7 +171,7 @@ impl Apply {
         if exists {
             let parameters = serde_json::from_value(serde_json::to_value(mask)?)?;
             let import = Some(NewRecipe { kind: MASK_KIND.into(), parameters, user: None });
-            let request = Request { keep_as, every_seconds: None, import };
+            let request = Request { keep_as, import, ..Request::default() };
             return refresh::run(&session, &into, (&request, None), until, options);
         }
 

@@ -46,12 +46,13 @@ impl Refresh {
         if self.show {
             return show(&session, project, options);
         }
+        let skip_unsupported = self.input.skips_in_last_source();
         let recipe = self.input.method()?.map(|method| method.into_recipe(&session));
         let (import, source) = recipe.transpose()?.unzip();
         if let Some(Choice(None)) = self.every {
             ensure!(
-                import.is_none() && self.keep_as.is_none(),
-                "--every never makes no copy, so it takes no source and no --keep-as"
+                import.is_none() && self.keep_as.is_none() && !skip_unsupported,
+                "--every never makes no copy, so it takes no source and no other option"
             );
             let never = Schedule { every_seconds: None };
             session.wait(session.api.put::<RefreshInfo>(&path_of(project)?, &never))?;
@@ -62,7 +63,7 @@ impl Refresh {
             warn("PGPASSWORD counts only if you name the source again");
         }
         let every_seconds = self.every.and_then(|choice| choice.0);
-        let request = Request { keep_as: self.keep_as, every_seconds, import };
+        let request = Request { keep_as: self.keep_as, every_seconds, import, skip_unsupported };
         run(&session, project, (&request, source.flatten()), Until::of(self.no_wait), options)
     }
 }

@@ -47,8 +47,10 @@ pub struct Passes {
     pub first: String,
     /// The bytes of `first` from the first to the last entry that attaches a partition's index.
     attaching: Option<Range<usize>>,
-    /// Event triggers whose owners are no superusers, and the rows of materialized views.
-    pub last: String,
+    /// The rows of materialized views.
+    pub views: Vec<Entry>,
+    /// The event triggers. They come last, so that they see nothing of the restore.
+    pub events: String,
     /// The tables and sequences whose contents are left out with them.
     pub without_place: Vec<String>,
 }
@@ -73,6 +75,17 @@ impl Entry {
     /// Whether its description begins with these words.
     pub fn is(&self, words: &str) -> bool {
         self.after(words).is_some()
+    }
+
+    /// Whether it fills a materialized view. The definition of one in a schema named `DATA` has
+    /// the same words, but also the oid of a system catalog.
+    pub fn fills_view(&self) -> bool {
+        self.key.starts_with("0 ") && self.is("MATERIALIZED VIEW DATA")
+    }
+
+    /// Its line in a list for `pg_restore --use-list`.
+    pub fn line(&self) -> String {
+        format!("{};\n", self.id)
     }
 
     /// Whether it is an object of this kind, or the privileges, comment or label of one.
@@ -152,11 +165,8 @@ impl Listing {
     /// Divides the entries, after a trial with these `failures` has made these `relations`. Each
     /// is named by its schema, a space and its name.
     pub fn passes(&self, failures: &[Failure], relations: &BTreeSet<String>) -> Passes {
-        let failed = |is_late: bool| {
-            let own = failures.iter().filter(|failure| failure.needs_superuser() == is_late);
-            BTreeSet::from_iter(own.map(|failure| &failure.entry.key))
-        };
-        let [left_out, ownerless] = [false, true].map(failed);
+        let left_out = failures.iter().filter(|failure| !failure.needs_superuser());
+        let left_out = BTreeSet::from_iter(left_out.map(|failure| &failure.entry.key));
         let taken = || self.entries.iter().filter(|entry| !left_out.contains(&entry.key));
         let kinds = ["TABLE", "SEQUENCE", "MATERIALIZED VIEW"];
         let defined = taken().filter_map(|entry| kinds.iter().find_map(|kind| entry.after(kind)));
@@ -173,34 +183,30 @@ impl Listing {
         for entry in taken().filter(|entry| !entry.is("STATISTICS DATA")) {
             let kinds = ["TABLE DATA", "SEQUENCE SET", "MATERIALIZED VIEW DATA"];
             let filled = kinds.into_iter().find_map(|kind| entry.after(kind));
-            if !left_out.is_empty() && filled.is_some_and(|names| !exists(names)) {
+            if !left_out.is_empty()
+                && entry.key.starts_with("0 ")
+                && filled.is_some_and(|names| !exists(names))
+            {
                 passes.without_place.push(entry.description().trim_end().into());
                 continue;
             }
-            let is_late = entry.is("MATERIALIZED VIEW DATA")
-                || (!ownerless.is_empty() && entry.is_about("EVENT TRIGGER"));
+            if entry.fills_view() {
+                passes.views.push(entry.clone());
+                continue;
+            }
             let start = passes.first.len();
             let pass = if entry.is_about("DATABASE") {
                 &mut passes.database
-            } else if is_late {
-                &mut passes.last
+            } else if entry.is_about("EVENT TRIGGER") {
+                &mut passes.events
             } else {
                 &mut passes.first
             };
-            *pass += &format!("{};\n", entry.id);
+            *pass += &entry.line();
             if entry.is("INDEX ATTACH") {
                 passes.attaching.get_or_insert(start..start).end = passes.first.len();
             }
         }
-        passes
-    }
-
-    /// Divides all entries so that no event trigger sees a materialized view being refreshed.
-    pub fn passes_without_events(&self) -> Passes {
-        let is_event = |entry: &Entry| entry.is_about("EVENT TRIGGER");
-        let (events, entries): (Vec<_>, _) = self.entries.iter().cloned().partition(is_event);
-        let mut passes = Listing { entries, ..Listing::default() }.passes(&[], &BTreeSet::new());
-        passes.last.extend(events.iter().map(|entry| format!("{};\n", entry.id)));
         passes
     }
 }
@@ -237,10 +243,10 @@ pg_restore: error: could not execute query: ERROR:  permission denied to change 
 20; 0 0 ACL - DATABASE \"my shop\" app\n21; 0 0 STATISTICS DATA public odd \n",
         );
         let passes = whole.passes(&failures, &["public odd one".into()].into());
-        let lists = [passes.database, passes.first, passes.last];
+        let lists = [passes.database, passes.first, passes.events];
         assert_eq!(lists, ["20;\n", "13;\n15;\n18;\n19;\n", "17;\n"]);
         assert_eq!(passes.without_place, ["TABLE DATA public odd app"]);
-        assert_eq!(whole.passes(&[], &BTreeSet::new()).first.lines().count(), 8);
+        assert_eq!(whole.passes(&[], &BTreeSet::new()).first.lines().count(), 7);
     }
 
     #[test]

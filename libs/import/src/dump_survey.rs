@@ -34,13 +34,14 @@ const SCHEMAS: &str =
     "SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'";
 const DATABASES: &str = "SELECT datname, has_database_privilege(oid, 'CONNECT') FROM pg_database \
     WHERE datallowconn AND NOT datistemplate ORDER BY 1";
-/// The server's version, the database's name and size, whether it has pg_cron, and whether that
-/// takes its jobs from here. Few roles see the setting, and a standby has no launcher.
+/// The server's version, the database's name and size, whether it has pg_cron, and the database
+/// with the jobs. Few roles see the setting, and a standby has no launcher.
 const FACTS: &str = "\
 SELECT current_setting('server_version_num'), current_database(), pg_database_size(oid),
     EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron'),
-    datname IN (SELECT datname FROM pg_stat_activity WHERE application_name ~ '^pg_cron.scheduler$'
-        UNION SELECT setting FROM pg_settings WHERE name = 'cron.database_name')
+    coalesce((SELECT setting FROM pg_settings WHERE name = 'cron.database_name'),
+        (SELECT min(datname::text) FROM pg_stat_activity
+         WHERE application_name ~ '^pg_cron.scheduler$'))
 FROM pg_database WHERE datname = current_database()";
 /// What `pg_dump` leaves out without a word, each with a query for the names.
 const OMISSIONS: [(&str, &str); 4] = [
@@ -85,6 +86,8 @@ pub struct Survey {
     pub major: u32,
     /// The databases. The first is the one that the address names.
     pub databases: Vec<Database>,
+    /// The database whose jobs of pg_cron the source runs, if it shows that.
+    pub jobs_database: Option<String>,
     /// What it leaves out, although nobody has asked for that.
     pub warnings: Vec<String>,
 }
@@ -101,8 +104,6 @@ pub struct Database {
     pub bytes: u64,
     /// Whether it has the extension pg_cron.
     pub has_cron: bool,
-    /// Whether the source runs its jobs. Copies of that database have jobs that never run.
-    pub runs_jobs: bool,
     /// One of the unlogged tables or sequences whose content is copied.
     pub unlogged: Option<String>,
     contents: Contents,
@@ -132,7 +133,8 @@ pub async fn survey(
     further: Further<'_>,
     selection: &Selection,
 ) -> anyhow::Result<Survey> {
-    let mut survey = Survey { major: 0, databases: Vec::new(), warnings: Vec::new() };
+    let mut survey =
+        Survey { major: 0, databases: Vec::new(), jobs_database: None, warnings: Vec::new() };
     let mut others = survey.add(address, selection).await?;
     others.retain(|[name, _]| *name != survey.databases[0].name);
     let mut chosen = match further {
@@ -166,6 +168,9 @@ pub async fn survey(
             .warnings
             .push(format!("these databases are not copied: {} ({advice})", left.join(", ")));
     }
+    if let Some(name) = survey.jobs_database.as_deref().filter(|name| left.contains(name)) {
+        survey.warnings.push(format!("the jobs of pg_cron are in '{name}', and so are not copied"));
+    }
     Ok(survey)
 }
 
@@ -190,7 +195,7 @@ impl Survey {
             bail!("{to} cannot stay empty, since {from} refers to it: leave that empty too");
         }
 
-        let [version, name, bytes, has_cron, runs_jobs] = row(&mut client, FACTS).await?;
+        let [version, name, bytes, has_cron, jobs_database] = row(&mut client, FACTS).await?;
         for (words, query) in OMISSIONS {
             // PostgreSQL 9 lacks the catalog of subscriptions.
             let names = rows::<1>(&mut client, query).await.unwrap_or_default().concat();
@@ -209,13 +214,13 @@ impl Survey {
         let left: u64 = contents.relations.values().filter(is_left).map(|one| one.bytes).sum();
         let unlogged = contents.relations.values().find(|one| one.is_unlogged && !is_left(one));
         self.major = version.parse::<u32>()? / 10_000;
+        self.jobs_database = Some(jobs_database).filter(|name| !name.is_empty());
         self.databases.push(Database {
             address: address.clone(),
             name,
             options: selection.options(&contents),
             bytes: bytes.parse::<u64>()?.saturating_sub(left),
             has_cron: has_cron == "t",
-            runs_jobs: runs_jobs == "t",
             unlogged: unlogged.map(Relation::to_string),
             contents,
         });

@@ -76,11 +76,19 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
 
     let (is_done, said) = import(&cluster, &[&archive, "--project", "file"]);
     assert!(!is_done && said.contains("made without a login: admin"), "{said}");
-    let (is_done, said) = import(&cluster, &[&archive, "--project", "file", "--skip-unsupported"]);
-    assert!(is_done, "{said}");
+
+    // The attempt that succeeds counts alone, with its databases and the age of its data.
+    let second = source.path("second.dump");
+    postgres_tool("pg_dump", &["-Fc", "-f", &second, &source.url_of("admin", "second")]);
+    std::fs::File::open(&second).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    cluster.varve(&["import", &second, "--project", "file"]);
+    assert!(!cluster.varve(&["database", "list", "--project", "file"]).contains("app"));
+    assert!(cluster.varve(&["refresh", "--show", "--project", "file"]).contains("1970"));
+
+    // A refresh has that attempt's file, and can be told to leave out what is new in it.
+    std::fs::copy(&archive, &second).unwrap();
+    cluster.varve(&["refresh", "--project", "file", "--skip-unsupported"]);
     assert_eq!(cluster.sql("file:main", COUNTS), "50000|1|50000|1|t_pkey||auth.users|ours");
-    // It has the options of the attempt that has succeeded.
-    cluster.varve(&["refresh", "--project", "file"]);
 }
 
 #[test]
@@ -107,25 +115,39 @@ fn unlogged_rows_reach_main_unless_they_are_left_out() {
 }
 
 #[test]
-fn materialized_views_of_a_file_are_filled_as_on_the_source_and_fire_no_event_trigger() {
+fn materialized_views_are_right_or_named_and_no_event_trigger_sees_the_restore() {
     let source = Source::new("");
     source.sql(
-        "CREATE MATERIALIZED VIEW of_superuser AS TABLE t;
-         CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; ALTER TABLE t OWNER TO app;
+        "CREATE ROLE app BYPASSRLS; GRANT CREATE ON SCHEMA public TO app;
+         ALTER TABLE t OWNER TO app; SET ROLE app;
          ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-         CREATE POLICY every_row ON t USING (true);
-         SET ROLE app; CREATE MATERIALIZED VIEW secured AS TABLE t; RESET ROLE;
+         CREATE POLICY no_row ON t USING (false);
+         CREATE MATERIALIZED VIEW secured AS TABLE t;
+         CREATE MATERIALIZED VIEW z AS SELECT 7;
+         CREATE FUNCTION of_z() RETURNS int LANGUAGE plpgsql AS
+             'BEGIN RETURN (TABLE public.z); END';
+         CREATE MATERIALIZED VIEW a AS SELECT of_z();
+         CREATE MATERIALIZED VIEW stage AS SELECT 1; CREATE MATERIALIZED VIEW later AS TABLE stage;
+         REFRESH MATERIALIZED VIEW stage WITH NO DATA; RESET ROLE;
          CREATE TABLE audit (tag text);
          CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql AS
              'BEGIN INSERT INTO public.audit VALUES (tg_tag); END';
-         CREATE EVENT TRIGGER note ON ddl_command_end EXECUTE FUNCTION note()",
+         CREATE EVENT TRIGGER note ON ddl_command_end EXECUTE FUNCTION note();
+         ALTER EVENT TRIGGER note ENABLE ALWAYS",
     );
+    if source.sql("SELECT count(*) FROM pg_settings WHERE name = 'event_triggers'") == "1" {
+        source.sql("CREATE EVENT TRIGGER login ON login EXECUTE FUNCTION note()");
+    }
     let file = source.path("file");
-    postgres_tool("pg_dump", &["-Fc", "-f", &file, &source.admin()]);
+    postgres_tool("pg_dump", &["-Fc", "--exclude-table-data=audit", "-f", &file, &source.admin()]);
     let cluster = Cluster::start(&[]);
     let (is_done, said) = import(&cluster, &[&file, "--project", "prod"]);
-    assert!(is_done && said.contains("of_superuser admin: permission denied"), "{said}");
-    assert_eq!(cluster.sql("prod:main", "TABLE secured; SELECT count(*) FROM audit"), "1\n0");
+    for words in ["secured app: query would be affected by row-level", "not populated: ", "later"] {
+        assert!(is_done && said.contains(words), "{words}: {said}");
+    }
+    // The login of this session is the only one.
+    let found = "TABLE a; SELECT count(*) <= 1, count(*) FILTER (WHERE tag <> 'LOGIN') FROM audit";
+    assert_eq!(cluster.sql("prod:main", found), "7\nt|0");
 }
 
 #[test]
@@ -211,4 +233,31 @@ fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
     eventually("the job has run", || cluster.sql("prod:main", runs) == "succeeded");
     let is_here = "SELECT active AND nodeport = current_setting('port')::int FROM cron.job";
     assert_eq!(cluster.sql("prod:main", is_here), "t");
+}
+
+/// Hazard H-P48. Such a dump is restored into a Postgres that runs already.
+#[test]
+fn a_file_brings_no_active_job_for_another_host_with_the_real_pg_cron() {
+    let source = Source::new("shared_preload_libraries = pg_cron\ncron.database_name = app");
+    source.sql(
+        "CREATE EXTENSION pg_cron;
+         SELECT cron.schedule('0 0 31 2 *', 'SELECT ' || generate_series(1, 3));
+         UPDATE cron.job SET nodename = 'elsewhere.invalid' WHERE jobid = 2;
+         UPDATE cron.job SET database = 'other' WHERE jobid = 3",
+    );
+    let file = source.path("file");
+    postgres_tool("pg_dump", &["-Fc", "-f", &file, &source.admin()]);
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["import", &file, "--project", "prod"]);
+    let found = cluster.output(&["promote", "--check", "--project", "prod", "--json"]).stdout;
+    let found = String::from_utf8_lossy(&found);
+    assert!(found.contains("cron-jobs-off") && found.contains("jobs-no-database"), "{found}");
+
+    cluster.varve(&["promote", "--project", "prod"]);
+    let active = "SELECT jobid FROM cron.job WHERE active ORDER BY 1";
+    assert_eq!(cluster.sql("prod:main", active), "1\n3");
+
+    let (_, said) =
+        import(&cluster, &[&source.url_of("admin", "postgres"), "--dump", "--project=p"]);
+    assert!(said.contains("the jobs of pg_cron are in 'app', and so are not copied"), "{said}");
 }

@@ -312,12 +312,13 @@ async fn begin_again(
     let name = &new.name;
     let system_id = new.files.as_ref().map(|files| files.system_id);
     let is_same = match import.is_dump {
-        true => new.dump.is_some(),
+        true => new.dump.is_some_and(|major| major <= catalog.system(name).postgres_version),
         false => system_id == Some(catalog.system(name).system_id),
     };
     let reason = match (&import.source, &new.server, import.consistent) {
         (None, _, None) if is_same => {
-            state.catalog.update(|catalog| Ok(recipe::renew(catalog, name)?)).await?;
+            let renew = |catalog: &mut Catalog| Ok(recipe::renew(catalog, name, new.data_time)?);
+            state.catalog.update(renew).await?;
             return describe(state, catalog, name);
         }
         (Some(source), Some(server), _) => {

@@ -78,10 +78,19 @@ pub fn prepare(
     Ok(())
 }
 
-/// An operation goes on with the unfinished import of `project`, perhaps with other options.
-pub fn renew(catalog: &mut Catalog, project: &str) -> Result<(), CatalogError> {
+/// An operation goes on with the unfinished import of `project`, perhaps with other options, or
+/// with a file from another `data_time`.
+pub fn renew(
+    catalog: &mut Catalog,
+    project: &str,
+    data_time: Option<Timestamp>,
+) -> Result<(), CatalogError> {
     let Some(recipe) = of_operation(catalog, project) else { return Ok(()) };
+    let now = Timestamp::now();
     catalog.change_project(project, |project| {
+        if let (Some(import), None) = (&mut project.import, recipe.masked_project()) {
+            import.data_time = Some(data_time.unwrap_or(now).min(now));
+        }
         if let Some(refresh) = &mut project.refresh {
             refresh.recipe = recipe;
         }

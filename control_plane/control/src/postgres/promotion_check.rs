@@ -17,7 +17,7 @@ use crate::branches::followed;
 use crate::imports::{self, checks, comparison, progress, promotion};
 
 /// What is looked for in the data. Each query answers with the code of one of these, and a name.
-const IN_DATA: [Kind; 9] = [
+const IN_DATA: [Kind; 10] = [
     findings::MD5,
     findings::READ_ONLY,
     findings::UNLOGGED,
@@ -27,6 +27,7 @@ const IN_DATA: [Kind; 9] = [
     findings::JOBS_LOG_IN,
     findings::JOBS_ROLE_LOCKED,
     findings::JOBS_BEGIN,
+    findings::JOBS_WITHOUT_DATABASE,
 ];
 
 const SHARED: &str = "\
@@ -51,8 +52,9 @@ UNION ALL
 SELECT 'cron', '' FROM pg_extension WHERE extname = 'pg_cron'";
 
 /// The start of this branch has switched off the jobs for other hosts, as that of `main` will, and
-/// has listed them in `varve.cron_home`. It may have hidden the name of the jobs' database, which
-/// `pg_file_settings` still has. The code `cron-loaded` says that this is that database.
+/// has listed them in `varve.cron_home`. After a dump, that start may be still to come. It may have
+/// hidden the name of the jobs' database, which `pg_file_settings` still has. The code
+/// `cron-loaded` says that this is that database.
 const JOBS: &str = r"
 WITH loaded AS (SELECT FROM pg_settings WHERE name = 'cron.database_name' AND current_database() =
     CASE WHEN setting <> 'varve_holds_all_jobs' THEN setting ELSE coalesce(
@@ -62,7 +64,9 @@ SELECT 'cron-loaded', '' FROM loaded
 UNION ALL
 SELECT CASE
     WHEN NOT EXISTS (TABLE loaded) THEN 'cron-not-loaded'
-    WHEN NOT active THEN 'cron-jobs-off'
+    WHEN NOT active OR (current_setting('varve.cron_home', true) = 'imported' AND NOT {is_local})
+        THEN 'cron-jobs-off'
+    WHEN database NOT IN (SELECT datname FROM pg_database) THEN 'cron-jobs-no-database'
     WHEN NOT EXISTS (SELECT FROM pg_roles WHERE rolname = username AND rolcanlogin)
         THEN 'cron-jobs-role-locked'
     WHEN current_setting('cron.use_background_workers', true) IS DISTINCT FROM 'on'
@@ -122,7 +126,8 @@ async fn read_data(
         let reading = async {
             let mut own = select(state, branch, Some(&database), OBJECTS).await?;
             if own.iter().any(|(code, _)| code == "cron") {
-                own.extend(select(state, branch, Some(&database), JOBS).await?);
+                let jobs = JOBS.replace("{is_local}", compute_ctl::JOB_IS_LOCAL);
+                own.extend(select(state, branch, Some(&database), &jobs).await?);
             }
             Ok::<_, ApiError>(own)
         };

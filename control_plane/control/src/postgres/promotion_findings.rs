@@ -119,6 +119,11 @@ pub(super) const JOBS_BEGIN: Kind = breaks(
     "these jobs of pg_cron begin a transaction, which fails in a background worker",
     "Remove BEGIN and COMMIT from them: each job is one transaction anyway",
 );
+pub(super) const JOBS_WITHOUT_DATABASE: Kind = breaks(
+    "cron-jobs-no-database",
+    "these jobs of pg_cron fail, because the database in which they run is not here",
+    "Unschedule them, or refresh the project with that database",
+);
 pub(super) const JOBS_NOT_LOADED: Kind = breaks(
     "cron-not-loaded",
     "these jobs do not run, because pg_cron is not loaded here for their database",

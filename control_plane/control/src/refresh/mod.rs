@@ -14,7 +14,7 @@ use catalog::{Catalog, CatalogError, branch_name};
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use wire::http::{ApiError, ErrorCode};
 
 use self::written::Written;
@@ -36,6 +36,9 @@ pub struct Request {
     /// How this and later copies are made; as the last one if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub import: Option<NewRecipe>,
+    /// This and later copies leave out what cannot be made here. They must be dumps.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skip_unsupported: bool,
 }
 
 /// An import that reads the operation's source, if that has one.
@@ -209,6 +212,18 @@ fn recipe_for(
     Ok(recipe)
 }
 
+/// Adds that option to those of a dump.
+fn skip_unsupported(recipe: &mut Recipe) -> Result<(), ApiError> {
+    let options = match (recipe.kind.as_str(), recipe.parameters.as_object_mut()) {
+        ("import-dump", Some(all)) => all.entry("options").or_insert(json!({})).as_object_mut(),
+        ("import-dump-file", all) => all,
+        _ => None,
+    };
+    let options = options.ok_or_else(|| refused("--skip-unsupported is only for dumps"))?;
+    options.insert("skip_unsupported".into(), true.into());
+    Ok(())
+}
+
 /// Checks that the refresh `id` may replace its project's `main`, and begins its import. It can be
 /// repeated.
 pub async fn begin(state: &SharedState, id: &str) -> Result<Copying, ApiError> {
@@ -218,7 +233,10 @@ pub async fn begin(state: &SharedState, id: &str) -> Result<Copying, ApiError> {
     let name = &operation.subject;
     check_seconds(request.every_seconds)?;
     let main = catalog.check_refreshable(name, request.keep_as.as_deref())?;
-    let recipe = recipe_for(catalog.live_project(name)?, &operation, &request)?;
+    let mut recipe = recipe_for(catalog.live_project(name)?, &operation, &request)?;
+    if request.skip_unsupported {
+        skip_unsupported(&mut recipe)?;
+    }
     if request.every_seconds.is_some() {
         catalog.check_schedulable(name, &recipe)?;
     }
@@ -316,7 +334,6 @@ pub async fn delete_copy(state: &SharedState, name: &str) -> Result<(), ApiError
 #[cfg(test)]
 mod tests {
     use catalog::testing::{add_refreshable, catalog};
-    use serde_json::json;
     use types::TimelineId;
 
     use super::*;

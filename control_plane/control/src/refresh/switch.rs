@@ -194,6 +194,15 @@ fn differences(state: &SharedState, catalog: &Catalog, project: &str, copy: &str
              connection strings again"
         ));
     }
+    let [old, new] = [project, copy].map(|name| {
+        catalog.system(name).settings.get("cron.database_name").map_or("postgres", String::as_str)
+    });
+    if old != new && catalog.system(project).settings.values().any(|one| one.contains("pg_cron")) {
+        warnings.push(format!(
+            "the jobs of pg_cron are now in '{new}'. On a branch of the old copy, they run only \
+             after 'varve config set cron.database_name' has named '{old}' for that branch"
+        ));
+    }
     let [was_followed, is_followed] =
         [project, copy].map(|name| catalog.main_of(name).is_some_and(|main| main.is_followed));
     if is_followed && !was_followed {

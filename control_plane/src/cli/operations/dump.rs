@@ -151,7 +151,7 @@ impl ImportDump {
             "the project '{project}' exists: choose another name, or delete it with --now"
         );
 
-        let Survey { major, databases, warnings } = self.survey(worker)?;
+        let Survey { major, databases, warnings, .. } = self.survey(worker)?;
         let first = databases.first().context("the source has no database")?;
         begun.database.clone_from(&first.name);
         let major = dump_restore::oldest_major_for(&worker.session, major)?;
@@ -169,12 +169,10 @@ impl ImportDump {
         let Begun { import, database: first } = begun;
         let project = &worker.operation.subject;
         if let Some(storage) = import.unfinished(worker)? {
-            let Survey { databases, .. } = self.survey(worker)?;
-            let is_known = databases.iter().any(|one| one.has_cron && one.runs_jobs);
-            let with_cron =
-                databases.iter().filter(|one| one.has_cron && one.runs_jobs == is_known);
-            let with_cron = with_cron.map(|one| &*one.name);
-            dump_restore::load_cron(worker, &storage, &Vec::from_iter(with_cron))?;
+            let Survey { databases, jobs_database, .. } = self.survey(worker)?;
+            let with_cron = databases.iter().filter(|one| one.has_cron).map(|one| &*one.name);
+            let with_cron = Vec::from_iter(with_cron);
+            dump_restore::load_cron(worker, &storage, &with_cron, jobs_database.as_deref())?;
             let bin = programs(worker, storage.postgres_version)?;
             let jobs = dump_restore::jobs(self.options.jobs);
             let copy = |restorer: &Restorer<'_>| self.copy(worker, restorer, &databases);

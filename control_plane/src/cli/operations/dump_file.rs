@@ -105,7 +105,7 @@ impl ImportDumpFile {
             let bin = postgres_for(settings, storage.postgres_version)?.join("bin");
             let listing = dump_restore::list(&bin, &self.path)?;
             if listing.has_cron() {
-                dump_restore::load_cron(worker, &storage, &[&listing.database])?;
+                dump_restore::load_cron(worker, &storage, &[&listing.database], None)?;
             }
             if listing.entries.iter().any(|entry| entry.is("SUBSCRIPTION")) {
                 warn("the dump's subscriptions are not restored");
@@ -139,6 +139,10 @@ impl ImportDumpFile {
             made.sort();
             let names = printable(&made.join(", "));
             warn(format_args!("the dump names roles, which are made without a login: {names}"));
+            warn(
+                "none of them has SUPERUSER or BYPASSRLS, or is a member of another. Their \
+                 materialized views and their functions with SECURITY DEFINER may need that",
+            );
         }
         Ok(trial)
     }

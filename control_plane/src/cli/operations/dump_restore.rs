@@ -12,7 +12,7 @@ use control::endpoints::config::{ConfigChanged, SetConfig};
 use control::imports::Storage;
 use control::postgres::{roles, row_security};
 use import::configuration::BACKGROUND_JOBS;
-use import::dump_archive::{Failure, Listing, Passes};
+use import::dump_archive::{Entry, Failure, Listing, Passes};
 use node::directory::postgres;
 use node::directory::settings::postgres_for;
 use tempfile::NamedTempFile;
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use types::Major;
 use wire::import::Progress;
 
-use super::dump_target::{Target, add_options, dbname};
+use super::dump_target::{Target, dbname};
 use super::worker::Worker;
 use crate::cli::database_role::printable;
 use crate::cli::psql::Route;
@@ -34,8 +34,6 @@ const JOBS_MAX: u16 = 64;
 const USUAL_JOBS_MAX: u16 = 4;
 /// How many lines of a failed program's messages its error has.
 const MESSAGE_LINES_MAX: usize = 10;
-/// The kind of entry that refreshes a materialized view.
-const VIEW_ROWS: &str = "MATERIALIZED VIEW DATA";
 const CHUNK_BYTES: usize = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RELATIONS: &str = r"SELECT translate(nspname || ' ' || relname, E'\n\r', '  ')
@@ -58,6 +56,10 @@ const CREATE_CRON: &str = "SET search_path = pg_catalog, pg_temp; DO $$DECLARE
 const UNLOGGED: &str =
     "SELECT left(string_agg(oid::regclass::text, ', '), 1000) FROM pg_catalog.pg_class
     WHERE relpersistence = 'u' AND relkind = 'r' AND pg_catalog.pg_relation_size(oid) > 0";
+/// `pg_dump` has no entry that fills these, if they or a view that they read are not populated.
+const UNPOPULATED: &str =
+    "SELECT left(string_agg(oid::regclass::text, ', '), 1000) FROM pg_catalog.pg_class
+    WHERE relkind = 'm' AND NOT relispopulated";
 const READ_ONLY: &str = "SELECT 'yes' FROM pg_catalog.pg_db_role_setting, pg_catalog.pg_database d
     WHERE d.oid = setdatabase AND setrole = 0 AND datname = current_database()
         AND setconfig::text ~* 'default_transaction_read_only=(on|t|y|1)'";
@@ -84,6 +86,11 @@ pub struct Trial {
 impl Trial {
     fn without_failures(database: &str) -> Trial {
         Trial { database: database.into(), failures: Vec::new(), relations: BTreeSet::new() }
+    }
+
+    /// Whether all event triggers can have the owners that they have on the source.
+    fn keeps_owners(&self) -> bool {
+        !self.failures.iter().any(Failure::needs_superuser)
     }
 
     /// The roles that the dump names, and that do not exist.
@@ -115,6 +122,9 @@ pub fn check_trials(trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
         for failure in failures.iter().filter(|failure| !failure.needs_superuser()) {
             let verdict = if is_skipped { "is left out" } else { "cannot be made" };
             warn(printable(&format!("in '{database}', this {verdict}: {failure}")));
+            if failure.entry.is("POLICY") {
+                warn("if that policy is restrictive, roles see more rows without it");
+            }
             count += 1;
         }
     }
@@ -127,11 +137,19 @@ pub fn check_trials(trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
 }
 
 /// Has the project load pg_cron for one of the `databases` that have it, if this host has it too.
-/// Otherwise the extension cannot be created. A change restarts the project's Postgres.
-pub fn load_cron(worker: &Worker, storage: &Storage, databases: &[&str]) -> anyhow::Result<()> {
+/// Otherwise the extension cannot be created. `of_source` is the database whose jobs the source
+/// runs, if that is known. A change restarts the project's Postgres.
+pub fn load_cron(
+    worker: &Worker,
+    storage: &Storage,
+    databases: &[&str],
+    of_source: Option<&str>,
+) -> anyhow::Result<()> {
     const LIBRARIES: &str = "shared_preload_libraries";
     const DATABASE: &str = "cron.database_name";
-    let Some(first) = databases.first() else { return Ok(()) };
+    if databases.is_empty() {
+        return Ok(());
+    }
     let session = &worker.session;
     let installation = postgres_for(&session.cluster()?.settings, storage.postgres_version)?;
     if !postgres::extensions(&installation).is_some_and(|all| all.contains("pg_cron")) {
@@ -139,9 +157,16 @@ pub fn load_cron(worker: &Worker, storage: &Storage, databases: &[&str]) -> anyh
     }
 
     let mut settings = Vec::new();
-    if !databases.contains(&storage.settings.get(DATABASE).map_or("postgres", String::as_str)) {
-        warn(printable(&format!("the project takes the jobs of pg_cron from '{first}'")));
-        settings.push((DATABASE, first.to_string()));
+    let present = storage.settings.get(DATABASE).map(String::as_str);
+    let chosen = jobs_database(databases, of_source, present)?;
+    if present != Some(chosen) {
+        let doubt = match of_source {
+            Some(name) if name == chosen => "",
+            Some(_) => ". The source does not run those, so check them before 'varve promote'",
+            None => ". If the source does not run those, remove them before 'varve promote'",
+        };
+        warn(printable(&format!("the project takes the jobs of pg_cron from '{chosen}'{doubt}")));
+        settings.push((DATABASE, chosen.to_owned()));
     }
     let loaded = storage.settings.get(LIBRARIES).map_or("", String::as_str);
     if !loaded.contains("pg_cron") {
@@ -162,6 +187,26 @@ pub fn load_cron(worker: &Worker, storage: &Storage, databases: &[&str]) -> anyh
         session.wait(session.api.put::<ConfigChanged>(&path, &change))?;
     }
     Ok(())
+}
+
+/// Which of the `databases` with pg_cron has the project's jobs. A copy of that database has jobs
+/// too, which may have been deleted since, so this never guesses among several.
+fn jobs_database<'a>(
+    databases: &[&'a str],
+    of_source: Option<&'a str>,
+    present: Option<&'a str>,
+) -> anyhow::Result<&'a str> {
+    let only = if let [only] = databases { Some(*only) } else { None };
+    let chosen =
+        [of_source, present, only].into_iter().flatten().find(|one| databases.contains(one));
+    chosen.with_context(|| {
+        format!(
+            "several databases have pg_cron ({}), and the source does not show that it runs the \
+             jobs of one of them. Name that one with 'varve config set cron.database_name' for the \
+             project, and repeat the command",
+            printable(&databases.join(", "))
+        )
+    })
 }
 
 /// Runs a program to its end. If it fails, the error has the last of its messages.
@@ -226,7 +271,7 @@ impl Restorer<'_> {
         let options = ["--schema-only", "--dbname", &dbname(database)];
         failures.extend(self.restore_what_can_be(&listing, archive, None, &options)?);
         // Whether a materialized view can be filled shows only with the rows.
-        failures.retain(|failure| !failure.entry.is(VIEW_ROWS));
+        failures.retain(|failure| !failure.entry.fills_view());
         let relations = self.query(database, RELATIONS)?.lines().map(String::from).collect();
         Ok(Trial { database: database.into(), failures, relations })
     }
@@ -243,7 +288,7 @@ impl Restorer<'_> {
         let listing = list(&self.bin, archive)?;
         let passes = self.make_database(&listing, archive, trial)?;
         self.with_progress(trial, bytes, || self.run_jobs(&passes, &trial.database, archive, &[]))?;
-        self.restore_last(&listing, archive, &passes, trial)
+        self.restore_last((&listing, archive), &passes, &trial.database, trial.keeps_owners())
     }
 
     /// As [`Restorer::restore`], for an archive in the custom format that is never stored. All of
@@ -284,7 +329,7 @@ impl Restorer<'_> {
             self.unless_lock_is_lost(run_with_input(command, feed))?;
             self.run_jobs(&passes, &trial.database, head.path(), &["--section=post-data"])
         })?;
-        self.restore_last(&listing, head.path(), &passes, trial)
+        self.restore_last((&listing, head.path()), &passes, &trial.database, trial.keeps_owners())
     }
 
     /// Makes `database` with its tables from an archive without rows. Nothing in it reacts to the
@@ -299,9 +344,9 @@ impl Restorer<'_> {
     /// Restores the rest of that archive, with its event triggers last.
     pub fn restore_after_rows(&self, archive: &Path, database: &str) -> anyhow::Result<()> {
         let listing = list(&self.bin, archive)?;
-        let passes = listing.passes_without_events();
+        let passes = listing.passes(&[], &BTreeSet::new());
         self.run_jobs(&passes, database, archive, &["--section=post-data"])?;
-        self.restore_last(&listing, archive, &passes, &Trial::without_failures(database))
+        self.restore_last((&listing, archive), &passes, database, false)
     }
 
     /// Replaces the trial's database with an empty one, and returns what is still to be restored.
@@ -315,6 +360,12 @@ impl Restorer<'_> {
         let passes = listing.passes(&trial.failures, &trial.relations);
         for entry in &passes.without_place {
             warn(printable(&format!("in '{database}', this is left out too: {entry}")));
+        }
+        if !trial.keeps_owners() {
+            warn(format_args!(
+                "the event triggers in '{database}' belong to the project's owner, since only a \
+                 superuser may own one"
+            ));
         }
         // No list keeps pg_restore from trying the database's settings again.
         for failure in self.replace_database(listing, archive, &passes, database)? {
@@ -389,35 +440,49 @@ impl Restorer<'_> {
         })
     }
 
+    /// Restores the materialized views and the event triggers. Unless it `keeps_owners`, those
+    /// triggers belong to the project's owner.
     fn restore_last(
         &self,
-        listing: &Listing,
-        archive: &Path,
+        (listing, archive): (&Listing, &Path),
         passes: &Passes,
-        trial: &Trial,
+        database: &str,
+        keeps_owners: bool,
     ) -> anyhow::Result<()> {
-        let database = &trial.database;
-        if !passes.last.is_empty() {
-            // A view is filled with what the policies show to its owner, as on the source.
-            let options = ["--no-owner", "--enable-row-security", "--dbname", &dbname(database)];
-            for failure in
-                self.restore_what_can_be(listing, archive, Some(&passes.last), &options)?
-            {
-                let is_view = failure.entry.is(VIEW_ROWS);
-                ensure!(is_view, "in '{database}', Postgres has refused {failure}");
-                warn(printable(&format!(
-                    "in '{database}', this view stays empty until you remove the cause and refresh \
-                     it: {failure}"
-                )));
-            }
+        for failure in self.fill_views((listing, archive), &passes.views, database)? {
+            warn(printable(&format!(
+                "in '{database}', this view stays empty until you remove the cause and refresh it: \
+                 {failure}"
+            )));
         }
-        if trial.failures.iter().any(Failure::needs_superuser) {
-            warn(format_args!(
-                "the event triggers in '{database}' belong to the project's owner, since only a \
-                 superuser may own one"
-            ));
+        if !passes.events.is_empty() {
+            let (mut command, _needed) = self.strict(&passes.events, database)?;
+            command.args((!keeps_owners).then_some("--no-owner")).arg(archive);
+            self.unless_lock_is_lost(run(&mut command))?;
         }
         self.complete(database)
+    }
+
+    /// Returns the `views` that cannot be filled. Row security stays off, so that a view fails and
+    /// is not filled with fewer rows than on the source, where its owner may have other rights.
+    fn fill_views(
+        &self,
+        (listing, archive): (&Listing, &Path),
+        views: &[Entry],
+        database: &str,
+    ) -> anyhow::Result<Vec<Failure>> {
+        let mut entries = String::from_iter(views.iter().map(Entry::line));
+        // The archive's order misses a view that reads another through a function.
+        while !entries.is_empty() {
+            let options = ["--dbname", &dbname(database)];
+            let failures = self.restore_what_can_be(listing, archive, Some(&entries), &options)?;
+            let failed = String::from_iter(failures.iter().map(|failure| failure.entry.line()));
+            if failed.len() >= entries.len() {
+                return Ok(failures);
+            }
+            entries = failed;
+        }
+        Ok(Vec::new())
     }
 
     /// Gathers the statistics of a database that has all its rows.
@@ -428,7 +493,15 @@ impl Restorer<'_> {
                 self.query(template, &statements)?;
             }
         }
+        self.query(database, compute_ctl::MARK_JOBS_AS_IMPORTED)?;
         self.query(database, compute_ctl::ANALYZE_ALL)?;
+        let unpopulated = self.query(database, UNPOPULATED)?;
+        if !unpopulated.trim().is_empty() {
+            warn(printable(&format!(
+                "in '{database}', these materialized views are not populated: {}",
+                unpopulated.trim()
+            )));
+        }
         let unlogged = self.query(database, UNLOGGED)?;
         if !unlogged.trim().is_empty() {
             warn(printable(&format!(
@@ -455,8 +528,6 @@ impl Restorer<'_> {
         options: &[&str],
     ) -> anyhow::Result<Vec<Failure>> {
         let (mut command, _route) = self.target.command(&self.bin, "pg_restore")?;
-        // The source's event triggers must not record what a restore does.
-        add_options(&mut command, "-c session_replication_role=replica");
         let _list = entries.map(|entries| use_list(&mut command, entries)).transpose()?;
         let output =
             interrupt::output(command.args(LEFT_OUT).args(options).arg("--verbose").arg(archive))?;
@@ -490,5 +561,20 @@ impl Restorer<'_> {
     /// A restart of the project's Postgres ends the lock too. The step is then repeated.
     fn unless_lock_is_lost<T>(&self, outcome: anyhow::Result<T>) -> anyhow::Result<T> {
         outcome.or_else(|error| self.target.run_text("").and(Err(error)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_database_with_the_jobs_is_never_guessed_among_several() {
+        let of = |databases, source, present| jobs_database(databases, source, present).ok();
+        let both = &["postgres", "app"][..];
+        assert_eq!(of(both, Some("app"), Some("postgres")), Some("app"));
+        assert_eq!(of(both, None, Some("app")), Some("app"));
+        assert_eq!(of(&["copy"], Some("app"), Some("app")), Some("copy"));
+        assert_eq!([of(both, None, None), of(both, Some("other"), Some("gone"))], [None, None]);
     }
 }

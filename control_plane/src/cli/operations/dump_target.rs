@@ -37,6 +37,16 @@ const STATEMENT_FAILED: i32 = 3;
 const OPTIONS: &str = "-c default_transaction_read_only=off -c statement_timeout=0 \
                        -c lock_timeout=0 -c idle_session_timeout=0 \
                        -c default_transaction_isolation=read\\ committed";
+/// From Postgres 17 on, an event trigger can see a login.
+const MORE_OPTIONS: &str =
+    "SELECT max('-c event_triggers=off') FROM pg_settings WHERE name = 'event_triggers'";
+/// Drops all databases that `initdb` has not made.
+const DROP_RESTORED: &str = r"
+UPDATE pg_database SET datistemplate = false WHERE oid >= 16384 AND datistemplate;
+SELECT format('DROP DATABASE %I WITH (FORCE)', datname) FROM pg_database WHERE oid >= 16384 \gexec
+SELECT 'CREATE DATABASE postgres' WHERE NOT EXISTS
+    (SELECT FROM pg_database WHERE datname = 'postgres') \gexec
+";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -48,6 +58,8 @@ pub struct Target<'a> {
     restorer: u32,
     /// The `application_name` of the session that has the lock.
     holder: String,
+    /// The answer to [`MORE_OPTIONS`].
+    more_options: String,
     /// That session's psql, which ends when its input is closed.
     _psql: (Child, Route),
     pipes: Mutex<Pipes>,
@@ -97,13 +109,6 @@ impl Pipes {
     }
 }
 
-/// Adds to the options that `command` sends when it connects.
-pub fn add_options(command: &mut Command, more: &str) {
-    let mut options = command.get_envs().filter(|(name, _)| *name == "PGOPTIONS");
-    let options = options.find_map(|(_, value)| value).unwrap_or_default().display();
-    command.env("PGOPTIONS", format!("{options} {more}"));
-}
-
 /// The value of an option `--dbname`. A bare name could be taken for a connection string.
 pub fn dbname(name: &str) -> String {
     format!("dbname='{}'", name.replace('\\', "\\\\").replace('\'', "\\'"))
@@ -111,6 +116,7 @@ pub fn dbname(name: &str) -> String {
 
 impl<'a> Target<'a> {
     /// Takes the lock, and the place of the `previous` restorer, unless the import has ended.
+    /// Drops the databases of that one, which may have been given others than this one.
     pub fn lock(
         session: &'a Session,
         project: &str,
@@ -119,7 +125,11 @@ impl<'a> Target<'a> {
         let target = Target::open(session, Server::Project(project.into()))?;
         let restoring = Restoring { restorer: target.restorer, previous };
         let path = format!("{}/import/begin", project_path(project)?);
-        session.wait(session.api.post(&path, &restoring)).map(|()| target)
+        session.wait(session.api.post::<()>(&path, &restoring))?;
+        if previous.is_some() {
+            target.run_text(DROP_RESTORED)?;
+        }
+        Ok(target)
     }
 
     /// Takes the lock.
@@ -143,7 +153,9 @@ impl<'a> Target<'a> {
                  'varve endpoint restart --project {project}'"
             )));
         }
-        Ok(Target { session, server, restorer, holder, _psql: (psql, route), pipes: pipes.into() })
+        let more_options = pipes.ask(MORE_OPTIONS)?;
+        let pipes = pipes.into();
+        Ok(Target { session, server, restorer, holder, more_options, _psql: (psql, route), pipes })
     }
 
     /// Records that the dump is restored as `database` of `project`. Since that may have taken
@@ -183,7 +195,10 @@ impl<'a> Target<'a> {
 
     fn psql(&self) -> anyhow::Result<(Command, Route)> {
         let (mut command, route) = self.server.psql(self.session)?;
-        add_options(command.env("PGAPPNAME", APPLICATION), OPTIONS);
+        let mut options = command.get_envs().filter(|(name, _)| *name == "PGOPTIONS");
+        let options = options.find_map(|(_, value)| value).unwrap_or_default().display();
+        let options = format!("{options} {OPTIONS} {}", self.more_options);
+        command.env("PGAPPNAME", APPLICATION).env("PGOPTIONS", options);
         Ok((command, route))
     }
 
