@@ -36,28 +36,39 @@ struct Buffered {
     arrivals: u32,
 }
 
+/// What is kept of a sample, to tell what has changed in the next.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fingerprint {
+    /// A checksum of each buffer's tag.
+    tags: Vec<u32>,
+    /// One of all buffers' hits.
+    hits: u32,
+}
+
 /// One sample of all buffers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Buffers {
-    /// A checksum of each buffer's tag.
-    tags: Vec<u32>,
+    /// All that the next sample needs of this one.
+    pub fingerprint: Fingerprint,
     chunks: BTreeMap<(Segment, ChunkNumber), Buffered>,
 }
 
 impl Buffers {
     /// Adds the next `descriptors`. Returns `None` if they do not have the known layout.
-    pub fn add(&mut self, descriptors: &[u8], earlier: &Buffers) -> Option<()> {
+    pub fn add(&mut self, descriptors: &[u8], earlier: &Fingerprint) -> Option<()> {
+        let Fingerprint { tags, hits: all_hits } = &mut self.fingerprint;
         for descriptor in descriptors.chunks_exact(DESCRIPTOR_BYTES) {
             let fields = descriptor.as_chunks().0.first_chunk()?;
             let [spc, db, rel, fork, block, number, state] = fields.map(u32::from_ne_bytes);
-            if number as usize != self.tags.len() {
+            if number as usize != tags.len() {
                 return None;
             }
             let tag = if state & VALID == 0 { 0 } else { crc32c::crc32c(&descriptor[..20]) };
-            let is_new = earlier.tags.get(self.tags.len()) != Some(&tag);
-            self.tags.push(tag);
+            let is_new = earlier.tags.get(tags.len()) != Some(&tag);
+            tags.push(tag);
 
             let hits = (state >> USAGE_SHIFT & 15).saturating_sub(1);
+            *all_hits = all_hits.wrapping_mul(31).wrapping_add(hits);
             if tag != 0
                 && (is_new || hits > 0)
                 && let Some(fork) = Fork::from_number(fork as u8)
@@ -121,7 +132,7 @@ mod tests {
             let fields = [1663, 5, 16384, 0, *block, number, VALID | usage << USAGE_SHIFT];
             let mut descriptor = fields.map(u32::to_ne_bytes).concat();
             descriptor.resize(DESCRIPTOR_BYTES, 0);
-            sample.add(&descriptor, earlier).unwrap();
+            sample.add(&descriptor, &earlier.fingerprint).unwrap();
         }
         sample
     }
@@ -149,7 +160,13 @@ mod tests {
     }
 
     #[test]
+    fn a_hit_changes_the_fingerprint() {
+        let of = |usage| sample(&[(0, 2), (1, usage)], &Buffers::default()).fingerprint;
+        assert!(of(2) == of(2) && of(2) != of(3));
+    }
+
+    #[test]
     fn another_layout_is_noticed() {
-        assert_eq!(Buffers::default().add(&[0; 2 * DESCRIPTOR_BYTES], &Buffers::default()), None);
+        assert_eq!(Buffers::default().add(&[0; 2 * DESCRIPTOR_BYTES], &Default::default()), None);
     }
 }

@@ -17,6 +17,8 @@ pub const HALF: u64 = BLOCK / 2;
 pub const CHUNK_BYTES: u64 = 64 * HALF;
 /// The first half of each block.
 const FIRST_HALVES: u64 = 0x5555_5555_5555_5555;
+/// Limits the delay between two comparisons to about a minute.
+const FAILURES_MAX: u8 = 10;
 
 /// Counts the chunks of a file from zero.
 pub type ChunkNumber = u32;
@@ -49,15 +51,39 @@ pub struct Chunk {
     pub differences_len: u32,
     /// When the chunk was last read or written.
     pub used_at: Millis,
-    /// Changes with each use, and never returns to an earlier value.
-    pub stamp: u64,
+    /// The low half of its file's count of uses, as of its own last use.
+    pub stamp: u32,
     /// How many comparisons since the last write have left a written block here.
     pub failures: u8,
-    /// No comparison is made before this time.
-    pub retry_at: Millis,
+    /// When the last of them has ended, in tenths of a second. It wraps around after 109 minutes,
+    /// which at worst delays a comparison once more.
+    failed_at: u16,
 }
 
 impl Chunk {
+    /// One that takes no space yet.
+    pub fn new(number: ChunkNumber) -> Chunk {
+        Chunk { number, ..Chunk::default() }
+    }
+
+    /// Notes that a comparison has left a written block here.
+    pub fn note_failure(&mut self, now: Millis) {
+        self.failures = FAILURES_MAX.min(self.failures + 1);
+        self.failed_at = (now / 100) as u16;
+    }
+
+    /// Whether it may be compared. The delay after a failure is a tenth of a second, and doubles
+    /// with each further one.
+    pub fn is_due(&self, now: Millis) -> bool {
+        ((now / 100) as u16).wrapping_sub(self.failed_at) >= (1 << self.failures) / 2
+    }
+
+    /// Whether it was used after its file's count of uses was `then`, if that is `now` now. Once in
+    /// four billion uses it wrongly says so, and it never wrongly denies it.
+    pub fn was_used_since(&self, then: u64, now: u64) -> bool {
+        u64::from((now as u32).wrapping_sub(self.stamp)) < now - then
+    }
+
     /// The space that it takes on disk.
     pub fn disk_bytes(&self) -> u64 {
         bytes_in(self.resident) + self.difference_bytes()
@@ -194,4 +220,18 @@ pub fn ranges(number: ChunkNumber, halves: Halves) -> Vec<Range<u64>> {
         }
     }
     ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_use_is_noticed_although_the_stamp_wraps_around() {
+        let used_at = |stamp: u64| Chunk { stamp: stamp as u32, ..Chunk::new(0) };
+        let then = (1 << 32) - 2;
+        let was_used = |stamp| used_at(stamp).was_used_since(then, then + 5);
+        assert_eq!([then - 1, then, then + 1, then + 5].map(was_used), [false, false, true, true]);
+        assert!(used_at(then + (1 << 32)).was_used_since(then, then + (1 << 33)));
+    }
 }

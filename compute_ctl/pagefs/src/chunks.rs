@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use crate::chunk::{Chunk, ChunkNumber};
+use crate::vectors;
 
 /// Chunks in the order of their numbers. A file has at most 4,096, so a vector is quick enough, and
 /// a tree would take twice the memory.
@@ -38,19 +39,15 @@ impl Chunks {
                 let result = change(&mut self.0[index]);
                 if self.0[index].disk_bytes() == 0 {
                     self.0.remove(index);
-                    if self.0.len() <= self.0.capacity() / 2 {
-                        self.0.shrink_to_fit();
-                    }
+                    vectors::shrink(&mut self.0);
                 }
                 result
             }
             Err(index) => {
-                let mut chunk = Chunk { number, ..Chunk::default() };
+                let mut chunk = Chunk::new(number);
                 let result = change(&mut chunk);
                 if chunk.disk_bytes() > 0 {
-                    if self.0.len() == self.0.capacity() {
-                        self.0.reserve_exact(1 + self.0.len() / 8);
-                    }
+                    vectors::reserve_one(&mut self.0);
                     self.0.insert(index, chunk);
                 }
                 result

@@ -78,7 +78,7 @@ pub struct Contents {
     chunks: Chunks,
     /// The space that they take.
     disk_bytes: u64,
-    /// The last [`Chunk::stamp`].
+    /// Counts the uses of all chunks.
     stamp: u64,
     /// The pageserver has the evicted blocks from this LSN on.
     evicted_lsn: Lsn,
@@ -220,7 +220,7 @@ impl Contents {
         let blocks = range.start / BLOCK * BLOCK..range.end.div_ceil(BLOCK).saturating_mul(BLOCK);
         self.stamp += 1;
         for chunk in self.chunks.range_mut(chunks_in(&blocks)) {
-            (chunk.used_at, chunk.stamp) = (now.max(chunk.used_at), self.stamp);
+            (chunk.used_at, chunk.stamp) = (now.max(chunk.used_at), self.stamp as u32);
         }
 
         self.reading.push(blocks.clone());
@@ -437,7 +437,7 @@ impl Contents {
                 chunk.resident |= halves;
                 chunk.written |= halves;
                 chunk.split |= halves & !whole_blocks(covered_halves(number, range));
-                (chunk.failures, chunk.retry_at) = (0, 0);
+                chunk.failures = 0;
             });
         }
     }
@@ -459,7 +459,7 @@ impl Contents {
     /// As [`Contents::change`], for a use of the chunk.
     fn touch(&mut self, number: ChunkNumber, now: Millis, change: impl FnOnce(&mut Chunk)) {
         self.stamp += 1;
-        let stamp = self.stamp;
+        let stamp = self.stamp as u32;
         self.change(number, |chunk| {
             (chunk.used_at, chunk.stamp) = (now.max(chunk.used_at), stamp);
             change(chunk)

@@ -28,6 +28,7 @@ mod chunk;
 mod names;
 mod ranges;
 mod tree;
+mod vectors;
 mod warm;
 
 mod buffers;
@@ -42,7 +43,7 @@ mod working_set;
 
 mod contents;
 
-pub use buffers::{Buffers, DESCRIPTOR_BYTES, Hottest};
+pub use buffers::{Buffers, DESCRIPTOR_BYTES, Fingerprint, Hottest};
 pub use chunk::{CHUNK_BYTES, ChunkNumber, Millis};
 pub use contents::eviction::{Comparison, Evicted, Unused};
 pub use contents::{Checks, Contents, Plan};

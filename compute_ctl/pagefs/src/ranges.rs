@@ -1,16 +1,17 @@
 //! A set of bytes, kept as ranges.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// A set of `u64` that is cheap when its members lie together: about 26 bytes of memory for each
-/// range.
+use crate::vectors;
+
+/// A set of `u64` that is cheap when its members lie together: 16 bytes of memory for each range.
 ///
-/// The worst case is a relation of which every second page has been read: 1.7 MB for each GiB.
+/// The worst case is a file of 1 GiB of which every second page has been read. It takes 1 MiB, and
+/// a change moves half of that on average, which is little beside the fetch of a page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeSet {
-    /// The end of each range by its start. Ranges are not empty, and neither overlap nor touch.
-    ranges: BTreeMap<u64, u64>,
+    /// In order. They are not empty, and neither overlap nor touch.
+    ranges: Vec<Range<u64>>,
 }
 
 impl RangeSet {
@@ -21,65 +22,56 @@ impl RangeSet {
 
     /// What `range` has in common with the set, in order.
     pub fn overlap(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> + '_ {
-        let Range { start, end } = range;
-        // A range that begins before `start` may reach into it. `range()` on an inverted range
-        // would panic.
-        let reaching = self
-            .ranges
-            .range(..start)
-            .next_back()
-            .filter(|(_, reach)| **reach > start && start < end);
-        let inside = self.ranges.range(start..end.max(start));
-        reaching.into_iter().chain(inside).map(move |(from, to)| start.max(*from)..end.min(*to))
+        let overlapping = self.ranges[self.overlapping(&range)].iter();
+        overlapping.map(move |own| range.start.max(own.start)..range.end.min(own.end))
     }
 
     /// Whether `range` has anything in common with the set.
     pub fn intersects(&self, range: Range<u64>) -> bool {
-        self.overlap(range).next().is_some()
+        !self.overlapping(&range).is_empty()
     }
 
     /// Adds all of `range`.
     pub fn insert(&mut self, range: Range<u64>) {
-        let Range { mut start, mut end } = range;
-        if start >= end {
+        if range.is_empty() {
             return;
         }
-
-        // Merge the ranges that overlap or touch this one, from the right.
-        while let Some((from, to)) =
-            self.ranges.range(..=end).next_back().map(|(from, to)| (*from, *to))
-        {
-            if to < start {
-                break;
+        let touching =
+            self.overlapping(&(range.start.saturating_sub(1)..range.end.saturating_add(1)));
+        let merged = match &self.ranges[touching.clone()] {
+            [] => range,
+            [first, .., last] | [first @ last] => {
+                range.start.min(first.start)..range.end.max(last.end)
             }
-            self.ranges.remove(&from);
-            (start, end) = (start.min(from), end.max(to));
-        }
-        self.ranges.insert(start, end);
+        };
+        self.replace(touching, &[merged]);
     }
 
     /// Takes all of `range` out.
     pub fn remove(&mut self, range: Range<u64>) {
-        let Range { start, end } = range;
-        if start >= end {
-            return;
+        let indexes = self.overlapping(&range);
+        if let [first, .., last] | [first @ last] = &self.ranges[indexes.clone()] {
+            let rests = [first.start..range.start, range.end..last.end];
+            let kept = usize::from(rests[0].is_empty())..2 - usize::from(rests[1].is_empty());
+            self.replace(indexes, &rests[kept]);
         }
+    }
 
-        while let Some((from, to)) =
-            self.ranges.range(..end).next_back().map(|(from, to)| (*from, *to))
-        {
-            if to <= start {
-                break;
-            }
-            self.ranges.remove(&from);
-            if to > end {
-                self.ranges.insert(end, to);
-            }
-            if from < start {
-                self.ranges.insert(from, start);
-                break;
-            }
+    /// The indexes of the ranges that have a member of `range`.
+    fn overlapping(&self, range: &Range<u64>) -> Range<usize> {
+        if range.is_empty() {
+            return 0..0;
         }
+        self.ranges.partition_point(|own| own.end <= range.start)
+            ..self.ranges.partition_point(|own| own.start < range.end)
+    }
+
+    fn replace(&mut self, indexes: Range<usize>, new: &[Range<u64>]) {
+        if new.len() > indexes.len() {
+            vectors::reserve_one(&mut self.ranges);
+        }
+        self.ranges.splice(indexes, new.iter().cloned());
+        vectors::shrink(&mut self.ranges);
     }
 }
 

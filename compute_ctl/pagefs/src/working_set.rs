@@ -20,6 +20,8 @@ use crate::difference::{Damaged, checked, with_checksum};
 use crate::names::{BLOCKS_PER_SEGMENT, Segment};
 
 const MAGIC: &[u8; 4] = b"VWS1";
+/// The bytes of one stored chunk.
+const CHUNK_LEN: usize = 29;
 /// Up to 1 TiB of pages. Each GiB of them takes 116 KiB.
 const CHUNKS_MAX: usize = 4 << 20;
 /// A new order is not worth a request to the object store if it moves fewer bytes than this.
@@ -29,9 +31,32 @@ const SMALL_FILE_CHUNKS: usize = 4;
 /// A request is for blocks from one stretch of this many.
 pub const REQUEST_BLOCKS: u32 = 128;
 
+/// Some blocks of one chunk.
+type Blocks = (Segment, ChunkNumber, Halves);
+
 /// Blocks in the order in which they are worth fetching.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WorkingSet(Vec<(Segment, ChunkNumber, Halves)>);
+pub struct WorkingSet {
+    segments: Vec<Segment>,
+    /// Each with the index of its segment, which takes half the memory.
+    chunks: Vec<(u32, ChunkNumber, Halves)>,
+}
+
+/// Gives each segment of a working set its index.
+#[derive(Default)]
+struct Segments {
+    all: Vec<Segment>,
+    indexes: BTreeMap<Segment, u32>,
+}
+
+impl Segments {
+    fn index(&mut self, segment: Segment) -> u32 {
+        *self.indexes.entry(segment).or_insert_with(|| {
+            self.all.push(segment);
+            self.all.len() as u32 - 1
+        })
+    }
+}
 
 impl WorkingSet {
     /// The `hottest` chunks, whether they are local or not, and then the `local` ones, the most
@@ -40,40 +65,53 @@ impl WorkingSet {
         mut hottest: Hottest,
         local: impl IntoIterator<Item = (Segment, (ChunkNumber, Halves, Millis))>,
     ) -> WorkingSet {
+        let mut segments = Segments::default();
         let mut chunks = Vec::new();
         for (file, (number, halves, used_at)) in local {
             let (hits, hot) = hottest.remove(&(file, number)).unwrap_or_default();
-            chunks.push(((hits, used_at), (file, number, halves | hot)));
+            chunks.push((hits, used_at, (segments.index(file), number, halves | hot)));
         }
-        chunks.extend(
-            hottest
-                .into_iter()
-                .map(|((file, number), (hits, hot))| ((hits, 0), (file, number, hot))),
-        );
-        chunks.sort_unstable_by_key(|(heat, chunk)| (Reverse(*heat), *chunk));
-        let mut chunks = Vec::from_iter(chunks.into_iter().take(CHUNKS_MAX).map(|(_, own)| own));
-        chunks.shrink_to_fit();
-        WorkingSet(chunks)
+        for ((file, number), (hits, hot)) in hottest {
+            chunks.push((hits, 0, (segments.index(file), number, hot)));
+        }
+
+        let segments = segments.all;
+        chunks.sort_unstable_by_key(|(hits, used_at, (index, number, _))| {
+            (Reverse((*hits, *used_at)), &segments[*index as usize], *number)
+        });
+        let chunks = Vec::from_iter(chunks.iter().take(CHUNKS_MAX).map(|(.., own)| *own));
+        WorkingSet { segments, chunks }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = Blocks> {
+        let named = |&(index, number, halves): &(u32, _, _)| {
+            (self.segments[index as usize], number, halves)
+        };
+        self.chunks.iter().map(named)
     }
 
     /// Its chunks, each with a time of last use that falls from `newest` in their order.
     pub fn uses(&self, newest: Millis) -> impl Iterator<Item = (Segment, ChunkNumber, Millis)> {
-        let count = self.0.len() as u64;
-        self.0.iter().zip(0_u64..).map(move |((segment, number, _), position)| {
-            (*segment, *number, newest - newest * position / count)
+        let count = self.chunks.len() as u64;
+        self.iter().zip(0_u64..).map(move |((segment, number, _), position)| {
+            (segment, number, newest - newest * position / count)
         })
     }
 
     /// Whether it is worth storing in place of `stored`: a tenth of its blocks are new. If the
     /// order counts, it is also enough that a smaller cache would get many other blocks.
     pub fn replaces(&self, stored: &WorkingSet, order_counts: bool) -> bool {
-        let all = self.0.iter().map(|(_, _, halves)| chunk::bytes_in(*halves)).sum::<u64>();
+        let all = self.chunks.iter().map(|(.., halves)| chunk::bytes_in(*halves)).sum::<u64>();
+        let indexes = BTreeMap::from_iter(stored.segments.iter().zip(0_u32..));
         let new_among_first = |bytes| {
-            let mut known = Vec::from_iter(stored.first(bytes));
+            let mut known = Vec::from_iter(&stored.chunks[..stored.first(bytes).count()]);
             known.sort_unstable();
+            let known_halves = |file, number| {
+                let key = (*indexes.get(&file)?, number);
+                Some(known[known.binary_search_by_key(&key, |old| (old.0, old.1)).ok()?].2)
+            };
             let new = self.first(bytes).map(|(file, number, halves)| {
-                let found = known.binary_search_by_key(&(file, number), |old| (&old.0, &old.1));
-                chunk::bytes_in(halves & !found.map_or(0, |index| known[index].2))
+                chunk::bytes_in(halves & !known_halves(file, number).unwrap_or(0))
             });
             new.sum::<u64>()
         };
@@ -83,9 +121,9 @@ impl WorkingSet {
     }
 
     /// As many of its first chunks as fit into `bytes`.
-    fn first(&self, bytes: u64) -> impl Iterator<Item = &(Segment, ChunkNumber, Halves)> {
+    fn first(&self, bytes: u64) -> impl Iterator<Item = Blocks> {
         let mut left = Some(bytes);
-        self.0.iter().take_while(move |(_, _, halves)| {
+        self.iter().take_while(move |(_, _, halves)| {
             left = left.and_then(|left| left.checked_sub(chunk::bytes_in(*halves)));
             left.is_some()
         })
@@ -100,7 +138,7 @@ impl WorkingSet {
         &self,
         bytes: u64,
     ) -> impl Iterator<Item = (Segment, Vec<BlockNumber>)> + Clone + use<> {
-        let mut chunks = Vec::from_iter(self.first(bytes).copied());
+        let mut chunks = Vec::from_iter(self.first(bytes));
         let mut files = BTreeMap::<FileTag, (usize, usize)>::new();
         for (position, ((file, _), _, _)) in chunks.iter().enumerate() {
             let (count, positions) = files.entry(*file).or_default();
@@ -113,9 +151,8 @@ impl WorkingSet {
         });
         chunks.dedup_by_key(|(segment, number, _)| (*segment, *number));
 
-        let stretch = |(file, number, _): &(Segment, ChunkNumber, Halves)| {
-            (*file, number / chunk::locate(REQUEST_BLOCKS).0)
-        };
+        let stretch =
+            |(file, number, _): &Blocks| (*file, number / chunk::locate(REQUEST_BLOCKS).0);
         let mut chunks = chunks.into_iter().peekable();
         std::iter::from_fn(move || {
             let first = stretch(chunks.peek()?);
@@ -129,11 +166,12 @@ impl WorkingSet {
 
     /// The bytes that are stored.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = MAGIC.to_vec();
-        for ((file, segment), number, halves) in &self.0 {
+        let mut out = Vec::with_capacity(MAGIC.len() + self.chunks.len() * CHUNK_LEN + 4);
+        out.extend(MAGIC);
+        for ((file, segment), number, halves) in self.iter() {
             out.extend([file.spc, file.db, file.rel].into_iter().flat_map(u32::to_le_bytes));
             out.push(file.fork as u8);
-            out.extend([*segment, *number].into_iter().flat_map(u32::to_le_bytes));
+            out.extend([segment, number].into_iter().flat_map(u32::to_le_bytes));
             out.extend(halves.to_le_bytes());
         }
         with_checksum(out)
@@ -142,6 +180,7 @@ impl WorkingSet {
     /// Reads what [`WorkingSet::encode`] has made.
     pub fn decode(bytes: &[u8]) -> Result<WorkingSet, Damaged> {
         let mut fields = Cursor::new(checked(bytes)?.strip_prefix(MAGIC).ok_or(Damaged)?);
+        let mut segments = Segments::default();
         let mut chunks = Vec::new();
         while !fields.rest().is_empty() && chunks.len() < CHUNKS_MAX {
             let spc = fields.u32()?;
@@ -154,9 +193,10 @@ impl WorkingSet {
             if number >= chunk::locate(BLOCKS_PER_SEGMENT).0 {
                 return Err(Damaged);
             }
-            chunks.push(((file, segment), number, halves));
+            chunks.push((segments.index((file, segment)), number, halves));
         }
-        Ok(WorkingSet(chunks))
+        chunks.shrink_to_fit();
+        Ok(WorkingSet { segments: segments.all, chunks })
     }
 }
 

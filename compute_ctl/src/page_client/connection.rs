@@ -328,7 +328,6 @@ async fn send_calls(
 ) -> Result<(), WireError> {
     let mut id = 0;
     let mut new_calls = Vec::new();
-    let mut body = BytesMut::new();
     let mut lease_ticks = interval(LEASE_INTERVAL);
     lease_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lease = None;
@@ -360,9 +359,16 @@ async fn send_calls(
             // waits.
             let term = pageserver.term();
             let commit_lsn = pageserver.read_lsn();
-            body.clear();
-            request(id, question, term, commit_lsn).encode(&mut body);
-            writer.copy_data(&body);
+            let encode =
+                |question, out: &mut BytesMut| request(id, question, term, commit_lsn).encode(out);
+            match question {
+                // It ends its request, and is too large to be copied into a buffer that stays.
+                Question::KeepWorkingSet(list) => {
+                    let head = Question::KeepWorkingSet(Bytes::new());
+                    writer.put_with_tail(b'd', |out| encode(head, out), vec![list]);
+                }
+                _ => writer.put(b'd', |out| encode(question, out)),
+            }
             pending
                 .lock()
                 .insert(id, Sent { at: Instant::now(), pages, store_wait: Duration::ZERO, answer });

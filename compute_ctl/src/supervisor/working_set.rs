@@ -33,6 +33,16 @@ pub async fn keep_storing(mount: &Mounted, pages: &PageClient, stored: &mut Work
     for check in 1_u64.. {
         sleep(delays.next_delay()).await;
         store(mount, pages, stored, check.is_multiple_of(CHECKS_PER_ORDER)).await;
+        return_free_memory();
+    }
+}
+
+/// A check has built a second working set, whose memory the allocator would keep.
+fn return_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it touches no memory that is in use.
+    unsafe {
+        libc::malloc_trim(0);
     }
 }
 

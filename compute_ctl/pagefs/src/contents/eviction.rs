@@ -22,10 +22,6 @@ use crate::chunk::{
 use crate::difference::{Differences, Verdict};
 use crate::survey::ChunkUse;
 
-/// The delay after a comparison that has left a written block. It doubles with each further one.
-const RETRY_MILLIS: Millis = 100;
-/// Limits that delay to about a minute.
-const FAILURES_MAX: u8 = 9;
 /// After this many comparisons, a block counts as one that cannot be evicted. Fewer may only have
 /// come before its WAL was committed.
 const FAILURES_OF_UNEVICTABLE: u8 = 3;
@@ -35,6 +31,7 @@ const FAILURES_OF_UNEVICTABLE: u8 = 3;
 pub struct Unused {
     /// Which chunk it is.
     pub number: ChunkNumber,
+    /// Its file's count of uses when it was named.
     stamp: u64,
 }
 
@@ -69,7 +66,7 @@ impl Contents {
                 number: chunk.number,
                 used_at: chunk.used_at,
                 clean: bytes_in(chunk.clean()),
-                comparable: if is_logged && chunk.retry_at <= now { written } else { 0 },
+                comparable: if is_logged && chunk.is_due(now) { written } else { 0 },
                 unevictable: if is_stuck { written } else { 0 },
                 differences: chunk.difference_bytes(),
             }
@@ -86,7 +83,7 @@ impl Contents {
 
     /// Whether the chunk has not been used since it was named.
     pub fn is_unused(&self, Unused { number, stamp }: Unused) -> bool {
-        self.idle(number).is_some_and(|chunk| chunk.stamp == stamp)
+        self.idle(number).is_some_and(|chunk| !chunk.was_used_since(stamp, self.stamp))
     }
 
     /// Evicts the clean blocks of a chunk. Returns the bytes of the local file that are not needed
@@ -107,7 +104,7 @@ impl Contents {
         let written = touched_blocks(chunk.written) & !touched_blocks(chunk.unverified);
         let blocks =
             chunk::blocks(number, written).filter(|block| self.has_whole(*block)).collect();
-        let chunk = Unused { number, stamp: chunk.stamp };
+        let chunk = Unused { number, stamp: self.stamp };
         Some(Comparison { chunk, blocks, was_truncated: self.was_truncated })
     }
 
@@ -142,7 +139,7 @@ impl Contents {
         self.evicted_lsn = self.evicted_lsn.max(lsn);
         let differences = has_changed.then(|| kept.encode());
         self.stamp += 1;
-        let stamp = self.stamp;
+        let stamp = self.stamp as u32;
         self.change(chunk.number, |chunk| {
             chunk.release(evicted);
             chunk.stamp = stamp;
@@ -151,8 +148,7 @@ impl Contents {
                 chunk.differences_len = bytes.len() as u32;
             }
             if chunk.written != 0 {
-                chunk.retry_at = now + (RETRY_MILLIS << chunk.failures);
-                chunk.failures = FAILURES_MAX.min(chunk.failures + 1);
+                chunk.note_failure(now);
             }
         });
         Evicted { holes: chunk::ranges(chunk.number, evicted), differences }
@@ -193,7 +189,7 @@ impl Contents {
     pub fn forgettable(&self) -> Vec<Unused> {
         let is_old = |chunk: &&Chunk| chunk.resident == 0 && self.idle(chunk.number).is_some();
         let old = self.chunks.iter().filter(is_old);
-        old.map(|chunk| Unused { number: chunk.number, stamp: chunk.stamp }).collect()
+        old.map(|chunk| Unused { number: chunk.number, stamp: self.stamp }).collect()
     }
 
     /// Forgets the differences of a chunk, if that is still unused. Returns whether it did.
@@ -228,7 +224,7 @@ impl Contents {
         let halves = written.blocks.iter().fold(0, |all, block| all | chunk::locate(*block).1);
         self.evicted_lsn = self.evicted_lsn.max(lsn);
         self.stamp += 1;
-        let stamp = self.stamp;
+        let stamp = self.stamp as u32;
         self.change(written.chunk.number, |chunk| {
             chunk.unverified |= halves;
             chunk.with_difference &= !halves;

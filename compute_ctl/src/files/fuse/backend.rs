@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use pagefs::{Buffers, DESCRIPTOR_BYTES};
+use pagefs::{Buffers, DESCRIPTOR_BYTES, Fingerprint};
 
 /// A sample covers the first 128 GiB of buffers.
 const BUFFERS_MAX: u32 = 1 << 24;
@@ -80,7 +80,7 @@ impl Descriptors {
     }
 
     /// Reads all of them, without a lock.
-    pub fn sample(&self, earlier: &Buffers) -> Option<Buffers> {
+    pub fn sample(&self, earlier: &Fingerprint) -> Option<Buffers> {
         let start = u64_at(&read(&self.memory, self.variables[0], 8)?, 0)?;
         let count = u32_at(&read(&self.memory, self.variables[1], 4)?, 0)?.min(BUFFERS_MAX);
         let end = start.checked_add(u64::from(count) * DESCRIPTOR_BYTES as u64)?;

@@ -1,10 +1,10 @@
 //! Samples Postgres's buffers, so that eviction and the working set know the pages whose reads
-//! never reach the mount. [`Buffers`] says what a sample means.
+//! never reach the mount. [`pagefs::Buffers`] says what a sample means.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use pagefs::{Buffers, Millis};
+use pagefs::{Fingerprint, Millis};
 use tokio::time::sleep;
 use wire::task::spawn_blocking;
 
@@ -24,7 +24,7 @@ const FAILURES_BEFORE_WARNING: u32 = 5;
 #[derive(Default)]
 struct Sampler {
     descriptors: Option<Descriptors>,
-    last: Buffers,
+    last: Fingerprint,
     sampled_at: Millis,
     failures: u32,
 }
@@ -66,16 +66,20 @@ impl Sampler {
         let earlier = store.hottest.lock().clone();
         *store.hottest.lock() = Arc::new(buffers.hottest(&earlier, store.cache.limit() / 2));
         // The pages of an idle endpoint have to age, or it would never give up its share.
-        if buffers != self.last {
-            let uses = Vec::from_iter(buffers.uses(before, self.sampled_at));
-            for uses in uses.chunk_by(|one, next| one.0 == next.0) {
-                let Some(file) = files.find_segment(uses[0].0) else { continue };
-                let mut contents = file.contents();
-                uses.iter().for_each(|(_, number, at)| contents.note_use(*number, *at));
+        if buffers.fingerprint != self.last {
+            let mut uses = buffers.uses(before, self.sampled_at).peekable();
+            while let Some(&(segment, ..)) = uses.peek() {
+                let file = files.find_segment(segment);
+                let mut contents = file.as_ref().map(|file| file.contents());
+                while let Some((_, number, at)) = uses.next_if(|next| next.0 == segment) {
+                    if let Some(contents) = &mut contents {
+                        contents.note_use(number, at);
+                    }
+                }
             }
             store.cache.note_use();
         }
-        self.last = buffers;
+        self.last = buffers.fingerprint;
         Some(())
     }
 

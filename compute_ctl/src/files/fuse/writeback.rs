@@ -23,8 +23,9 @@ use super::reserve::is_full;
 const PART_BYTES: u64 = 4 << 20;
 /// A part waits this long for further writes, or for the end of its file.
 const DELAY: Duration = Duration::from_secs(4);
-/// Further parts are left to the kernel, which would reach them first anyway.
-const PARTS_MAX: usize = 1 << 14;
+/// So many parts take the disk several seconds, even if each has only one page. Further ones are
+/// left to the kernel.
+const PARTS_MAX: usize = 1 << 12;
 
 /// The parts of local files that have been written lately.
 #[derive(Default)]
@@ -69,6 +70,7 @@ impl Writeback {
     pub async fn run(&self) -> io::Error {
         loop {
             let Some(Part { file, place, due }) = self.state.lock().parts.pop_front() else {
+                self.state.lock().parts.shrink_to_fit();
                 self.has_parts.notified().await;
                 continue;
             };
