@@ -1,4 +1,5 @@
-//! Slows Postgres down while it writes WAL faster than the safekeepers take or archive it.
+//! Slows Postgres down while it writes WAL faster than the safekeepers take or archive it, or than
+//! the pageserver applies it (`ingest_lag`).
 //!
 //! Only a commit waits for the quorum, so a bulk load could run ahead of it without bound. Its WAL
 //! would pile up in `pg_wal`, its pages could not be evicted, and other sessions' commits would
@@ -12,6 +13,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use types::{DiskSpace, Lsn};
 use wire::problems::{Problem, ProblemCode};
+
+use super::ingest_lag::{IngestLag, Sample};
 
 /// Postgres may be ahead of the quorum by the WAL that this takes in a second, within these bounds.
 const LAG_MIN: u64 = 16 << 20;
@@ -36,6 +39,8 @@ const RATE_MIN: u64 = 8 << 20;
 const DELAY_MAX: Duration = Duration::from_secs(5);
 /// How often a write that is held back is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval between two questions of how far the pageserver is, while WAL flows.
+const INGEST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The backpressure of one compute.
 #[derive(Debug, Default)]
@@ -54,6 +59,9 @@ struct State {
     period: Option<(Lsn, Instant)>,
     /// When `commit_lsn` has last passed a multiple of [`FLOW_BYTES`].
     flowed_at: Option<Instant>,
+    /// The bytes of all writes so far.
+    written: u64,
+    ingest: IngestLag,
     /// When the writes that were paced so far have had their time.
     paced_until: Option<Instant>,
     /// How long writes have been held back in all, and up to when that is counted.
@@ -70,23 +78,31 @@ impl State {
         self.flowed_at.is_some_and(|flowed_at| now < flowed_at + FLOW_PERIOD)
     }
 
+    /// The bytes per second at which pages may be written; `None` if there is no limit.
+    fn write_rate(&self, now: Instant, disk: DiskSpace) -> Option<u64> {
+        let room = disk.free.saturating_sub(2 * disk.reserve());
+        let limits = [disk.is_short().then_some(room / ROOM_SECONDS), self.ingest.write_rate(now)];
+        let lowest = limits.into_iter().flatten().min()?;
+        self.is_flowing(now).then_some(lowest.max(RATE_MIN))
+    }
+
     /// Whether a write whose turn comes at `turn` has to wait.
     fn holds(&self, now: Instant, turn: Instant, disk: DiskSpace) -> bool {
         let is_ahead = self.lag() > self.rate.clamp(LAG_MIN, LAG_MAX);
         // At the beginning of a load, a slow quorum has not committed any of it yet.
         let has_just_begun = self.marks.front().is_some_and(|(_, at)| now < *at + FLOW_PERIOD);
-        (is_ahead && has_just_begun)
-            || (self.is_flowing(now) && (is_ahead || (disk.is_short() && now < turn)))
+        (is_ahead && (has_just_begun || self.is_flowing(now)))
+            || (now < turn && self.write_rate(now, disk).is_some())
     }
 
     /// When it is the turn of a new write of `len` bytes.
     fn take_turn(&mut self, now: Instant, len: u64, disk: DiskSpace) -> Instant {
-        if !self.is_flowing(now) || !disk.is_short() {
+        self.written += len;
+        let Some(rate) = self.write_rate(now, disk) else {
             self.paced_until = None;
             return now;
-        }
+        };
 
-        let rate = (disk.free.saturating_sub(2 * disk.reserve()) / ROOM_SECONDS).max(RATE_MIN);
         let turn = self.paced_until.unwrap_or(now).clamp(now, now + DELAY_MAX);
         self.paced_until = Some(turn + Duration::from_micros(len * 1_000_000 / rate));
         turn
@@ -129,8 +145,50 @@ impl Backpressure {
         }
     }
 
-    /// The problem, if commits wait for long behind WAL that the quorum has yet to take.
+    /// Has `ask` tell how far the pageserver has applied the WAL, until the future is dropped. A
+    /// compute that writes next to nothing does not ask.
+    pub async fn follow_ingest<F: Future<Output = Option<Lsn>>>(&self, ask: impl Fn() -> F) {
+        loop {
+            sleep(INGEST_INTERVAL).await;
+            let is_due = {
+                let state = self.0.lock();
+                state.is_flowing(Instant::now()) || state.ingest.bytes() >= FLOW_BYTES
+            };
+            if is_due && let Some(ingest_lsn) = ask().await {
+                let mut state = self.0.lock();
+                let State { written, commit_lsn, .. } = *state;
+                state.ingest.note(Sample { at: Instant::now(), written, commit_lsn, ingest_lsn });
+            }
+        }
+    }
+
+    /// Whether the pageserver is behind, and applies WAL.
+    pub fn is_ingest_catching_up(&self) -> bool {
+        self.0.lock().ingest.is_catching_up(Instant::now())
+    }
+
+    /// Why Postgres has to wait, if that is worth an operator's attention.
     pub fn problem(&self) -> Option<Problem> {
+        self.quorum_problem().or_else(|| self.ingest_problem())
+    }
+
+    /// The problem, if writes wait for their turn because of the pageserver.
+    fn ingest_problem(&self) -> Option<Problem> {
+        let state = self.0.lock();
+        let now = Instant::now();
+        let has_held = state.counted_until.is_some_and(|until| now < until + FLOW_PERIOD);
+        (has_held && state.ingest.write_rate(now).is_some()).then(|| {
+            let message = format!(
+                "writes are slowed down: Postgres writes WAL faster than the pageserver applies \
+                 it, and is {} MiB ahead. Give the pageserver more CPU, or wait",
+                state.ingest.bytes() >> 20
+            );
+            Problem::new(ProblemCode::IngestBehind, "", message)
+        })
+    }
+
+    /// The problem, if commits wait for long behind WAL that the quorum has yet to take.
+    fn quorum_problem(&self) -> Option<Problem> {
         let state = self.0.lock();
         let waited = state.marks.front()?.1.elapsed();
         (waited >= WAIT_MAX && state.lag() >= FLOW_BYTES).then(|| {

@@ -3,6 +3,7 @@
 
 pub mod backpressure;
 pub mod cache;
+mod ingest_lag;
 pub mod load;
 pub mod notes;
 pub mod standstill;

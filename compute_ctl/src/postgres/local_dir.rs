@@ -23,7 +23,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use rustix::mount::{UnmountFlags, unmount};
@@ -41,6 +41,8 @@ const MARKER: &str = "varve-compute";
 /// directory would not have and which cannot be deleted.
 const MODE_FOR_GROUP: u32 = 0o1710;
 const MODE_FOR_ALL: u32 = 0o1711;
+/// A compute counts as stopping for this long after it has said so.
+const STOPPING_TIME: Duration = Duration::from_secs(20);
 /// How often to check whether anything was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -282,6 +284,18 @@ pub fn unmount_below(root: &Path) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Notes that the compute whose directory is `root` is stopping cleanly, and needs more time. The
+/// note is the time of the marker's last change, so it works on a full disk too.
+pub fn note_stopping(root: &Path) -> std::io::Result<()> {
+    File::open(root.join(MARKER))?.set_modified(SystemTime::now())
+}
+
+/// Whether a compute that was asked to stop a while ago is still at work on that.
+pub fn is_stopping(root: &Path) -> bool {
+    let noted_at = fs::metadata(root.join(MARKER)).and_then(|marker| marker.modified());
+    noted_at.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < STOPPING_TIME))
 }
 
 /// Ends the FUSE connection of the compute `pid`, whose directory is `root`, if its main thread has

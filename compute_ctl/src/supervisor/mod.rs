@@ -32,6 +32,7 @@ mod report;
 mod running;
 mod script;
 mod slot_limit;
+mod slow_stop;
 mod start;
 mod tasks;
 mod unlogged;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use pagefs::WorkingSet;
 use pgformat::control::ControlFile;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use types::Lsn;
 use wire::compute::State;
@@ -21,7 +21,8 @@ use super::outcome::Fenced;
 use super::start::{Started, start};
 use super::unlogged::{self, note_unclean_stop};
 use super::{
-    collations, disk_guard, lease, limits, owner_rights, report, script, slot_limit, working_set,
+    collations, disk_guard, lease, limits, owner_rights, report, script, slot_limit, slow_stop,
+    working_set,
 };
 use crate::Config;
 use crate::configuration::locale;
@@ -34,8 +35,8 @@ use crate::postgres::postmaster::Postmaster;
 use crate::proposer::{self, Leader, ProposerError};
 use crate::supervisor::epilogue;
 
-/// Time allowed for a fast shutdown, whose checkpoint writes all of shared buffers. After that
-/// Postgres is killed, which loses nothing that was committed.
+/// Time allowed for a fast shutdown that makes no progress. After that Postgres is killed, which
+/// loses nothing that was committed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time allowed for each part of the epilogue, which is not worth a longer wait.
 const EPILOGUE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -149,7 +150,12 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         }
     };
 
-    stop_cleanly(compute, leader, &started, streaming, &stopping, &mut working_set, reason).await
+    let stopping =
+        stop_cleanly(compute, leader, &started, streaming, &stopping, &mut working_set, reason);
+    tokio::select! {
+        outcome = stopping => outcome,
+        () = slow_stop::keep_announcing(&compute.config.local_dir) => unreachable!("it never ends"),
+    }
 }
 
 /// Stops Postgres, whose WAL `streaming` reads. If there is a `reason`, that is the error.
@@ -192,18 +198,23 @@ async fn stop_cleanly(
             working_set::store(mount, &started.page_client, working_set, true).await;
         }
     };
-    let (status, _) = tokio::join!(
-        timeout(STOP_TIMEOUT, stopped(postmaster, streaming)),
-        timeout(WORKING_SET_TIMEOUT, storing)
-    );
+    let began = Instant::now();
+    let progress = || (compute.board.cache.changes(), *leader.commit_lsn().borrow());
+    let waiting = async {
+        tokio::select! {
+            status = stopped(postmaster, streaming) => Some(status),
+            () = slow_stop::stalled(STOP_TIMEOUT, progress) => None,
+        }
+    };
+    let (status, _) = tokio::join!(waiting, timeout(WORKING_SET_TIMEOUT, storing));
     match status {
-        Ok(Ok(status)) => finish(compute, leader, started, status).await?,
-        Ok(Err(error)) => {
+        Some(Ok(status)) => finish(compute, leader, started, status).await?,
+        Some(Err(error)) => {
             note_unclean_stop(compute, &format!("{error:#}")).await;
             return Err(error);
         }
-        Err(_) => {
-            let seconds = STOP_TIMEOUT.as_secs();
+        None => {
+            let seconds = began.elapsed().as_secs();
             let why = format!("postgres did not stop in {seconds} seconds, and was killed");
             note_unclean_stop(compute, &why).await;
         }

@@ -23,7 +23,7 @@ use node::peers::joining::{self, Joined};
 use node::peers::polling::{REGISTRATION_INTERVAL, SHORT_INTERVAL, must_list_registrations};
 use node::peers::routing::Routing;
 use node::peers::{catalog_copy, following, founding, readiness, reports, signing_keys};
-use node::processes::{CLUSTER, Processes};
+use node::processes::{CLUSTER, Process, Processes};
 use node::public::{self, proxy_api, proxy_process};
 use node::shared::blocking;
 use node::shared::node::Node;
@@ -40,7 +40,8 @@ use tokio_util::sync::CancellationToken;
 use crate::safekeepers::copies;
 use crate::{audit, executor, gateway, masking, monitoring, server, usage};
 
-/// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
+/// Longest that a node which is asked to end waits for endpoints that make no progress, and then
+/// for each storage role.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(60);
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for the object store while a key is exchanged at the start, or the registration is
@@ -283,7 +284,9 @@ async fn stop(state: &SharedState) -> anyhow::Result<()> {
     let have_stopped = |view: &View| {
         view.reports.values().all(|report| !report.is_stopping || report.load() == 0).then_some(())
     };
-    let _ = timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await;
+    while timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await.is_err()
+        && state.processes.list().iter().any(Process::needs_time_to_stop)
+    {}
 
     let processes = state.processes.clone();
     let safekeepers = state.own_safekeepers().into_iter().map(|own| safekeeper_id(own.node_id));

@@ -252,7 +252,9 @@ fn stop_together(processes: &Processes, ids: &[String]) -> anyhow::Result<()> {
         }
         for (id, _) in ids.iter().zip(&stops).filter(|(_, stop)| !stop.is_finished()) {
             let left = (TIMEOUT - SILENCE_MAX).as_secs();
-            warn(format_args!("still waiting for {id} to stop: it is killed in {left} s"));
+            warn(format_args!(
+                "still waiting for {id} to stop: it is killed in {left} s, unless it makes progress"
+            ));
         }
 
         stops

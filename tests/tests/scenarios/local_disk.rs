@@ -33,6 +33,11 @@ fn drop_kernels_cache(cluster: &Cluster) {
     }
 }
 
+fn send(pid: i64, signal: i32) {
+    // SAFETY: a plain system call on a process that this test's cluster started.
+    unsafe { libc::kill(pid as i32, signal) };
+}
+
 async fn number(client: &Client, sql: &str) -> i64 {
     client.query_one(sql, &[]).await.expect("a row").get(0)
 }
@@ -230,19 +235,24 @@ fn neither_a_paused_replica_nor_an_idle_slot_keeps_wal_without_end() {
 
 #[test]
 fn a_bulk_load_waits_for_a_slow_quorum_and_that_is_named() {
+    slow_down_a_bulk_load(&["safekeeper-1", "safekeeper-2"], "quorum-behind");
+}
+
+#[test]
+fn a_bulk_load_waits_for_a_slow_pageserver_and_that_is_named() {
+    slow_down_a_bulk_load(&["pageserver"], "ingest-behind");
+}
+
+/// Lets these processes run a twentieth of the time, until the endpoint reports the `problem`.
+fn slow_down_a_bulk_load(ids: &[&str], problem: &str) {
     let cluster = Cluster::start(&[]);
     cluster.expect_errors(harness::AFTER_FAULTS);
     let url = cluster.url("main");
-    let load = "CREATE TABLE t AS SELECT repeat('x', 1900) || generate_series(1, 70000)";
-    let safekeepers =
-        ["safekeeper-1", "safekeeper-2"].map(|id| cluster.process(id)["pid"].as_i64());
-    let signal = |signal| {
-        for pid in safekeepers {
-            // SAFETY: a plain system call on a process that this test's cluster started.
-            unsafe { libc::kill(pid.expect("a process id") as i32, signal) };
-        }
-    };
-    // `varve status` would wait for the stopped safekeepers.
+    cluster.sql("main", "CREATE TABLE t AS SELECT repeat('x', 1900) || generate_series(1, 10)");
+    let load = "INSERT INTO t SELECT repeat('x', 1900) || generate_series(1, 1000000)";
+    let pids = Vec::from_iter(ids.iter().map(|id| cluster.process(id)["pid"].as_i64()));
+    let signal = |signal| pids.iter().for_each(|pid| send(pid.expect("a process id"), signal));
+    // `varve status` would wait for the stopped processes.
     let endpoint = cluster.process(MAIN);
 
     std::thread::scope(|scope| {
@@ -257,11 +267,98 @@ fn a_bulk_load_waits_for_a_slow_quorum_and_that_is_named() {
             signal(libc::SIGCONT);
             std::thread::sleep(Duration::from_millis(30));
 
-            is_named |= metrics.contains("quorum-behind");
+            is_named |= metrics.contains(problem);
             is_slowed |= metric(&metrics, "varve_compute_backpressure_milliseconds") > 0;
         }
+        let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE query ~ '^INSERT'";
+        query(&url, cancel);
     });
-    eventually("the quorum has caught up", || cluster.problems() == "[]");
+    eventually("they have caught up", || cluster.problems() == "[]");
+}
+
+#[test]
+fn an_idle_cache_returns_to_its_budget_with_each_kind_of_index() {
+    build_each_kind_of_index(&Cluster::start(&[]));
+}
+
+#[test]
+fn an_idle_cache_returns_to_its_budget_with_each_kind_of_index_and_checksums() {
+    build_each_kind_of_index(&Cluster::start(&["--data-checksums"]));
+}
+
+/// Each index is about as large as the budget, or larger. It is built, and then changed by rows.
+fn build_each_kind_of_index(cluster: &Cluster) {
+    cluster.limit_caches(2);
+    let rows = |first: u32, last: u32| {
+        format!(
+            "INSERT INTO t SELECT i, point(i % 317, i), md5(i::text), ARRAY[i, -i], \
+             int4range(i, i + 1) FROM generate_series({first}, {last}) i"
+        )
+    };
+    let indexes = [
+        ("btree (upper(s))", "upper(s) = upper(md5('7'))"),
+        ("hash ((-i))", "-i = -7"),
+        ("gist (p)", "p ~= point(7, 7)"),
+        ("gist (r) WITH (buffering = on)", "r @> 7"),
+        ("spgist ((p + point(1, 1)))", "p + point(1, 1) ~= point(8, 8)"),
+        ("gin (a)", "a @> ARRAY[-7]"),
+        (
+            "brin (i int4_bloom_ops(n_distinct_per_range = 4000)) WITH (pages_per_range = 2)",
+            "i = 7",
+        ),
+        ("bloom (s) WITH (length = 512)", "s = md5('7')"),
+    ];
+    cluster.sql(
+        "main",
+        "CREATE EXTENSION bloom; CREATE TABLE t (i int, p point, s text, a int[], r int4range)",
+    );
+    cluster.sql("main", &rows(1, 40_000));
+    for (number, (index, _)) in indexes.iter().enumerate() {
+        cluster.sql("main", &format!("CREATE INDEX i{number} ON t USING {index}"));
+    }
+    let returns_to_budget = || {
+        cluster.sql("main", "CHECKPOINT");
+        drop_kernels_cache(cluster);
+        eventually("the cache is within its budget", || {
+            cluster.cache_figure(MAIN, "bytes") <= 2 << 20
+        });
+    };
+    returns_to_budget();
+
+    cluster.sql("main", &format!("{}; DELETE FROM t WHERE i % 5 = 0", rows(40_001, 42_000)));
+    cluster.sql("main", "SELECT count(*) FROM t");
+    cluster.sql("main", "VACUUM t");
+    returns_to_budget();
+
+    for (number, (index, condition)) in indexes.iter().enumerate() {
+        let select = format!(
+            "SET enable_seqscan = off; \
+             SELECT sum(i), pg_stat_get_xact_numscans('i{number}'::regclass) \
+             FROM t WHERE {condition}"
+        );
+        assert_eq!(cluster.sql("main", &select), "7|1", "{index}");
+    }
+}
+
+/// The checkpointer is held, and the test writes in its place for longer than a stop may stall.
+#[test]
+fn a_stop_that_is_slow_keeps_unlogged_tables() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE UNLOGGED TABLE u AS SELECT 7");
+    let checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
+    let pid = cluster.sql("main", checkpointer).parse().expect("a process id");
+    let local_dir = cluster.process(MAIN)["local_dir"].as_str().expect("a directory").to_owned();
+
+    send(pid, libc::SIGSTOP);
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.varve(&["endpoint", "restart"]));
+        for _ in 0..80 {
+            std::fs::write(format!("{local_dir}/data/progress"), "x").expect("a mount");
+            std::thread::sleep(Duration::from_secs(1));
+        }
+        send(pid, libc::SIGCONT);
+    });
+    assert_eq!(cluster.sql("main", "TABLE u"), "7");
 }
 
 #[test]

@@ -23,6 +23,7 @@ use super::forgetting::Wanted;
 use super::health::Health;
 use super::mounted_file::{MountedFile, ReadError};
 use super::store::Store;
+use crate::endpoint::backpressure::Backpressure;
 use crate::page_client::PageClientError;
 
 /// Chunks that are compared at the same time, and as many while the object store is waited for.
@@ -68,6 +69,7 @@ pub struct Evictor {
     store: Arc<Store>,
     health: Arc<Health>,
     problems: Problems,
+    backpressure: Arc<Backpressure>,
     /// As of the last check.
     disk: Mutex<DiskSpace>,
     /// The last round has found written pages that it can compare.
@@ -90,12 +92,14 @@ impl Evictor {
         store: Arc<Store>,
         health: Arc<Health>,
         problems: Problems,
+        backpressure: Arc<Backpressure>,
     ) -> Evictor {
         Evictor {
             files,
             store,
             health,
             problems,
+            backpressure,
             disk: Mutex::new(DiskSpace { size: u64::MAX, free: u64::MAX }),
             has_backlog: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
@@ -106,8 +110,13 @@ impl Evictor {
         }
     }
 
-    /// Evicts until the future is dropped.
+    /// Evicts, and watches how far the pageserver is behind, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
+        let ingest_lsn = || async { self.store.await_ingest(Lsn::INVALID).await.ok() };
+        tokio::join!(self.keep_evicting(), self.backpressure.follow_ingest(ingest_lsn));
+    }
+
+    async fn keep_evicting(&self) {
         let cache = &self.store.cache;
         let mut surveyed = None;
         let mut next_survey = Instant::now();
@@ -239,7 +248,7 @@ impl Evictor {
         // While the pageserver is away, no page could be fetched again. So only those go whose
         // space the disk needs (hazard H-S15).
         let answer = timeout(COMPARISON_TIMEOUT, self.store.await_ingest(Lsn::INVALID)).await;
-        if matches!(answer, Ok(Ok(()))) {
+        if matches!(answer, Ok(Ok(_))) {
             let clean = chunks.numbers(victims.iter().filter(|(_, chunk)| chunk.clean > 0));
             self.evict_clean(clean, 0).await;
             self.evict_written(written).await;
@@ -303,7 +312,9 @@ impl Evictor {
 
         // Without the pageserver, the cache grows for as long as the disk has room (hazard H-S15).
         let is_over = self.store.cache.excess() > EXCESS_MAX;
-        (is_over && has_backlog && !self.is_stalled.load(Relaxed)).then_some(COMPARISON_TIMEOUT)
+        let will_evict =
+            || !self.is_stalled.load(Relaxed) || self.backpressure.is_ingest_catching_up();
+        (is_over && has_backlog && will_evict()).then_some(COMPARISON_TIMEOUT)
     }
 
     /// Returns when a write of `len` bytes that was held back should be answered: once evictions

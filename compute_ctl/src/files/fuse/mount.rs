@@ -157,7 +157,10 @@ fn mount_blocking(
     let reader = Reader::new(health.clone(), store.clone(), runtime.clone());
     reader.warm_up(&files, &sizes);
     let problems = options.problems.clone();
-    let evictor = Arc::new(Evictor::new(files.clone(), store.clone(), health.clone(), problems));
+    let backpressure = options.backpressure.clone();
+    let evictor =
+        Evictor::new(files.clone(), store.clone(), health.clone(), problems, backpressure);
+    let evictor = Arc::new(evictor);
     let _evicting = AbortOnDropHandle::new(runtime.spawn(evictor.clone().run()));
     let _writing = AbortOnDropHandle::new(runtime.spawn(write_back(store.clone(), health.clone())));
 

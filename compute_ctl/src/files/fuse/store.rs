@@ -110,9 +110,9 @@ impl Store {
         self.pages.get_versions(file, blocks, self.base_lsn.max(lsn)).await
     }
 
-    /// Returns when the pageserver has ingested the WAL up to `lsn`.
-    pub async fn await_ingest(&self, lsn: Lsn) -> Result<(), PageClientError> {
-        self.get_versions(FileTag::new(0, 0, 0, Fork::Main), &[], lsn).await.map(drop)
+    /// Returns when the pageserver has ingested the WAL up to `lsn`, with how far it has come.
+    pub async fn await_ingest(&self, lsn: Lsn) -> Result<Lsn, PageClientError> {
+        Ok(self.get_versions(FileTag::new(0, 0, 0, Fork::Main), &[], lsn).await?.lsn)
     }
 
     /// See [`PageSource::get_past_page`].

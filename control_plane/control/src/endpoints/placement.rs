@@ -28,8 +28,10 @@ use wire::http::{ApiError, ErrorCode};
 
 use super::sleep;
 
-/// Longer than a node waits for a start or a stop itself.
+/// Longer than a node waits for a start, or for a stop that makes no progress.
 const TIMEOUT: Duration = Duration::from_secs(75);
+/// The wait for a node that is at work on a stop. It is shorter than that of the `varve` command.
+const SLOW_STOP_TIMEOUT: Duration = Duration::from_secs(270);
 /// How long a start waits for the last nodes to open the endpoint's port.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a start waits for the newest roster. After that it goes by the one that it has.
@@ -366,7 +368,7 @@ async fn await_stopped(
     let node = &state.node;
     let version = state.catalog.get().await?.version;
     let mut changes = node.subscribe();
-    let deadline = Instant::now() + TIMEOUT;
+    let began = Instant::now();
 
     loop {
         changes.mark_unchanged();
@@ -381,12 +383,15 @@ async fn await_stopped(
                 let is_awaited = placer.follows_catalog(*node_id)
                     || (needs_fence && serves)
                     || view.roster.is_standalone();
-                (may_have_it && is_awaited).then_some(*node_id)
+                let is_at_work =
+                    report.catalog_version >= version && placer.follows_catalog(*node_id);
+                let patience = if is_at_work { SLOW_STOP_TIMEOUT } else { TIMEOUT };
+                (may_have_it && is_awaited).then_some((*node_id, patience))
             })
         });
 
-        let Some(node_id) = lagging else { return Ok(()) };
-        if Instant::now() > deadline {
+        let Some((node_id, patience)) = lagging else { return Ok(()) };
+        if began.elapsed() > patience {
             let host = if node.is_standalone() {
                 "Varve".into()
             } else {

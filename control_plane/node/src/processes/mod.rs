@@ -137,6 +137,13 @@ impl Process {
     pub fn runs_without_sockets(&self) -> bool {
         self.running && self.record.socket_dir.is_none()
     }
+
+    /// Whether it is a compute that needs more time for a clean stop.
+    pub fn needs_time_to_stop(&self) -> bool {
+        self.running
+            && self.record.role == Role::Compute
+            && compute_ctl::is_stopping(&self.record.local_dir)
+    }
 }
 
 /// The `run` directory.
@@ -447,8 +454,9 @@ impl Processes {
         }
     }
 
-    /// Asks a process to exit and waits for it, then kills it after `timeout`. Does nothing if the
-    /// process is not running.
+    /// Asks a process to exit and waits for it, then kills it after `timeout`. Unless that is
+    /// zero, a compute gets more time while its stop makes progress. Does nothing if the process is
+    /// not running.
     pub fn stop(&self, id: &str, timeout: Duration) -> anyhow::Result<()> {
         for (signal, timeout) in [(libc::SIGTERM, timeout), (libc::SIGKILL, KILL_TIMEOUT)] {
             let Some(process) = self.find(id).filter(|process| process.running) else {
@@ -462,7 +470,8 @@ impl Processes {
             }
 
             let began = Instant::now();
-            while began.elapsed() < timeout {
+            let is_patient = signal == libc::SIGTERM && !timeout.is_zero();
+            while began.elapsed() < timeout || (is_patient && process.needs_time_to_stop()) {
                 if !self.is_running(id) {
                     return Ok(());
                 }
