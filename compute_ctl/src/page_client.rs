@@ -28,8 +28,8 @@ use types::{Backoff, BlockNumber, FileTag, Lsn, Priority, Term};
 use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Snapshot, Versions};
 use wire::problems::Problems;
 
-pub use self::connection::AnswerTimes;
 use self::connection::{Answer, Connection, Destination, Question};
+pub use self::connection::{AnswerTimes, LEASE_INTERVAL};
 use crate::Config;
 use crate::endpoint::standstill::sleep_awake;
 

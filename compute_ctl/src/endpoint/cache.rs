@@ -25,6 +25,8 @@ pub struct Cache {
     /// What it may take now: see [`Cache::update_limit`].
     limit: AtomicU64,
     bytes: AtomicU64,
+    /// The WAL that a replica has yet to replay, which counts in its share.
+    wal_bytes: AtomicU64,
     /// Grows whenever the use of the cache changes.
     changes: AtomicU64,
     /// As of the last survey.
@@ -64,6 +66,7 @@ impl Cache {
             share: AtomicU64::new(share),
             limit: AtomicU64::new(share),
             bytes: AtomicU64::new(0),
+            wal_bytes: AtomicU64::new(0),
             changes: AtomicU64::new(0),
             unevictable: AtomicU64::new(0),
             by_last_use: Mutex::default(),
@@ -85,9 +88,15 @@ impl Cache {
         AGE_OF_UNUSED + self.began.elapsed().as_millis() as Millis
     }
 
-    /// What the node has given it.
+    /// What the node has given it for pages. WAL leaves them at least a quarter of its share.
     pub fn share(&self) -> u64 {
-        self.share.load(Relaxed)
+        let share = self.share.load(Relaxed);
+        share.saturating_sub(self.wal_bytes.load(Relaxed)).max(share / 4)
+    }
+
+    /// Notes how much WAL a replica has yet to replay. The node counts that as not evictable.
+    pub fn set_wal_bytes(&self, bytes: u64) {
+        self.wal_bytes.store(bytes, Relaxed);
     }
 
     /// Takes a new share.
@@ -204,6 +213,7 @@ impl Cache {
     /// Its figures, for people and monitoring.
     pub fn status(&self) -> CacheStatus {
         let (pageserver, store) = *self.waits.lock();
+        let wal_bytes = self.wal_bytes.load(Relaxed);
         CacheStatus {
             waits: Some(Waits {
                 pageserver_millis: pageserver.as_millis() as u64,
@@ -211,10 +221,10 @@ impl Cache {
                 uptime_millis: self.began.elapsed().as_millis() as u64,
             }),
             warming: self.warming.lock().clone(),
-            bytes: self.bytes(),
+            bytes: self.bytes() + wal_bytes,
             // JSON's readers take no larger numbers.
-            limit_bytes: self.limit().min(1 << 53),
-            unevictable_bytes: self.unevictable.load(Relaxed).min(self.bytes()),
+            limit_bytes: self.limit().saturating_add(wal_bytes).min(1 << 53),
+            unevictable_bytes: self.unevictable.load(Relaxed).min(self.bytes()) + wal_bytes,
             hits: self.hits.load(Relaxed),
             misses: self.misses.load(Relaxed),
             evicted_bytes: self.evicted.load(Relaxed),
@@ -252,6 +262,15 @@ impl Cache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pages_yield_to_the_wal_of_a_replica() {
+        let cache = Cache::new(1000);
+        cache.set_wal_bytes(300);
+        cache.update_limit(DiskSpace { size: 0, free: u64::MAX });
+        let CacheStatus { bytes, unevictable_bytes, limit_bytes, .. } = cache.status();
+        assert_eq!([cache.limit(), bytes, unevictable_bytes, limit_bytes], [700, 300, 300, 1000]);
+    }
 
     #[test]
     fn warming_claims_no_room_for_what_queries_have_fetched() {

@@ -34,7 +34,7 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 /// wait at their senders.
 const QUEUE_MAX: usize = 256;
 /// How often to check whether the lease can advance.
-const LEASE_INTERVAL: Duration = Duration::from_secs(1);
+pub const LEASE_INTERVAL: Duration = Duration::from_secs(1);
 /// For how long after a wait for the object store more such waits are expected.
 const STORE_DELAY_PERIOD: Duration = Duration::from_secs(10);
 

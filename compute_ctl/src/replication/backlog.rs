@@ -1,19 +1,19 @@
 //! Decides how much WAL a replica may receive ahead of its replay (hazard H-S83).
 //!
 //! A WAL receiver writes all that it is sent into `pg_wal`, on a disk that safekeepers may share.
-//! So its stream is ended when that backlog takes more than its share of the free space. Postgres
-//! connects again when it has replayed what it has, and the safekeepers then send the rest, from
-//! the archive if need be.
+//! So its stream is ended when that backlog takes more than its share of the budget or of the free
+//! space. Postgres connects again when it has replayed what it has, and the safekeepers then send
+//! the rest, from the archive if need be.
 //!
 //! This module is pure: `wal_relay` tells it what passes, and ends the stream.
 
-use types::{DiskSpace, Lsn};
+use types::Lsn;
 use wire::replication::StandbyStatus;
 
 /// A backlog of this size is allowed on any disk.
 const BYTES_MIN: u64 = 32 << 20;
-/// The backlog may take the space that is free for caches, divided by this. The rest is for the
-/// primary's WAL, and for other replicas.
+/// The backlog may take the node's budget or the space that is free for caches, whichever is less,
+/// divided by this. The rest is for pages, for the primary's WAL, and for other replicas.
 const SHARE_DIVISOR: u64 = 4;
 /// With this many doublings of [`BYTES_MIN`], the longest record fits, and a segment before it.
 const DOUBLINGS_MAX: u32 = 7;
@@ -30,6 +30,11 @@ pub struct Backlog {
 }
 
 impl Backlog {
+    /// How much it is.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Postgres has connected, so it has no whole record left to replay.
     pub fn begin_stream(&mut self) {
         self.bytes = 0;
@@ -43,15 +48,14 @@ impl Backlog {
         self.bytes = status.written_lsn.bytes_since(status.applied_lsn);
     }
 
-    /// Postgres was sent `len` more bytes. Returns the backlog if the stream has to end now.
+    /// Postgres was sent `len` more bytes. Returns the backlog if the stream has to end now. `room`
+    /// is the space of which it may take its share.
     ///
     /// A replica that asks again without having replayed anything waits for the end of a long
     /// record. So each such stream may bring twice as much as the one before.
-    pub fn note_sent(&mut self, len: u64, disk: impl FnOnce() -> DiskSpace) -> Option<u64> {
+    pub fn note_sent(&mut self, len: u64, room: impl FnOnce() -> u64) -> Option<u64> {
         self.bytes += len;
-        if self.bytes <= BYTES_MIN << self.doublings
-            || self.bytes <= disk().room_for_caches(0) / SHARE_DIVISOR
-        {
+        if self.bytes <= BYTES_MIN << self.doublings || self.bytes <= room() / SHARE_DIVISOR {
             return None;
         }
 
@@ -62,6 +66,8 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
+    use types::DiskSpace;
+
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -77,7 +83,7 @@ mod tests {
                 StandbyStatus { written_lsn, flushed_lsn: written_lsn, applied_lsn, reply: false };
             backlog.note_status(status);
             let disk = DiskSpace { size: 2048 * MIB, free: free.saturating_sub(*sent) * MIB };
-            backlog.note_sent(MIB, || disk).is_some()
+            backlog.note_sent(MIB, || disk.room_for_caches(0)).is_some()
         };
         (0..10_000).find(is_last).expect("the stream ends")
     }
@@ -98,8 +104,7 @@ mod tests {
     #[test]
     fn a_replica_that_reports_nothing_is_bounded_too() {
         let mut backlog = Backlog::default();
-        let full = DiskSpace { size: 2048 * MIB, free: 0 };
-        assert_eq!(backlog.note_sent(32 * MIB, || full), None);
-        assert_eq!(backlog.note_sent(MIB, || full), Some(33 * MIB));
+        assert_eq!(backlog.note_sent(32 * MIB, || 0), None);
+        assert_eq!(backlog.note_sent(MIB, || 0), Some(33 * MIB));
     }
 }

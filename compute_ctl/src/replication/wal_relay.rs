@@ -17,7 +17,6 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Bu
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use types::DiskSpace;
 use wire::auth::read_token;
 use wire::cache::disk_space;
 use wire::client::{Address, Stream};
@@ -27,6 +26,8 @@ use wire::replication::StandbyStatus;
 use wire::sockets::Sockets;
 
 use crate::Config;
+use crate::endpoint::cache::Cache;
+use crate::endpoint::status::Board;
 use crate::postgres::local_dir::LocalDir;
 use crate::replication::backlog::Backlog;
 
@@ -39,8 +40,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a connection ends sooner than this, the next one tries another safekeeper first, since this
 /// one may lack the branch.
 const CONNECTION_AGE_MIN: Duration = Duration::from_secs(10);
-/// How often to check that the socket is still there.
-const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check that the socket is still there, and to tell the cache of the backlog.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Postgres has one WAL receiver, and starts the next when that has ended. Further connections are
 /// a superuser's.
 const CONNECTIONS_MAX: usize = 4;
@@ -75,6 +76,8 @@ struct Safekeepers {
     /// Where Postgres writes what it receives.
     wal_dir: PathBuf,
     backlog: Arc<Mutex<Backlog>>,
+    /// Yields to the backlog.
+    cache: Arc<Cache>,
     problems: Problems,
 }
 
@@ -84,7 +87,7 @@ impl WalRelay {
         config: &Config,
         nodes: &Nodes,
         local: &LocalDir,
-        problems: &Problems,
+        board: &Board,
     ) -> anyhow::Result<WalRelay> {
         let Address::Unix(path) = local.socket(PORT) else {
             unreachable!("Postgres's sockets are files")
@@ -100,7 +103,8 @@ impl WalRelay {
             token_file: config.token_file.clone(),
             wal_dir: local.join("wal"),
             backlog: Arc::default(),
-            problems: problems.clone(),
+            cache: board.cache.clone(),
+            problems: board.problems.clone(),
         };
         Ok(WalRelay { listener, path, safekeepers })
     }
@@ -126,7 +130,8 @@ impl WalRelay {
                         tracing::info!("the WAL receiver reaches no safekeeper: {error:#}");
                     }
                 },
-                () = sleep(SOCKET_CHECK_INTERVAL) => {
+                () = sleep(CHECK_INTERVAL) => {
+                    self.safekeepers.cache.set_wal_bytes(self.safekeepers.backlog.lock().bytes());
                     if !self.path.try_exists().unwrap_or(true) {
                         return anyhow!("the socket for the WAL receiver was deleted");
                     }
@@ -201,23 +206,25 @@ impl Safekeepers {
         mut postgres: impl AsyncWrite + Unpin,
     ) -> anyhow::Result<()> {
         // If the disk cannot be asked, its trouble will show soon enough.
-        let disk =
-            || disk_space(&self.wal_dir).unwrap_or(DiskSpace { size: u64::MAX, free: u64::MAX });
+        let room = || {
+            let free = disk_space(&self.wal_dir).map_or(u64::MAX, |disk| disk.room_for_caches(0));
+            free.min(self.cache.first_share)
+        };
         let mut buffer = vec![0; BUFFER_BYTES];
         let backlog = loop {
             let len = safekeeper.read(&mut buffer).await?;
             ensure!(len > 0, "the safekeeper has ended the stream");
             postgres.write_all(&buffer[..len]).await?;
-            if let Some(bytes) = self.backlog.lock().note_sent(len as u64, disk) {
+            if let Some(bytes) = self.backlog.lock().note_sent(len as u64, room) {
                 break bytes;
             }
         };
 
         let message = format!(
             "it serves stale data, and gets no more WAL until it has replayed the {} MiB that it \
-             has, because the disk has no room for more. It then continues by itself. If its \
-             replay is paused or waits for a query, resume it or end that query, or restart the \
-             replica",
+             has, because the disk or cache_mib has no room for more. It then continues by \
+             itself. If its replay is paused or waits for a query, resume it or end that query, or \
+             restart the replica",
             backlog >> 20
         );
         tracing::warn!("{message}");

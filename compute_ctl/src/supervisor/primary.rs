@@ -231,9 +231,7 @@ async fn accompany(compute: &Compute, started: &Started, working_set: &mut Optio
         () = compute.watch_buffers() => {}
         () = limits::limit_size(compute, started.local.owner()) => {}
         () = limits::limit_local_disk(compute, &started.local, started.segment_size) => {}
-        () = slot_limit::enforce(
-            compute, &started.local, started.segment_size, &started.page_client
-        ) => {}
+        () = slot_limit::enforce(compute, started) => {}
         () = unlogged::keep_noting(compute) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}

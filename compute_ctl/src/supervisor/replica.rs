@@ -88,7 +88,7 @@ async fn follow(
     let data = local.data();
     let owner = local.owner();
     // Postgres may need WAL before it accepts connections.
-    let relay = WalRelay::bind(&compute.config, &nodes, local, &compute.board.problems)?;
+    let relay = WalRelay::bind(&compute.config, &nodes, local, &compute.board)?;
     let mut relaying = std::pin::pin!(relay.run());
 
     let started = tokio::select! {

@@ -1,10 +1,11 @@
-//! Applies the user's `max_slot_wal_keep_size` to all replication slots but the proposer's (hazard
-//! H-S83).
+//! Keeps the WAL of replication slots from filling the disk (hazard H-S83).
 //!
-//! Postgres itself runs without that limit, because it would apply it to the proposer's slot too.
-//! No function invalidates a single slot, so one that Postgres would have invalidated at its last
-//! checkpoint is dropped. A slot within its limit is never dropped, and is named if it fills the
-//! disk.
+//! With FUSE, the segments that only slots need become links (`replication::old_wal`). A slot whose
+//! WAL has to stay local is named when the disk runs short, and dropped before commits would stop.
+//!
+//! This also applies the user's `max_slot_wal_keep_size`. Postgres itself runs without that limit,
+//! because it would apply it to the proposer's slot too. No function invalidates a single slot, so
+//! one that Postgres would have invalidated at its last checkpoint is dropped.
 //!
 //! # Crash story
 //! A drop is as durable as any other change of a slot (`replication::slots`). After a crash before
@@ -15,8 +16,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use tokio::time::{Instant, sleep};
-use types::Lsn;
+use tokio::time::{Instant, sleep, timeout};
+use types::{DiskSpace, Lsn};
 use wire::cache::disk_space;
 use wire::client::{Client, Row};
 use wire::compute::LostSlot;
@@ -25,8 +26,9 @@ use wire::task::spawn_blocking;
 
 use super::compute::Compute;
 use super::report;
+use super::start::Started;
 use crate::configuration::command_line::parse_megabytes;
-use crate::page_client::{PageClient, PageSource as _};
+use crate::page_client::{LEASE_INTERVAL, PageSource as _};
 use crate::postgres::local_dir::LocalDir;
 use crate::proposer::SLOT;
 use crate::replication::slots::SLOTS_DIRECTORY;
@@ -35,6 +37,13 @@ use crate::replication::slots::SLOTS_DIRECTORY;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while there is less WAL, and the delay after a failure.
 const QUIET_INTERVAL: Duration = Duration::from_secs(10);
+/// A segment stays local if the safekeepers do not begin to send it within this time.
+const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// All slots that need WAL. The next compute restores those that are logical and not temporary.
+const SLOTS: &str = "\
+    SELECT slot_name, restart_lsn, slot_type = 'logical' AND NOT temporary \
+    FROM pg_replication_slots WHERE restart_lsn IS NOT NULL ORDER BY restart_lsn";
 
 /// The last checkpoint, and the settings. The files have the user's limit, which the command line
 /// hides from `pg_settings`.
@@ -81,21 +90,83 @@ impl Limits {
         let oldest = oldest.min(self.redo_lsn.0);
         Some(Lsn(oldest - oldest % u64::from(segment_size)))
     }
+
+    /// The oldest WAL that Postgres would keep without the users' slots.
+    fn kept_anyway(&self, commit_lsn: Lsn, proposer_lsn: Lsn) -> Lsn {
+        let oldest = self.checkpoint_lsn.min(commit_lsn).0.saturating_sub(self.kept_bytes);
+        Lsn(oldest).min(self.redo_lsn).min(proposer_lsn)
+    }
+}
+
+/// A slot that needs WAL.
+#[derive(Clone, Debug)]
+struct Slot {
+    name: String,
+    /// The oldest WAL that it needs.
+    restart_lsn: Lsn,
+    /// Whether the pageserver has its files, and so keeps its WAL in the archive.
+    is_stored: bool,
+}
+
+impl Slot {
+    /// Reads a row of the answer to [`SLOTS`].
+    fn parse(row: &Row) -> Option<Slot> {
+        let text = |index: usize| row.get(index)?.as_deref();
+        let restart_lsn = text(1)?.parse().ok()?;
+        Some(Slot { name: text(0)?.into(), restart_lsn, is_stored: text(2)? == "t" })
+    }
+}
+
+/// What a slot does to the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Harm {
+    None,
+    /// Caches have yielded to it.
+    FillsDisk,
+    /// Commits would stop next.
+    MustGo,
+}
+
+impl Harm {
+    /// That of a slot which alone keeps `bytes` on `disk`. Less than the reserve never counts.
+    fn of(bytes: u64, disk: DiskSpace) -> Harm {
+        match bytes > disk.reserve() {
+            true if disk.is_left_to_wal() => Harm::MustGo,
+            true if disk.room_for_caches(0) == 0 => Harm::FillsDisk,
+            _ => Harm::None,
+        }
+    }
+}
+
+/// What one check of the slots leaves for the next.
+struct Watch<'a> {
+    compute: &'a Compute,
+    started: &'a Started,
+    /// The slots that are named as filling the disk.
+    named: BTreeSet<String>,
+    /// The oldest WAL that a slot has needed at the last check.
+    oldest_lsn: Option<Lsn>,
+    /// Whether a safekeeper has sent a segment since the archive keeps the WAL from `oldest_lsn`
+    /// on. Then it has all later ones too.
+    is_archived: bool,
+    /// The segments before this one are links, or stay as they are.
+    next_segment: u64,
 }
 
 /// Runs until the future is dropped. It connects to Postgres only while there are slots, and the
 /// WAL grows or some slot is named.
-pub async fn enforce(compute: &Compute, local: &LocalDir, segment_size: u32, pages: &PageClient) {
+pub async fn enforce(compute: &Compute, started: &Started) {
     let mut checked_lsn = Lsn::INVALID;
     let mut checked_at = Instant::now();
-    // The slots that are named as filling the disk.
-    let mut named = BTreeSet::new();
+    let (named, oldest_lsn, is_archived, next_segment) = Default::default();
+    let mut watch = Watch { compute, started, named, oldest_lsn, is_archived, next_segment };
     loop {
         sleep(INTERVAL).await;
-        let commit_lsn = pages.read_lsn();
+        started.old_wal.release_unused();
+        let commit_lsn = started.page_client.read_lsn();
         let growth = commit_lsn.bytes_since(checked_lsn);
-        let may_have_changed = growth > 0 || !named.is_empty();
-        if growth < u64::from(segment_size)
+        let may_have_changed = growth > 0 || !watch.named.is_empty();
+        if growth < u64::from(started.segment_size)
             && !(may_have_changed && checked_at.elapsed() >= QUIET_INTERVAL)
         {
             continue;
@@ -104,10 +175,10 @@ pub async fn enforce(compute: &Compute, local: &LocalDir, segment_size: u32, pag
         if compute.running.get().is_err() {
             continue;
         }
-        if (!named.is_empty() || has_slots(local).await)
-            && let Err(error) = check(compute, local, segment_size, commit_lsn, &mut named).await
+        if (watch.oldest_lsn.is_some() || has_slots(&started.local).await)
+            && let Err(error) = watch.check(commit_lsn).await
         {
-            tracing::warn!("max_slot_wal_keep_size is not applied for now: {error:#}");
+            tracing::warn!("the WAL of replication slots is not limited for now: {error:#}");
             sleep(QUIET_INTERVAL).await;
             continue;
         }
@@ -126,71 +197,143 @@ async fn has_slots(local: &LocalDir) -> bool {
     !matches!(spawn_blocking(move || owner.impersonate(list)).await, Ok(Ok(false)))
 }
 
-/// Drops the slots that exceed the limit, and updates which others are `named`.
-async fn check(
-    compute: &Compute,
-    local: &LocalDir,
-    segment_size: u32,
-    commit_lsn: Lsn,
-    named: &mut BTreeSet<String>,
-) -> anyhow::Result<()> {
-    let board = &compute.board;
-    let mut client = compute.running.get()?.connect().await?;
-    let limits = client.query(LIMITS).await?;
-    let limits =
-        limits.first().and_then(Limits::parse).context("the last checkpoint is unknown")?;
+impl Watch<'_> {
+    async fn check(&mut self, commit_lsn: Lsn) -> anyhow::Result<()> {
+        let segment_size = self.started.segment_size;
+        let mut client = self.compute.running.get()?.connect().await?;
+        let limits = client.query(LIMITS).await?;
+        let limits =
+            limits.first().and_then(Limits::parse).context("the last checkpoint is unknown")?;
+        let rows = client.query(SLOTS).await?;
+        let (own, mut slots): (Vec<_>, Vec<_>) =
+            rows.iter().filter_map(Slot::parse).partition(|slot| slot.name == SLOT);
 
-    if let Some(oldest) = limits.oldest_allowed(commit_lsn, segment_size) {
-        let mut has_dropped = false;
-        for (name, _) in slots_before(&mut client, oldest).await? {
-            if drop_slot(&mut client, &name, oldest).await? {
-                let reason = "it kept more WAL than max_slot_wal_keep_size allows".into();
-                report::lost_slot(board, &LostSlot { name, reason });
-                has_dropped = true;
+        if let Some(oldest) = limits.oldest_allowed(commit_lsn, segment_size) {
+            let excessive = Vec::from_iter(slots.extract_if(.., |slot| slot.restart_lsn < oldest));
+            let reason = "it kept more WAL than max_slot_wal_keep_size allows";
+            slots.splice(..0, self.give_up(&mut client, excessive, oldest, reason).await?);
+        }
+
+        let proposer_lsn = own.first().map_or(Lsn::INVALID, |slot| slot.restart_lsn);
+        let kept_anyway = limits.kept_anyway(commit_lsn, proposer_lsn).segment_number(segment_size);
+        let oldest_lsn = slots.first().map(|slot| slot.restart_lsn);
+        if self.compute.mount.is_some() {
+            self.link(&slots, kept_anyway).await?;
+        }
+        self.oldest_lsn = oldest_lsn;
+        if slots.is_empty() {
+            self.compute.board.problems.clear(ProblemCode::OldWalMissing, "");
+        }
+        self.protect_disk(&mut client, slots, kept_anyway).await
+    }
+
+    /// Replaces the segments before `end` with links, as far as the archive is known to have them.
+    async fn link(&mut self, slots: &[Slot], end: u64) -> anyhow::Result<()> {
+        let Started { old_wal, page_client, segment_size, .. } = self.started;
+        let unstored = slots.iter().find(|slot| !slot.is_stored);
+        page_client.hold_wal(unstored.map(|slot| slot.restart_lsn));
+
+        let Some(oldest) = slots.first() else { return Ok(()) };
+        if self.oldest_lsn.is_none_or(|before| oldest.restart_lsn < before) {
+            // A new physical slot begins at the last checkpoint, whose WAL may have expired.
+            self.is_archived = false;
+            sleep(2 * LEASE_INTERVAL).await;
+        }
+
+        let numbers = self.next_segment.max(oldest.restart_lsn.segment_number(*segment_size))..end;
+        if numbers.is_empty() {
+            return Ok(());
+        }
+        let local = old_wal.local_segments().await?;
+        for number in local.into_iter().filter(|number| numbers.contains(number)) {
+            if !self.is_archived {
+                let asking = timeout(AVAILABLE_TIMEOUT, old_wal.is_available(number));
+                self.is_archived = asking.await.unwrap_or(false);
+            }
+            if self.is_archived {
+                old_wal.link(number..number + 1).await?;
             }
         }
-        if has_dropped {
+        self.next_segment = end;
+        Ok(())
+    }
+
+    /// Names or drops the slots whose local segments before `end` fill the disk.
+    async fn protect_disk(
+        &mut self,
+        client: &mut Client,
+        slots: Vec<Slot>,
+        end: u64,
+    ) -> anyhow::Result<()> {
+        let Started { old_wal, local, segment_size, .. } = self.started;
+        let problems = &self.compute.board.problems;
+        let disk = disk_space(&local.join("wal"))?;
+        let is_short = disk.room_for_caches(0) == 0;
+        let segments = if is_short { old_wal.local_segments().await? } else { Vec::new() };
+
+        let mut before = std::mem::take(&mut self.named);
+        let mut harmful = Vec::new();
+        for slot in slots {
+            let kept = slot.restart_lsn.segment_number(*segment_size)..end;
+            let count = segments.iter().filter(|number| kept.contains(number)).count();
+            let bytes = count as u64 * u64::from(*segment_size);
+            match Harm::of(bytes, disk) {
+                Harm::None => {}
+                Harm::FillsDisk => {
+                    let message = format!(
+                        "the replication slot '{}' keeps {} MiB of WAL on this disk, and is dropped \
+                         if the disk fills up. Let its consumer catch up, or free space",
+                        slot.name,
+                        bytes >> 20
+                    );
+                    problems.set(ProblemCode::DiskNearlyFull, &slot.name, message);
+                    before.remove(&slot.name);
+                    self.named.insert(slot.name);
+                }
+                Harm::MustGo => harmful.push(slot),
+            }
+        }
+        before.iter().for_each(|name| problems.clear(ProblemCode::DiskNearlyFull, name));
+
+        // The oldest goes first, which may be enough for the others.
+        let Some(oldest) = harmful.into_iter().next() else { return Ok(()) };
+        let reason = "its WAL had to stay on the local disk, and commits would have stopped";
+        let moved_on = Lsn(oldest.restart_lsn.0 + 1);
+        self.give_up(client, vec![oldest], moved_on, reason).await.map(drop)
+    }
+
+    /// Drops `slots`, and returns those that have advanced to `oldest` meanwhile.
+    async fn give_up(
+        &self,
+        client: &mut Client,
+        slots: Vec<Slot>,
+        oldest: Lsn,
+        reason: &str,
+    ) -> anyhow::Result<Vec<Slot>> {
+        let count = slots.len();
+        let mut spared = Vec::new();
+        for slot in slots {
+            if drop_slot(client, &slot.name, oldest).await? {
+                let lost = LostSlot { name: slot.name, reason: reason.into() };
+                report::lost_slot(&self.compute.board, &lost);
+            } else {
+                spared.push(slot);
+            }
+        }
+        if spared.len() < count {
             // Only a checkpoint removes their WAL.
             client.query("CHECKPOINT").await?;
         }
+        Ok(spared)
     }
-
-    // A slot counts as filling the disk once caches yield, if it keeps more than the reserve.
-    let disk = disk_space(&local.join("wal")).ok().filter(|disk| disk.room_for_caches(0) == 0);
-    let oldest = disk.map_or(0, |disk| commit_lsn.0.saturating_sub(disk.reserve()));
-    let filling = slots_before(&mut client, Lsn(oldest).min(limits.redo_lsn)).await?;
-    let mut before = std::mem::take(named);
-    for (name, restart_lsn) in filling {
-        let message = format!(
-            "the replication slot '{name}' keeps {} MiB of WAL, and commits stop when the disk is \
-             full. Let its consumer catch up, drop it with pg_drop_replication_slot, or limit it \
-             with max_slot_wal_keep_size",
-            commit_lsn.bytes_since(restart_lsn) >> 20
-        );
-        board.problems.set(ProblemCode::DiskNearlyFull, &name, message);
-        before.remove(&name);
-        named.insert(name);
-    }
-    before.iter().for_each(|name| board.problems.clear(ProblemCode::DiskNearlyFull, name));
-    Ok(())
-}
-
-/// The part of a query that selects the users' slots which need WAL before `lsn`.
-fn from_slots_before(lsn: Lsn) -> String {
-    format!("FROM pg_replication_slots WHERE slot_name <> '{SLOT}' AND restart_lsn < '{lsn}'")
-}
-
-/// The names of those slots, with the oldest WAL that each needs.
-async fn slots_before(client: &mut Client, lsn: Lsn) -> anyhow::Result<Vec<(String, Lsn)>> {
-    let sql = format!("SELECT slot_name, restart_lsn {}", from_slots_before(lsn));
-    let slot = |row: &Row| Some((row.first()?.clone()?, row.get(1)?.as_ref()?.parse().ok()?));
-    Ok(client.query(&sql).await?.iter().filter_map(slot).collect())
 }
 
 /// Ends the session that uses a slot and drops the slot, unless it has advanced to `oldest`
 /// meanwhile. Returns whether it is gone. Postgres allows no names that would need quoting.
 async fn drop_slot(client: &mut Client, name: &str, oldest: Lsn) -> anyhow::Result<bool> {
-    let slot = format!("{} AND slot_name = '{name}'", from_slots_before(oldest));
+    let slot = format!(
+        "FROM pg_replication_slots WHERE slot_name = '{name}' AND restart_lsn < '{oldest}'"
+    );
     // A temporary slot goes with its session.
     let ending = format!("SELECT pg_terminate_backend(active_pid, 5000) {slot} AND temporary");
     let dropping = format!(
@@ -226,5 +369,30 @@ mod tests {
         for unlimited in [None, Some("-1"), Some("much")] {
             assert_eq!(oldest_allowed("64MB", unlimited, 5000), None);
         }
+    }
+
+    #[test]
+    fn wal_that_postgres_or_the_proposer_needs_stays_local() {
+        let kept_anyway = |kept: u64, commit: u64, proposer: u64| {
+            let [checkpoint_lsn, redo_lsn, commit, proposer] =
+                [1000, 900, commit, proposer].map(|mib| Lsn(mib * MIB));
+            let limits =
+                Limits { checkpoint_lsn, redo_lsn, kept_bytes: kept * MIB, slot_bytes: None };
+            limits.kept_anyway(commit, proposer).0 / MIB
+        };
+        assert_eq!(kept_anyway(64, 5000, 5000), 900, "the checkpoint's WAL");
+        assert_eq!(kept_anyway(300, 5000, 5000), 700, "wal_keep_size");
+        assert_eq!(kept_anyway(64, 500, 500), 436, "the quorum is behind");
+        assert_eq!(kept_anyway(64, 5000, 200), 200, "a safekeeper is behind");
+    }
+
+    #[test]
+    fn a_slot_is_dropped_only_if_that_helps_and_commits_would_stop_next() {
+        // The reserve is 64 MiB.
+        let harm = |kept, free| Harm::of(kept * MIB, DiskSpace { size: 1 << 30, free: free * MIB });
+        assert_eq!(harm(500, 300), Harm::None);
+        assert_eq!(harm(500, 130), Harm::FillsDisk);
+        assert_eq!(harm(500, 120), Harm::MustGo);
+        assert_eq!(harm(64, 10), Harm::None, "something else fills the disk");
     }
 }

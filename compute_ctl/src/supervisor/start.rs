@@ -6,11 +6,10 @@
 //! 2. *What the last compute left.* Its replication slots and settings go into the snapshot
 //!    (`slots`). Sequences and indexes that it left half done are looked for (`repair`).
 //! 3. *Boot record.* A shutdown checkpoint is planned for the end of the log, so that Postgres will
-//!    start as after a clean shutdown (`boot`). `pg_wal` gets the segment in which the record lies,
-//!    and older WAL if slots need it (`old_wal`).
+//!    start as after a clean shutdown (`boot`). `pg_wal` gets the segment in which the record lies.
 //! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through
 //!    the quorum. It gets the pages of the last clean stop on this host (`seal`). Without those, a
-//!    standby hands over its pages in between (`handover`).
+//!    standby hands over its pages in between (`handover`). Slots get their WAL (`old_wal`).
 //! 5. *Work before any client connects.* In single-user mode, subscriptions and scheduled jobs are
 //!    made safe (`inherited`), what was half done is repaired, and a new branch gets its password.
 //! 6. *Postgres.* It starts, without those of the user's settings that would prevent it (`launch`).
@@ -47,7 +46,7 @@ use crate::page_client::{PageClient, PageSource};
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::single_user::Locked;
 use crate::proposer::Leader;
-use crate::replication::old_wal;
+use crate::replication::old_wal::{Missing, OldWal};
 use crate::replication::slots::{self, Restored};
 use crate::{Config, Hydrate};
 
@@ -81,6 +80,8 @@ pub struct Started {
     pub cleared_at: Option<Lsn>,
     /// The size of a WAL segment.
     pub segment_size: u32,
+    /// The WAL that only replication slots need.
+    pub old_wal: Arc<OldWal>,
 }
 
 /// Runs all steps of the start. `leader` has won the election, and `local` is empty.
@@ -137,8 +138,9 @@ pub async fn start(
     }
     boot.control.unlogged_lsn = boot.control.unlogged_lsn.max(sealed.unlogged_lsn);
     eager::write_wal(&local.join("wal"), &boot.wal_files(&config.ancestors), local.owner())?;
-    let fetching = give_old_wal(config, board, &local, &boot, &mut slots, &mut snapshot);
-    report::if_slow(board, "the WAL that its replication slots need", fetching).await?;
+    let old_wal = OldWal::new(config, &local, boot.segment_size(), &board.problems)?;
+    let fetching = give_last_segment(board, &old_wal, &boot, &mut slots, &mut snapshot);
+    report::if_slow(board, SLOTS_WAL, fetching).await?;
 
     // 4. Data directory
     let links = local.links(&launch.settings());
@@ -151,6 +153,8 @@ pub async fn start(
     )?;
     let hydration = Hydration { directory, sealed: &mut sealed, kept_slots: slots.to_keep(true)? };
     compute.mount = append_and_hydrate(compute, leader, &boot, &local, hydration, &pages).await?;
+    let giving = give_older_segments(compute.mount.as_ref(), &old_wal, &boot, &slots);
+    report::if_slow(board, SLOTS_WAL, giving).await?;
     if slots.had_slots() {
         // Store them in this compute's term, so that an earlier compute that may still run can no
         // longer change them.
@@ -202,6 +206,7 @@ pub async fn start(
         detached_at,
         cleared_at,
         segment_size: boot.segment_size(),
+        old_wal,
     })
 }
 
@@ -366,21 +371,23 @@ async fn plan_repairs(
     }
 }
 
-/// Gives `pg_wal` the old WAL that slots need. If no safekeeper has it, the slots are lost, and
-/// taken out of the snapshot again.
-async fn give_old_wal(
-    config: &Config,
+/// What a start may wait for.
+const SLOTS_WAL: &str = "the WAL that its replication slots need";
+
+/// Completes the last segment in `pg_wal` if there are slots. If no safekeeper has it, the slots
+/// are lost, and taken out of the snapshot again.
+async fn give_last_segment(
     board: &Board,
-    local: &LocalDir,
+    old_wal: &OldWal,
     boot: &Boot,
     slots: &mut Restored,
     snapshot: &mut Snapshot,
 ) -> anyhow::Result<()> {
-    let Some(from) = slots.wal_from else { return Ok(()) };
-    match old_wal::give(config, local, from..boot.base_lsn, boot.segment_size(), &board.problems)
-        .await
-    {
-        Err(error) if error.is::<old_wal::Missing>() => {
+    if slots.wal_from.is_none() {
+        return Ok(());
+    }
+    match old_wal.complete_segment(boot.base_lsn).await {
+        Err(error) if error.is::<Missing>() => {
             snapshot.small_files.retain(|file| !slots.files.contains(file));
             slots.lose_all(&error.to_string());
             report::lost_slots(board, &slots.lost);
@@ -388,6 +395,23 @@ async fn give_old_wal(
         }
         outcome => outcome,
     }
+}
+
+/// Gives `pg_wal` the segments before the last one that the slots need.
+async fn give_older_segments(
+    mount: Option<&Mounted>,
+    old_wal: &Arc<OldWal>,
+    boot: &Boot,
+    slots: &Restored,
+) -> anyhow::Result<()> {
+    let [first, last] = [slots.wal_from.unwrap_or(boot.base_lsn), boot.base_lsn]
+        .map(|lsn| lsn.segment_number(boot.segment_size()));
+    let Some(mount) = mount else {
+        old_wal.clone().copy_segments(first..last).await;
+        return Ok(());
+    };
+    mount.show_old_wal(old_wal);
+    old_wal.link(first..last).await.context("cannot link the WAL of replication slots")
 }
 
 /// Makes subscriptions safe, or reports why they are not. Returns whether any may run.

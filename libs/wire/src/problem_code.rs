@@ -361,7 +361,7 @@ problem_codes! {
     "Replication slots and subscriptions" {
         SlotLost = "slot-lost":
             "a logical slot could not be restored on the new compute, or a slot has exceeded \
-             `max_slot_wal_keep_size`",
+             `max_slot_wal_keep_size` or filled the disk",
             "create it again, and resynchronize its consumer";
         SlotMissing = "slot-missing":
             "a stock standby names a slot that the safekeepers do not have, so no WAL is kept \
@@ -375,7 +375,7 @@ problem_codes! {
             "check the pageserver and the object store";
         OldWalMissing = "old-wal-missing":
             "slots that are behind lack the WAL that they need to continue",
-            "restart the endpoint";
+            "check the safekeepers and the object store. Without FUSE, restart the endpoint";
         SubscriptionsUnsafe = "subscriptions-unsafe":
             "a start could not [make the subscriptions \
              safe](logical-replication.md#subscriptions); the message says why",

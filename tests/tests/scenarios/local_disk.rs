@@ -207,20 +207,7 @@ fn neither_a_paused_replica_nor_an_idle_slot_keeps_wal_without_end() {
         write_segment();
     }
 
-    // With less than 256 MiB free, the slot counts as filling the disk. The roles make room
-    // meanwhile, so the ballast has to grow.
-    let ballast = cluster.dir.with_file_name("ballast");
-    let url = cluster.url("main");
-    let mut len = 1;
-    eventually("the slot is named", || {
-        len +=
-            wire::cache::disk_space(&cluster.dir).expect("a disk").free.saturating_sub(220 << 20);
-        let grown = Command::new("fallocate").args(["-l", &len.to_string()]).arg(&ballast).status();
-        assert!(grown.expect("fallocate runs").success());
-        query(&url, "SELECT pg_logical_emit_message(true, 'a', 'b')");
-        cluster.problems().contains("slot 'idle' keeps")
-    });
-    std::fs::remove_file(ballast).expect("a file");
+    eventually("its WAL counts", || cluster.cache_figure(REPLICA, "unevictable_bytes") > 32 << 20);
 
     cluster.sql("main", "ALTER SYSTEM SET max_slot_wal_keep_size = '64MB'");
     write_segment();
@@ -231,6 +218,87 @@ fn neither_a_paused_replica_nor_an_idle_slot_keeps_wal_without_end() {
     query(&replica, "SELECT pg_wal_replay_resume()");
     eventually("the replica catches up", || query(&replica, "SELECT to_regclass('t')") == "t");
     eventually("it is no problem any more", || !cluster.problems().contains("gets no more WAL"));
+}
+
+/// Writes a row, and as many segments of WAL as it takes for a checkpoint to release that row's.
+fn write_row_and_segments(cluster: &Cluster, row: u32) {
+    cluster.sql("main", &format!("INSERT INTO t VALUES ({row})"));
+    for _ in 0..6 {
+        cluster.sql("main", "SELECT pg_switch_wal(), pg_logical_emit_message(true, 'a', 'b')");
+    }
+    cluster.sql("main", "CHECKPOINT");
+}
+
+/// Hazard H-S83.
+#[test]
+fn the_wal_of_idle_slots_takes_no_local_space_and_is_read_again() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["config", "set", "wal_level", "logical", "--now"]);
+    cluster.sql("main", "CREATE TABLE t (i int)");
+    cluster.sql("main", "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')");
+    let local_dir = cluster.process(MAIN)["local_dir"].as_str().expect("a directory").to_owned();
+    let is_link = |segment: &str| std::fs::read_link(format!("{local_dir}/wal/{segment}")).is_ok();
+    let segment_of = |slot: &str| {
+        let first = "SELECT pg_walfile_name(restart_lsn + 1) FROM pg_replication_slots";
+        cluster.sql("main", &format!("{first} WHERE slot_name = '{slot}'"))
+    };
+    let await_link = |segment: &str| {
+        eventually("the segment is a link", || {
+            cluster.sql("main", "SELECT pg_switch_wal(), pg_logical_emit_message(true, 'a', 'b')");
+            is_link(segment)
+        });
+    };
+    let rows = "SELECT string_agg(right(data, 1), '') \
+        FROM pg_logical_slot_peek_changes('cdc', NULL, NULL) WHERE data ~ 'INSERT'";
+
+    write_row_and_segments(&cluster, 1);
+    let first = segment_of("cdc");
+    await_link(&first);
+    assert_eq!(cluster.sql("main", rows), "1");
+
+    cluster.crash(MAIN);
+    cluster.sql("main", "SELECT pg_create_physical_replication_slot('standby', true)");
+    assert!(is_link(&first), "a start copies no segment");
+    let second = segment_of("standby");
+    let digest = format!("SELECT md5(pg_read_binary_file('pg_wal/{second}'))");
+    cluster.sql("main", "INSERT INTO t VALUES (2); SELECT pg_switch_wal()");
+    let written = cluster.sql("main", &digest);
+    write_row_and_segments(&cluster, 3);
+    await_link(&second);
+    assert_eq!([rows, &digest].map(|sql| cluster.sql("main", sql)), ["123", &written]);
+
+    // Postgres removes a link as it would remove its segment.
+    cluster.sql("main", "SELECT pg_drop_replication_slot('cdc')");
+    cluster.sql("main", "CHECKPOINT");
+    assert!(is_link(&second) && !is_link(&first));
+}
+
+/// Hazard H-S83.
+#[test]
+fn without_fuse_a_slot_is_named_and_then_dropped_before_commits_would_stop() {
+    let store = tempfile::tempdir().expect("a directory");
+    let store = store.path().display().to_string();
+    let arguments = ["--object-store", &store, "--hydrate", "eager"];
+    let cluster = Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &arguments);
+    cluster.sql("main", "CREATE TABLE t (i int)");
+    cluster.sql("main", "SELECT pg_create_physical_replication_slot('idle', true)");
+    (1..=2).for_each(|row| write_row_and_segments(&cluster, row));
+
+    // The reserve is 64 MiB. The roles make room meanwhile, so the ballast has to grow.
+    let ballast = cluster.dir.with_file_name("ballast");
+    let url = cluster.url("main");
+    let mut len = 1;
+    for (free, problem) in [(220 << 20, "slot 'idle' keeps"), (110 << 20, "slot 'idle' is lost")] {
+        eventually(problem, || {
+            len += wire::cache::disk_space(&cluster.dir).expect("a disk").free.saturating_sub(free);
+            let mut growing = Command::new("fallocate");
+            let grown = growing.args(["-l", &len.to_string()]).arg(&ballast).status();
+            assert!(grown.expect("fallocate runs").success());
+            query(&url, "INSERT INTO t VALUES (3)");
+            cluster.problems().contains(problem)
+        });
+    }
+    assert_eq!(cluster.sql("main", "SELECT slot_name FROM pg_replication_slots"), "varve");
 }
 
 #[test]

@@ -7,7 +7,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
@@ -32,6 +32,7 @@ use super::size_limit;
 use super::store::Store;
 use crate::endpoint::backpressure::Backpressure;
 use crate::postgres::postmaster;
+use crate::replication::old_wal::OldWal;
 
 /// How long the kernel may remember what it was told: for ever, in effect.
 const TTL: Duration = Duration::from_secs(86_400);
@@ -40,6 +41,8 @@ const TTL: Duration = Duration::from_secs(86_400);
 const BACKGROUND_MAX: u16 = 256;
 /// Writes at lower offsets are never slowed down.
 const DELAYED_FROM: u64 = 256 << 10;
+/// The inode of a segment of old WAL is this plus its number. Such a file is in no listing.
+const FIRST_WAL_INODE: Inode = 1 << 62;
 
 /// The file system of one mount.
 pub struct PageFs {
@@ -57,6 +60,8 @@ pub struct PageFs {
     pub backpressure: Arc<Backpressure>,
     /// Files of which the next compute must know; `None` for a replica, whose slots end with it.
     pub kept: Option<Arc<KeptFiles>>,
+    /// The WAL to which links in a primary's `pg_wal` lead.
+    pub old_wal: Arc<OnceLock<Arc<OldWal>>>,
     /// Runs the answers that have to wait.
     pub runtime: Handle,
     /// Owner of all files.
@@ -136,7 +141,19 @@ impl PageFs {
         self.file(inode).map_err(|errno| io::Error::from_raw_os_error(errno.into()))
     }
 
+    /// The number of the segment of old WAL that has this inode, if one has.
+    fn wal_segment(&self, inode: Inode) -> Option<(&Arc<OldWal>, u64)> {
+        let number = inode.checked_sub(FIRST_WAL_INODE)?;
+        let old_wal = self.old_wal.get()?;
+        old_wal.is_linked(number).then_some((old_wal, number))
+    }
+
     fn attributes(&self, tree: &Tree<Arc<MountedFile>>, inode: Inode) -> Result<FileAttr, Errno> {
+        if let Some((old_wal, _)) = self.wal_segment(inode) {
+            let size = old_wal.segment_size.into();
+            return Ok(self.attr(inode, FileType::RegularFile, size, 0o400, now()));
+        }
+
         let node = tree.node(inode).ok_or(Errno::ENOENT)?;
         let (kind, size) = match &node.object {
             Object::Directory => (FileType::Directory, 0),
@@ -284,6 +301,13 @@ impl Filesystem for PageFs {
         if let Some(inode) = found {
             tree.remember(inode);
             return reply_entry(&self.store, self.attributes(&tree, inode), reply);
+        }
+
+        let segment = self.old_wal.get().zip(name.to_str()).filter(|_| parent.0 == ROOT);
+        if let Some(number) = segment.and_then(|(old_wal, name)| old_wal.number(name)) {
+            // The kernel does not remember this error, so the segment can be linked later.
+            let attributes = self.attributes(&tree, FIRST_WAL_INODE + number);
+            return reply_entry(&self.store, attributes, reply);
         }
 
         // Inode 0: "no such name, and you may remember that". Postgres asks for absent forks again
@@ -474,13 +498,12 @@ impl Filesystem for PageFs {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        let range = offset..offset.saturating_add(size.into());
+        if let Some((old_wal, number)) = self.wal_segment(inode.0) {
+            return self.reader.read_wal(request.pid(), old_wal.clone(), number, range, reply);
+        }
         match self.file(inode) {
-            Ok(file) => self.reader.read(
-                request.pid(),
-                &file,
-                offset..offset.saturating_add(size.into()),
-                reply,
-            ),
+            Ok(file) => self.reader.read(request.pid(), &file, range, reply),
             Err(errno) => reply.error(errno),
         }
     }

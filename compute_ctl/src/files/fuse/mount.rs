@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +36,7 @@ use crate::endpoint::cache::Cache;
 use crate::files::data_directory::DataDirectory;
 use crate::page_client::PageSource;
 use crate::postgres::owner::Owner;
+use crate::replication::old_wal::OldWal;
 
 /// Threads that take requests from the kernel. One would let a slow local read hold up all others;
 /// more gain nothing (measured).
@@ -91,6 +92,7 @@ pub struct Mounted {
     store: Arc<Store>,
     health: Arc<Health>,
     kept: Option<Arc<KeptFiles>>,
+    old_wal: Arc<OnceLock<Arc<OldWal>>>,
     evictor: Arc<Evictor>,
     _evicting: AbortOnDropHandle<()>,
     _writing: AbortOnDropHandle<()>,
@@ -164,6 +166,7 @@ fn mount_blocking(
     let _evicting = AbortOnDropHandle::new(runtime.spawn(evictor.clone().run()));
     let _writing = AbortOnDropHandle::new(runtime.spawn(write_back(store.clone(), health.clone())));
 
+    let old_wal = Arc::new(OnceLock::new());
     let fs = PageFs {
         files: files.clone(),
         store: store.clone(),
@@ -172,6 +175,7 @@ fn mount_blocking(
         evictor: evictor.clone(),
         backpressure: options.backpressure,
         kept: kept.clone(),
+        old_wal: old_wal.clone(),
         runtime,
         uid: options.uid,
         gid: options.gid,
@@ -181,7 +185,7 @@ fn mount_blocking(
         .and_then(Session::spawn)
         .map_err(system)?;
     kernel::raise_read_ahead(&mountpoint);
-    Ok(Mounted { session, files, store, health, kept, evictor, _evicting, _writing })
+    Ok(Mounted { session, files, store, health, kept, old_wal, evictor, _evicting, _writing })
 }
 
 async fn write_back(store: Arc<Store>, health: Arc<Health>) {
@@ -203,6 +207,11 @@ fn session_config() -> Config {
 }
 
 impl Mounted {
+    /// Shows the segments that `old_wal` links, from now on.
+    pub fn show_old_wal(&self, old_wal: &Arc<OldWal>) {
+        self.old_wal.get_or_init(|| old_wal.clone());
+    }
+
     /// Ends the mount at once: reads under way get an error, and nothing that is written is kept.
     /// For a compute that has been fenced.
     pub fn abort(&self) {

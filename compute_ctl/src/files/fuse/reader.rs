@@ -19,6 +19,7 @@ use super::health::Health;
 use super::mounted_file::{MountedFile, ReadError, Reading};
 use super::store::Store;
 use crate::page_client::PageClientError;
+use crate::replication::old_wal::OldWal;
 
 /// Size of the largest read or write, in bytes. Larger requests are slower because they overlap
 /// less.
@@ -94,6 +95,29 @@ impl Reader {
             }
             self.read_ahead(file, ahead);
         }
+    }
+
+    /// Answers a read of `range` in the segment of old WAL with this `number`.
+    pub fn read_wal(
+        &self,
+        pid: u32,
+        old_wal: Arc<OldWal>,
+        number: u64,
+        range: Range<u64>,
+        reply: ReplyData,
+    ) {
+        let health = self.health.clone();
+        let cancellations = self.cancellations.clone();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                outcome = old_wal.read(number, range) => match outcome {
+                    Ok(bytes) => reply.data(&bytes),
+                    Err(_) => reply.error(Errno::EIO),
+                },
+                () = health.stopped() => reply.error(Errno::EIO),
+                () = cancellations.cancelled(pid) => reply.error(Errno::ECANCELED),
+            }
+        });
     }
 
     /// Fetches the region around a miss if that is a busy one. This only saves waiting for the
