@@ -162,11 +162,6 @@ impl Backpressure {
         }
     }
 
-    /// Whether the pageserver is behind, and applies WAL.
-    pub fn is_ingest_catching_up(&self) -> bool {
-        self.0.lock().ingest.is_catching_up(Instant::now())
-    }
-
     /// Why Postgres has to wait, if that is worth an operator's attention.
     pub fn problem(&self) -> Option<Problem> {
         self.quorum_problem().or_else(|| self.ingest_problem())

@@ -34,6 +34,7 @@ pub struct Cache {
     by_last_use: Mutex<Vec<(Millis, u64)>>,
     hits: AtomicU64,
     misses: AtomicU64,
+    writes: AtomicU64,
     evicted: AtomicU64,
     marked: AtomicU64,
     /// Wakes the evictor.
@@ -72,6 +73,7 @@ impl Cache {
             by_last_use: Mutex::default(),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
+            writes: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
             marked: AtomicU64::new(0),
             needs_room: Notify::new(),
@@ -156,6 +158,16 @@ impl Cache {
     pub fn count_read(&self, is_hit: bool) {
         self.changes.fetch_add(1, Relaxed);
         if is_hit { &self.hits } else { &self.misses }.fetch_add(1, Relaxed);
+    }
+
+    /// Counts a write of the kernel.
+    pub fn count_write(&self) {
+        self.writes.fetch_add(1, Relaxed);
+    }
+
+    /// How many reads and writes the kernel has sent.
+    pub fn requests(&self) -> u64 {
+        [&self.hits, &self.misses, &self.writes].iter().map(|count| count.load(Relaxed)).sum()
     }
 
     /// Counts the `time` of a miss, of which the object store has caused `store_share`.

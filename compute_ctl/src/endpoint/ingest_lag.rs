@@ -49,11 +49,6 @@ impl IngestLag {
         self.0.back().map_or(0, |last| last.commit_lsn.bytes_since(last.ingest_lsn))
     }
 
-    /// Whether the pageserver applies WAL, and needs more than a second for the rest.
-    pub fn is_catching_up(&self, now: Instant) -> bool {
-        self.ingest_rate(now).is_some_and(|rate| self.bytes() > rate)
-    }
-
     /// The bytes of pages that may be written in a second; `None` if there is no limit.
     ///
     /// The limit sets in at half the allowed lag, where it is twice the pageserver's rate.
@@ -68,7 +63,9 @@ impl IngestLag {
         }
 
         let share = (allowed as f64 / self.bytes() as f64).max(0.5);
-        let pages_for_wal = (last.written - first.written) as f64 / wal as f64;
+        // WAL that comes without pages, as of updates in shared buffers, does not follow the limit.
+        // It must not drive that further and further down.
+        let pages_for_wal = ((last.written - first.written) as f64 / wal as f64).max(1.0);
         Some((rate as f64 * share * pages_for_wal) as u64)
     }
 
@@ -123,6 +120,19 @@ mod tests {
             assert!(seconds.windows(2).all(|pair| pair[1].0 * 2 > pair[0].0), "{seconds:?}");
         }
         assert!(simulate(1, |_| 100).iter().all(|second| *second == (100, 0)));
+    }
+
+    #[test]
+    fn wal_without_pages_leaves_other_writers_half_of_the_pageservers_rate() {
+        let mut lag = IngestLag::default();
+        let began = Instant::now();
+        for second in 0..100 {
+            let at = began + Duration::from_secs(second);
+            let [commit_lsn, ingest_lsn] = [100, 40].map(|rate| Lsn(rate * second * MIB));
+            lag.note(Sample { at, written: 0, commit_lsn, ingest_lsn });
+            assert!(lag.write_rate(at).is_none_or(|rate| rate >= 20 * MIB));
+        }
+        assert_eq!(lag.write_rate(began + Duration::from_secs(99)), Some(20 * MIB));
     }
 
     #[test]

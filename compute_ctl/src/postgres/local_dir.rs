@@ -295,7 +295,9 @@ pub fn note_stopping(root: &Path) -> std::io::Result<()> {
 /// Whether a compute that was asked to stop a while ago is still at work on that.
 pub fn is_stopping(root: &Path) -> bool {
     let noted_at = fs::metadata(root.join(MARKER)).and_then(|marker| marker.modified());
-    noted_at.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < STOPPING_TIME))
+    // The clock may have been set back.
+    noted_at
+        .is_ok_and(|time| time.elapsed().unwrap_or_else(|early| early.duration()) < STOPPING_TIME)
 }
 
 /// Ends the FUSE connection of the compute `pid`, whose directory is `root`, if its main thread has

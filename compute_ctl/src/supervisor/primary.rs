@@ -199,7 +199,7 @@ async fn stop_cleanly(
         }
     };
     let began = Instant::now();
-    let progress = || (compute.board.cache.changes(), *leader.commit_lsn().borrow());
+    let progress = || (compute.board.cache.requests(), *leader.commit_lsn().borrow());
     let waiting = async {
         tokio::select! {
             status = stopped(postmaster, streaming) => Some(status),

@@ -44,6 +44,8 @@ use crate::{audit, executor, gateway, masking, monitoring, server, usage};
 /// for each storage role.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(60);
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// It waits this many times as long for the endpoints of other nodes that stop too.
+const ROUNDS_FOR_OTHERS: u32 = 5;
 /// Longest wait for the object store while a key is exchanged at the start, or the registration is
 /// renewed.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -284,9 +286,20 @@ async fn stop(state: &SharedState) -> anyhow::Result<()> {
     let have_stopped = |view: &View| {
         view.reports.values().all(|report| !report.is_stopping || report.load() == 0).then_some(())
     };
-    while timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await.is_err()
-        && state.processes.list().iter().any(Process::needs_time_to_stop)
-    {}
+    // Another node that is still there after that time has a compute that makes progress.
+    let is_other_at_work = || {
+        let view = node.view();
+        let mut others = view.reports.iter().filter(|(id, _)| **id != view.own_id);
+        others.any(|(_, report)| report.is_stopping && report.load() > 0)
+    };
+    let mut rounds = 0;
+    while timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await.is_err() {
+        rounds += 1;
+        let is_at_work = state.processes.list().iter().any(Process::needs_time_to_stop);
+        if !(is_at_work || (rounds < ROUNDS_FOR_OTHERS && is_other_at_work())) {
+            break;
+        }
+    }
 
     let processes = state.processes.clone();
     let safekeepers = state.own_safekeepers().into_iter().map(|own| safekeeper_id(own.node_id));

@@ -312,9 +312,7 @@ impl Evictor {
 
         // Without the pageserver, the cache grows for as long as the disk has room (hazard H-S15).
         let is_over = self.store.cache.excess() > EXCESS_MAX;
-        let will_evict =
-            || !self.is_stalled.load(Relaxed) || self.backpressure.is_ingest_catching_up();
-        (is_over && has_backlog && will_evict()).then_some(COMPARISON_TIMEOUT)
+        (is_over && has_backlog && !self.is_stalled.load(Relaxed)).then_some(COMPARISON_TIMEOUT)
     }
 
     /// Returns when a write of `len` bytes that was held back should be answered: once evictions

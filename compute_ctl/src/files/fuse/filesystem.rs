@@ -525,6 +525,7 @@ impl Filesystem for PageFs {
             &self.health,
             format!("writing {} bytes at {offset} of inode {inode} failed", data.len()),
         );
+        self.store.cache.count_write();
         let written = self.file_to_change(inode).and_then(|file| file.write(offset, data));
         let (reply, has_grown) = match written {
             Ok(has_grown) => (required.into_reply(), has_grown),

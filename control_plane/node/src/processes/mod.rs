@@ -455,8 +455,8 @@ impl Processes {
     }
 
     /// Asks a process to exit and waits for it, then kills it after `timeout`. Unless that is
-    /// zero, a compute gets more time while its stop makes progress. Does nothing if the process is
-    /// not running.
+    /// zero, a compute gets more time while it says that it is stopping. Does nothing if the
+    /// process is not running.
     pub fn stop(&self, id: &str, timeout: Duration) -> anyhow::Result<()> {
         for (signal, timeout) in [(libc::SIGTERM, timeout), (libc::SIGKILL, KILL_TIMEOUT)] {
             let Some(process) = self.find(id).filter(|process| process.running) else {
