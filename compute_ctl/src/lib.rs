@@ -50,7 +50,7 @@ pub use files::fuse::{available as fuse_available, try_mount as try_fuse_mount};
 pub use files::seal::{LOGGED as SEALED_PAGES, UNLOGGED as SEALED_UNLOGGED_TABLES};
 pub use follower::folder::import_folder;
 pub use follower::needs::needs_of;
-pub use launch::cron::{IS_LOCAL as JOB_IS_LOCAL, MARK_AS_IMPORTED as MARK_JOBS_AS_IMPORTED};
+pub use launch::cron::adopt as adopt_jobs;
 pub use plain::{NewSystem, PlainPostgres};
 pub use postgres::abilities::{HostAbilities, host_abilities};
 pub use postgres::isolation::cut_off;

@@ -12,7 +12,7 @@
 //!   off on a new one.
 //!
 //! A dump brings jobs without a home, into a timeline that has started already. So its restore
-//! leaves the word `imported` there.
+//! does the same work, and leaves a home on no timeline.
 //!
 //! # After a crash
 //! Jobs and home change in one transaction, before Postgres starts. If that is lost, the next start
@@ -34,14 +34,36 @@ use crate::postgres::single_user::{Rows, TOLERATE_ERRORS, select, texts};
 pub const HOLD: &str = "cron.database_name=varve_holds_all_jobs";
 
 /// An SQL condition for a row of `cron.job`: its host is this machine.
-pub const IS_LOCAL: &str = "nodename ~* '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$'";
-/// Has the next start treat the jobs of this database as those of another server.
-pub const MARK_AS_IMPORTED: &str = "DO $$BEGIN
-    IF EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_cron') THEN
-        EXECUTE pg_catalog.format(
-            'ALTER DATABASE %I SET varve.cron_home = imported', pg_catalog.current_database());
-    END IF;
-END$$";
+const IS_LOCAL: &str = "nodename ~* '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$'";
+
+/// Does for the jobs that a dump has brought into a database what a start does for inherited ones,
+/// and answers with those that it has switched off.
+///
+/// The source's own port is `source_port`, or that of the home in the dump, or else the one that
+/// all jobs for its machine name. If they name several, none is taken for the source's.
+pub fn adopt(source_port: Option<u16>) -> String {
+    let given = source_port.map_or("NULL".into(), |port| port.to_string());
+    let no_timeline = TimelineId([0; 16]);
+    format!(
+        r"SET search_path = pg_catalog, pg_temp; SET session_replication_role = replica;
+        DO $$DECLARE own int; jobs text; BEGIN
+            IF NOT EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron') THEN RETURN; END IF;
+            own := coalesce({given},
+                substring(current_setting('varve.cron_home', true), '^\S+ (\d{{1,5}})\M')::int,
+                (SELECT min(nodeport) FROM cron.job WHERE {IS_LOCAL}
+                 HAVING count(DISTINCT nodeport) = 1), 0);
+            WITH others AS (UPDATE cron.job SET active = false
+                WHERE active AND NOT ({IS_LOCAL} AND nodeport = own) RETURNING jobid)
+            SELECT string_agg(jobid::text, ' ' ORDER BY jobid) INTO jobs FROM others;
+            UPDATE cron.job SET nodeport = current_setting('port')::int
+            WHERE {IS_LOCAL} AND nodeport = own;
+            EXECUTE format('ALTER DATABASE %I SET varve.cron_home = %L', current_database(),
+                concat_ws(' ', '{no_timeline}', current_setting('port'), jobs));
+            PERFORM set_config('varve.jobs_off', coalesce(jobs, ''), false);
+        END$$;
+        SELECT replace(current_setting('varve.jobs_off', true), ' ', ', ')"
+    )
+}
 
 /// Lists the home and the jobs. The last line fails where the extension has not been created yet.
 /// Until then any user may have made a `cron.job`, with code that a superuser must not run: the
@@ -84,17 +106,6 @@ pub struct Start {
     pub port: u16,
     /// Whether the timeline comes from another.
     pub has_ancestors: bool,
-}
-
-/// What a start finds beside the jobs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Last {
-    /// Nothing: no start has had pg_cron, or only one of an earlier version.
-    Unknown,
-    /// A dump has brought them.
-    Imported,
-    /// A start has been here.
-    Home(Home),
 }
 
 /// What the last start wrote down, in the database's setting `varve.cron_home`.
@@ -161,10 +172,7 @@ impl Plan {
         let rows = texts(rows);
         let value =
             |name: &str| rows.iter().find_map(|row| row.strip_prefix(name)?.strip_prefix('='));
-        let home = match value("varve.cron_home") {
-            Some("imported") => Last::Imported,
-            text => text.and_then(Home::parse).map_or(Last::Unknown, Last::Home),
-        };
+        let home = value("varve.cron_home").and_then(Home::parse);
         if value("tables") == Some("0") {
             return Ok(Plan { has_table: false, ..Plan::decide(home, &[], start) });
         }
@@ -174,15 +182,14 @@ impl Plan {
         Ok(Plan::decide(home, &jobs.context("the table cron.job is not that of pg_cron")?, start))
     }
 
-    fn decide(last: Last, jobs: &[Job], start: Start) -> Plan {
+    fn decide(last: Option<Home>, jobs: &[Job], start: Start) -> Plan {
         // Without a home, a job with this start's port shows that the port has stayed. If there is
         // none, every job for this machine can only be taken to mean this server, as
         // `cron.schedule` does.
         let has_stayed = jobs.iter().any(|job| job.is_local && job.port == i64::from(start.port));
-        let (last_port, is_inherited, last) = match last {
-            Last::Unknown => (has_stayed.then_some(start.port), start.has_ancestors, None),
-            Last::Imported => (None, true, None),
-            Last::Home(home) => (Some(home.port), home.timeline != start.timeline, Some(home)),
+        let (last_port, is_inherited) = match &last {
+            None => (has_stayed.then_some(start.port), start.has_ancestors),
+            Some(home) => (Some(home.port), home.timeline != start.timeline),
         };
         let is_for_this_server =
             |job: &Job| job.is_local && last_port.is_none_or(|port| job.port == i64::from(port));
@@ -283,7 +290,6 @@ mod tests {
     ];
 
     fn plan(last: Option<Home>, jobs: &[Job], timeline: TimelineId, port: u16) -> Plan {
-        let last = last.map_or(Last::Unknown, Last::Home);
         Plan::decide(last, jobs, Start { timeline, port, has_ancestors: timeline == CHILD })
     }
 
@@ -309,9 +315,6 @@ mod tests {
             "a branch of an earlier version"
         );
         assert_eq!(changes(&plan(None, &JOBS, PARENT, 5000)), (vec![], vec![]), "an upgrade");
-
-        let start = Start { timeline: PARENT, port: 5000, has_ancestors: false };
-        assert_eq!(changes(&Plan::decide(Last::Imported, &JOBS, start)), (vec![2], vec![3]));
     }
 
     #[test]

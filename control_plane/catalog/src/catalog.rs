@@ -333,6 +333,9 @@ impl Catalog {
                 old.former_ids.push(old.branch_id);
                 // The replicas stay with the name.
                 old.endpoint_options.truncate(1);
+                // Otherwise the jobs of a promoted `main` would run twice.
+                let import = self.import_of(old.project());
+                old.may_connect_out &= import.is_none_or(|import| import.branches_connect_out);
                 old = Branch {
                     name: name.into(),
                     branch_id: draft.branch_id,

@@ -40,6 +40,9 @@ pub struct Import {
     /// Pages that had a wrong checksum, and that no image has replaced by then.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged_pages: Vec<String>,
+    /// The objects that a dump has left out because they cannot be made here, in their order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
     /// New branches may connect to other servers, as in the project that this one upgrades.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub branches_connect_out: bool,
@@ -77,6 +80,7 @@ impl Import {
             history,
             consistent: None,
             damaged_pages: Vec::new(),
+            left_out: Vec::new(),
             branches_connect_out: false,
             source_settings: BTreeMap::new(),
             data_time: None,

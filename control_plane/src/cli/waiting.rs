@@ -18,6 +18,15 @@ use crate::cli::as_typed;
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// One cause may give each of a thousand branches the same problem.
 const REPORTS_PER_CODE_MAX: usize = 3;
+/// These only tell what a start has found or done, so nothing waits for them.
+const NOTICES: [ProblemCode; 6] = [
+    ProblemCode::CronJobOff,
+    ProblemCode::CronJobsHeld,
+    ProblemCode::ForeignServerInherited,
+    ProblemCode::SettingLeftOut,
+    ProblemCode::SlotLost,
+    ProblemCode::UnloggedEmptied,
+];
 
 /// Waits for `work`. If that takes long, `report` gets each problem once, except those of
 /// projects that the work has nothing to do with.
@@ -48,7 +57,8 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
             // The answers about an import have its own trouble.
             let is_told =
                 awaited.ends_with("/import") && problem.code == ProblemCode::SourceTrouble.as_str();
-            if is_told || project.is_some_and(|project| !concerns(&project)) {
+            let is_notice = NOTICES.iter().any(|code| problem.code == code.as_str());
+            if is_told || is_notice || project.is_some_and(|project| !concerns(&project)) {
                 continue;
             }
             // Messages count seconds and bytes, so they differ each time. All safekeepers tend to

@@ -72,6 +72,11 @@ impl Entry {
         self.key.splitn(3, ' ').nth(2).unwrap_or_default()
     }
 
+    /// Its description without the last word, which is the owner if it has one.
+    pub fn name(&self) -> &str {
+        self.description().rsplit_once(' ').map_or("", |(name, _)| name)
+    }
+
     /// Whether its description begins with these words.
     pub fn is(&self, words: &str) -> bool {
         self.after(words).is_some()
@@ -103,6 +108,11 @@ impl Failure {
     /// The role without which the entry cannot be made, if that is the reason.
     pub fn missing_role(&self) -> Option<&str> {
         self.reason.strip_prefix("role \"")?.strip_suffix("\" does not exist")
+    }
+
+    /// Whether it reads a table whose policies apply to its owner.
+    pub fn meets_policy(&self) -> bool {
+        self.reason.contains("row-level security policy")
     }
 
     /// Whether it can be made with a superuser as its owner. Managed services let others own one.
@@ -142,6 +152,13 @@ impl Listing {
     /// Whether the database has the extension pg_cron.
     pub fn has_cron(&self) -> bool {
         self.entries.iter().any(|entry| entry.is("EXTENSION - pg_cron"))
+    }
+
+    /// The list of the entries that make large objects and set their privileges.
+    pub fn large_objects(&self) -> String {
+        let kinds = ["BLOB", "ACL - LARGE"];
+        let entries = self.entries.iter().filter(|entry| kinds.iter().any(|kind| entry.is(kind)));
+        entries.map(Entry::line).collect()
     }
 
     /// The failures in the `messages` of one job of `pg_restore --verbose` on this archive.
@@ -211,6 +228,24 @@ impl Listing {
     }
 }
 
+/// The roles in the script that `pg_restore` writes for [`Listing::large_objects`].
+pub fn roles_in(script: &str) -> BTreeSet<String> {
+    let role = |line: &str| {
+        let line = line.strip_suffix(';')?;
+        let name = match line.strip_prefix("SET SESSION AUTHORIZATION ") {
+            Some(name) => name,
+            None if !line.contains(" LARGE OBJECT ") => return None,
+            None if line.starts_with("REVOKE ") => line.split_once(" FROM ")?.1,
+            None => line.split_once(" TO ")?.1.trim_end_matches(" WITH GRANT OPTION"),
+        };
+        match name.strip_prefix('"') {
+            Some(quoted) => Some(quoted.strip_suffix('"')?.replace("\"\"", "\"")),
+            None => (name != "PUBLIC").then(|| name.to_owned()),
+        }
+    };
+    script.lines().filter(|line| !line.starts_with("--")).filter_map(role).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -247,6 +282,21 @@ pg_restore: error: could not execute query: ERROR:  permission denied to change 
         assert_eq!(lists, ["20;\n", "13;\n15;\n18;\n19;\n", "17;\n"]);
         assert_eq!(passes.without_place, ["TABLE DATA public odd app"]);
         assert_eq!(whole.passes(&[], &BTreeSet::new()).first.lines().count(), 7);
+    }
+
+    #[test]
+    fn the_roles_of_large_objects_are_read_from_their_script() {
+        let script = r#"-- Name: LARGE OBJECT 7; Type: ACL; Owner: a TO b;
+SELECT pg_catalog.lo_create('7');
+ALTER LARGE OBJECT 7 OWNER TO "The ""TO"" one";
+REVOKE ALL ON LARGE OBJECT 7 FROM former;
+GRANT SELECT ON LARGE OBJECT 7 TO giver WITH GRANT OPTION;
+SET SESSION AUTHORIZATION other;
+GRANT SELECT ON LARGE OBJECT 7 TO PUBLIC;"#;
+        assert_eq!(
+            Vec::from_iter(roles_in(script)),
+            ["The \"TO\" one", "former", "giver", "other"]
+        );
     }
 
     #[test]

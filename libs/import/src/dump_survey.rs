@@ -34,14 +34,15 @@ const SCHEMAS: &str =
     "SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'";
 const DATABASES: &str = "SELECT datname, has_database_privilege(oid, 'CONNECT') FROM pg_database \
     WHERE datallowconn AND NOT datistemplate ORDER BY 1";
-/// The server's version, the database's name and size, whether it has pg_cron, and the database
-/// with the jobs. Few roles see the setting, and a standby has no launcher.
+/// The server's version, the database's name and size, whether it has pg_cron, the database with
+/// the jobs, and the port. Few roles see the setting, and a standby has no launcher.
 const FACTS: &str = "\
 SELECT current_setting('server_version_num'), current_database(), pg_database_size(oid),
     EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron'),
     coalesce((SELECT setting FROM pg_settings WHERE name = 'cron.database_name'),
         (SELECT min(datname::text) FROM pg_stat_activity
-         WHERE application_name ~ '^pg_cron.scheduler$'))
+         WHERE application_name ~ '^pg_cron.scheduler$')),
+    current_setting('port')
 FROM pg_database WHERE datname = current_database()";
 /// What `pg_dump` leaves out without a word, each with a query for the names.
 const OMISSIONS: [(&str, &str); 4] = [
@@ -104,6 +105,8 @@ pub struct Database {
     pub bytes: u64,
     /// Whether it has the extension pg_cron.
     pub has_cron: bool,
+    /// The port on which its server listens, whichever one leads there.
+    pub port: u16,
     /// One of the unlogged tables or sequences whose content is copied.
     pub unlogged: Option<String>,
     contents: Contents,
@@ -195,7 +198,7 @@ impl Survey {
             bail!("{to} cannot stay empty, since {from} refers to it: leave that empty too");
         }
 
-        let [version, name, bytes, has_cron, jobs_database] = row(&mut client, FACTS).await?;
+        let [version, name, bytes, has_cron, jobs_database, port] = row(&mut client, FACTS).await?;
         for (words, query) in OMISSIONS {
             // PostgreSQL 9 lacks the catalog of subscriptions.
             let names = rows::<1>(&mut client, query).await.unwrap_or_default().concat();
@@ -213,6 +216,14 @@ impl Survey {
         let is_left = |one: &&Relation| selection.extent(&contents, one) != Extent::Rows;
         let left: u64 = contents.relations.values().filter(is_left).map(|one| one.bytes).sum();
         let unlogged = contents.relations.values().find(|one| one.is_unlogged && !is_left(one));
+        if has_cron == "t"
+            && contents.relations.values().filter(is_left).any(|one| one.to_string() == "cron.job")
+        {
+            self.warnings.push(format!(
+                "in '{name}', the jobs of pg_cron are not copied, since your choice leaves out the \
+                 rows of cron.job"
+            ));
+        }
         self.major = version.parse::<u32>()? / 10_000;
         self.jobs_database = Some(jobs_database).filter(|name| !name.is_empty());
         self.databases.push(Database {
@@ -221,6 +232,7 @@ impl Survey {
             options: selection.options(&contents),
             bytes: bytes.parse::<u64>()?.saturating_sub(left),
             has_cron: has_cron == "t",
+            port: port.parse()?,
             unlogged: unlogged.map(Relation::to_string),
             contents,
         });
@@ -251,22 +263,24 @@ async fn read_contents(client: &mut Client) -> anyhow::Result<Contents> {
     Ok(contents)
 }
 
-/// One example of each right that `user` lacks, with the way to give it.
+/// Each right that `user` lacks, with the way to give it.
 fn lacks_of(user: &str, contents: &Contents, selection: &Selection) -> Vec<String> {
     let role = types::sql::identifier(user);
     let all = || contents.relations.values().map(|one| (one, selection.extent(contents, one)));
     let unreadable = all().find(|(one, extent)| one.is_unreadable && *extent != Extent::Nothing);
-    let hidden = all().find(|(one, extent)| one.hides_rows && *extent == Extent::Rows);
+    let hidden = all().filter(|(one, extent)| one.hides_rows && *extent == Extent::Rows);
+    let hidden = Vec::from_iter(hidden.map(|(table, _)| table.to_string()));
     let unreadable = unreadable.map(|(table, _)| {
         format!(
             "{table}. It needs SELECT on all tables and sequences that are copied. From PostgreSQL \
              14 on, a role with INHERIT gets that by: GRANT pg_read_all_data TO {role}"
         )
     });
-    let hidden = hidden.map(|(table, _)| {
+    let hidden = (!hidden.is_empty()).then(|| {
         format!(
-            "all rows of {table}. Leave them out with --exclude-table-data, or run on the source: \
-             ALTER ROLE {role} BYPASSRLS"
+            "all rows of {}. Leave them out with --exclude-table-data, or run on the source: ALTER \
+             ROLE {role} BYPASSRLS",
+            hidden.join(", ")
         )
     });
     unreadable.into_iter().chain(hidden).collect()

@@ -73,6 +73,10 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
         assert_eq!(cluster.sql(branch, COUNTS), "50000|0|50000|1|t_pkey|||ours");
     }
     assert!(cluster.varve(&["database", "list", "--project", "prod"]).contains("second"));
+    let found = cluster.output(&["promote", "--check", "--project", "prod"]).stdout;
+    for words in ["TABLE public tags in app", "not populated", "of_remote in app"] {
+        assert!(String::from_utf8_lossy(&found).contains(words), "{words}");
+    }
 
     let (is_done, said) = import(&cluster, &[&archive, "--project", "file"]);
     assert!(!is_done && said.contains("made without a login: admin"), "{said}");
@@ -89,6 +93,40 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
     std::fs::copy(&archive, &second).unwrap();
     cluster.varve(&["refresh", "--project", "file", "--skip-unsupported"]);
     assert_eq!(cluster.sql("file:main", COUNTS), "50000|1|50000|1|t_pkey||auth.users|ours");
+
+    // One that nobody watches leaves out no more than the last.
+    source.sql("SET default_transaction_read_only = off; COMMIT; CREATE TABLE newer (tags hstore)");
+    postgres_tool("pg_dump", &["-Fc", "-f", &second, &source.admin()]);
+    let (_, said) = cluster.refused(&["refresh", "--project", "file"]);
+    assert!(said.contains("cannot be made here (1): TABLE public newer in app."), "{said}");
+}
+
+#[test]
+fn a_second_attempt_has_nothing_of_the_first_and_a_lock_on_the_source_is_named() {
+    let source = Source::new("");
+    let postgres = source.url_of("admin", "postgres");
+    let sql = |sql: &str| harness::query(&postgres, sql);
+    sql("CREATE EXTENSION hstore; CREATE TABLE t AS SELECT 1;
+         UPDATE pg_extension SET extname = 'of_provider' WHERE extname = 'hstore';
+         CREATE ROLE boss SUPERUSER; CREATE ROLE bob IN ROLE boss; CREATE ROLE gone");
+    let cluster = Cluster::start(&[]);
+    let dump = [&postgres, "--project", "prod", "--dump", "--jobs=1"];
+    assert!(!import(&cluster, &dump).0);
+
+    sql("REVOKE boss FROM bob; DROP ROLE gone");
+    // This lock is held until the import has begun its dump for the second time.
+    let holding = "LOCK t; DO $$DECLARE first int; BEGIN LOOP
+        PERFORM pg_sleep(0.05);
+        first := coalesce(first, (SELECT min(pid) FROM pg_locks WHERE NOT granted));
+        EXIT WHEN EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pid <> first);
+    END LOOP; END$$";
+    let (is_done, said) = std::thread::scope(|scope| {
+        scope.spawn(|| sql(&format!("SET statement_timeout = '2min'; {holding}")));
+        import(&cluster, &[&dump[..], &["--skip-unsupported"]].concat())
+    });
+    assert!(is_done && said.contains("waits for a lock on the source"), "{said}");
+    let found = "SELECT pg_has_role('bob', 'boss', 'member'), to_regrole('gone'), (TABLE t)";
+    assert_eq!(cluster.sql("prod:main", found), "f||1");
 }
 
 #[test]
@@ -127,8 +165,17 @@ fn materialized_views_are_right_or_named_and_no_event_trigger_sees_the_restore()
          CREATE FUNCTION of_z() RETURNS int LANGUAGE plpgsql AS
              'BEGIN RETURN (TABLE public.z); END';
          CREATE MATERIALIZED VIEW a AS SELECT of_z();
+         CREATE FUNCTION careful() RETURNS int LANGUAGE plpgsql AS
+             'BEGIN RETURN (TABLE public.z); EXCEPTION WHEN OTHERS THEN RETURN 0; END';
+         CREATE VIEW inner_one AS SELECT careful(); CREATE MATERIALIZED VIEW b AS TABLE inner_one;
          CREATE MATERIALIZED VIEW stage AS SELECT 1; CREATE MATERIALIZED VIEW later AS TABLE stage;
          REFRESH MATERIALIZED VIEW stage WITH NO DATA; RESET ROLE;
+         CREATE ROLE plain; GRANT CREATE ON SCHEMA public TO plain; SET ROLE plain;
+         CREATE TABLE own AS SELECT generate_series(1, 5) i;
+         ALTER TABLE own ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE POLICY two ON own USING (i <= 2); CREATE MATERIALIZED VIEW shown AS TABLE own;
+         RESET ROLE; CREATE ROLE keeper; CREATE ROLE \"Its Reader\"; SELECT lo_create(7);
+         ALTER LARGE OBJECT 7 OWNER TO keeper; GRANT SELECT ON LARGE OBJECT 7 TO \"Its Reader\";
          CREATE TABLE audit (tag text);
          CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql AS
              'BEGIN INSERT INTO public.audit VALUES (tg_tag); END';
@@ -145,9 +192,19 @@ fn materialized_views_are_right_or_named_and_no_event_trigger_sees_the_restore()
     for words in ["secured app: query would be affected by row-level", "not populated: ", "later"] {
         assert!(is_done && said.contains(words), "{words}: {said}");
     }
+    let doubt = said.lines().find(|line| line.contains("catches errors")).unwrap_or_default();
+    assert!(doubt.ends_with(": public.a, public.b") || doubt.ends_with("b, public.a"), "{said}");
     // The login of this session is the only one.
     let found = "TABLE a; SELECT count(*) <= 1, count(*) FILTER (WHERE tag <> 'LOGIN') FROM audit";
     assert_eq!(cluster.sql("prod:main", found), "7\nt|0");
+
+    // A server's roles come with their rights.
+    let (is_done, said) = import(&cluster, &[&source.admin(), "--dump", "--project", "live"]);
+    assert!(
+        is_done && said.contains("to its owner: MATERIALIZED VIEW DATA public shown"),
+        "{said}"
+    );
+    assert_eq!(cluster.sql("live:main", "TABLE secured; TABLE shown"), "1\n1\n2");
 }
 
 #[test]
@@ -237,11 +294,11 @@ fn a_dump_brings_the_jobs_of_a_real_pg_cron() {
 
 /// Hazard H-P48. Such a dump is restored into a Postgres that runs already.
 #[test]
-fn a_file_brings_no_active_job_for_another_host_with_the_real_pg_cron() {
+fn a_dump_brings_no_active_job_for_another_server_with_the_real_pg_cron() {
     let source = Source::new("shared_preload_libraries = pg_cron\ncron.database_name = app");
     source.sql(
         "CREATE EXTENSION pg_cron;
-         SELECT cron.schedule('0 0 31 2 *', 'SELECT ' || generate_series(1, 3));
+         SELECT cron.schedule('0 0 31 2 *', 'SELECT ' || generate_series(1, 4));
          UPDATE cron.job SET nodename = 'elsewhere.invalid' WHERE jobid = 2;
          UPDATE cron.job SET database = 'other' WHERE jobid = 3",
     );
@@ -255,7 +312,23 @@ fn a_file_brings_no_active_job_for_another_host_with_the_real_pg_cron() {
 
     cluster.varve(&["promote", "--project", "prod"]);
     let active = "SELECT jobid FROM cron.job WHERE active ORDER BY 1";
+    assert_eq!(cluster.sql("prod:main", active), "1\n3\n4");
+    let exported = source.path("exported");
+    let said = cluster.output(&["export", "prod:main", &exported]).stderr;
+    assert!(String::from_utf8_lossy(&said).contains("the jobs of pg_cron run as soon as"));
+
+    // Only the server itself says which of two ports is its own.
+    source.sql("UPDATE cron.job SET nodeport = 1 WHERE jobid = 4");
+    postgres_tool("pg_dump", &["-Fc", "-f", &file, &source.admin()]);
+    cluster.varve(&["refresh", &file, "--project", "prod", "--keep-as", "old"]);
+    let launchers = "SELECT count(*) FROM pg_stat_activity WHERE backend_type ~ 'pg_cron'";
+    assert_eq!([cluster.sql("prod:main", active), cluster.sql("prod:old", launchers)], ["", "0"]);
+    cluster.varve(&["refresh", &source.admin(), "--dump", "--project", "prod"]);
     assert_eq!(cluster.sql("prod:main", active), "1\n3");
+
+    let (_, said) =
+        import(&cluster, &[&source.admin(), "--dump", "--schema=public", "--project=s"]);
+    assert!(said.contains("your choice leaves out the rows of cron.job"), "{said}");
 
     let (_, said) =
         import(&cluster, &[&source.url_of("admin", "postgres"), "--dump", "--project=p"]);

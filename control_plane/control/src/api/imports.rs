@@ -206,6 +206,15 @@ pub async fn restart_dump(
     dump::restart(&state, &name, new).await.map(Json)
 }
 
+/// For the same command.
+pub async fn note_left_out(
+    InProject(name): InProject,
+    State(state): Shared,
+    Json(objects): Json<std::collections::BTreeSet<String>>,
+) -> Answer<()> {
+    dump::note_left_out(&state, &name, objects).await.map(Json)
+}
+
 /// For the commands that import and export files.
 pub async fn get_storage(BranchName(name): BranchName, State(state): Shared) -> Answer<Storage> {
     let catalog = state.catalog.get().await?;

@@ -126,6 +126,7 @@ fn of_named_project() -> Vec<Route> {
         get    "/import/place"  Cluster Nothing imports::get_dump_place;
         post   "/import/restart" Cluster Body   imports::restart_dump;
         post   "/import/begin"  Cluster Body    imports::begin_dump;
+        post   "/import/left-out" Cluster Nothing imports::note_left_out;
         post   "/import/end"    Cluster Body    imports::end_dump;
         get    "/branch-script" Project Nothing imports::get_branch_script;
         put    "/branch-script" Project Request imports::set_branch_script;

@@ -3,16 +3,23 @@
 use std::collections::BTreeSet;
 
 use catalog::Catalog;
+use catalog::import::Import;
 use catalog::project::{Limits, Project};
 use compute_ctl::NewSystem;
 use jiff::Timestamp;
 use node::shared::state::SharedState;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 
 use super::find;
 use crate::branches::{history, initdb};
+use crate::refresh::Request;
+
+/// The catalog keeps this many names of objects that a dump has left out.
+const LEFT_OUT_MAX: usize = 1000;
+/// An error names this many of them.
+const NAMED_MAX: usize = 10;
 
 /// A command begins to restore a dump.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -97,6 +104,49 @@ pub async fn restart(state: &SharedState, project: &str, new: Restart) -> Result
         Ok(())
     };
     state.catalog.update(change).await
+}
+
+/// Records which `objects` the dump of `project` leaves out, before it copies a row.
+pub async fn note_left_out(
+    state: &SharedState,
+    project: &str,
+    objects: BTreeSet<String>,
+) -> Result<(), ApiError> {
+    let change = |catalog: &mut Catalog| {
+        check_accepted(catalog, project, &objects)?;
+        let left_out = Vec::from_iter(objects.iter().take(LEFT_OUT_MAX).cloned());
+        let import = find(catalog, project)?.0.clone();
+        if import.consistent.is_some() || import.left_out == left_out {
+            return Ok(false);
+        }
+        catalog.change_project(project, |own| own.import = Some(Import { left_out, ..import }))?;
+        Ok::<_, ApiError>(true)
+    };
+    state.catalog.update_if(change).await.map(drop)
+}
+
+/// A refresh that only repeats the last import may leave out no more than that one did, since
+/// nobody may read its output.
+fn check_accepted(catalog: &Catalog, copy: &str, all: &BTreeSet<String>) -> Result<(), ApiError> {
+    let Some(refresh) = catalog.refresh_with_copy(copy) else { return Ok(()) };
+    let request = Request::deserialize(&refresh.parameters).unwrap_or_default();
+    let accepted = &find(catalog, &refresh.subject)?.0.left_out;
+    // What follows the last name of a full list is not known.
+    let is_known = |one: &&String| accepted.len() < LEFT_OUT_MAX || Some(*one) <= accepted.last();
+    let new = all.iter().filter(is_known).filter(|one| accepted.binary_search(one).is_err());
+    let new = Vec::from_iter(new.map(String::as_str));
+    if new.is_empty() || request.skip_unsupported || request.import.is_some() {
+        return Ok(());
+    }
+
+    let message = format!(
+        "the source has further objects that cannot be made here ({}): {}. Install what they need, \
+         or run 'varve refresh --project {} --skip-unsupported' to leave them out too",
+        new.len(),
+        new[..new.len().min(NAMED_MAX)].join(", "),
+        refresh.subject
+    );
+    Err(ApiError::conflict(ErrorCode::PostgresRefused, message))
 }
 
 /// Records that a dump is restored in the `main` of `project`.

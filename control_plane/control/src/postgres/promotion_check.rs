@@ -17,10 +17,11 @@ use crate::branches::followed;
 use crate::imports::{self, checks, comparison, progress, promotion};
 
 /// What is looked for in the data. Each query answers with the code of one of these, and a name.
-const IN_DATA: [Kind; 10] = [
+const IN_DATA: [Kind; 11] = [
     findings::MD5,
     findings::READ_ONLY,
     findings::UNLOGGED,
+    findings::UNPOPULATED,
     findings::EXTENSIONS,
     findings::JOBS_NOT_LOADED,
     findings::JOBS_ELSEWHERE,
@@ -46,15 +47,17 @@ WHERE relpersistence = 'u' AND relkind IN ('r', 'S') AND NOT EXISTS
     (SELECT FROM pg_depend JOIN pg_class t ON t.oid = refobjid AND t.relpersistence = 'u'
      WHERE classid = c.tableoid AND objid = c.oid AND refclassid = c.tableoid AND c.relkind = 'S')
 UNION ALL
+SELECT 'views-not-populated', format('%s in %I', oid::regclass, current_database()) FROM pg_class
+WHERE relkind = 'm' AND NOT relispopulated
+UNION ALL
 SELECT 'extensions-missing', format('%I in %I', extname, current_database()) FROM pg_extension
 WHERE extname NOT IN (SELECT name FROM pg_available_extensions)
 UNION ALL
 SELECT 'cron', '' FROM pg_extension WHERE extname = 'pg_cron'";
 
-/// The start of this branch has switched off the jobs for other hosts, as that of `main` will, and
-/// has listed them in `varve.cron_home`. After a dump, that start may be still to come. It may have
-/// hidden the name of the jobs' database, which `pg_file_settings` still has. The code
-/// `cron-loaded` says that this is that database.
+/// The start of this branch has switched off the jobs for other servers, as that of `main` will,
+/// and has listed them in `varve.cron_home`. It may have hidden the name of the jobs' database,
+/// which `pg_file_settings` still has. The code `cron-loaded` says that this is that database.
 const JOBS: &str = r"
 WITH loaded AS (SELECT FROM pg_settings WHERE name = 'cron.database_name' AND current_database() =
     CASE WHEN setting <> 'varve_holds_all_jobs' THEN setting ELSE coalesce(
@@ -64,8 +67,7 @@ SELECT 'cron-loaded', '' FROM loaded
 UNION ALL
 SELECT CASE
     WHEN NOT EXISTS (TABLE loaded) THEN 'cron-not-loaded'
-    WHEN NOT active OR (current_setting('varve.cron_home', true) = 'imported' AND NOT {is_local})
-        THEN 'cron-jobs-off'
+    WHEN NOT active THEN 'cron-jobs-off'
     WHEN database NOT IN (SELECT datname FROM pg_database) THEN 'cron-jobs-no-database'
     WHEN NOT EXISTS (SELECT FROM pg_roles WHERE rolname = username AND rolcanlogin)
         THEN 'cron-jobs-role-locked'
@@ -99,6 +101,9 @@ pub async fn check(state: &SharedState, project: &str) -> Result<PromotionCheck,
         Ok(own) => found.extend(own),
         Err(error) => found.push(findings::COPY_UNREAD.because(error.message)),
     }
+    // In a physical copy, each view is as it is on the source.
+    found.retain(|one| import.is_dump || one.code != findings::UNPOPULATED.code);
+    found.extend(findings::OBJECTS_LEFT_OUT.of(import.left_out.clone()));
     Ok(PromotionCheck::new(found))
 }
 
@@ -126,8 +131,7 @@ async fn read_data(
         let reading = async {
             let mut own = select(state, branch, Some(&database), OBJECTS).await?;
             if own.iter().any(|(code, _)| code == "cron") {
-                let jobs = JOBS.replace("{is_local}", compute_ctl::JOB_IS_LOCAL);
-                own.extend(select(state, branch, Some(&database), &jobs).await?);
+                own.extend(select(state, branch, Some(&database), JOBS).await?);
             }
             Ok::<_, ApiError>(own)
         };

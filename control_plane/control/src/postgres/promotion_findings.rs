@@ -88,6 +88,16 @@ pub(super) const UNLOGGED: Kind = breaks(
     "To keep it, run ALTER TABLE or ALTER SEQUENCE with SET LOGGED on the source before the \
      promotion",
 );
+pub(super) const UNPOPULATED: Kind = breaks(
+    "views-not-populated",
+    "these materialized views are not populated, so queries on them fail",
+    "Run REFRESH MATERIALIZED VIEW after the promotion for those that the source has populated",
+);
+pub(super) const OBJECTS_LEFT_OUT: Kind = breaks(
+    "objects-left-out",
+    "the dump has left these objects out, because they cannot be made here",
+    "Install what they need and refresh the project, or make sure that nothing needs them",
+);
 pub(super) const EXTENSIONS: Kind = breaks(
     "extensions-missing",
     "these extensions are not installed here",
@@ -100,9 +110,9 @@ pub(super) const LIBRARIES: Kind = breaks(
 );
 pub(super) const JOBS_ELSEWHERE: Kind = breaks(
     "cron-jobs-off",
-    "these jobs of pg_cron name another host, and are switched off here",
-    "If a job is meant for this database, set its nodename in cron.job to localhost, and make it \
-     active. In a background worker a job runs on this server, whichever host it names",
+    "these jobs of pg_cron name another host or port, and are switched off here",
+    "If a job is meant for this database, give it localhost and this server's port in cron.job, and \
+     make it active. In a background worker a job runs on this server, whichever one it names",
 );
 pub(super) const JOBS_LOG_IN: Kind = breaks(
     "cron-jobs-log-in",

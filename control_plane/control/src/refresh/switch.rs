@@ -203,6 +203,13 @@ fn differences(state: &SharedState, catalog: &Catalog, project: &str, copy: &str
              after 'varve config set cron.database_name' has named '{old}' for that branch"
         ));
     }
+    if catalog.is_promoted(project) {
+        warnings.push(
+            "the new 'main' is not promoted. Neither it nor the kept branch runs jobs or connects \
+             to other servers, until 'varve promote' or 'varve branch set --connect-out' allows that"
+                .into(),
+        );
+    }
     let [was_followed, is_followed] =
         [project, copy].map(|name| catalog.main_of(name).is_some_and(|main| main.is_followed));
     if is_followed && !was_followed {

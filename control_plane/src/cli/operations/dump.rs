@@ -33,7 +33,7 @@ use wire::http::ErrorCode;
 use wire::import::Progress;
 
 use super::dump_locally::{LocalRestore, NotLocal};
-use super::dump_restore::{self, Restorer, Trial};
+use super::dump_restore::{self, Origin, Restorer, Trial};
 use super::dump_target::{self, Target};
 use super::own_import::{OwnImport, find_project};
 use super::watch::Until;
@@ -45,6 +45,9 @@ use crate::cli::{Session, interrupt, warn};
 const RESERVE_BYTES: u64 = 4 << 30;
 /// The files of one database, in the worker's directory.
 const ARCHIVE: &str = "dump";
+/// How long `pg_dump` waits for its locks at first, and the wait after which it gives up.
+const LOCK_SECONDS_MIN: u64 = 5;
+const LOCK_SECONDS_MAX: u64 = 3600;
 /// Few roles may read passwords.
 const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
 
@@ -172,7 +175,12 @@ impl ImportDump {
             let Survey { databases, jobs_database, .. } = self.survey(worker)?;
             let with_cron = databases.iter().filter(|one| one.has_cron).map(|one| &*one.name);
             let with_cron = Vec::from_iter(with_cron);
-            dump_restore::load_cron(worker, &storage, &with_cron, jobs_database.as_deref())?;
+            if with_cron.is_empty() {
+                let names = Vec::from_iter(databases.iter().map(|one| &*one.name));
+                dump_restore::forget_jobs_database(worker, &storage, &names)?;
+            } else {
+                dump_restore::load_cron(worker, &storage, &with_cron, jobs_database.as_deref())?;
+            }
             let bin = programs(worker, storage.postgres_version)?;
             let jobs = dump_restore::jobs(self.options.jobs);
             let copy = |restorer: &Restorer<'_>| self.copy(worker, restorer, &databases);
@@ -209,7 +217,7 @@ impl ImportDump {
         warn("trying the schema");
         let trials = databases.iter().map(|one| try_schema(worker, restorer, one));
         let trials = trials.collect::<anyhow::Result<Vec<_>>>()?;
-        dump_restore::check_trials(&trials, self.options.skip_unsupported)?;
+        dump_restore::check_trials(worker, &trials, self.options.skip_unsupported)?;
         let mut all = databases.iter().zip(&trials);
         let copied = all.try_for_each(|(one, trial)| copy_database(worker, restorer, one, trial));
         copied.and(remove_archive(worker).map(drop))
@@ -319,12 +327,41 @@ fn try_schema(
     restorer: &Restorer<'_>,
     database: &Database,
 ) -> anyhow::Result<Trial> {
-    let archive = remove_archive(worker)?;
-    let mut command = pg_dump(worker, restorer, database)?;
-    dump_restore::run(
-        command.args(["--schema-only", "--format=directory", "--file"]).arg(&archive),
-    )?;
-    restorer.try_schema(&archive, &database.name)
+    let archive = dump_to_files(worker, restorer, database, &["--schema-only"])?;
+    let mut trial = restorer.try_schema(&archive, &database.name)?;
+    trial.origin = Origin::Server(Some(database.port));
+    Ok(trial)
+}
+
+/// Returns the directory with the archive. If a lock on the source keeps `pg_dump` waiting, this
+/// says so, gives up the locks that it has got, and begins again with twice the patience.
+fn dump_to_files(
+    worker: &Worker,
+    restorer: &Restorer<'_>,
+    database: &Database,
+    options: &[&str],
+) -> anyhow::Result<PathBuf> {
+    let mut seconds = LOCK_SECONDS_MIN;
+    loop {
+        let archive = remove_archive(worker)?;
+        let began = std::time::Instant::now();
+        let mut command = pg_dump(worker, restorer, database)?;
+        command.arg(format!("--lock-wait-timeout={seconds}s")).args(options);
+        let error = match dump_restore::run(command.args(["--format=d", "--file"]).arg(&archive)) {
+            Ok(_) => return Ok(archive),
+            Err(error) => error,
+        };
+        // The source's message may be in any language.
+        let said = error.to_string();
+        let statement = said.find("LOCK TABLE ").filter(|_| seconds < LOCK_SECONDS_MAX);
+        let is_late = |_: &usize| began.elapsed().as_secs() >= seconds;
+        let Some(start) = statement.filter(is_late) else { return Err(error) };
+        warn(format_args!(
+            "the dump waits for a lock on the source, where pg_locks shows its holder: {:.200}",
+            &said[start..]
+        ));
+        seconds *= 2;
+    }
 }
 
 fn copy_database(
@@ -335,7 +372,6 @@ fn copy_database(
 ) -> anyhow::Result<()> {
     let Database { name, bytes, .. } = database;
     let archive = remove_archive(worker)?;
-    let mut command = pg_dump(worker, restorer, database)?;
     let free = checks::free_bytes(&worker.dir.file("")).unwrap_or(u64::MAX);
     // A dump is compressed and has no indexes, so it rarely has the size of its database.
     let needed = bytes + RESERVE_BYTES.min(*bytes * 4);
@@ -346,11 +382,11 @@ fn copy_database(
             ));
         }
         warn(format_args!("copying the database '{name}'"));
-        return stream(restorer, command, trial, *bytes);
+        return stream(restorer, pg_dump(worker, restorer, database)?, trial, *bytes);
     }
 
     warn(format_args!("dumping the database '{name}'"));
-    command.args(["--format=directory", "--compress=1", &format!("--jobs={}", restorer.jobs)]);
+    let options = ["--compress=1", &format!("--jobs={}", restorer.jobs)];
     let progress = &restorer.progress;
     let report = || {
         let files = std::fs::read_dir(&archive).into_iter().flatten().flatten();
@@ -359,7 +395,7 @@ fn copy_database(
     };
     std::thread::scope(|scope| {
         let _reporting = dump_target::repeat(scope, report);
-        dump_restore::run(command.arg("--file").arg(&archive))
+        dump_to_files(worker, restorer, database, &options)
     })
     .map_err(explain_parallel_dump)?;
     warn(format_args!("restoring the database '{name}'"));

@@ -106,6 +106,8 @@ impl ImportDumpFile {
             let listing = dump_restore::list(&bin, &self.path)?;
             if listing.has_cron() {
                 dump_restore::load_cron(worker, &storage, &[&listing.database], None)?;
+            } else {
+                dump_restore::forget_jobs_database(worker, &storage, &[&listing.database])?;
             }
             if listing.entries.iter().any(|entry| entry.is("SUBSCRIPTION")) {
                 warn("the dump's subscriptions are not restored");
@@ -116,7 +118,11 @@ impl ImportDumpFile {
             let target = Target::lock(session, &worker.operation.subject, storage.restorer)?;
             let restorer = Restorer { target, bin, jobs, progress };
             let trial = self.try_with_roles(&restorer, &listing.database)?;
-            dump_restore::check_trials(std::slice::from_ref(&trial), self.skip_unsupported)?;
+            dump_restore::check_trials(
+                worker,
+                std::slice::from_ref(&trial),
+                self.skip_unsupported,
+            )?;
             restorer.restore(&self.path, &trial, 0)?;
             restorer.target.end(&worker.operation.subject, &listing.database)
         })
@@ -125,7 +131,9 @@ impl ImportDumpFile {
     /// An archive names roles, and does not have them. So the trial is repeated with those that it
     /// has missed.
     fn try_with_roles(&self, restorer: &Restorer<'_>, database: &str) -> anyhow::Result<Trial> {
-        let mut made = Vec::new();
+        let of_large_objects = restorer.missing_for_large_objects(&self.path)?;
+        restorer.make_roles(&of_large_objects)?;
+        let mut made = Vec::from_iter(of_large_objects);
         let trial = loop {
             let trial = restorer.try_schema(&self.path, database)?;
             let roles = trial.missing_roles();

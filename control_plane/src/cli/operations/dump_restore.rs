@@ -12,7 +12,7 @@ use control::endpoints::config::{ConfigChanged, SetConfig};
 use control::imports::Storage;
 use control::postgres::{roles, row_security};
 use import::configuration::BACKGROUND_JOBS;
-use import::dump_archive::{Entry, Failure, Listing, Passes};
+use import::dump_archive::{self, Entry, Failure, Listing, Passes};
 use node::directory::postgres;
 use node::directory::settings::postgres_for;
 use tempfile::NamedTempFile;
@@ -24,7 +24,7 @@ use super::dump_target::{Target, dbname};
 use super::worker::Worker;
 use crate::cli::database_role::printable;
 use crate::cli::psql::Route;
-use crate::cli::{Session, interrupt, path_in, warn};
+use crate::cli::{Session, interrupt, path_in, project_path, warn};
 
 /// Subscriptions would come with the names of production's slots (hazard H-I1).
 pub const LEFT_OUT: [&str; 2] = ["--no-subscriptions", "--no-tablespaces"];
@@ -36,6 +36,7 @@ const USUAL_JOBS_MAX: u16 = 4;
 const MESSAGE_LINES_MAX: usize = 10;
 const CHUNK_BYTES: usize = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const CRON_DATABASE: &str = "cron.database_name";
 const RELATIONS: &str = r"SELECT translate(nspname || ' ' || relname, E'\n\r', '  ')
     FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
     WHERE relkind IN ('r', 'p', 'm', 'f', 'S')";
@@ -60,6 +61,18 @@ const UNLOGGED: &str =
 const UNPOPULATED: &str =
     "SELECT left(string_agg(oid::regclass::text, ', '), 1000) FROM pg_catalog.pg_class
     WHERE relkind = 'm' AND NOT relispopulated";
+/// Materialized views that call the database's own functions, if one of those catches errors. It
+/// may have hidden that another view was not filled yet, or that a policy applies.
+const MAY_HIDE_ERRORS: &str = r"SET search_path = pg_catalog, pg_temp;
+    WITH RECURSIVE own AS (SELECT oid, prosrc FROM pg_proc p WHERE oid >= 16384 AND NOT EXISTS
+        (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e')),
+    users (class, id) AS (
+        SELECT 'pg_proc'::regclass::oid, oid FROM own
+        WHERE EXISTS (SELECT FROM own WHERE prosrc ~* '\mexception\s+when\M')
+        UNION SELECT 'pg_class'::regclass::oid, ev_class FROM users, pg_depend, pg_rewrite r
+        WHERE (refclassid, refobjid, classid, objid) = (class, id, r.tableoid, r.oid))
+    SELECT left(string_agg(c.oid::regclass::text, ', '), 1000) FROM pg_class c JOIN users
+        ON (class, id) = (c.tableoid, c.oid) WHERE relkind = 'm' AND relispopulated";
 const READ_ONLY: &str = "SELECT 'yes' FROM pg_catalog.pg_db_role_setting, pg_catalog.pg_database d
     WHERE d.oid = setdatabase AND setrole = 0 AND datname = current_database()
         AND setconfig::text ~* 'default_transaction_read_only=(on|t|y|1)'";
@@ -81,11 +94,23 @@ pub struct Trial {
     database: String,
     failures: Vec<Failure>,
     relations: BTreeSet<String>,
+    /// Where the archive comes from.
+    pub origin: Origin,
+}
+
+/// What is known of an archive beyond its content.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// Nothing: its roles are made without their attributes.
+    File,
+    /// The roles of its server are copied. That listens on this port, unless it is Varve's own.
+    Server(Option<u16>),
 }
 
 impl Trial {
     fn without_failures(database: &str) -> Trial {
-        Trial { database: database.into(), failures: Vec::new(), relations: BTreeSet::new() }
+        let (failures, relations) = Default::default();
+        Trial { database: database.into(), failures, relations, origin: Origin::Server(None) }
     }
 
     /// Whether all event triggers can have the owners that they have on the source.
@@ -115,9 +140,10 @@ pub fn oldest_major_for(session: &Session, number: u32) -> anyhow::Result<Major>
     })
 }
 
-/// Names all that the `trials` could not make, and fails unless that is to be `skipped`.
-pub fn check_trials(trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
-    let mut count = 0;
+/// Names all that the `trials` could not make, and fails unless that is to be `skipped`. Then
+/// the catalog gets the names.
+pub fn check_trials(worker: &Worker, trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
+    let mut objects = BTreeSet::new();
     for Trial { database, failures, .. } in trials {
         for failure in failures.iter().filter(|failure| !failure.needs_superuser()) {
             let verdict = if is_skipped { "is left out" } else { "cannot be made" };
@@ -125,15 +151,37 @@ pub fn check_trials(trials: &[Trial], is_skipped: bool) -> anyhow::Result<()> {
             if failure.entry.is("POLICY") {
                 warn("if that policy is restrictive, roles see more rows without it");
             }
-            count += 1;
+            objects.insert(printable(&format!("{} in {database}", failure.entry.name())));
         }
     }
     ensure!(
-        count == 0 || is_skipped,
-        "no row was copied, because some objects cannot be made here ({count}). Install what they \
-         need, or repeat the command with --skip-unsupported to leave them out"
+        objects.is_empty() || is_skipped,
+        "no row was copied, because some objects cannot be made here ({}). Install what they \
+         need, or repeat the command with --skip-unsupported to leave them out",
+        objects.len()
     );
-    Ok(())
+    let path = format!("{}/import/left-out", project_path(&worker.operation.subject)?);
+    worker.session.wait(worker.session.api.post(&path, &objects))
+}
+
+/// Removes the project's `cron.database_name` if it is none of the `copied` databases, since the
+/// launcher of pg_cron would fail each second.
+pub fn forget_jobs_database(
+    worker: &Worker,
+    storage: &Storage,
+    copied: &[&str],
+) -> anyhow::Result<()> {
+    let present = storage.settings.get(CRON_DATABASE).map(String::as_str);
+    let Some(name) = present.filter(|name| !copied.contains(name)) else { return Ok(()) };
+    warn(printable(&format!("{CRON_DATABASE} is reset, since '{name}' is not copied")));
+    configure(worker, CRON_DATABASE, None, true)
+}
+
+/// Changes a setting of the project, with a restart of its Postgres if that is to count `now`.
+fn configure(worker: &Worker, name: &str, value: Option<String>, now: bool) -> anyhow::Result<()> {
+    let change = SetConfig { name: name.into(), value, now, ..SetConfig::default() };
+    let path = path_in(&worker.operation.subject, "config")?;
+    worker.session.wait(worker.session.api.put::<ConfigChanged>(&path, &change)).map(drop)
 }
 
 /// Has the project load pg_cron for one of the `databases` that have it, if this host has it too.
@@ -146,10 +194,6 @@ pub fn load_cron(
     of_source: Option<&str>,
 ) -> anyhow::Result<()> {
     const LIBRARIES: &str = "shared_preload_libraries";
-    const DATABASE: &str = "cron.database_name";
-    if databases.is_empty() {
-        return Ok(());
-    }
     let session = &worker.session;
     let installation = postgres_for(&session.cluster()?.settings, storage.postgres_version)?;
     if !postgres::extensions(&installation).is_some_and(|all| all.contains("pg_cron")) {
@@ -157,7 +201,7 @@ pub fn load_cron(
     }
 
     let mut settings = Vec::new();
-    let present = storage.settings.get(DATABASE).map(String::as_str);
+    let present = storage.settings.get(CRON_DATABASE).map(String::as_str);
     let chosen = jobs_database(databases, of_source, present)?;
     if present != Some(chosen) {
         let doubt = match of_source {
@@ -166,7 +210,7 @@ pub fn load_cron(
             None => ". If the source does not run those, remove them before 'varve promote'",
         };
         warn(printable(&format!("the project takes the jobs of pg_cron from '{chosen}'{doubt}")));
-        settings.push((DATABASE, chosen.to_owned()));
+        settings.push((CRON_DATABASE, chosen.to_owned()));
     }
     let loaded = storage.settings.get(LIBRARIES).map_or("", String::as_str);
     if !loaded.contains("pg_cron") {
@@ -180,11 +224,7 @@ pub fn load_cron(
 
     let last = settings.last().map(|(name, _)| *name);
     for (name, value) in settings {
-        let now = Some(name) == last;
-        let change =
-            SetConfig { name: name.into(), value: Some(value), now, ..SetConfig::default() };
-        let path = path_in(&worker.operation.subject, "config")?;
-        session.wait(session.api.put::<ConfigChanged>(&path, &change))?;
+        configure(worker, name, Some(value), Some(name) == last)?;
     }
     Ok(())
 }
@@ -273,7 +313,23 @@ impl Restorer<'_> {
         // Whether a materialized view can be filled shows only with the rows.
         failures.retain(|failure| !failure.entry.fills_view());
         let relations = self.query(database, RELATIONS)?.lines().map(String::from).collect();
-        Ok(Trial { database: database.into(), failures, relations })
+        Ok(Trial { database: database.into(), failures, relations, origin: Origin::File })
+    }
+
+    /// The roles that own or may use an archive's large objects, and that do not exist. A trial
+    /// does not show them, since large objects count as data.
+    pub fn missing_for_large_objects(&self, archive: &Path) -> anyhow::Result<BTreeSet<String>> {
+        let entries = list(&self.bin, archive)?.large_objects();
+        if entries.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let mut command = Command::new(self.bin.join("pg_restore"));
+        let _list = use_list(&mut command, &entries)?;
+        let mut roles = dump_archive::roles_in(&run(command.arg("--file=-").arg(archive))?);
+        for name in self.query("template1", "SELECT rolname FROM pg_catalog.pg_roles")?.lines() {
+            roles.remove(name);
+        }
+        Ok(roles)
     }
 
     /// Makes roles that cannot log in.
@@ -288,7 +344,7 @@ impl Restorer<'_> {
         let listing = list(&self.bin, archive)?;
         let passes = self.make_database(&listing, archive, trial)?;
         self.with_progress(trial, bytes, || self.run_jobs(&passes, &trial.database, archive, &[]))?;
-        self.restore_last((&listing, archive), &passes, &trial.database, trial.keeps_owners())
+        self.restore_last((&listing, archive), &passes, trial, trial.keeps_owners())
     }
 
     /// As [`Restorer::restore`], for an archive in the custom format that is never stored. All of
@@ -329,7 +385,7 @@ impl Restorer<'_> {
             self.unless_lock_is_lost(run_with_input(command, feed))?;
             self.run_jobs(&passes, &trial.database, head.path(), &["--section=post-data"])
         })?;
-        self.restore_last((&listing, head.path()), &passes, &trial.database, trial.keeps_owners())
+        self.restore_last((&listing, head.path()), &passes, trial, trial.keeps_owners())
     }
 
     /// Makes `database` with its tables from an archive without rows. Nothing in it reacts to the
@@ -346,7 +402,7 @@ impl Restorer<'_> {
         let listing = list(&self.bin, archive)?;
         let passes = listing.passes(&[], &BTreeSet::new());
         self.run_jobs(&passes, database, archive, &["--section=post-data"])?;
-        self.restore_last((&listing, archive), &passes, database, false)
+        self.restore_last((&listing, archive), &passes, &Trial::without_failures(database), false)
     }
 
     /// Replaces the trial's database with an empty one, and returns what is still to be restored.
@@ -446,13 +502,31 @@ impl Restorer<'_> {
         &self,
         (listing, archive): (&Listing, &Path),
         passes: &Passes,
-        database: &str,
+        Trial { database, origin, .. }: &Trial,
         keeps_owners: bool,
     ) -> anyhow::Result<()> {
-        for failure in self.fill_views((listing, archive), &passes.views, database)? {
+        let fill = |views: &[Entry], options: &[&str]| {
+            self.fill_views((listing, archive), views, database, options)
+        };
+        // With row security off, a view fails if a policy applies. Only an owner that has the rights
+        // which it has on the source may go on from there.
+        let mut failures = fill(&passes.views, &[])?;
+        if *origin != Origin::File && failures.iter().any(Failure::meets_policy) {
+            let views = Vec::from_iter(failures.iter().map(|failure| failure.entry.clone()));
+            let left = fill(&views, &["--enable-row-security"])?;
+            let is_filled = |one: &&Failure| left.iter().all(|other| other.entry != one.entry);
+            for Failure { entry, .. } in failures.iter().filter(is_filled) {
+                warn(printable(&format!(
+                    "in '{database}', this has only the rows that policies show to its owner: {}",
+                    entry.name()
+                )));
+            }
+            failures = left;
+        }
+        for failure in failures {
             warn(printable(&format!(
-                "in '{database}', this view stays empty until you remove the cause and refresh it: \
-                 {failure}"
+                "in '{database}', this view cannot be read until you remove the cause and refresh \
+                 it: {failure}"
             )));
         }
         if !passes.events.is_empty() {
@@ -460,21 +534,22 @@ impl Restorer<'_> {
             command.args((!keeps_owners).then_some("--no-owner")).arg(archive);
             self.unless_lock_is_lost(run(&mut command))?;
         }
-        self.complete(database)
+        self.complete(database, *origin)
     }
 
-    /// Returns the `views` that cannot be filled. Row security stays off, so that a view fails and
-    /// is not filled with fewer rows than on the source, where its owner may have other rights.
+    /// Returns the `views` that cannot be filled by a `pg_restore` with these `options`.
     fn fill_views(
         &self,
         (listing, archive): (&Listing, &Path),
         views: &[Entry],
         database: &str,
+        options: &[&str],
     ) -> anyhow::Result<Vec<Failure>> {
+        let dbname = dbname(database);
+        let options = [&["--dbname", &*dbname][..], options].concat();
         let mut entries = String::from_iter(views.iter().map(Entry::line));
         // The archive's order misses a view that reads another through a function.
         while !entries.is_empty() {
-            let options = ["--dbname", &dbname(database)];
             let failures = self.restore_what_can_be(listing, archive, Some(&entries), &options)?;
             let failed = String::from_iter(failures.iter().map(|failure| failure.entry.line()));
             if failed.len() >= entries.len() {
@@ -485,31 +560,34 @@ impl Restorer<'_> {
         Ok(Vec::new())
     }
 
-    /// Gathers the statistics of a database that has all its rows.
-    pub fn complete(&self, database: &str) -> anyhow::Result<()> {
+    /// Does what is left for a database that has all its rows, and names what is special about it.
+    fn complete(&self, database: &str, origin: Origin) -> anyhow::Result<()> {
         self.query(database, &row_security::guard_if_needed())?;
         if !self.query(database, row_security::IS_IN_USE)?.is_empty() {
             for (template, statements) in row_security::guard_templates() {
                 self.query(template, &statements)?;
             }
         }
-        self.query(database, compute_ctl::MARK_JOBS_AS_IMPORTED)?;
+        let port = if let Origin::Server(port) = origin { port } else { None };
+        for (words, sql) in [
+            (
+                "these jobs of pg_cron may be meant for another server, and are switched off",
+                &*compute_ctl::adopt_jobs(port),
+            ),
+            ("these materialized views are not populated", UNPOPULATED),
+            (
+                "a function that catches errors may have filled these views wrongly, so compare \
+                 them with the source",
+                MAY_HIDE_ERRORS,
+            ),
+            ("these unlogged tables are empty on each branch and after a refresh", UNLOGGED),
+        ] {
+            let names = self.query(database, sql)?;
+            if !names.trim().is_empty() {
+                warn(printable(&format!("in '{database}', {words}: {}", names.trim())));
+            }
+        }
         self.query(database, compute_ctl::ANALYZE_ALL)?;
-        let unpopulated = self.query(database, UNPOPULATED)?;
-        if !unpopulated.trim().is_empty() {
-            warn(printable(&format!(
-                "in '{database}', these materialized views are not populated: {}",
-                unpopulated.trim()
-            )));
-        }
-        let unlogged = self.query(database, UNLOGGED)?;
-        if !unlogged.trim().is_empty() {
-            warn(printable(&format!(
-                "in '{database}', these unlogged tables are empty on each branch and after a \
-                 refresh: {}",
-                unlogged.trim()
-            )));
-        }
         if !self.query(database, READ_ONLY)?.is_empty() {
             warn(format_args!(
                 "'{database}' is read-only by default, as on its source. To change that: SET \

@@ -37,15 +37,18 @@ const STATEMENT_FAILED: i32 = 3;
 const OPTIONS: &str = "-c default_transaction_read_only=off -c statement_timeout=0 \
                        -c lock_timeout=0 -c idle_session_timeout=0 \
                        -c default_transaction_isolation=read\\ committed";
-/// From Postgres 17 on, an event trigger can see a login.
-const MORE_OPTIONS: &str =
-    "SELECT max('-c event_triggers=off') FROM pg_settings WHERE name = 'event_triggers'";
-/// Drops all databases that `initdb` has not made.
+/// An extension may bring event triggers, and from Postgres 17 on, one can see a login.
+const MORE_OPTIONS: &str = "SELECT coalesce(max('-c event_triggers=off'), \
+    '-c session_replication_role=replica') FROM pg_settings WHERE name = 'event_triggers'";
+/// Drops all databases and roles that neither `initdb` nor Varve has made. The session that has the
+/// lock is in `template1`, so that cannot be copied.
 const DROP_RESTORED: &str = r"
 UPDATE pg_database SET datistemplate = false WHERE oid >= 16384 AND datistemplate;
 SELECT format('DROP DATABASE %I WITH (FORCE)', datname) FROM pg_database WHERE oid >= 16384 \gexec
-SELECT 'CREATE DATABASE postgres' WHERE NOT EXISTS
+SELECT 'CREATE DATABASE postgres TEMPLATE template0' WHERE NOT EXISTS
     (SELECT FROM pg_database WHERE datname = 'postgres') \gexec
+SELECT format('DROP OWNED BY %I', rolname), format('DROP ROLE %I', rolname) FROM pg_roles
+WHERE oid >= 16384 AND rolname <> session_user AND rolname !~ '^varve_' \gexec
 ";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -116,7 +119,7 @@ pub fn dbname(name: &str) -> String {
 
 impl<'a> Target<'a> {
     /// Takes the lock, and the place of the `previous` restorer, unless the import has ended.
-    /// Drops the databases of that one, which may have been given others than this one.
+    /// Drops the databases and roles of that one, which may have had others than this one.
     pub fn lock(
         session: &'a Session,
         project: &str,

@@ -143,7 +143,15 @@ impl ExportBranch {
         let unfinished = find_unfinished(worker)
             .context("the directory that this export has begun is gone, or is not mounted")?;
         empty_dir(&unfinished);
-        (made.lsn, _) = self.write_into(worker, &unfinished, worker.operation.subject.as_ref())?;
+        let (lsn, settings) =
+            self.write_into(worker, &unfinished, worker.operation.subject.as_ref())?;
+        made.lsn = lsn;
+        if settings.get("shared_preload_libraries").is_some_and(|all| all.contains("pg_cron")) {
+            warn(
+                "the jobs of pg_cron run as soon as Postgres starts there. To prevent that, remove \
+                 pg_cron from shared_preload_libraries in postgresql.conf",
+            );
+        }
         Ok(())
     }
 
