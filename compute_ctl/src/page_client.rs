@@ -27,6 +27,7 @@ use tokio::time::sleep;
 use types::{Backoff, BlockNumber, FileTag, Lsn, Priority, Term};
 use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Snapshot, Versions};
 use wire::problems::Problems;
+use wire::scratch::ScratchRequest;
 
 use self::connection::{Answer, Connection, Destination, Question};
 pub use self::connection::{AnswerTimes, LEASE_INTERVAL};
@@ -142,6 +143,16 @@ pub trait PageSource: Send + Sync {
     fn read_lsn(&self) -> Lsn {
         Lsn::INVALID
     }
+
+    /// The term of the primary that asks, or zero.
+    fn term(&self) -> Term {
+        Term(0)
+    }
+
+    /// The answer to a request for scratch objects.
+    async fn ask_scratch(&self, request: ScratchRequest) -> Result<Bytes, PageClientError> {
+        Err(invalid(&Question::Scratch(request), "it keeps none".into()))
+    }
 }
 
 /// A pageserver client that retries, over a small pool of connections. Dropping it closes them.
@@ -157,6 +168,9 @@ pub struct PageClient {
     background: OnceLock<Connection>,
     /// For warming, so that evictions do not wait behind it.
     warming: OnceLock<Connection>,
+    /// For storing and deleting scratch objects, which a pageserver of an earlier version does not
+    /// know either.
+    scratch: OnceLock<Connection>,
 }
 
 /// Connections that questions take in turn.
@@ -205,6 +219,7 @@ impl PageClient {
             pageserver,
             background: OnceLock::new(),
             warming: OnceLock::new(),
+            scratch: OnceLock::new(),
         })
     }
 
@@ -275,9 +290,11 @@ impl PageClient {
                 self.warming.get_or_init(start)
             }
             Question::Pages { priority: Priority::Query, .. } => self.foreground.next(),
-            Question::Pages { .. } | Question::Snapshot { .. } | Question::KeepSlots(_) => {
-                self.bulk.next()
-            }
+            Question::Pages { .. }
+            | Question::Snapshot { .. }
+            | Question::KeepSlots(_)
+            | Question::Scratch(ScratchRequest::Get { .. }) => self.bulk.next(),
+            Question::Scratch(_) => self.scratch.get_or_init(start),
         }
     }
 
@@ -423,6 +440,18 @@ impl PageSource for PageClient {
 
     fn read_lsn(&self) -> Lsn {
         self.pageserver.read_lsn()
+    }
+
+    fn term(&self) -> Term {
+        self.pageserver.term()
+    }
+
+    async fn ask_scratch(&self, request: ScratchRequest) -> Result<Bytes, PageClientError> {
+        let question = Question::Scratch(request);
+        match self.ask(question.clone()).await? {
+            Answer::Scratch(bytes) => Ok(bytes),
+            _ => Err(mismatch(&question)),
+        }
     }
 }
 

@@ -27,7 +27,7 @@ pub type Millis = u64;
 /// A set of the halves of one chunk.
 pub type Halves = u64;
 
-/// One chunk that takes space on the local disk.
+/// One chunk that takes space on the local disk, or has differences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
     /// Which chunk of its file it is.
@@ -43,11 +43,11 @@ pub struct Chunk {
     /// Have not been read since they came from a seal, or were marked as clean. The next read
     /// compares them with their checksums.
     pub unverified: Halves,
-    /// Belong to blocks that have a kept difference.
+    /// Belong to blocks that have a kept difference, on the local disk or in a scratch object.
     pub with_difference: Halves,
     /// The CRC-32C of each half in `summed`, in their order.
     pub sums: SmallVec<[u32; 4]>,
-    /// Bytes of the kept differences, as they are stored.
+    /// Bytes of the kept differences, as they are stored on the local disk.
     pub differences_len: u32,
     /// When the chunk was last read or written.
     pub used_at: Millis,
@@ -87,6 +87,11 @@ impl Chunk {
     /// The space that it takes on disk.
     pub fn disk_bytes(&self) -> u64 {
         bytes_in(self.resident) + self.difference_bytes()
+    }
+
+    /// Whether there is nothing to know of it.
+    pub fn is_empty(&self) -> bool {
+        self.disk_bytes() == 0 && self.with_difference == 0
     }
 
     /// The space that its differences take on disk.
@@ -173,6 +178,11 @@ pub fn bytes_of_block(block: BlockNumber) -> Range<u64> {
 /// The chunk that a block lies in, and the block's two halves.
 pub const fn locate(block: BlockNumber) -> (ChunkNumber, Halves) {
     (block / 32, 3 << (block % 32 * 2))
+}
+
+/// The halves of some blocks of one chunk.
+pub fn halves_of<'a>(blocks: impl IntoIterator<Item = &'a BlockNumber>) -> Halves {
+    blocks.into_iter().fold(0, |halves, block| halves | locate(*block).1)
 }
 
 /// The blocks of a chunk whose first halves are in the set.

@@ -32,12 +32,12 @@ impl Chunks {
         self.find(number).ok().map(|index| &self.0[index])
     }
 
-    /// Changes one, which may be new. It is forgotten if it then takes no space on disk.
+    /// Changes one, which may be new. It is forgotten if it is then empty.
     pub fn change<T>(&mut self, number: ChunkNumber, change: impl FnOnce(&mut Chunk) -> T) -> T {
         match self.find(number) {
             Ok(index) => {
                 let result = change(&mut self.0[index]);
-                if self.0[index].disk_bytes() == 0 {
+                if self.0[index].is_empty() {
                     self.0.remove(index);
                     vectors::shrink(&mut self.0);
                 }
@@ -46,7 +46,7 @@ impl Chunks {
             Err(index) => {
                 let mut chunk = Chunk::new(number);
                 let result = change(&mut chunk);
-                if chunk.disk_bytes() > 0 {
+                if !chunk.is_empty() {
                     vectors::reserve_one(&mut self.0);
                     self.0.insert(index, chunk);
                 }

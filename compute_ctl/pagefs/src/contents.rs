@@ -1,8 +1,9 @@
-//! Where each byte of one file is: on local disk, or only in the pageserver.
+//! Where each byte of one file is: on local disk, or only in the pageserver or a scratch object.
 //!
 //! ```text
 //!  remote --- fetched, written or cut off --> local
 //!  remote <-- evicted (`eviction`) ---------- local
+//!  remote <-- spilled (`spilling`) ---------- local
 //! ```
 //! Local bytes are what the local file holds, where a hole counts as zeros. So a page that was cut
 //! off and came back is local as well: it is a hole.
@@ -16,6 +17,7 @@
 //! write and an eviction (hazard H-S24).
 
 pub mod eviction;
+pub mod spilling;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -29,6 +31,7 @@ use crate::chunk::{
 use crate::chunks::Chunks;
 use crate::ranges::RangeSet;
 use crate::read_ahead::Runs;
+use crate::scratch::Extents;
 use crate::seal::SealedChunk;
 
 /// What has to happen before a range can be read from the local file.
@@ -68,8 +71,10 @@ impl Checks {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
     size: u64,
-    /// Bytes that only the pageserver has.
+    /// Bytes that only the pageserver or a scratch object has.
     remote: RangeSet,
+    /// What scratch objects have. That counts in place of the pageserver's version.
+    extents: Extents,
     /// Blocks that are being fetched, as whole blocks.
     fetching: RangeSet,
     /// The ranges that are being read.
@@ -157,11 +162,12 @@ impl Contents {
     pub fn seal(&mut self) -> Vec<SealedChunk> {
         let seal = |chunk: &Chunk| {
             let halves = whole_blocks(chunk.summed);
+            let spilled = self.extents.live(chunk.number, |_| true);
             SealedChunk {
                 number: chunk.number,
                 halves,
-                // The next compute has no differences.
-                written: (chunk.written | chunk.with_difference) & halves,
+                // The next compute has neither differences nor extents.
+                written: (chunk.written | chunk.with_difference | spilled) & halves,
                 sums: chunk::indexes(halves).map(|index| chunk.sum(index)).collect(),
             }
         };
@@ -394,6 +400,7 @@ impl Contents {
             self.note_written(&(size..size.next_multiple_of(BLOCK)), now);
 
             let cut = size.next_multiple_of(BLOCK)..u64::MAX;
+            self.extents.cut(&cut);
             let numbers = self.chunks.range(chunks_in(&cut)).iter().map(|chunk| chunk.number);
             for number in Vec::from_iter(numbers.rev()) {
                 self.touch(number, now, |chunk| {
@@ -458,15 +465,27 @@ impl Contents {
 
     /// As [`Contents::change`], for a use of the chunk.
     fn touch(&mut self, number: ChunkNumber, now: Millis, change: impl FnOnce(&mut Chunk)) {
-        self.stamp += 1;
-        let stamp = self.stamp as u32;
-        self.change(number, |chunk| {
-            (chunk.used_at, chunk.stamp) = (now.max(chunk.used_at), stamp);
+        self.change_and_stamp(number, |chunk| {
+            chunk.used_at = now.max(chunk.used_at);
             change(chunk)
         });
     }
 
-    /// Changes one chunk, and keeps count of the space. A chunk that takes none is forgotten.
+    /// As [`Contents::change`], and makes void what was decided for the chunk before.
+    fn change_and_stamp<T>(
+        &mut self,
+        number: ChunkNumber,
+        change: impl FnOnce(&mut Chunk) -> T,
+    ) -> T {
+        self.stamp += 1;
+        let stamp = self.stamp as u32;
+        self.change(number, |chunk| {
+            chunk.stamp = stamp;
+            change(chunk)
+        })
+    }
+
+    /// Changes one chunk, and keeps count of the space. An empty chunk is forgotten.
     fn change<T>(&mut self, number: ChunkNumber, change: impl FnOnce(&mut Chunk) -> T) -> T {
         self.chunks.change(number, |chunk| {
             let before = chunk.disk_bytes();

@@ -7,6 +7,7 @@
 //! - [`Buffers`]: which pages Postgres uses without reading them from the mount
 //! - [`Misses`]: which regions of files are worth fetching whole
 //! - [`Difference`]: what is kept of a written page that was evicted
+//! - [`Extent`]: what a scratch object has of pages that could not be evicted
 //! - [`Seal`] and [`WorkingSet`]: what a compute leaves for the next one
 //! - [`Tree`]: names, directories and links, in memory
 //! - [`path`] and [`parse`]: from a file of pages to its path, and back
@@ -15,9 +16,9 @@
 //! No IO happens here; `compute_ctl::fuse` carries out what this decides.
 //!
 //! # The one rule
-//! A byte is *remote* only if the pageserver, together with a kept difference, can give it back. So
-//! nothing that Postgres wrote is ever overwritten by an older version (hazard H-P13), and nothing
-//! from before a truncation comes back (hazard H-P2).
+//! A byte is *remote* only if a scratch object, or the pageserver together with a kept difference,
+//! can give it back. So nothing that Postgres wrote is ever overwritten by an older version (hazard
+//! H-P13), and nothing from before a truncation comes back (hazard H-P2).
 //!
 //! # After a crash
 //! All of this is lost, together with the local bytes that it describes: a compute starts afresh
@@ -37,6 +38,7 @@ mod chunks;
 mod difference;
 mod misses;
 mod read_ahead;
+mod scratch;
 mod seal;
 mod survey;
 mod working_set;
@@ -46,11 +48,13 @@ mod contents;
 pub use buffers::{Buffers, DESCRIPTOR_BYTES, Fingerprint, Hottest};
 pub use chunk::{CHUNK_BYTES, ChunkNumber, Millis};
 pub use contents::eviction::{Comparison, Evicted, Unused};
+pub use contents::spilling::Spill;
 pub use contents::{Checks, Contents, Plan};
 pub use difference::{Candidate, Damaged, Difference, Differences, Verdict, is_sequence};
 pub use misses::Misses;
-pub use names::{BLOCKS_PER_SEGMENT, Segment, TABLESPACES_DIRECTORY, parse, path};
+pub use names::{BLOCKS_PER_SEGMENT, Segment, TABLESPACES_DIRECTORY, is_temporary, parse, path};
 pub use read_ahead::window;
+pub use scratch::{Extent, ScratchId, Unpacked, sparsest};
 pub use seal::{LoggedFile, Seal, SealedChunk, UnloggedFile};
 pub use survey::{ChunkUse, HOTTEST, Survey};
 pub use tree::{Entry, Inode, Node, Object, ROOT, Tree, TreeError};

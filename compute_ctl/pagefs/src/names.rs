@@ -51,6 +51,12 @@ pub fn path(major: Major, file: FileTag, segment: u32) -> Option<String> {
     }
 }
 
+/// Whether `name` is that of a file of a temporary relation, such as `t3_16384.1`.
+pub fn is_temporary(name: &str) -> bool {
+    let parts = name.strip_prefix('t').and_then(|rest| rest.split_once('_'));
+    parts.is_some_and(|(backend, _)| backend.parse::<u32>().is_ok())
+}
+
 /// Which file of pages `path` names, relative to PGDATA, and which segment of it; `None` for any
 /// other file, temporary relations among them.
 pub fn parse(path: &str) -> Option<(FileTag, u32)> {

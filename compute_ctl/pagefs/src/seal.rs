@@ -9,20 +9,27 @@
 //! chunk     number u32 | halves that are there u64 | those that were written u64
 //!           | CRC-32C of each half that is there, u32
 //! unlogged  path | size u64 | CRC-32C of its content u32 | count u32 | remote ranges, 2 x u64
+//!           | only in "VSL2": count u32 | extents
+//! extent    scratch object u128 | offset u32 | chunk u32 | halves that are stored u64
+//!           | those that are live u64
 //! slots     nothing if they are not known, or else: length u32 | bytes
 //! path      length u16 | bytes
 //! ```
 //! Numbers are little-endian. A seal that a version cannot read only makes its start a cold one.
+//! "VSL2" takes the place of "VSL1" only if there are extents.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use pgformat::Cursor;
 use types::{Lsn, TimelineId};
 
 use crate::chunk::ChunkNumber;
 use crate::difference::{Damaged, checked, with_checksum};
+use crate::scratch::{Extent, Stored};
 
 const MAGIC: &[u8; 4] = b"VSL1";
+const MAGIC_WITH_EXTENTS: &[u8; 4] = b"VSL2";
 
 /// What a stopped primary has left on the local disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,14 +81,18 @@ pub struct UnloggedFile {
     pub size: u64,
     /// The CRC-32C of the local file.
     pub sum: u32,
-    /// The bytes that are still those of the init fork, and were never fetched.
+    /// The bytes that are in `extents`, or are still those of the init fork and were never fetched.
     pub remote: Vec<Range<u64>>,
+    /// Its pages in scratch objects.
+    pub extents: Vec<Extent>,
 }
 
 impl Seal {
     /// The bytes that are stored.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = [&MAGIC[..], &self.timeline_id.0].concat();
+        let has_extents = self.unlogged.iter().any(|file| !file.extents.is_empty());
+        let magic = if has_extents { MAGIC_WITH_EXTENTS } else { MAGIC };
+        let mut out = [&magic[..], &self.timeline_id.0].concat();
         out.extend(self.end_lsn.0.to_le_bytes());
         out.extend(self.checkpoint_lsn.0.to_le_bytes());
         out.extend(self.checkpoint_time.to_le_bytes());
@@ -104,6 +115,9 @@ impl Seal {
                 out.extend(range.start.to_le_bytes());
                 out.extend(range.end.to_le_bytes());
             });
+            if has_extents {
+                put_list(out, &file.extents, put_extent);
+            }
         });
         if let Some(slots) = &self.slots {
             out.extend((slots.len() as u32).to_le_bytes());
@@ -114,7 +128,12 @@ impl Seal {
 
     /// Reads what [`Seal::encode`] has made.
     pub fn decode(bytes: &[u8]) -> Result<Seal, Damaged> {
-        let mut fields = Cursor::new(checked(bytes)?.strip_prefix(MAGIC).ok_or(Damaged)?);
+        let (magic, rest) = checked(bytes)?.split_first_chunk().ok_or(Damaged)?;
+        let has_extents = magic == MAGIC_WITH_EXTENTS;
+        if magic != MAGIC && !has_extents {
+            return Err(Damaged);
+        }
+        let mut fields = Cursor::new(rest);
         let chunk = |fields: &mut Cursor<'_>| {
             let number = fields.u32()?;
             let halves = fields.u64()?;
@@ -138,6 +157,7 @@ impl Seal {
                     size: fields.u64()?,
                     sum: fields.u32()?,
                     remote: get_list(fields, |fields| Ok(fields.u64()?..fields.u64()?))?,
+                    extents: if has_extents { get_list(fields, get_extent)? } else { Vec::new() },
                 })
             })?,
             slots: match fields.rest() {
@@ -158,6 +178,22 @@ fn get_list<T>(
     get: impl Fn(&mut Cursor<'_>) -> Result<T, Damaged>,
 ) -> Result<Vec<T>, Damaged> {
     (0..fields.u32()?).map(|_| get(fields)).collect()
+}
+
+/// The files of unlogged relations have no differences.
+fn put_extent(out: &mut Vec<u8>, extent: &Extent) {
+    let stored = if let Stored::Pages(halves) = extent.stored { halves } else { 0 };
+    out.extend(extent.object.to_le_bytes());
+    out.extend([extent.offset, extent.number].map(u32::to_le_bytes).as_flattened());
+    out.extend([stored, extent.live].map(u64::to_le_bytes).as_flattened());
+}
+
+fn get_extent(fields: &mut Cursor<'_>) -> Result<Extent, Damaged> {
+    let object = Arc::new(u128::from_le_bytes(fields.array()?));
+    let [offset, number] = [fields.u32()?, fields.u32()?];
+    let [stored, live] = [fields.u64()?, fields.u64()?];
+    let extent = Extent { object, offset, number, stored: Stored::Pages(stored), live };
+    if live != 0 && live & !stored == 0 { Ok(extent) } else { Err(Damaged) }
 }
 
 fn put_path(out: &mut Vec<u8>, path: &str) {
@@ -190,6 +226,7 @@ mod tests {
                 size: 24_576,
                 sum: 9,
                 remote: vec![0..8192, 16_384..24_576],
+                extents: Vec::new(),
             }],
             slots: Some(b"slots".to_vec()),
         };
@@ -202,5 +239,30 @@ mod tests {
             assert_eq!(Seal::decode(&damaged), Err(Damaged));
             assert_eq!(Seal::decode(&bytes[..at]), Err(Damaged));
         }
+    }
+
+    /// The bytes are written out here, since later versions have to read them.
+    #[test]
+    fn a_seal_with_extents_keeps_its_format() {
+        let words =
+            |words: &[u64]| Vec::from_iter(words.iter().flat_map(|word| word.to_le_bytes()));
+        let parts: [&[u8]; 10] = [
+            b"VSL2",
+            &[5; 16],
+            &words(&[200, 80, 1_800_000_000, 1234]),
+            b"\0\0\0\0\x01\0\0\0\x0c\0base/5/16385",
+            &words(&[24_576]),
+            b"\x09\0\0\0\x01\0\0\0",
+            &words(&[8192, 16_384]),
+            b"\x01\0\0\0",
+            &words(&[7, 3, 100]),
+            &words(&[0b11_1111, 0b1100]),
+        ];
+        let bytes = with_checksum(parts.concat());
+        let seal = Seal::decode(&bytes).unwrap();
+        let extent = &seal.unlogged[0].extents[0];
+        assert_eq!((*extent.object, extent.range()), (3 << 64 | 7, 8296..16_492));
+        assert!(extent.blocks().eq([1]));
+        assert_eq!(seal.encode(), bytes);
     }
 }

@@ -13,6 +13,11 @@ const VICTIMS_MAX: usize = 1 << 16;
 const RETRIES_MAX: usize = 256;
 /// The ages of all chunks are estimated from half as many as this, or more.
 const SAMPLES_MAX: usize = 4096;
+/// So much stays local even on a full disk, where it would gain little to spill busy sequences.
+const UNSPILLED_MIN: u64 = 16 << 20;
+/// The least and the most that one round spills.
+const SPILL_MIN: u64 = 4 << 20;
+const SPILL_MAX: u64 = 128 << 20;
 /// Stands for the last use of the hottest chunks, which go last however fast a scan brings others.
 pub const HOTTEST: Millis = Millis::MAX;
 
@@ -31,6 +36,8 @@ pub struct ChunkUse {
     pub unevictable: u64,
     /// Bytes of kept differences.
     pub differences: u64,
+    /// Those of the last two that could go to a scratch object.
+    pub spillable: u64,
 }
 
 impl ChunkUse {
@@ -74,10 +81,12 @@ impl<F: Copy> Oldest<F> {
 /// The chunks of all files. `F` names a file.
 #[derive(Clone, Debug)]
 pub struct Survey<F> {
-    /// Of those with evictable bytes, with clean blocks, and with comparisons to repeat.
+    /// Of those with evictable bytes, with clean blocks, with comparisons to repeat, and with bytes
+    /// to spill.
     oldest: Oldest<F>,
     clean: Oldest<F>,
     retries: Oldest<F>,
+    spillable: Oldest<F>,
     /// How many chunks have evictable bytes, and how many of those they have.
     count: usize,
     evictable_bytes: u64,
@@ -103,6 +112,7 @@ impl<F: Copy> Survey<F> {
             oldest: Oldest::new(victims),
             clean: Oldest::new(victims),
             retries: Oldest::new(RETRIES_MAX),
+            spillable: Oldest::new(victims),
             count: 0,
             evictable_bytes: 0,
             samples: Vec::new(),
@@ -115,6 +125,7 @@ impl<F: Copy> Survey<F> {
         survey.oldest.sort();
         survey.clean.sort();
         survey.retries.sort();
+        survey.spillable.sort();
         survey.samples.sort_by_key(|(used_at, _)| *used_at);
         survey
     }
@@ -124,6 +135,9 @@ impl<F: Copy> Survey<F> {
         self.difference_bytes += chunk.differences;
         if chunk.used_at != HOTTEST {
             self.newest = self.newest.max(chunk.used_at);
+        }
+        if chunk.spillable > 0 {
+            self.spillable.add(file, chunk);
         }
         if chunk.evictable() == 0 {
             return;
@@ -177,6 +191,18 @@ impl<F> Survey<F> {
         next.iter().filter(move |chunk| is_due && is_written(chunk))
     }
 
+    /// The least recently used chunks that have to spill, so that what cannot be evicted takes at
+    /// most half of a cache with this `limit`.
+    pub fn to_spill(&self, limit: u64) -> impl Iterator<Item = &(F, ChunkUse)> {
+        let excess = self.unevictable_bytes.saturating_sub(UNSPILLED_MIN.max(limit / 2));
+        let mut left = if excess < SPILL_MIN { 0 } else { excess.min(SPILL_MAX) };
+        self.spillable.chunks.iter().take_while(move |(_, chunk)| {
+            let is_needed = left > 0;
+            left = left.saturating_sub(chunk.spillable);
+            is_needed
+        })
+    }
+
     /// Some of the chunks that count as not evictable, and whose next comparison is due.
     pub fn retries(&self) -> impl Iterator<Item = &(F, ChunkUse)> {
         self.retries.chunks.iter()
@@ -215,6 +241,7 @@ mod tests {
             comparable,
             unevictable,
             differences: 1,
+            spillable: 0,
         };
         let survey = Survey::new(
             [
@@ -237,6 +264,24 @@ mod tests {
     }
 
     #[test]
+    fn the_oldest_of_what_cannot_be_evicted_spill_until_the_rest_takes_half_of_the_cache() {
+        const MIB: u64 = 1 << 20;
+        let chunk = |used_at: u64| ChunkUse {
+            number: 0,
+            used_at,
+            clean: 0,
+            comparable: 0,
+            unevictable: MIB,
+            differences: 0,
+            spillable: if used_at < 10 { 0 } else { MIB },
+        };
+        let survey = Survey::new((0..100).rev().map(|used_at| (used_at, chunk(used_at))), 1);
+        let spilled = |limit| survey.to_spill(limit * MIB).map(|(used_at, _)| *used_at);
+        assert!(spilled(120).eq(10..50) && spilled(0).eq(10..94));
+        assert_eq!(spilled(196).count(), 0, "that would be a tiny object");
+    }
+
+    #[test]
     fn a_million_chunks_take_little_memory_and_the_oldest_are_found() {
         const COUNT: u64 = 1_000_003;
         let chunk = |at: u64| ChunkUse {
@@ -246,6 +291,7 @@ mod tests {
             comparable: 0,
             unevictable: 0,
             differences: 0,
+            spillable: 0,
         };
         let survey = Survey::new((0..COUNT).map(|at| ((), chunk(at))), 5000 * BLOCK);
 

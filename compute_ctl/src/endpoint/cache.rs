@@ -37,6 +37,7 @@ pub struct Cache {
     writes: AtomicU64,
     evicted: AtomicU64,
     marked: AtomicU64,
+    spilled: AtomicU64,
     /// Wakes the evictor.
     pub needs_room: Notify,
     /// The share with which it began: the node's whole budget.
@@ -76,6 +77,7 @@ impl Cache {
             writes: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
             marked: AtomicU64::new(0),
+            spilled: AtomicU64::new(0),
             needs_room: Notify::new(),
             first_share: share,
             rounds: AtomicU64::new(0),
@@ -209,6 +211,16 @@ impl Cache {
     /// Counts such bytes.
     pub fn count_marked(&self, bytes: u64) {
         self.marked.fetch_add(bytes, Relaxed);
+    }
+
+    /// The bytes of its scratch objects.
+    pub fn spilled_bytes(&self) -> u64 {
+        self.spilled.load(Relaxed)
+    }
+
+    /// Notes how many those are.
+    pub fn set_spilled_bytes(&self, bytes: u64) {
+        self.spilled.store(bytes, Relaxed);
     }
 
     /// A number that stays the same for as long as nothing is read, written or evicted.

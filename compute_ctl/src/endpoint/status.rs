@@ -226,9 +226,11 @@ impl Board {
         let cache = status.cache.unwrap_or_default().metrics("varve_compute");
         let help = "Bytes of written pages that can be evicted without a comparison";
         let marked = ("marked_clean_bytes_total", help, self.cache.marked_bytes());
+        let help = "Bytes of its scratch objects, with pages that the local disk had no room for";
+        let spilled = ("spilled_bytes", help, self.cache.spilled_bytes());
         Ok(String::from_utf8_lossy(&text).into_owned()
             + &cache
-            + &wire::cache::render_metrics("varve_compute", &[marked])
+            + &wire::cache::render_metrics("varve_compute", &[marked, spilled])
             + &problems::metrics(&status.problems))
     }
 }

@@ -16,6 +16,10 @@ use crate::page_client::PageSource;
 use crate::postgres::local_dir::LocalDir;
 use crate::{Config, Hydrate};
 
+/// The most that the scratch objects of an endpoint without limits may have. To know what is in
+/// them takes about 200 MiB of memory.
+const SCRATCH_QUOTA: u64 = 1 << 40;
+
 /// Creates `directory` at `local`'s PGDATA, in the way that `config` asks for. Returns the mount,
 /// if there is one.
 ///
@@ -75,6 +79,7 @@ async fn mount(
         uid: local.owner().uid,
         gid: local.owner().gid,
         kept_slots,
+        scratch_quota: config.limits.local_disk_bytes.unwrap_or(SCRATCH_QUOTA),
         problems: board.problems.clone(),
     };
 

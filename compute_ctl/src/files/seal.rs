@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use pagefs::{BLOCKS_PER_SEGMENT, Contents, Seal};
+use pagefs::{BLOCKS_PER_SEGMENT, Contents, ScratchId, Seal};
 use pgformat::control::ControlFile;
 use types::{BlockNumber, FileTag, Fork, Lsn, TimelineId};
 use wire::durable_file;
@@ -198,6 +198,12 @@ impl Sealed {
         self.unlogged.as_ref().is_ok_and(|files| !files.is_empty())
     }
 
+    /// The scratch objects that those tables need.
+    pub fn scratch_objects(&self) -> BTreeSet<ScratchId> {
+        let files = self.unlogged.iter().flat_map(BTreeMap::values);
+        files.flat_map(|file| file.contents.extents()).map(|extent| *extent.object).collect()
+    }
+
     /// Keeps the unlogged tables valid for a log that ends with the record of `boot`. That changes
     /// no page, and no Postgres runs before [`Sealed::take_into`].
     pub async fn extend_to(&mut self, boot: &Boot) -> anyhow::Result<()> {
@@ -278,7 +284,7 @@ fn unlogged(
         let content = directory.join(UNLOGGED).join(index.to_string());
         let is_intact = fuse::checksum(&content).is_ok_and(|sum| sum == file.sum);
         ensure!(is_intact, "the local copy of {} is damaged or missing", file.path);
-        let contents = Contents::handed_over(file.size, &file.remote);
+        let contents = Contents::with_extents(file.size, &file.remote, &file.extents);
         files.insert(file.path.clone(), WarmFile { content, contents });
     }
 

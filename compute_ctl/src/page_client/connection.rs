@@ -24,6 +24,7 @@ use wire::pages::{
     PRIORITY_PARAMETER, Reason, Request, RequestBody, Response, ResponseBody, Snapshot, Versions,
 };
 use wire::problems::{ProblemCode, Problems};
+use wire::scratch::ScratchRequest;
 
 /// A connection on which a question has waited this long is taken for dead.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -120,6 +121,8 @@ pub enum Question {
     KeepWorkingSet(Bytes),
     /// The working set that was stored last.
     WorkingSet,
+    /// Something about scratch objects.
+    Scratch(ScratchRequest),
 }
 
 /// What comes back. Pages always fit their question.
@@ -134,6 +137,8 @@ pub enum Answer {
     Versions(Versions),
     /// The working set.
     WorkingSet(Bytes),
+    /// What a [`ScratchRequest`] says.
+    Scratch(Bytes),
     /// The pageserver refused the request.
     Refused {
         /// What follows from that.
@@ -187,6 +192,7 @@ impl fmt::Display for Question {
             Question::KeepSlots(_) => write!(f, "keeping replication slots"),
             Question::KeepWorkingSet(_) => write!(f, "keeping the working set"),
             Question::WorkingSet => write!(f, "the working set"),
+            Question::Scratch(_) => write!(f, "a request for scratch objects"),
             Question::PastPage { file, block, at } => write!(f, "block {block} of {file} at {at}"),
             Question::Pages { file, blocks, .. } | Question::Versions { file, blocks, .. } => {
                 match blocks[..] {
@@ -413,6 +419,7 @@ fn request(id: u64, question: Question, term: Term, commit_lsn: Lsn) -> Request 
             (Lsn::INVALID, commit_lsn, RequestBody::KeepWorkingSet(list))
         }
         Question::WorkingSet => (Lsn::INVALID, commit_lsn, RequestBody::GetWorkingSet),
+        Question::Scratch(request) => (Lsn::INVALID, commit_lsn, RequestBody::Scratch(request)),
     };
     Request { id, term, not_modified_since, read_lsn, body }
 }
@@ -473,6 +480,7 @@ fn deliver(sent: Sent, body: ResponseBody) -> Result<(), WireError> {
         ResponseBody::Kept if sent.pages == 0 => Answer::Kept,
         ResponseBody::Versions(versions) if sent.pages == 0 => Answer::Versions(versions),
         ResponseBody::WorkingSet(list) if sent.pages == 0 => Answer::WorkingSet(list),
+        ResponseBody::Scratch(bytes) if sent.pages == 0 => Answer::Scratch(bytes),
         ResponseBody::Error { reason, message } => Answer::Refused { reason, message },
         _ => return Err(WireError::Protocol("a response that does not match its request".into())),
     };

@@ -30,6 +30,7 @@ mod primary;
 mod replica;
 mod report;
 mod running;
+mod scratch;
 mod script;
 mod slot_limit;
 mod slow_stop;

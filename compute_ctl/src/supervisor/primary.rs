@@ -21,8 +21,8 @@ use super::outcome::Fenced;
 use super::start::{Started, start};
 use super::unlogged::{self, note_unclean_stop};
 use super::{
-    collations, disk_guard, lease, limits, owner_rights, report, script, slot_limit, slow_stop,
-    working_set,
+    collations, disk_guard, lease, limits, owner_rights, report, scratch, script, slot_limit,
+    slow_stop, working_set,
 };
 use crate::Config;
 use crate::configuration::locale;
@@ -233,6 +233,7 @@ async fn accompany(compute: &Compute, started: &Started, working_set: &mut Optio
         () = limits::limit_local_disk(compute, &started.local, started.segment_size) => {}
         () = slot_limit::enforce(compute, started) => {}
         () = unlogged::keep_noting(compute) => {}
+        () = scratch::collect(compute, started) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}
         () = collations::check(compute, started) => {}
@@ -358,6 +359,7 @@ async fn finish(
         Ok(()) => Notes::of(&compute.config).forget_unlogged_loss(),
         Err(error) => note_unclean_stop(compute, &format!("{error:#}")).await,
     }
+    scratch::delete_unsealed(compute).await;
     Ok(())
 }
 

@@ -72,6 +72,8 @@ pub struct Started {
     pub since: SystemTime,
     /// The pageserver keeps slots or settings of this branch.
     pub has_kept_slots: bool,
+    /// Earlier primaries may have left scratch objects.
+    pub has_scratch: bool,
     /// This is the first start on its project's data.
     pub is_new_project: bool,
     /// This start has detached inherited subscriptions, with WAL that ends here.
@@ -128,6 +130,7 @@ pub async fn start(
     // 3. Boot record
     let notes = Notes::of(config);
     let mut sealed = check_seal(config, board, found, &snapshot).await?;
+    super::scratch::check_sealed(&*pages, &mut sealed).await;
     unlogged::explain_loss(&notes, &mut sealed);
     has_unlogged.store(sealed.has_unlogged(), Relaxed);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
@@ -203,6 +206,7 @@ pub async fn start(
         is_new_project: config.ancestors.is_empty()
             && leader.term().borrow().0 == Term::before(Generation(1)).0 + 1,
         has_kept_slots: !snapshot.slots.is_empty(),
+        has_scratch: slots.has_scratch,
         detached_at,
         cleared_at,
         segment_size: boot.segment_size(),

@@ -32,6 +32,7 @@ pub mod replication;
 pub mod request_id;
 pub mod routing;
 pub mod safekeeper;
+pub mod scratch;
 pub mod scrub;
 pub mod server;
 pub mod socket;

@@ -33,6 +33,7 @@
 //!   kind 4  GetVersions   as kind 1
 //!   kind 5  KeepWorkingSet  the working set
 //!   kind 6  GetWorkingSet
+//!   kind 7  Scratch       see `scratch`
 //! response  id u64 | kind u8 | ...
 //!   kind 1  Pages         lsn u64 | count x 8192 bytes, in the order asked
 //!   kind 2  Snapshot      lsn u64 | prev_record_lsn u64 | control_file (u32 len, bytes)
@@ -43,14 +44,17 @@
 //!   kind 5  Versions      lsn u64 | count u32 | count x version u64 | count x 8192 bytes
 //!   kind 6  WorkingSet    the working set
 //!   kind 7  Waited        microseconds u64
+//!   kind 8  Scratch       see `scratch`
 //! ```
-//! A server of an earlier version ends the connection at a request of kind 4 to 6. So clients send
+//! A server of an earlier version ends the connection at a request of kind 4 to 7. So clients send
 //! those on a connection of their own.
 
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Term};
+
+use crate::scratch::ScratchRequest;
 
 /// See "Priorities" above.
 pub const PRIORITY_PARAMETER: &str = "priority";
@@ -79,6 +83,7 @@ impl RequestBody {
             RequestBody::GetPages { blocks, .. } | RequestBody::GetVersions { blocks, .. } => {
                 blocks.len()
             }
+            RequestBody::Scratch(ScratchRequest::Get { range, .. }) => range.len() / BLOCK_SIZE,
             _ => 0,
         }
     }
@@ -114,6 +119,8 @@ pub enum RequestBody {
     KeepWorkingSet(Bytes),
     /// The list that was kept last for the timeline, or else for its nearest ancestor that has one.
     GetWorkingSet,
+    /// Only the timeline's primary may ask this.
+    Scratch(ScratchRequest),
 }
 
 /// Pages, each with the LSN of its last change.
@@ -155,6 +162,8 @@ pub enum ResponseBody {
     Versions(Versions),
     /// The answer to [`RequestBody::GetWorkingSet`]; empty if there is none.
     WorkingSet(Bytes),
+    /// The answer to [`RequestBody::Scratch`].
+    Scratch(Bytes),
     /// The request has waited this long for the object store. Its answer follows.
     Waited(Duration),
     /// The request failed.
@@ -291,6 +300,10 @@ impl Request {
                 out.put_slice(list);
             }
             RequestBody::GetWorkingSet => out.put_u8(6),
+            RequestBody::Scratch(request) => {
+                out.put_u8(7);
+                request.encode(out);
+            }
         }
     }
 
@@ -321,6 +334,9 @@ impl Request {
             3 => RequestBody::KeepSlots(input.split_to(input.len())),
             5 => RequestBody::KeepWorkingSet(input.split_to(input.len())),
             6 => RequestBody::GetWorkingSet,
+            7 => ScratchRequest::decode(input.split_to(input.len()))
+                .map(RequestBody::Scratch)
+                .ok_or(MalformedPageMessage("a wrong request for scratch objects"))?,
             _ => return Err(MalformedPageMessage("an unknown kind of request")),
         };
 
@@ -363,6 +379,10 @@ impl Response {
                 out.put_u8(6);
                 out.put_slice(list);
             }
+            ResponseBody::Scratch(bytes) => {
+                out.put_u8(8);
+                out.put_slice(bytes);
+            }
         }
     }
 
@@ -400,6 +420,7 @@ impl Response {
             4 => end(&input, ResponseBody::Kept)?,
             5 => ResponseBody::Versions(Versions::decode(input)?),
             6 => ResponseBody::WorkingSet(input),
+            8 => ResponseBody::Scratch(input),
             7 => {
                 need(&input, 8)?;
                 let time = Duration::from_micros(input.get_u64());
@@ -494,6 +515,9 @@ mod tests {
         for body in [
             RequestBody::GetSnapshot,
             RequestBody::GetWorkingSet,
+            RequestBody::Scratch(ScratchRequest::Put { id: 1 << 70, bytes: "z".into() }),
+            RequestBody::Scratch(ScratchRequest::Get { id: 2, range: 3..4 }),
+            RequestBody::Scratch(ScratchRequest::Sweep { before: 9, needed: [4, 5].into() }),
             RequestBody::KeepWorkingSet(Bytes::from_static(b"y")),
             RequestBody::GetVersions { file: FILE, blocks: vec![3, 1] },
             RequestBody::KeepSlots(Bytes::from_static(b"x")),

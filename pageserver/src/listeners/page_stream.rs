@@ -29,6 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Priority, Term};
 use wire::frame::{MessageWriter, WireError};
 use wire::pages::{PRIORITY_PARAMETER, Request, RequestBody, Response, ResponseBody, Versions};
+use wire::scratch::ScratchRequest;
 use wire::server::{ClientMessage, CopyReader, Startup};
 
 use crate::error::ReadError;
@@ -50,8 +51,7 @@ const BATCHES_MAX: usize = 512;
 /// Requests of one connection that wait for something; more are told to come back. Four times what
 /// a compute keeps outstanding.
 const WAITING_MAX: usize = 1024;
-/// Those of them that bring files to keep. These can be large, and a compute sends one set at a
-/// time.
+/// Those of them that bring files to keep. These can be large.
 const WAITING_WITH_FILES_MAX: usize = 4;
 /// Answers wait in memory until the peer takes them; above this, nothing new is read from it.
 /// Pages that are built far ahead would leave the processor's cache before they are sent.
@@ -251,7 +251,12 @@ enum Finished {
 }
 
 const fn has_files(body: &RequestBody) -> bool {
-    matches!(body, RequestBody::KeepSlots(_) | RequestBody::KeepWorkingSet(_))
+    matches!(
+        body,
+        RequestBody::KeepSlots(_)
+            | RequestBody::KeepWorkingSet(_)
+            | RequestBody::Scratch(ScratchRequest::Put { .. } | ScratchRequest::Sweep { .. })
+    )
 }
 
 /// What one connection is doing.
@@ -351,7 +356,8 @@ impl Session {
     /// Refuses a request that may have to wait if too many of this connection do already, or if it
     /// may not keep files.
     fn check_waiting(&self, term: Term, body: &RequestBody) -> Result<(), ReadError> {
-        if has_files(body) && (!self.can_write || term == Term(0)) {
+        let is_for_writer = has_files(body) || matches!(body, RequestBody::Scratch(_));
+        if is_for_writer && (!self.can_write || term == Term(0)) {
             return Err(ReadError::invalid("only the timeline's compute may have files kept"));
         }
         if self.waiting >= WAITING_MAX
@@ -420,7 +426,15 @@ async fn answer_late(
     page_memory: Arc<Semaphore>,
 ) -> Result<(Answer, PageMemory), ReadError> {
     let without_pages = |body| Ok((Answer::Other(Response { id, body }), None));
+    let pages = body.pages();
     match body {
+        RequestBody::Scratch(request) => {
+            timeline.check_term(term, &context.safekeepers).await?;
+            let memory = reserve(page_memory, pages).await;
+            let body =
+                ResponseBody::Scratch(context.scratch.answer(timeline.id, term, request).await?);
+            return Ok((Answer::Other(Response { id, body }), memory));
+        }
         RequestBody::KeepSlots(files) => {
             let _turn = timeline.keeping_slots.lock().await;
             timeline.check_term(term, &context.safekeepers).await?;
@@ -448,15 +462,16 @@ async fn answer_late(
         waited => waited?,
     }
 
-    let memory = reserve(
-        page_memory,
-        if body == RequestBody::GetSnapshot { SNAPSHOT_PAGES } else { body.pages() },
-    )
-    .await;
+    let memory =
+        reserve(page_memory, if body == RequestBody::GetSnapshot { SNAPSHOT_PAGES } else { pages })
+            .await;
 
     let lsn = interval.newest(timeline.ingest_lsn());
     let response = match body {
-        RequestBody::KeepSlots(_) | RequestBody::KeepWorkingSet(_) | RequestBody::GetWorkingSet => {
+        RequestBody::KeepSlots(_)
+        | RequestBody::KeepWorkingSet(_)
+        | RequestBody::GetWorkingSet
+        | RequestBody::Scratch(_) => {
             unreachable!("answered above")
         }
         RequestBody::GetVersions { file, blocks } => {

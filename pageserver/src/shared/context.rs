@@ -29,6 +29,7 @@ use crate::shared::metrics::Metrics;
 use crate::shared::page_builder::PageMaterializer;
 use crate::shared::page_cache::PageCache;
 use crate::shared::safekeepers::Safekeepers;
+use crate::shared::scratch::Scratch;
 use crate::shared::scrub_state::ScrubState;
 
 /// Delays between attempts to reach an object store that does not answer.
@@ -65,6 +66,8 @@ pub struct Context {
     pub replication_slots: KeptFiles,
     /// The blocks that the computes have used last.
     pub working_sets: KeptFiles,
+    /// The pages that they have no room for.
+    pub scratch: Scratch,
     /// How far the scrub has come, and what it has found.
     pub scrub: ScrubState,
     /// How long the cluster runs between two scrubs; 0 if only operators start them.
@@ -125,6 +128,7 @@ impl Context {
             idle_time: Duration::from_secs(config.limits.idle_seconds.into()),
             replication_slots: KeptFiles::slots(bucket.clone(), config.tenant_id).copied_to(copies),
             working_sets: KeptFiles::working_sets(bucket.clone(), config.tenant_id),
+            scratch: Scratch::new(bucket.clone(), config.tenant_id),
             scrub: ScrubState::new(bucket.clone(), &folder),
             scrub_interval_seconds: config.limits.scrub_interval_seconds.into(),
             scrub_mib_per_second: config.limits.scrub_mib_per_second,

@@ -9,4 +9,5 @@ pub mod metrics;
 pub mod page_builder;
 pub mod page_cache;
 pub mod safekeepers;
+pub mod scratch;
 pub mod scrub_state;

@@ -225,6 +225,7 @@ impl Timelines {
         self.delete_layers(id).await.map_err(change_failed)?;
         self.context.replication_slots.delete(id).await.map_err(ReadError::from)?;
         self.context.working_sets.delete(id).await.map_err(ReadError::from)?;
+        self.context.scratch.delete(id).await.map_err(ReadError::from)?;
         self.close(id);
         Ok(())
     }

@@ -146,13 +146,10 @@ fn differences_are_forgotten_when_no_transaction_needs_them() {
     assert_eq!(cluster.sql("main", "SELECT sum(i) FROM t"), "20483200");
 }
 
-/// Hazard H-S28.
+/// Hazard H-S28. The object store is on the same disk, so nothing can spill.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_statement_that_fills_the_disk_fails_and_no_other_session_notices() {
-    let store = tempfile::tempdir().expect("a directory");
-    let store = store.path().display().to_string();
-    let cluster =
-        Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &["--object-store", &store]);
+    let cluster = Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &[]);
     let url = cluster.url("main");
     let other = Cluster::connect(&url).await.expect("a connection");
     other.batch_execute("CREATE TABLE t (i int)").await.expect("a table");

@@ -51,6 +51,7 @@ mod sleep;
 mod source_bounds;
 mod source_changes;
 mod source_logins;
+mod spilling;
 mod sql_over_http;
 mod standbys;
 mod starts;

@@ -16,10 +16,11 @@ use types::{BlockNumber, Lsn};
 
 use super::Contents;
 use crate::chunk::{
-    self, CHUNK_BYTES, Chunk, ChunkNumber, Halves, Millis, bytes_in, bytes_of_block,
-    bytes_of_chunk, touched_blocks, whole_blocks,
+    self, CHUNK_BYTES, Chunk, ChunkNumber, Millis, bytes_in, bytes_of_block, bytes_of_chunk,
+    halves_of, touched_blocks, whole_blocks,
 };
 use crate::difference::{Differences, Verdict};
+use crate::scratch::Extent;
 use crate::survey::ChunkUse;
 
 /// After this many comparisons, a block counts as one that cannot be evicted. Fewer may only have
@@ -62,6 +63,7 @@ impl Contents {
         self.chunks.iter().map(move |chunk| {
             let written = bytes_in(chunk.resident & !chunk.clean());
             let is_stuck = !is_logged || chunk.failures >= FAILURES_OF_UNEVICTABLE;
+            let spillable = bytes_in(whole_blocks(chunk.resident) & !chunk.clean());
             ChunkUse {
                 number: chunk.number,
                 used_at: chunk.used_at,
@@ -69,6 +71,7 @@ impl Contents {
                 comparable: if is_logged && chunk.is_due(now) { written } else { 0 },
                 unevictable: if is_stuck { written } else { 0 },
                 differences: chunk.difference_bytes(),
+                spillable: chunk.difference_bytes() + if is_stuck { spillable } else { 0 },
             }
         })
     }
@@ -138,13 +141,13 @@ impl Contents {
 
         self.evicted_lsn = self.evicted_lsn.max(lsn);
         let differences = has_changed.then(|| kept.encode());
-        self.stamp += 1;
-        let stamp = self.stamp as u32;
-        self.change(chunk.number, |chunk| {
+        self.extents.remove(chunk.number, evicted);
+        let spilled = self.extents.live(chunk.number, Extent::has_differences);
+        self.change_and_stamp(chunk.number, |chunk| {
             chunk.release(evicted);
-            chunk.stamp = stamp;
+            chunk.with_difference &= !evicted;
             if let Some(bytes) = &differences {
-                chunk.with_difference = halves_of(&kept);
+                chunk.with_difference = halves_of(kept.0.keys()) | spilled;
                 chunk.differences_len = bytes.len() as u32;
             }
             if chunk.written != 0 {
@@ -160,7 +163,7 @@ impl Contents {
         2 * u64::from(number) * CHUNK_BYTES..2 * (u64::from(number) + 1) * CHUNK_BYTES
     }
 
-    /// The kept differences of the chunks that `blocks` lie in. `read` returns bytes of the second
+    /// The local differences of the chunks that `blocks` lie in. `read` returns bytes of the second
     /// local file.
     pub fn differences<E: From<crate::Damaged>>(
         &self,
@@ -170,10 +173,8 @@ impl Contents {
         let mut all = Differences::default();
         for neighbours in blocks.chunk_by(|a, b| chunk::locate(*a).0 == chunk::locate(*b).0) {
             let number = chunk::locate(neighbours[0]).0;
-            let Some(chunk) = self.chunks.get(number).filter(|chunk| chunk.with_difference != 0)
-            else {
-                continue;
-            };
+            let has_any = |chunk: &&Chunk| chunk.with_difference != 0 && chunk.differences_len != 0;
+            let Some(chunk) = self.chunks.get(number).filter(has_any) else { continue };
 
             let start = Contents::slot(number).start;
             let stored =
@@ -201,7 +202,8 @@ impl Contents {
         let is_unused = self.is_unused(chunk);
         if is_unused {
             self.evicted_lsn = self.evicted_lsn.max(lsn);
-            self.change(chunk.number, |chunk| *chunk = Chunk::default());
+            let forgotten = self.change(chunk.number, std::mem::take).with_difference;
+            self.extents.remove(chunk.number, forgotten);
         }
         is_unused
     }
@@ -221,19 +223,13 @@ impl Contents {
         if !self.is_unused(written.chunk) {
             return false;
         }
-        let halves = written.blocks.iter().fold(0, |all, block| all | chunk::locate(*block).1);
+        let halves = halves_of(&written.blocks);
         self.evicted_lsn = self.evicted_lsn.max(lsn);
-        self.stamp += 1;
-        let stamp = self.stamp as u32;
-        self.change(written.chunk.number, |chunk| {
+        self.extents.remove(written.chunk.number, halves);
+        self.change_and_stamp(written.chunk.number, |chunk| {
             chunk.unverified |= halves;
             chunk.with_difference &= !halves;
-            chunk.stamp = stamp;
         });
         true
     }
-}
-
-fn halves_of(differences: &Differences) -> Halves {
-    differences.0.keys().fold(0, |halves, block| halves | chunk::locate(*block).1)
 }

@@ -2,14 +2,17 @@
 //! driver takes under the file's lock as a step of its own.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use pgformat::{Page, page};
 use proptest::prelude::*;
 use types::BLOCK_SIZE;
 
 use super::eviction::{Comparison, Unused};
+use super::spilling::Spill;
 use super::*;
 use crate::difference::{Candidate, Damaged, Verdict};
+use crate::scratch::{Extent, Unpacked};
 
 /// The model's bytes lie on both sides of the border between two chunks.
 const FIRST_BLOCK: BlockNumber = 29;
@@ -60,6 +63,12 @@ enum Step {
     BeginMarking(ChunkNumber),
     /// The transactions of that time have ended.
     EndMarking,
+    /// Packs a chunk into a new scratch object.
+    BeginSpill(ChunkNumber),
+    /// The oldest or newest of those is stored.
+    EndSpill(bool),
+    /// Takes back the local blocks of the extent with this index.
+    TakeBack(usize),
 }
 
 /// Positions of any alignment, with a bias towards edges of pages and halves.
@@ -90,6 +99,9 @@ fn step() -> impl Strategy<Value = Step> {
         5 => Just(Step::EndComparison),
         4 => (0..2u32).prop_map(Step::BeginMarking),
         5 => Just(Step::EndMarking),
+        4 => (0..2u32).prop_map(Step::BeginSpill),
+        5 => any::<bool>().prop_map(Step::EndSpill),
+        2 => (0..3usize).prop_map(Step::TakeBack),
     ]
 }
 
@@ -116,6 +128,9 @@ struct World {
     marking: Option<Comparison>,
     /// The blocks that may come back without their hints, as these pages.
     marked: BTreeMap<BlockNumber, Page>,
+    /// The scratch objects, by their ids.
+    scratch: Vec<Vec<u8>>,
+    spills: Vec<(ChunkNumber, Spill)>,
 }
 
 impl World {
@@ -133,6 +148,8 @@ impl World {
             comparisons: Vec::new(),
             marking: None,
             marked: BTreeMap::new(),
+            scratch: Vec::new(),
+            spills: Vec::new(),
         }
     }
 
@@ -189,8 +206,17 @@ impl World {
 
     fn arrive(&mut self, newest: bool) {
         let Some((blocks, answer)) = self.take(newest) else { return };
-        let kept = self.kept(&blocks);
+        let mut found = Unpacked { differences: self.kept(&blocks), ..Unpacked::default() };
+        for extent in self.contents.spilled(&blocks) {
+            let Range { start, end } = extent.range();
+            let object = &self.scratch[*extent.object as usize];
+            extent.unpack(&object[start as usize..end as usize], &mut found).unwrap();
+        }
+        let kept = found.differences;
         let restore = |(block, stored): (&BlockNumber, Page)| {
+            if let Some(page) = found.pages.get(block) {
+                return *page.first_chunk().unwrap();
+            }
             let Some(kept) = kept.0.get(block) else { return stored };
             kept.apply(&stored).or_else(|| kept.apply(&self.stored(*block, kept.lsn()))).unwrap()
         };
@@ -292,6 +318,26 @@ impl World {
         }
     }
 
+    fn begin_spill(&mut self, number: ChunkNumber) {
+        let Some(mut spill) = self.contents.begin_spill(number) else { return };
+        let mut bytes = Vec::new();
+        let object = Arc::new(self.scratch.len() as u128);
+        let local = &self.file[bytes_of_chunk(number).start as usize..];
+        spill.pack((&object, &mut bytes), local, self.kept(&[number * 32]));
+        self.scratch.push(bytes);
+        self.spills.push((number, spill));
+    }
+
+    fn end_spill(&mut self, newest: bool) {
+        let Some(last) = self.spills.len().checked_sub(1) else { return };
+        let (number, spill) = self.spills.remove(if newest { last } else { 0 });
+        let evicted = self.contents.end_spill(spill);
+        self.punch(evicted.holes);
+        if evicted.differences.is_some() {
+            self.differences.remove(&Contents::slot(number).start);
+        }
+    }
+
     fn lose_hints(&mut self) {
         self.marked.retain(|block, page| {
             let bytes = bytes_of_block(*block);
@@ -379,6 +425,13 @@ impl World {
             Step::EndMarking => self.end_marking(),
             Step::BeginComparison(number) => self.begin_comparison(number),
             Step::EndComparison => self.end_comparison(),
+            Step::BeginSpill(number) => self.begin_spill(number),
+            Step::EndSpill(newest) => self.end_spill(newest),
+            Step::TakeBack(index) => {
+                if let Some(extent) = self.contents.extents().get(index).cloned() {
+                    self.contents.take_back(&extent);
+                }
+            }
         }
     }
 
@@ -403,8 +456,8 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
-    /// Hazards H-P13, H-P2, H-S2 and H-S24: whatever order writes, truncations, late pages and
-    /// evictions come in, a reader sees a plain file.
+    /// Hazards H-P13, H-P2, H-S2, H-S24 and H-S35: whatever order writes, truncations, late pages,
+    /// evictions and spills come in, a reader sees a plain file.
     #[test]
     fn behaves_as_a_plain_file(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
@@ -451,6 +504,24 @@ fn a_second_half_that_is_evicted_before_its_first_has_come_is_restored_exactly()
 
     world.take_step(Step::Ingest);
     world.check();
+}
+
+/// Hazard H-S35.
+#[test]
+fn nothing_stays_local_of_a_spilled_file_and_its_differences_can_be_forgotten() {
+    let mut world = with_difference();
+    world.write(START + BLOCK, &[7; BLOCK_SIZE]);
+    world.begin_spill(0);
+    world.end_spill(true);
+    assert_eq!(world.contents.disk_bytes(), 0);
+    world.check();
+    world.evict_all();
+    assert_eq!((world.contents.disk_bytes(), world.contents.extents().len()), (0, 2));
+
+    let [chunk]: [Unused; 1] = world.contents.forgettable().try_into().unwrap();
+    assert!(world.contents.forget(chunk, world.commit_lsn()));
+    let left = world.contents.extents().iter().flat_map(Extent::blocks);
+    assert_eq!(Vec::from_iter(left), [FIRST_BLOCK + 1], "the pageserver lacks that one");
 }
 
 #[test]

@@ -2,14 +2,16 @@
 //!
 //! Eviction needs nothing from Postgres: no connection, no flush and no write (hazard H-S27). A
 //! written page can go as soon as its WAL is committed and ingested. While the object store is
-//! waited for, `forgetting` makes written pages clean before their turn comes.
+//! waited for, `forgetting` makes written pages clean before their turn comes. What cannot be
+//! evicted goes to `spiller` once the disk has no room for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use futures::{StreamExt as _, stream};
-use pagefs::{ChunkNumber, ChunkUse, HOTTEST, Inode, Survey};
+use pagefs::{ChunkNumber, ChunkUse, Extent, HOTTEST, Inode, Survey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -22,6 +24,7 @@ use super::files::Files;
 use super::forgetting::Wanted;
 use super::health::Health;
 use super::mounted_file::{MountedFile, ReadError};
+use super::spiller::Spiller;
 use super::store::Store;
 use crate::endpoint::backpressure::Backpressure;
 use crate::page_client::PageClientError;
@@ -70,6 +73,8 @@ pub struct Evictor {
     health: Arc<Health>,
     problems: Problems,
     backpressure: Arc<Backpressure>,
+    /// `None` for a replica.
+    pub spiller: Option<Spiller>,
     /// As of the last check.
     disk: Mutex<DiskSpace>,
     /// The last round has found written pages that it can compare.
@@ -93,6 +98,7 @@ impl Evictor {
         health: Arc<Health>,
         problems: Problems,
         backpressure: Arc<Backpressure>,
+        spiller: Option<Spiller>,
     ) -> Evictor {
         Evictor {
             files,
@@ -100,6 +106,7 @@ impl Evictor {
             health,
             problems,
             backpressure,
+            spiller,
             disk: Mutex::new(DiskSpace { size: u64::MAX, free: u64::MAX }),
             has_backlog: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
@@ -113,7 +120,8 @@ impl Evictor {
     /// Evicts, and watches how far the pageserver is behind, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let ingest_lsn = || async { self.store.await_ingest(Lsn::INVALID).await.ok() };
-        tokio::join!(self.keep_evicting(), self.backpressure.follow_ingest(ingest_lsn));
+        let spilling = OptionFuture::from(self.spiller.as_ref().map(Spiller::run));
+        tokio::join!(self.keep_evicting(), self.backpressure.follow_ingest(ingest_lsn), spilling);
     }
 
     async fn keep_evicting(&self) {
@@ -193,10 +201,20 @@ impl Evictor {
                     if segment.is_some_and(|own| hottest.contains_key(&(own, chunk.number))) {
                         chunk.used_at = HOTTEST;
                     }
+                    if !file.can_spill() {
+                        chunk.spillable = 0;
+                    }
                 }
                 chunks.into_iter().map(move |chunk| (index, chunk))
             };
-            let survey = Survey::new(files.iter().enumerate().flat_map(uses), to_free);
+            let mut survey = Survey::new(files.iter().enumerate().flat_map(uses), to_free);
+            let of_file = |(_, file): &(Inode, Arc<MountedFile>)| {
+                let contents = file.contents();
+                let own = contents.extents().iter().filter(|extent| extent.has_differences());
+                own.map(Extent::live_bytes).sum::<u64>()
+            };
+            // Those are worth forgetting too.
+            survey.difference_bytes += files.iter().map(of_file).sum::<u64>();
             Chunks { files, survey }
         };
         let listed = spawn_blocking(|| cost::measure(list)).await;
@@ -233,7 +251,9 @@ impl Evictor {
             unevictable >> 20,
             allowed >> 20
         );
-        self.problems.set(ProblemCode::CacheFull, "", message);
+        let failure = self.spiller.as_ref().and_then(Spiller::failure);
+        let why = failure.map(|why| format!(". They cannot go to the object store either: {why}"));
+        self.problems.set(ProblemCode::CacheFull, "", message + &why.unwrap_or_default());
     }
 
     /// Evicts what was used longest ago. Returns whether that has freed anything.
@@ -244,6 +264,7 @@ impl Evictor {
         let victims = chunks.survey.victims(cache.bytes().saturating_sub(goal));
         let written = chunks.numbers(victims.iter().filter(|(_, chunk)| chunk.comparable > 0));
         self.has_backlog.store(!written.is_empty(), Relaxed);
+        self.spill_if_short(chunks, victims);
 
         // While the pageserver is away, no page could be fetched again. So only those go whose
         // space the disk needs (hazard H-S15).
@@ -262,6 +283,26 @@ impl Evictor {
             self.evict_clean(chunks.numbers(chunks.survey.clean()), room).await;
         }
         cache.evicted_bytes() > evicted_before
+    }
+
+    /// Has what cannot be evicted spilled if the disk limits the cache. The written blocks of the
+    /// `victims` go too if it is urgent, and the pageserver is behind.
+    fn spill_if_short(&self, Chunks { files, survey }: &Chunks, victims: &[(usize, ChunkUse)]) {
+        let disk = self.disk();
+        let Some(spiller) = self.spiller.as_ref().filter(|_| disk.room_for_caches(0) == 0) else {
+            return;
+        };
+        let is_urgent = disk.is_short() && self.is_stalled.load(Relaxed);
+        let waiting = victims.iter().filter(|(_, chunk)| is_urgent && chunk.comparable > 0);
+        let all = survey.to_spill(self.store.cache.limit()).chain(waiting);
+        let victim = |(index, chunk): &(usize, ChunkUse)| {
+            (files[*index].1.clone(), chunk.number, chunk.spillable.max(chunk.comparable))
+        };
+        spiller.want(all.map(victim).collect());
+    }
+
+    fn is_spilling(&self) -> bool {
+        self.spiller.as_ref().is_some_and(Spiller::is_busy)
     }
 
     /// Evicts the clean blocks of these chunks, until the cache takes no more than `goal`.
@@ -307,20 +348,25 @@ impl Evictor {
     pub fn write_delay(&self) -> Option<Duration> {
         let has_backlog = self.has_backlog.load(Relaxed);
         if self.disk().is_short() {
-            return Some(if has_backlog { WRITE_DELAY_MAX } else { WRITE_DELAY });
+            return Some(if has_backlog || self.is_spilling() {
+                WRITE_DELAY_MAX
+            } else {
+                WRITE_DELAY
+            });
         }
 
         // Without the pageserver, the cache grows for as long as the disk has room (hazard H-S15).
         let is_over = self.store.cache.excess() > EXCESS_MAX;
-        (is_over && has_backlog && !self.is_stalled.load(Relaxed)).then_some(COMPARISON_TIMEOUT)
+        let will_evict = has_backlog && !self.is_stalled.load(Relaxed);
+        (is_over && (will_evict || self.is_spilling())).then_some(COMPARISON_TIMEOUT)
     }
 
     /// Returns when a write of `len` bytes that was held back should be answered: once evictions
     /// have freed twice as much as it and the writes before it have taken, or have freed nothing
     /// for `delay`. The kernel keeps many writes under way, so a fixed delay would let them outrun
-    /// the evictions. No eviction can make up for a write that is not logged: it waits briefly.
-    pub async fn await_room(&self, len: u64, is_logged: bool, delay: Duration) {
-        if !is_logged {
+    /// the evictions. A write that nothing can make up for waits briefly.
+    pub async fn await_room(&self, len: u64, file: &MountedFile, delay: Duration) {
+        if !(file.is_logged() || (file.can_spill() && self.is_spilling())) {
             return sleep(WRITE_DELAY).await;
         }
 

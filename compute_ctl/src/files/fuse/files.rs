@@ -146,7 +146,9 @@ impl Files {
             path.as_deref().and_then(pagefs::parse).map(|(file, segment)| Origin { file, segment });
         let file = MountedFile::new(store, origin, Contents::created(store.read_lsn()));
 
-        if !file.is_slru()
+        if pagefs::is_temporary(name) {
+            file.set_unlogged();
+        } else if !file.is_slru()
             && let Some(Origin { file: tag, .. }) = origin
         {
             let find = |fork, segment| self.find(&self.sibling(path.as_deref()?, fork, segment)?);
@@ -238,12 +240,15 @@ impl Files {
         Ok(handed)
     }
 
-    /// The files that take space on the local disk.
+    /// The files that take space on the local disk, or in scratch objects.
     pub fn on_disk(&self) -> Vec<(Inode, Arc<MountedFile>)> {
         // A file's lock may be held for a write to the disk, and the tree's must not wait for that.
         let mut all: Vec<_> =
             self.read().inodes().map(|(inode, file)| (inode, file.clone())).collect();
-        all.retain(|(_, file)| file.contents().disk_bytes() > 0);
+        all.retain(|(_, file)| {
+            let contents = file.contents();
+            contents.disk_bytes() > 0 || !contents.extents().is_empty()
+        });
         all
     }
 

@@ -543,11 +543,12 @@ impl Filesystem for PageFs {
             return reply.written(len);
         }
 
-        let is_logged = self.file(inode).is_ok_and(|file| file.is_logged());
+        let file = self.file(inode).ok();
         let evictor = self.evictor.clone();
         let backpressure = self.backpressure.clone();
         self.runtime.spawn(async move {
-            let room = delay.map(|delay| evictor.await_room(len.into(), is_logged, delay));
+            let waiting = file.as_deref().zip(delay);
+            let room = waiting.map(|(file, delay)| evictor.await_room(len.into(), file, delay));
             let quorum = turn.map(|turn| backpressure.wait(turn, || evictor.disk()));
             tokio::join!(OptionFuture::from(room), OptionFuture::from(quorum));
             reply.written(len);

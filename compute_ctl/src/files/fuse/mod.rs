@@ -14,10 +14,13 @@
 //! size_limit    what happens when the branch has reached its limit
 //! local_files   files on local disk that hold the bytes of mounted ones
 //! writeback     has them written to the disk steadily
+//! scratch       objects in the store that hold what the disk has no room for
 //! store         what all files share: local disk and pageserver
 //! mounted_file  one file: its local bytes, and how missing ones get there
 //! files         all files by name
 //! forgetting    gives up what WAL leaves out of written pages
+//! kept_files    replication slots and settings, which the pageserver keeps for the next compute
+//! spiller       moves what cannot be evicted to scratch objects
 //! evictor       keeps the local files within their limit
 //! sealing       leaves them to the next start
 //! backend       inspects a process of Postgres from outside
@@ -25,7 +28,6 @@
 //! warming       fetches pages ahead of their use
 //! cancel        ends a waiting read whose query is cancelled
 //! reader        answers reads
-//! kept_files    replication slots and settings, which the pageserver keeps for the next compute
 //! filesystem    answers everything else that the kernel asks
 //! mount         begins and ends a mount
 //! ```
@@ -37,8 +39,9 @@
 //!   (hazard H-P4, see `reserve`).
 //! - A local file that has vanished ends the connection too, and only Postgres may delete through
 //!   the mount (hazard H-D45).
-//! - The local files are a cache. A page leaves it only if the pageserver can give it back as
-//!   Postgres has written it, or as a restart would (`docs/internals/rfcs/0009-local-disk.md`).
+//! - The local files are a cache. A page leaves it only if the pageserver or a scratch object can
+//!   give it back as Postgres has written it, or as a restart would
+//!   (`docs/internals/rfcs/0009-local-disk.md`).
 //!
 //! # After a crash
 //! Everything local is worthless: the next start mounts afresh, in an empty directory, and takes a
@@ -61,8 +64,10 @@ mod mount;
 mod mounted_file;
 mod reader;
 mod reserve;
+mod scratch;
 mod sealing;
 mod size_limit;
+mod spiller;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -28,6 +28,7 @@ use super::kept_files::KeptFiles;
 use super::kernel;
 use super::reader::Reader;
 use super::reserve::is_full;
+use super::spiller::Spiller;
 use super::store::Store;
 use super::{buffers, sealing, warming};
 use crate::configuration::settings::AUTO_CONF;
@@ -62,6 +63,8 @@ pub struct Options {
     /// What the pageserver keeps at the moment of the replication slots in the data directory.
     /// `None` if it is not to keep their changes.
     pub kept_slots: Option<Bytes>,
+    /// The most bytes that its scratch objects may have. It makes none without `kept_slots`.
+    pub scratch_quota: u64,
     /// Receives the problems of the cache and of replication slots.
     pub problems: Problems,
 }
@@ -160,8 +163,11 @@ fn mount_blocking(
     reader.warm_up(&files, &sizes);
     let problems = options.problems.clone();
     let backpressure = options.backpressure.clone();
+    let spiller = kept.clone().map(|kept| {
+        Spiller::new(files.clone(), store.clone(), health.clone(), kept, options.scratch_quota)
+    });
     let evictor =
-        Evictor::new(files.clone(), store.clone(), health.clone(), problems, backpressure);
+        Evictor::new(files.clone(), store.clone(), health.clone(), problems, backpressure, spiller);
     let evictor = Arc::new(evictor);
     let _evicting = AbortOnDropHandle::new(runtime.spawn(evictor.clone().run()));
     let _writing = AbortOnDropHandle::new(runtime.spawn(write_back(store.clone(), health.clone())));
@@ -313,10 +319,28 @@ impl Mounted {
     ) -> io::Result<(Vec<LoggedFile>, Vec<UnloggedFile>)> {
         let logged = logged.to_owned();
         let unlogged = unlogged.to_owned();
+        let store = self.store.clone();
         self.give_away(move |files| {
-            Ok((sealing::link_logged(files, &logged)?, sealing::link_unlogged(files, &unlogged)?))
+            let logged = sealing::link_logged(files, &logged)?;
+            let unlogged = sealing::link_unlogged(files, &unlogged)?;
+            store.scratch.seal(unlogged.iter().flat_map(|file| &file.extents));
+            Ok((logged, unlogged))
         })
         .await
+    }
+
+    /// Deletes the scratch objects that are not needed any more. The future never completes.
+    pub async fn collect_scratch(&self) {
+        match &self.evictor.spiller {
+            Some(spiller) => spiller.keep_collecting().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Deletes those that [`Mounted::seal`] has not left to the next start. Postgres must have
+    /// ended.
+    pub async fn delete_unsealed_scratch(&self) -> anyhow::Result<()> {
+        Ok(self.store.scratch.sweep_unsealed().await?)
     }
 
     /// Runs `give` on files that have all that Postgres wrote (hazard H-S4).

@@ -1,5 +1,5 @@
-//! One file of the mount: its local bytes, and how the missing ones are fetched. `eviction` has the
-//! way back.
+//! One file of the mount: its local bytes, and how the missing ones are fetched. `eviction` and
+//! `spilling` have the ways back.
 //!
 //! [`pagefs::Contents`] makes the decisions, and this module does the IO. The lock on the contents
 //! is held while the local file is changed, so that a page that arrives late never mixes with a
@@ -8,6 +8,7 @@
 //! The local file may be shorter than the mounted one. The rest reads as zeros.
 
 mod eviction;
+mod spilling;
 
 use std::io;
 use std::ops::Range;
@@ -21,7 +22,7 @@ use pagefs::{BLOCKS_PER_SEGMENT, Checks, Contents, Damaged, Differences, Millis,
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::FallocateFlags;
 use tokio::sync::Notify;
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn};
 use wire::pages::BLOCKS_PER_REQUEST_MAX;
 
 use super::local_files::LocalFile;
@@ -72,7 +73,7 @@ pub enum ReadError {
 pub struct MountedFile {
     /// `None` if it is no file of pages.
     origin: Option<Origin>,
-    /// Whether it belongs to an unlogged relation.
+    /// Whether it belongs to an unlogged or temporary relation.
     is_unlogged: AtomicBool,
     store: Arc<Store>,
     contents: Mutex<Contents>,
@@ -112,6 +113,7 @@ impl MountedFile {
         warm: &WarmFile,
     ) -> io::Result<Arc<MountedFile>> {
         let file = MountedFile::new(store, Some(origin), warm.contents.clone());
+        file.contents().share_objects(|extent| store.scratch.inherit(extent));
         file.local.adopt(&warm.content)?;
 
         // What lies past its end must not show if it grows.
@@ -156,12 +158,12 @@ impl MountedFile {
         self.origin.is_some_and(|origin| origin.file.as_slru().is_some())
     }
 
-    /// Notes that it belongs to an unlogged relation.
+    /// Notes that it belongs to an unlogged or temporary relation.
     pub fn set_unlogged(&self) {
         self.is_unlogged.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it belongs to an unlogged relation.
+    /// Whether it belongs to an unlogged or temporary relation.
     pub fn is_unlogged(&self) -> bool {
         self.is_unlogged.load(Ordering::Relaxed)
     }
@@ -274,9 +276,9 @@ impl MountedFile {
 
         self.change(|contents| {
             let file = self.store.files.open(&self.local)?;
-            // Space for the pages of a logged relation is taken when they are written: writes can
-            // be slowed down until others are evicted, and reservations cannot.
-            if self.is_logged() && !keep_size {
+            // Space for the pages of a relation is taken when they are written: writes can be
+            // slowed down until others are evicted or spilled, and reservations cannot.
+            if self.can_spill() && !keep_size {
                 if range.end > contents.size() {
                     contents.resized(range.end, self.store.cache.now());
                 }
@@ -297,14 +299,38 @@ impl MountedFile {
         blocks: &[BlockNumber],
         purpose: Purpose,
     ) -> Result<Bytes, ReadError> {
-        let Some(origin) = self.origin else {
-            unreachable!("a file without an origin has no remote bytes")
-        };
-        let (lsn, kept) = {
+        let (lsn, mut kept, extents) = {
             let contents = self.contents();
-            (contents.evicted_lsn(), self.read_differences(&contents, blocks)?)
+            let kept = self.read_differences(&contents, blocks)?;
+            (contents.evicted_lsn(), kept, contents.spilled(blocks))
         };
+        if extents.is_empty() {
+            return self.get_stored_pages(blocks, lsn, &kept, purpose).await;
+        }
 
+        let spilled = self.unpack(&extents).await?;
+        kept.0.extend(spilled.differences.0);
+        let others = blocks.iter().copied().filter(|block| !spilled.pages.contains_key(block));
+        let stored = self.get_stored_pages(&Vec::from_iter(others), lsn, &kept, purpose).await?;
+        let mut stored = stored.chunks(BLOCK_SIZE);
+        let page = |block| spilled.pages.get(block).map(Vec::as_slice).or_else(|| stored.next());
+        Ok(Vec::from_iter(blocks.iter().filter_map(page)).concat().into())
+    }
+
+    /// The pageserver's `blocks` from `lsn` on, with the `kept` differences.
+    async fn get_stored_pages(
+        &self,
+        blocks: &[BlockNumber],
+        lsn: Lsn,
+        kept: &Differences,
+        purpose: Purpose,
+    ) -> Result<Bytes, ReadError> {
+        if blocks.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let Some(origin) = self.origin else {
+            unreachable!("a file without an origin has remote bytes only in scratch objects")
+        };
         let pages =
             self.store.get_pages(origin.file, &origin.numbers(blocks), lsn, purpose).await?;
         if kept.0.is_empty() {

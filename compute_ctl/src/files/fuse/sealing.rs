@@ -38,12 +38,14 @@ pub fn link_unlogged(files: &Files, directory: &Path) -> io::Result<Vec<Unlogged
     for (path, file) in tree.files().into_iter().filter_map(if_unlogged) {
         let link = directory.join(linked.len().to_string());
         file.make_local_file()?;
-        let handed = file.hand_over(&link, |contents| (contents.size(), contents.hand_over()))?;
-        let (size, remote) =
+        let handed = file.hand_over(&link, |contents| {
+            (contents.size(), contents.hand_over(), contents.extents().to_vec())
+        })?;
+        let (size, remote, extents) =
             handed.ok_or_else(|| io::Error::other(format!("{path} was deleted")))?;
 
         File::open(&link)?.sync_all()?;
-        linked.push(UnloggedFile { path, size, sum: checksum(&link)?, remote });
+        linked.push(UnloggedFile { path, size, sum: checksum(&link)?, remote, extents });
     }
     Ok(linked)
 }

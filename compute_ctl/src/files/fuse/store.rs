@@ -14,6 +14,7 @@ use wire::pages::Versions;
 
 use super::local_files::LocalFiles;
 use super::reserve::Reserve;
+use super::scratch::Scratch;
 use super::size_limit::SizeLimit;
 use super::writeback::Writeback;
 use crate::endpoint::cache::Cache;
@@ -41,6 +42,8 @@ pub struct Store {
     pub cache: Arc<Cache>,
     /// Lets writes succeed on a full disk.
     pub reserve: Reserve,
+    /// Has what the disk has no room for.
+    pub scratch: Scratch,
     /// The size of the relation files, and its limit.
     pub size: SizeLimit,
     /// How many files are init forks, or began as their copies. Only unlogged relations have them.
@@ -72,6 +75,7 @@ impl Store {
         Ok(Store {
             files,
             writeback: Writeback::default(),
+            scratch: Scratch::new(pages.clone(), cache.clone()),
             cache,
             reserve,
             size,

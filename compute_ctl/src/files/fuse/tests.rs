@@ -117,6 +117,7 @@ impl<F: PageSource + Default + 'static> Setup<F> {
             uid: std::os::unix::fs::MetadataExt::uid(&own),
             gid: std::os::unix::fs::MetadataExt::gid(&own),
             kept_slots: None,
+            scratch_quota: 0,
             problems: Problems::default(),
         };
 

@@ -144,8 +144,8 @@ async fn remove_timeline(
 ) -> Result<(), bucket::BucketError> {
     if with_wal {
         // Uploads that were under way at the deletion may have landed after it.
-        for folder in
-            ["wal", "slots", "working-sets"].map(|kind| format!("{tenant_id}/{kind}/{id}/"))
+        for folder in ["wal", "slots", "working-sets", "scratch"]
+            .map(|kind| format!("{tenant_id}/{kind}/{id}/"))
         {
             bucket.delete_all(&bucket.list(&folder, usize::MAX).await?).await?;
             bucket.remove_empty_folders(&folder).await?;

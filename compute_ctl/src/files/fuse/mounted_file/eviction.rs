@@ -135,7 +135,7 @@ impl MountedFile {
     }
 
     /// As [`MountedFile::change`], and counts the space that was freed.
-    fn evict<T>(&self, evict: impl FnOnce(&mut Contents) -> T) -> T {
+    pub(super) fn evict<T>(&self, evict: impl FnOnce(&mut Contents) -> T) -> T {
         self.change(|contents| {
             let before = contents.disk_bytes();
             let result = evict(contents);
@@ -144,7 +144,7 @@ impl MountedFile {
         })
     }
 
-    fn punch(&self, file: &Arc<LocalFile>, holes: &[Range<u64>]) {
+    pub(super) fn punch(&self, file: &Arc<LocalFile>, holes: &[Range<u64>]) {
         let punch = |hole: &Range<u64>| -> io::Result<()> {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             Ok(fallocate(&*self.store.files.open(file)?, flags, hole.start, hole.end - hole.start)?)

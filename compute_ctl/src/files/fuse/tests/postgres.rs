@@ -324,6 +324,7 @@ async fn stock_postgres_runs_on_a_mount() {
         uid: owner.uid,
         gid: owner.gid,
         kept_slots: None,
+        scratch_quota: 0,
         problems: Problems::default(),
     };
     let mounted = mount(options, directory, Arc::new(source)).await.unwrap();

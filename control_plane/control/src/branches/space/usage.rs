@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use types::TimelineId;
 
 /// Folders of small objects that are not counted for any branch.
-const OTHER_FOLDERS: [&str; 13] = [
+const OTHER_FOLDERS: [&str; 14] = [
     "age",
     "agenda",
     "audit",
@@ -17,6 +17,7 @@ const OTHER_FOLDERS: [&str; 13] = [
     "pageservers",
     "repairs",
     "roster",
+    "scratch",
     "scrub",
     "usage",
     "usage-history",

@@ -1,0 +1,130 @@
+//! Pages that cannot be evicted, and that the local disk has no room for (hazards H-S35, H-S36).
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use harness::{Cluster, Disk, eventually, metric, postgres_tool};
+use tempfile::TempDir;
+
+const MAIN: &str = "endpoint-main";
+const MIB: u64 = 1 << 20;
+
+/// A cluster whose object store is on another disk than its caches.
+struct Short {
+    cluster: Cluster,
+    store: TempDir,
+}
+
+impl Short {
+    fn start() -> Short {
+        let store = tempfile::tempdir().expect("a directory");
+        let arguments =
+            ["--object-store", store.path().to_str().expect("text"), "--data-checksums"];
+        let cluster = Cluster::start_on(Disk::new(1 << 30).expect("a disk"), &arguments);
+        cluster.configure("compute", "settings = { shared_buffers = \"8MB\" }");
+        Short { cluster, store }
+    }
+
+    /// Fills the disk but for `mib` MiB above what caches must leave.
+    fn leave(&self, mib: u64) {
+        let room = wire::cache::disk_space(&self.cluster.dir).expect("a disk").room_for_caches(0);
+        let mut filling = Command::new("fallocate");
+        filling.args(["-l", &(room - mib * MIB).to_string()]);
+        let status = filling.arg(self.cluster.dir.with_file_name("ballast")).status();
+        assert!(status.expect("fallocate runs").success());
+    }
+
+    fn objects(&self) -> Vec<PathBuf> {
+        let folder = format!("scratch/{}", self.cluster.timeline_of("main"));
+        let tenants = std::fs::read_dir(self.store.path()).expect("a store").flatten();
+        let folders = tenants.flat_map(|tenant| std::fs::read_dir(tenant.path().join(&folder)));
+        folders.flatten().flatten().map(|object| object.path()).collect()
+    }
+
+    fn stored_mib(&self) -> u64 {
+        self.objects().iter().flat_map(std::fs::metadata).map(|file| file.len()).sum::<u64>() / MIB
+    }
+
+    fn sql(&self, sql: &str) -> String {
+        self.cluster.sql("main", sql)
+    }
+}
+
+/// Rows of a page each.
+fn rows(count: u32) -> String {
+    format!(
+        "(fillfactor = 10) AS SELECT i, repeat(md5(i::text), 30) s FROM generate_series(1, {count}) i"
+    )
+}
+
+#[test]
+fn unlogged_tables_outgrow_the_disk_outlive_a_clean_stop_and_leave_nothing_behind() {
+    const WHOLE: &str = "SELECT count(*) FROM u WHERE s = repeat(md5(i::text), 30)";
+    let short = Short::start();
+    let cluster = &short.cluster;
+    short.leave(48);
+    short.sql(&format!("CREATE UNLOGGED TABLE u WITH {}; CREATE INDEX ON u (i)", rows(40_000)));
+    assert!(metric(&cluster.metrics(MAIN), "varve_compute_cache_spilled_bytes") > 150 * MIB);
+
+    // The kernel's cache ends with the mount.
+    cluster.varve(&["endpoint", "restart"]);
+    assert_eq!(short.sql(WHOLE), "40000");
+    postgres_tool("pg_amcheck", &["--heapallindexed", "--install-missing", &cluster.url("main")]);
+
+    // Each object keeps a few live pages, however often the others are written again.
+    for step in [50, 25] {
+        short.sql(&format!("UPDATE u SET s = s WHERE i % {step} <> 0"));
+        short.sql("VACUUM u");
+    }
+    short.sql("CHECKPOINT");
+    eventually("little garbage is left", || short.stored_mib() < 2 * 320 + 64);
+    cluster.varve(&["endpoint", "restart"]);
+    assert_eq!(short.sql(WHOLE), "40000");
+
+    cluster.varve(&["endpoint", "stop"]);
+    std::fs::remove_file(&short.objects()[0]).expect("an object");
+    let said = cluster.output(&["endpoint", "start"]).stderr;
+    assert!(String::from_utf8_lossy(&said).contains("lacks scratch objects"));
+    assert_eq!(short.sql(WHOLE), "0");
+    eventually("the others are deleted", || short.objects().is_empty());
+}
+
+#[test]
+fn temporary_tables_spill_and_their_objects_go_after_a_crash() {
+    let short = Short::start();
+    short.leave(48);
+    let holding = format!(
+        "CREATE TEMPORARY TABLE t WITH {}; CREATE TABLE sum AS SELECT sum(i) FROM t; COMMIT; \
+         SELECT pg_sleep(600)",
+        rows(30_000)
+    );
+    let url = short.cluster.url("main");
+    std::thread::scope(|scope| {
+        scope.spawn(|| harness::query(&url, &holding));
+        eventually("the table is read", || harness::query(&url, "TABLE sum") == "450015000");
+        assert!(short.stored_mib() > 100);
+        short.cluster.crash(MAIN);
+    });
+    assert_eq!(short.sql("TABLE sum"), "450015000");
+    eventually("nothing is left", || short.objects().is_empty());
+}
+
+/// A GIN index is logged only when it is whole.
+#[test]
+fn an_index_of_twice_the_disks_size_is_built() {
+    let short = Short::start();
+    short.sql(
+        "CREATE TABLE t AS SELECT generate_series(1, 700000) i;
+         CREATE FUNCTION keys(int) RETURNS text[] IMMUTABLE LANGUAGE plpgsql AS $$BEGIN
+             RETURN ARRAY[lpad($1::text, 7, '0') || (SELECT string_agg(md5(($1 + n)::text), '')
+                 FROM generate_series(1, 48) n)];
+         END$$",
+    );
+    short.sql("CREATE INDEX big ON t USING gin (public.keys(i) COLLATE \"C\")");
+    assert_eq!(short.sql("SELECT pg_relation_size('big') > 2 * 2 ^ 30"), "t");
+
+    short.cluster.crash(MAIN);
+    let found = "SET enable_seqscan = off; SELECT sum(i) FROM t, generate_series(1, 700000, 7000) n \
+        WHERE keys(i) COLLATE \"C\" @> keys(n)";
+    assert_eq!(short.sql(found), "34650100");
+}
