@@ -6,9 +6,9 @@
 //! extent       pages of one chunk, or its differences as `Differences::encode` makes them
 //! pages        for each block, in order: 8192 bytes | CRC-32C u32, little-endian
 //! ```
-//! The checksum of a page also covers the object's id and the page's offset. An object has no
-//! index: only the compute that has written it, or its seal, knows what is where. Pages are not
-//! compressed, so that one can be read alone.
+//! The checksum of a page also covers the object's id, the page's offset and its block's number. An
+//! object has no index: only the compute that has written it, or its seal, knows what is where.
+//! Pages are not compressed, so that one can be read alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -59,8 +59,8 @@ pub struct Unpacked {
     pub differences: Differences,
 }
 
-fn checksum(object: ScratchId, offset: u32, page: &[u8]) -> [u8; 4] {
-    let place = [&object.to_le_bytes()[..], &offset.to_le_bytes()].concat();
+fn checksum(object: ScratchId, offset: u32, block: BlockNumber, page: &[u8]) -> [u8; 4] {
+    let place = [&object.to_le_bytes()[..], &offset.to_le_bytes(), &block.to_le_bytes()].concat();
     crc32c::crc32c_append(crc32c::crc32c(&place), page).to_le_bytes()
 }
 
@@ -73,9 +73,10 @@ impl Extent {
         chunk: &[u8],
     ) -> Extent {
         let offset = bytes.len() as u32;
-        for block in chunk::blocks(0, halves) {
-            let page = &chunk[block as usize * BLOCK_SIZE..][..BLOCK_SIZE];
-            let sum = checksum(**object, bytes.len() as u32, page);
+        for block in chunk::blocks(number, halves) {
+            let page =
+                &chunk[block as usize * BLOCK_SIZE % chunk::CHUNK_BYTES as usize..][..BLOCK_SIZE];
+            let sum = checksum(**object, bytes.len() as u32, block, page);
             bytes.extend_from_slice(page);
             bytes.extend(sum);
         }
@@ -154,7 +155,7 @@ impl Extent {
             let at = (offset - self.range().start) as usize;
             let with_sum = bytes.get(at..at + STORED_PAGE as usize).ok_or(Damaged)?;
             let (page, sum) = with_sum.split_at(BLOCK_SIZE);
-            if sum != checksum(*self.object, offset, page) {
+            if sum != checksum(*self.object, offset, block, page) {
                 return Err(Damaged);
             }
             found.pages.insert(block, page.to_vec());
@@ -207,9 +208,9 @@ impl Extents {
     }
 }
 
-/// The objects whose live blocks should be taken back, so that the objects can be deleted. There are
-/// some while less than half of all bytes are live. `objects` has the stored and the live bytes of
-/// each.
+/// The objects whose live blocks should be taken back, so that the objects can be deleted. There
+/// are some while less than half of all bytes are live. `objects` has the stored and the live bytes
+/// of each.
 pub fn sparsest(objects: &BTreeMap<ScratchId, (u64, u64)>) -> BTreeSet<ScratchId> {
     let mut used = Vec::from_iter(objects.iter().filter(|(_, (_, live))| *live > 0));
     let sum = |(stored, live), (_, own): &(_, &(u64, u64))| (stored + own.0, live + own.1);

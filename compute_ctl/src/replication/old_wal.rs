@@ -75,7 +75,7 @@ struct Piece {
     wal: Arc<OnceCell<Bytes>>,
 }
 
-/// The old WAL of one primary.
+/// The old WAL of one compute.
 pub struct OldWal {
     nodes: Nodes,
     sockets: Sockets,
@@ -94,7 +94,7 @@ pub struct OldWal {
 }
 
 impl OldWal {
-    /// For the Postgres that is about to start in `local`.
+    /// For the Postgres in `local`.
     pub fn new(
         config: &Config,
         local: &LocalDir,
@@ -187,7 +187,7 @@ impl OldWal {
         self.fetch(start..Lsn(start.0 + 1)).await.is_ok()
     }
 
-    /// The number of the segment with this name, if it is one of this primary's log.
+    /// The number of the segment with this name, if it is one of this timeline's log.
     pub fn number(&self, name: &str) -> Option<u64> {
         let (timeline, number) = segment::parse_file_name(name, self.segment_size)?;
         (timeline == self.pg_timeline_id).then_some(number)

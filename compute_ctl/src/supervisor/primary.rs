@@ -231,9 +231,11 @@ async fn accompany(compute: &Compute, started: &Started, working_set: &mut Optio
         () = compute.watch_buffers() => {}
         () = limits::limit_size(compute, started.local.owner()) => {}
         () = limits::limit_local_disk(compute, &started.local, started.segment_size) => {}
-        () = slot_limit::enforce(compute, started) => {}
+        () = slot_limit::enforce(
+            compute, &started.local, &started.page_client, &started.old_wal
+        ) => {}
         () = unlogged::keep_noting(compute) => {}
-        () = scratch::collect(compute, started) => {}
+        () = scratch::collect(compute, &*started.pages, started.has_scratch) => {}
         () = forget_early_crashes(&compute.config) => {}
         () = check_locale(compute, started) => {}
         () = collations::check(compute, started) => {}

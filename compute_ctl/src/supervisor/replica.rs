@@ -41,6 +41,7 @@ use crate::launch::Launch;
 use crate::page_client::{PageClient, PageSource};
 use crate::postgres::local_dir::LocalDir;
 use crate::postgres::owner::Owner;
+use crate::replication::old_wal::OldWal;
 use crate::replication::wal_relay::{self, WalRelay};
 
 /// How often the primary's settings are checked.
@@ -111,6 +112,8 @@ async fn follow(
         "following"
     );
 
+    let problems = &compute.board.problems;
+    let old_wal = OldWal::new(&compute.config, local, started.segment_size, problems)?;
     tokio::select! {
         () = stop.cancelled() => {}
         status = postmaster.exited() => {
@@ -129,7 +132,7 @@ async fn follow(
         () = limits::limit_local_disk(compute, local, started.segment_size) => {
             unreachable!("the limit always holds")
         }
-        () = slot_limit::enforce(compute, local, started.segment_size, &started.pages) => {
+        () = slot_limit::enforce(compute, local, &started.pages, &old_wal) => {
             unreachable!("the limit always holds")
         }
         reason = relaying => return Ok(Some(format!("{reason:#}"))),

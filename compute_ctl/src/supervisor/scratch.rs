@@ -8,7 +8,6 @@ use tokio::time::timeout;
 use wire::scratch::{ScratchRequest, first_id};
 
 use super::compute::Compute;
-use super::start::Started;
 use crate::files::seal::Sealed;
 use crate::page_client::PageSource;
 
@@ -28,14 +27,15 @@ pub async fn check_sealed(pages: &dyn PageSource, sealed: &mut Sealed) {
     }
 }
 
-/// Deletes the objects that are not needed any more, until the future is dropped.
-pub async fn collect(compute: &Compute, started: &Started) {
+/// Deletes the objects that are not needed any more, until the future is dropped. Earlier primaries
+/// have left none unless the timeline `has_scratch`.
+pub async fn collect(compute: &Compute, pages: &dyn PageSource, has_scratch: bool) {
     if let Some(mount) = &compute.mount {
         mount.collect_scratch().await;
-    } else if started.has_scratch {
-        let before = first_id(started.pages.term());
+    } else if has_scratch {
+        let before = first_id(pages.term());
         let sweep = ScratchRequest::Sweep { before, needed: Default::default() };
-        if let Err(error) = started.pages.ask_scratch(sweep).await {
+        if let Err(error) = pages.ask_scratch(sweep).await {
             tracing::warn!(%error, "the scratch objects of earlier computes stay");
         }
     }

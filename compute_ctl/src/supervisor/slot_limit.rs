@@ -1,7 +1,8 @@
 //! Keeps the WAL of replication slots from filling the disk (hazard H-S83).
 //!
-//! With FUSE, the segments that only slots need become links (`replication::old_wal`). A slot whose
-//! WAL has to stay local is named when the disk runs short, and dropped before commits would stop.
+//! On a primary with FUSE, the segments that only slots need become links (`replication::old_wal`).
+//! A slot whose WAL has to stay local is named when the disk runs short, and dropped before commits
+//! would stop.
 //!
 //! This also applies the user's `max_slot_wal_keep_size`. Postgres itself runs without that limit,
 //! because it would apply it to the proposer's slot too. No function invalidates a single slot, so
@@ -13,11 +14,12 @@
 //! a crash behind it the slot is gone, and only the log still says why.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::time::{Instant, sleep, timeout};
-use types::{DiskSpace, Lsn};
+use types::{DiskSpace, Lsn, Term};
 use wire::cache::disk_space;
 use wire::client::{Client, Row};
 use wire::compute::LostSlot;
@@ -26,11 +28,11 @@ use wire::task::spawn_blocking;
 
 use super::compute::Compute;
 use super::report;
-use super::start::Started;
 use crate::configuration::command_line::parse_megabytes;
-use crate::page_client::{LEASE_INTERVAL, PageSource as _};
+use crate::page_client::{LEASE_INTERVAL, PageClient, PageSource as _};
 use crate::postgres::local_dir::LocalDir;
 use crate::proposer::SLOT;
+use crate::replication::old_wal::OldWal;
 use crate::replication::slots::SLOTS_DIRECTORY;
 
 /// The slots are checked this often while each interval brings a segment of WAL.
@@ -141,7 +143,9 @@ impl Harm {
 /// What one check of the slots leaves for the next.
 struct Watch<'a> {
     compute: &'a Compute,
-    started: &'a Started,
+    local: &'a LocalDir,
+    pages: &'a PageClient,
+    old_wal: &'a Arc<OldWal>,
     /// The slots that are named as filling the disk.
     named: BTreeSet<String>,
     /// The oldest WAL that a slot has needed at the last check.
@@ -155,18 +159,24 @@ struct Watch<'a> {
 
 /// Runs until the future is dropped. It connects to Postgres only while there are slots, and the
 /// WAL grows or some slot is named.
-pub async fn enforce(compute: &Compute, started: &Started) {
+pub async fn enforce(
+    compute: &Compute,
+    local: &LocalDir,
+    pages: &PageClient,
+    old_wal: &Arc<OldWal>,
+) {
     let mut checked_lsn = Lsn::INVALID;
     let mut checked_at = Instant::now();
     let (named, oldest_lsn, is_archived, next_segment) = Default::default();
-    let mut watch = Watch { compute, started, named, oldest_lsn, is_archived, next_segment };
+    let mut watch =
+        Watch { compute, local, pages, old_wal, named, oldest_lsn, is_archived, next_segment };
     loop {
         sleep(INTERVAL).await;
-        started.old_wal.release_unused();
-        let commit_lsn = started.page_client.read_lsn();
+        old_wal.release_unused();
+        let commit_lsn = pages.read_lsn();
         let growth = commit_lsn.bytes_since(checked_lsn);
         let may_have_changed = growth > 0 || !watch.named.is_empty();
-        if growth < u64::from(started.segment_size)
+        if growth < u64::from(old_wal.segment_size)
             && !(may_have_changed && checked_at.elapsed() >= QUIET_INTERVAL)
         {
             continue;
@@ -175,7 +185,7 @@ pub async fn enforce(compute: &Compute, started: &Started) {
         if compute.running.get().is_err() {
             continue;
         }
-        if (watch.oldest_lsn.is_some() || has_slots(&started.local).await)
+        if (watch.oldest_lsn.is_some() || has_slots(local).await)
             && let Err(error) = watch.check(commit_lsn).await
         {
             tracing::warn!("the WAL of replication slots is not limited for now: {error:#}");
@@ -199,7 +209,7 @@ async fn has_slots(local: &LocalDir) -> bool {
 
 impl Watch<'_> {
     async fn check(&mut self, commit_lsn: Lsn) -> anyhow::Result<()> {
-        let segment_size = self.started.segment_size;
+        let segment_size = self.old_wal.segment_size;
         let mut client = self.compute.running.get()?.connect().await?;
         let limits = client.query(LIMITS).await?;
         let limits =
@@ -214,10 +224,11 @@ impl Watch<'_> {
             slots.splice(..0, self.give_up(&mut client, excessive, oldest, reason).await?);
         }
 
-        let proposer_lsn = own.first().map_or(Lsn::INVALID, |slot| slot.restart_lsn);
+        // A replica has no proposer, and cannot make the archive keep WAL.
+        let proposer_lsn = own.first().map_or(Lsn::MAX, |slot| slot.restart_lsn);
         let kept_anyway = limits.kept_anyway(commit_lsn, proposer_lsn).segment_number(segment_size);
         let oldest_lsn = slots.first().map(|slot| slot.restart_lsn);
-        if self.compute.mount.is_some() {
+        if self.compute.mount.is_some() && !own.is_empty() && self.pages.term() > Term(0) {
             self.link(&slots, kept_anyway).await?;
         }
         self.oldest_lsn = oldest_lsn;
@@ -229,9 +240,9 @@ impl Watch<'_> {
 
     /// Replaces the segments before `end` with links, as far as the archive is known to have them.
     async fn link(&mut self, slots: &[Slot], end: u64) -> anyhow::Result<()> {
-        let Started { old_wal, page_client, segment_size, .. } = self.started;
+        let old_wal = self.old_wal;
         let unstored = slots.iter().find(|slot| !slot.is_stored);
-        page_client.hold_wal(unstored.map(|slot| slot.restart_lsn));
+        self.pages.hold_wal(unstored.map(|slot| slot.restart_lsn));
 
         let Some(oldest) = slots.first() else { return Ok(()) };
         if self.oldest_lsn.is_none_or(|before| oldest.restart_lsn < before) {
@@ -240,7 +251,8 @@ impl Watch<'_> {
             sleep(2 * LEASE_INTERVAL).await;
         }
 
-        let numbers = self.next_segment.max(oldest.restart_lsn.segment_number(*segment_size))..end;
+        let numbers =
+            self.next_segment.max(oldest.restart_lsn.segment_number(old_wal.segment_size))..end;
         if numbers.is_empty() {
             return Ok(());
         }
@@ -265,7 +277,8 @@ impl Watch<'_> {
         slots: Vec<Slot>,
         end: u64,
     ) -> anyhow::Result<()> {
-        let Started { old_wal, local, segment_size, .. } = self.started;
+        let Watch { old_wal, local, .. } = *self;
+        let segment_size = old_wal.segment_size;
         let problems = &self.compute.board.problems;
         let disk = disk_space(&local.join("wal"))?;
         let is_short = disk.room_for_caches(0) == 0;
@@ -274,15 +287,15 @@ impl Watch<'_> {
         let mut before = std::mem::take(&mut self.named);
         let mut harmful = Vec::new();
         for slot in slots {
-            let kept = slot.restart_lsn.segment_number(*segment_size)..end;
+            let kept = slot.restart_lsn.segment_number(segment_size)..end;
             let count = segments.iter().filter(|number| kept.contains(number)).count();
-            let bytes = count as u64 * u64::from(*segment_size);
+            let bytes = count as u64 * u64::from(segment_size);
             match Harm::of(bytes, disk) {
                 Harm::None => {}
                 Harm::FillsDisk => {
                     let message = format!(
-                        "the replication slot '{}' keeps {} MiB of WAL on this disk, and is dropped \
-                         if the disk fills up. Let its consumer catch up, or free space",
+                        "the replication slot '{}' keeps {} MiB of WAL on this disk, and is \
+                         dropped if the disk fills up. Let its consumer catch up, or free space",
                         slot.name,
                         bytes >> 20
                     );

@@ -156,14 +156,7 @@ pub async fn start(
     )?;
     let hydration = Hydration { directory, sealed: &mut sealed, kept_slots: slots.to_keep(true)? };
     compute.mount = append_and_hydrate(compute, leader, &boot, &local, hydration, &pages).await?;
-    let giving = give_older_segments(compute.mount.as_ref(), &old_wal, &boot, &slots);
-    report::if_slow(board, SLOTS_WAL, giving).await?;
-    if slots.had_slots() {
-        // Store them in this compute's term, so that an earlier compute that may still run can no
-        // longer change them.
-        let storing = pages.keep_slots(slots.to_keep(compute.mount.is_some())?);
-        report::if_slow(board, "the object store to take its replication slots", storing).await?;
-    }
+    take_over_slots(compute, &*pages, &old_wal, &boot, &slots).await?;
     end_seal(compute, sealed, &snapshot);
     board.step("data directory");
 
@@ -401,21 +394,31 @@ async fn give_last_segment(
     }
 }
 
-/// Gives `pg_wal` the segments before the last one that the slots need.
-async fn give_older_segments(
-    mount: Option<&Mounted>,
+/// Gives `pg_wal` the segments before the last one that the slots need. Then stores the slots in
+/// this compute's term, so that an earlier compute that may still run can no longer change them.
+async fn take_over_slots(
+    Compute { mount, board, .. }: &Compute,
+    pages: &dyn PageSource,
     old_wal: &Arc<OldWal>,
     boot: &Boot,
     slots: &Restored,
 ) -> anyhow::Result<()> {
+    if let Some(mount) = mount {
+        mount.show_old_wal(old_wal);
+    }
+    if !slots.had_slots() {
+        return Ok(());
+    }
+
     let [first, last] = [slots.wal_from.unwrap_or(boot.base_lsn), boot.base_lsn]
         .map(|lsn| lsn.segment_number(boot.segment_size()));
-    let Some(mount) = mount else {
-        old_wal.clone().copy_segments(first..last).await;
-        return Ok(());
-    };
-    mount.show_old_wal(old_wal);
-    old_wal.link(first..last).await.context("cannot link the WAL of replication slots")
+    if mount.is_some() {
+        old_wal.link(first..last).await.context("cannot link the WAL of replication slots")?;
+    } else {
+        report::if_slow(board, SLOTS_WAL, old_wal.clone().copy_segments(first..last)).await;
+    }
+    let storing = pages.keep_slots(slots.to_keep(mount.is_some())?);
+    Ok(report::if_slow(board, "the object store to take its replication slots", storing).await?)
 }
 
 /// Makes subscriptions safe, or reports why they are not. Returns whether any may run.

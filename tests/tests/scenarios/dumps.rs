@@ -64,7 +64,7 @@ fn what_cannot_be_made_is_named_before_any_row_is_copied() {
         let command = format!("{} --dump {choice} {rest}", source.admin());
         let (is_done, said) = import(&cluster, &Vec::from_iter(command.split(' ')));
         let way = format!("{way} the database 'app'");
-        for words in [&way, "DATA public tags", "stays empty", "event triggers", "read-only"] {
+        for words in [&way, "DATA public tags", "cannot be read", "event triggers", "read-only"] {
             assert!(is_done && said.contains(words), "{words}: {said}");
         }
     }

@@ -53,7 +53,8 @@ impl Short {
 /// Rows of a page each.
 fn rows(count: u32) -> String {
     format!(
-        "(fillfactor = 10) AS SELECT i, repeat(md5(i::text), 30) s FROM generate_series(1, {count}) i"
+        "(fillfactor = 10) AS SELECT i, repeat(md5(i::text), 30) s \
+         FROM generate_series(1, {count}) i"
     )
 }
 
@@ -124,7 +125,7 @@ fn an_index_of_twice_the_disks_size_is_built() {
     assert_eq!(short.sql("SELECT pg_relation_size('big') > 2 * 2 ^ 30"), "t");
 
     short.cluster.crash(MAIN);
-    let found = "SET enable_seqscan = off; SELECT sum(i) FROM t, generate_series(1, 700000, 7000) n \
-        WHERE keys(i) COLLATE \"C\" @> keys(n)";
+    let found = "SET enable_seqscan = off; SELECT sum(i) \
+        FROM t, generate_series(1, 700000, 7000) n WHERE keys(i) COLLATE \"C\" @> keys(n)";
     assert_eq!(short.sql(found), "34650100");
 }

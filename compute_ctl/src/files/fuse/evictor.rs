@@ -289,9 +289,7 @@ impl Evictor {
     /// `victims` go too if it is urgent, and the pageserver is behind.
     fn spill_if_short(&self, Chunks { files, survey }: &Chunks, victims: &[(usize, ChunkUse)]) {
         let disk = self.disk();
-        let Some(spiller) = self.spiller.as_ref().filter(|_| disk.room_for_caches(0) == 0) else {
-            return;
-        };
+        let (Some(spiller), 0) = (&self.spiller, disk.room_for_caches(0)) else { return };
         let is_urgent = disk.is_short() && self.is_stalled.load(Relaxed);
         let waiting = victims.iter().filter(|(_, chunk)| is_urgent && chunk.comparable > 0);
         let all = survey.to_spill(self.store.cache.limit()).chain(waiting);

@@ -303,8 +303,10 @@ impl Filesystem for PageFs {
             return reply_entry(&self.store, self.attributes(&tree, inode), reply);
         }
 
-        let segment = self.old_wal.get().zip(name.to_str()).filter(|_| parent.0 == ROOT);
-        if let Some(number) = segment.and_then(|(old_wal, name)| old_wal.number(name)) {
+        if parent.0 == ROOT
+            && let Some((old_wal, name)) = self.old_wal.get().zip(name.to_str())
+            && let Some(number) = old_wal.number(name)
+        {
             // The kernel does not remember this error, so the segment can be linked later.
             let attributes = self.attributes(&tree, FIRST_WAL_INODE + number);
             return reply_entry(&self.store, attributes, reply);

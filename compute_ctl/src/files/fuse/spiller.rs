@@ -222,7 +222,7 @@ impl Spiller {
 
             let sparsest = pagefs::sparsest(&objects);
             let mut chosen: Vec<(Arc<MountedFile>, Extent)> = Vec::new();
-            for (_, file) in files.iter().filter(|_| !sparsest.is_empty()) {
+            for (_, file) in &files {
                 let contents = file.contents();
                 let own = contents.extents().iter().filter(|one| sparsest.contains(&one.object));
                 chosen.extend(own.map(|extent| (file.clone(), extent.clone())));
@@ -244,9 +244,9 @@ fn in_objects(victims: Vec<Victim>) -> Vec<Vec<Victim>> {
     let mut room = 0;
     for victim in victims {
         let bytes = victim.2;
-        match objects.last_mut().filter(|_| bytes <= room) {
-            Some(last) => last.push(victim),
-            None => {
+        match objects.last_mut() {
+            Some(last) if bytes <= room => last.push(victim),
+            _ => {
                 objects.push(vec![victim]);
                 room = OBJECT_BYTES;
             }

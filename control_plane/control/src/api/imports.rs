@@ -16,7 +16,7 @@ use wire::safekeeper::Boundary;
 
 use super::scope::{BranchName, InProject};
 use super::{Answer, Shared, to_the_end};
-use crate::imports::dump::{self, Place, Restart, Restored, Restoring};
+use crate::imports::dump::{self, LeftOut, Place, Restart, Restored, Restoring};
 use crate::imports::promotion::{self, ConnectOut, Promote, Promoted};
 use crate::imports::{self, ImportInfo, ImportState, NewImport, Storage, progress, script};
 use crate::postgres::promotion_findings::PromotionCheck;
@@ -210,7 +210,7 @@ pub async fn restart_dump(
 pub async fn note_left_out(
     InProject(name): InProject,
     State(state): Shared,
-    Json(objects): Json<std::collections::BTreeSet<String>>,
+    Json(LeftOut { objects }): Json<LeftOut>,
 ) -> Answer<()> {
     dump::note_left_out(&state, &name, objects).await.map(Json)
 }

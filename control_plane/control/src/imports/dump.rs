@@ -14,7 +14,6 @@ use wire::http::{ApiError, ErrorCode};
 
 use super::find;
 use crate::branches::{history, initdb};
-use crate::refresh::Request;
 
 /// The catalog keeps this many names of objects that a dump has left out.
 const LEFT_OUT_MAX: usize = 1000;
@@ -40,6 +39,14 @@ pub struct Restored {
     /// See [`catalog::import::Import::restorer`].
     #[serde(default)]
     pub restorer: Option<u32>,
+}
+
+/// What the trial of a dump could not make.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LeftOut {
+    /// Their kinds, names and databases.
+    pub objects: BTreeSet<String>,
 }
 
 /// A worker wants an empty `main`. See [`Catalog::restart_dump`].
@@ -129,13 +136,14 @@ pub async fn note_left_out(
 /// nobody may read its output.
 fn check_accepted(catalog: &Catalog, copy: &str, all: &BTreeSet<String>) -> Result<(), ApiError> {
     let Some(refresh) = catalog.refresh_with_copy(copy) else { return Ok(()) };
-    let request = Request::deserialize(&refresh.parameters).unwrap_or_default();
+    let is_chosen =
+        !["import", "skip_unsupported"].iter().all(|name| refresh.parameters[name].is_null());
     let accepted = &find(catalog, &refresh.subject)?.0.left_out;
     // What follows the last name of a full list is not known.
     let is_known = |one: &&String| accepted.len() < LEFT_OUT_MAX || Some(*one) <= accepted.last();
     let new = all.iter().filter(is_known).filter(|one| accepted.binary_search(one).is_err());
     let new = Vec::from_iter(new.map(String::as_str));
-    if new.is_empty() || request.skip_unsupported || request.import.is_some() {
+    if new.is_empty() || is_chosen {
         return Ok(());
     }
 

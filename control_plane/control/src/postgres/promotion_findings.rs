@@ -111,8 +111,8 @@ pub(super) const LIBRARIES: Kind = breaks(
 pub(super) const JOBS_ELSEWHERE: Kind = breaks(
     "cron-jobs-off",
     "these jobs of pg_cron name another host or port, and are switched off here",
-    "If a job is meant for this database, give it localhost and this server's port in cron.job, and \
-     make it active. In a background worker a job runs on this server, whichever one it names",
+    "If a job is meant for this database, give it localhost and this server's port in cron.job, \
+     and make it active. In a background worker a job runs on this server, whichever one it names",
 );
 pub(super) const JOBS_LOG_IN: Kind = breaks(
     "cron-jobs-log-in",

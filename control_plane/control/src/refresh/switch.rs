@@ -206,7 +206,7 @@ fn differences(state: &SharedState, catalog: &Catalog, project: &str, copy: &str
     if catalog.is_promoted(project) {
         warnings.push(
             "the new 'main' is not promoted. Neither it nor the kept branch runs jobs or connects \
-             to other servers, until 'varve promote' or 'varve branch set --connect-out' allows that"
+             to other servers without 'varve promote' or 'varve branch set --connect-out'"
                 .into(),
         );
     }

@@ -353,9 +353,8 @@ fn dump_to_files(
         };
         // The source's message may be in any language.
         let said = error.to_string();
-        let statement = said.find("LOCK TABLE ").filter(|_| seconds < LOCK_SECONDS_MAX);
-        let is_late = |_: &usize| began.elapsed().as_secs() >= seconds;
-        let Some(start) = statement.filter(is_late) else { return Err(error) };
+        let goes_on = began.elapsed().as_secs() >= seconds && seconds < LOCK_SECONDS_MAX;
+        let (Some(start), true) = (said.find("LOCK TABLE "), goes_on) else { return Err(error) };
         warn(format_args!(
             "the dump waits for a lock on the source, where pg_locks shows its holder: {:.200}",
             &said[start..]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use control::endpoints::config::{ConfigChanged, SetConfig};
 use control::imports::Storage;
+use control::imports::dump::LeftOut;
 use control::postgres::{roles, row_security};
 use import::configuration::BACKGROUND_JOBS;
 use import::dump_archive::{self, Entry, Failure, Listing, Passes};
@@ -161,7 +162,7 @@ pub fn check_trials(worker: &Worker, trials: &[Trial], is_skipped: bool) -> anyh
         objects.len()
     );
     let path = format!("{}/import/left-out", project_path(&worker.operation.subject)?);
-    worker.session.wait(worker.session.api.post(&path, &objects))
+    worker.session.wait(worker.session.api.post(&path, &LeftOut { objects }))
 }
 
 /// Removes the project's `cron.database_name` if it is none of the `copied` databases, since the
@@ -508,8 +509,8 @@ impl Restorer<'_> {
         let fill = |views: &[Entry], options: &[&str]| {
             self.fill_views((listing, archive), views, database, options)
         };
-        // With row security off, a view fails if a policy applies. Only an owner that has the rights
-        // which it has on the source may go on from there.
+        // With row security off, a view fails if a policy applies. Only an owner that has the
+        // rights which it has on the source may go on from there.
         let mut failures = fill(&passes.views, &[])?;
         if *origin != Origin::File && failures.iter().any(Failure::meets_policy) {
             let views = Vec::from_iter(failures.iter().map(|failure| failure.entry.clone()));
