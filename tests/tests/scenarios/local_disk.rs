@@ -426,6 +426,27 @@ fn a_stop_that_is_slow_keeps_unlogged_tables() {
     assert_eq!(cluster.sql("main", "TABLE u"), "7");
 }
 
+/// Hazard H-S15.
+#[test]
+fn while_the_store_is_away_only_the_disk_limits_the_caches() {
+    let cluster = Cluster::start(&[]);
+    cluster.expect_errors(&["cannot be used"]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 600000) i; CHECKPOINT");
+    let count = || cluster.sql("main", "SELECT count(*) FROM t");
+    assert_eq!(count(), "600000");
+    let [store, away] = ["objects", "away"].map(|name| cluster.dir.join(name));
+    std::fs::rename(&store, &away).expect("a folder");
+    eventually("the outage is known", || cluster.problems().contains("cannot be used"));
+
+    cluster.limit_caches(2);
+    drop_kernels_cache(&cluster);
+    std::thread::sleep(Duration::from_secs(3));
+    assert_eq!((count(), cluster.cache_figure(MAIN, "evicted_bytes")), ("600000".into(), 0));
+
+    std::fs::rename(&away, &store).expect("a folder");
+    eventually("the budget holds again", || cluster.cache_figure(MAIN, "bytes") < 8 << 20);
+}
+
 #[test]
 fn the_budget_counts_from_the_start_and_for_stopped_endpoints() {
     let cluster = Cluster::start(&[]);

@@ -115,17 +115,18 @@ fn temporary_tables_spill_and_their_objects_go_after_a_crash() {
 fn an_index_of_twice_the_disks_size_is_built() {
     let short = Short::start();
     short.sql(
-        "CREATE TABLE t AS SELECT generate_series(1, 700000) i;
+        "CREATE TABLE t AS SELECT generate_series(1, 1200000) i;
          CREATE FUNCTION keys(int) RETURNS text[] IMMUTABLE LANGUAGE plpgsql AS $$BEGIN
              RETURN ARRAY[lpad($1::text, 7, '0') || (SELECT string_agg(md5(($1 + n)::text), '')
                  FROM generate_series(1, 48) n)];
          END$$",
     );
     short.sql("CREATE INDEX big ON t USING gin (public.keys(i) COLLATE \"C\")");
-    assert_eq!(short.sql("SELECT pg_relation_size('big') > 2 * 2 ^ 30"), "t");
+    let mib: u64 = short.sql("SELECT pg_relation_size('big') >> 20").parse().expect("a number");
+    assert!(mib > 2048, "{mib} MiB");
 
     short.cluster.crash(MAIN);
     let found = "SET enable_seqscan = off; SELECT sum(i) \
-        FROM t, generate_series(1, 700000, 7000) n WHERE keys(i) COLLATE \"C\" @> keys(n)";
-    assert_eq!(short.sql(found), "34650100");
+        FROM t, generate_series(1, 1200000, 12000) n WHERE keys(i) COLLATE \"C\" @> keys(n)";
+    assert_eq!(short.sql(found), "59400100");
 }

@@ -99,10 +99,14 @@ async fn round(
             caches.running.entry(id).or_insert(status);
         }
         let endpoints = local_dirs::of_endpoints(&shared.cluster)?;
-        caches.seals = find_seals(&endpoints, &shared.node.view(), &caches);
+        let view = shared.node.view();
+        caches.seals = find_seals(&endpoints, &view, &caches);
 
         let budget = shared.cluster.budget()?.0;
-        let shares = share_out(budget, &endpoints, &mut caches)?;
+        // During an outage nothing could be fetched again, so only the disk limits the caches
+        // (hazard H-S15).
+        let allowed = if view.has_lost_store { u64::MAX } else { budget };
+        let shares = share_out(allowed, &endpoints, &mut caches)?;
         copies.lock().iter_mut().for_each(|(id, copies)| copies.share = shares.get(id).copied());
         // A share for a cache that was taken for empty would evict what it has, or is about to take
         // over from a seal. The whole budget limits it until the next round.
