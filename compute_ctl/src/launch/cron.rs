@@ -37,31 +37,33 @@ pub const HOLD: &str = "cron.database_name=varve_holds_all_jobs";
 const IS_LOCAL: &str = "nodename ~* '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$'";
 
 /// Does for the jobs that a dump has brought into a database what a start does for inherited ones,
-/// and answers with those that it has switched off.
+/// and answers with those that it has switched off, and with the port if it had to guess that.
 ///
 /// The source's own port is `source_port`, or that of the home in the dump, or else the one that
-/// all jobs for its machine name. If they name several, none is taken for the source's.
-pub fn adopt(source_port: Option<u16>) -> String {
+/// all jobs for its machine name. If they name several, none is taken for the source's. In a
+/// Postgres that `is_temporary`, whose port means nothing, the jobs keep theirs.
+pub fn adopt(source_port: Option<u16>, is_temporary: bool) -> String {
+    let port = if is_temporary { "own" } else { "current_setting('port')::int" };
     let given = source_port.map_or("NULL".into(), |port| port.to_string());
     let no_timeline = TimelineId([0; 16]);
     format!(
         r"SET search_path = pg_catalog, pg_temp; SET session_replication_role = replica;
-        DO $$DECLARE own int; jobs text; BEGIN
+        DO $$DECLARE own int; guess int; jobs text; BEGIN
             IF NOT EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron') THEN RETURN; END IF;
             own := coalesce({given},
-                substring(current_setting('varve.cron_home', true), '^\S+ (\d{{1,5}})\M')::int,
-                (SELECT min(nodeport) FROM cron.job WHERE {IS_LOCAL}
-                 HAVING count(DISTINCT nodeport) = 1), 0);
+                substring(current_setting('varve.cron_home', true), '^\S+ (\d{{1,5}})\M')::int);
+            SELECT min(nodeport) INTO guess FROM cron.job WHERE own IS NULL AND {IS_LOCAL}
+            HAVING count(DISTINCT nodeport) = 1;
+            own := coalesce(own, guess, 0);
             WITH others AS (UPDATE cron.job SET active = false
                 WHERE active AND NOT ({IS_LOCAL} AND nodeport = own) RETURNING jobid)
             SELECT string_agg(jobid::text, ' ' ORDER BY jobid) INTO jobs FROM others;
-            UPDATE cron.job SET nodeport = current_setting('port')::int
-            WHERE {IS_LOCAL} AND nodeport = own;
+            UPDATE cron.job SET nodeport = {port} WHERE {IS_LOCAL} AND nodeport = own;
             EXECUTE format('ALTER DATABASE %I SET varve.cron_home = %L', current_database(),
-                concat_ws(' ', '{no_timeline}', current_setting('port'), jobs));
-            PERFORM set_config('varve.jobs_off', coalesce(jobs, ''), false);
+                concat_ws(' ', '{no_timeline}', {port}, jobs));
+            PERFORM set_config('varve.adopted', concat(jobs, '|', guess), false);
         END$$;
-        SELECT replace(current_setting('varve.jobs_off', true), ' ', ', ')"
+        SELECT current_setting('varve.adopted', true)"
     )
 }
 
@@ -198,16 +200,17 @@ impl Plan {
         let mut to_switch_off = BTreeSet::new();
         let mut switched_off = BTreeSet::new();
         for job in jobs {
-            if is_for_this_server(job) {
+            let was_switched_off =
+                last.as_ref().is_some_and(|home| home.switched_off.contains(&job.id));
+            // The other server's port may have been this one's too for a while.
+            if was_switched_off && !job.is_active {
+                switched_off.insert(job.id);
+            } else if is_for_this_server(job) {
                 if job.port != i64::from(start.port) {
                     to_move.insert(job.id);
                 }
             } else if job.is_active && is_inherited {
                 to_switch_off.insert(job.id);
-                switched_off.insert(job.id);
-            } else if !job.is_active
-                && last.as_ref().is_some_and(|home| home.switched_off.contains(&job.id))
-            {
                 switched_off.insert(job.id);
             }
         }
@@ -324,6 +327,10 @@ mod tests {
 
         let plan = plan(home, &jobs, CHILD, 5000);
         assert_eq!((changes(&plan), plan.switched_off()), ((vec![], vec![]), &BTreeSet::from([3])));
+
+        let home = Home::parse(&format!("{CHILD} 6432 2"));
+        let plan = self::plan(home, &[Job { is_active: false, ..JOBS[1] }], CHILD, 5000);
+        assert_eq!((changes(&plan), plan.switched_off()), ((vec![], vec![]), &BTreeSet::from([2])));
     }
 
     #[test]

@@ -182,7 +182,9 @@ impl Listing {
     /// Divides the entries, after a trial with these `failures` has made these `relations`. Each
     /// is named by its schema, a space and its name.
     pub fn passes(&self, failures: &[Failure], relations: &BTreeSet<String>) -> Passes {
-        let left_out = failures.iter().filter(|failure| !failure.needs_superuser());
+        // pg_restore tries a database's settings in any case, and too early if they are not listed.
+        let is_tried = |one: &Failure| one.needs_superuser() || one.entry.is("DATABASE PROPERTIES");
+        let left_out = failures.iter().filter(|failure| !is_tried(failure));
         let left_out = BTreeSet::from_iter(left_out.map(|failure| &failure.entry.key));
         let taken = || self.entries.iter().filter(|entry| !left_out.contains(&entry.key));
         let kinds = ["TABLE", "SEQUENCE", "MATERIALIZED VIEW"];

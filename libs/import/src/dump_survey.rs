@@ -1,5 +1,7 @@
 //! Asks a running source for all that decides whether it can be dumped. It only reads.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, bail, ensure};
 use futures::future::try_join_all;
 use wire::client::Client;
@@ -109,6 +111,8 @@ pub struct Database {
     pub port: u16,
     /// One of the unlogged tables or sequences whose content is copied.
     pub unlogged: Option<String>,
+    /// The schemas and names of the relations whose rows are copied.
+    pub(crate) filled: BTreeSet<[String; 2]>,
     contents: Contents,
 }
 
@@ -224,6 +228,8 @@ impl Survey {
                  rows of cron.job"
             ));
         }
+        let filled = contents.relations.values().filter(|one| !is_left(one));
+        let filled = filled.map(|one| [one.schema.clone(), one.name.clone()]).collect();
         self.major = version.parse::<u32>()? / 10_000;
         self.jobs_database = Some(jobs_database).filter(|name| !name.is_empty());
         self.databases.push(Database {
@@ -234,6 +240,7 @@ impl Survey {
             has_cron: has_cron == "t",
             port: port.parse()?,
             unlogged: unlogged.map(Relation::to_string),
+            filled,
             contents,
         });
         Ok(all)

@@ -108,12 +108,14 @@ fn a_second_attempt_has_nothing_of_the_first_and_a_lock_on_the_source_is_named()
     let sql = |sql: &str| harness::query(&postgres, sql);
     sql("CREATE EXTENSION hstore; CREATE TABLE t AS SELECT 1;
          UPDATE pg_extension SET extname = 'of_provider' WHERE extname = 'hstore';
-         CREATE ROLE boss SUPERUSER; CREATE ROLE bob IN ROLE boss; CREATE ROLE gone");
+         CREATE ROLE boss SUPERUSER; CREATE ROLE bob IN ROLE boss; CREATE ROLE varve_gone;
+         ALTER DATABASE postgres SET work_mem = 100; UPDATE pg_db_role_setting
+         SET setconfig = '{operator_precedence_warning=on}' WHERE setrole = 0");
     let cluster = Cluster::start(&[]);
     let dump = [&postgres, "--project", "prod", "--dump", "--jobs=1"];
     assert!(!import(&cluster, &dump).0);
 
-    sql("REVOKE boss FROM bob; DROP ROLE gone");
+    sql("REVOKE boss FROM bob; DROP ROLE varve_gone");
     // This lock is held until the import has begun its dump for the second time.
     let holding = "LOCK t; DO $$DECLARE first int; BEGIN LOOP
         PERFORM pg_sleep(0.05);
@@ -125,8 +127,35 @@ fn a_second_attempt_has_nothing_of_the_first_and_a_lock_on_the_source_is_named()
         import(&cluster, &[&dump[..], &["--skip-unsupported"]].concat())
     });
     assert!(is_done && said.contains("waits for a lock on the source"), "{said}");
-    let found = "SELECT pg_has_role('bob', 'boss', 'member'), to_regrole('gone'), (TABLE t)";
+    let found = "SELECT pg_has_role('bob', 'boss', 'member'), to_regrole('varve_gone'), (TABLE t)";
     assert_eq!(cluster.sql("prod:main", found), "f||1");
+}
+
+/// Hazard H-I19.
+#[test]
+fn a_table_that_is_rewritten_as_the_dump_begins_keeps_its_rows() {
+    let source = Source::new("log_statement = all");
+    // This takes its lock after the trial, and keeps it until the dump waits for it.
+    let migration = format!(
+        "SET statement_timeout = '2min'; DO $$BEGIN
+             WHILE pg_read_file('{}') !~ 'LOCK[ ]TABLE public.t ' LOOP
+                 PERFORM pg_sleep(0.01);
+             END LOOP;
+             LOCK t;
+             WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP
+                 PERFORM pg_sleep(0.01);
+             END LOOP;
+             TRUNCATE t; INSERT INTO t VALUES (7);
+         END$$",
+        source.path("log")
+    );
+    let cluster = Cluster::start(&[]);
+    let (is_done, said) = std::thread::scope(|scope| {
+        scope.spawn(|| harness::query(&source.admin(), &migration));
+        import(&cluster, &[&source.admin(), "--project", "prod", "--dump"])
+    });
+    assert!(is_done && said.contains("has rewritten public.t just as"), "{said}");
+    assert_eq!(cluster.sql("prod:main", "TABLE t"), "7");
 }
 
 #[test]
@@ -305,7 +334,8 @@ fn a_dump_brings_no_active_job_for_another_server_with_the_real_pg_cron() {
     let file = source.path("file");
     postgres_tool("pg_dump", &["-Fc", "-f", &file, &source.admin()]);
     let cluster = Cluster::start(&[]);
-    cluster.varve(&["import", &file, "--project", "prod"]);
+    let (_, said) = import(&cluster, &[&file, "--project", "prod"]);
+    assert!(said.contains(&format!("port {} count as this server's", source.port)), "{said}");
     let found = cluster.output(&["promote", "--check", "--project", "prod", "--json"]).stdout;
     let found = String::from_utf8_lossy(&found);
     assert!(found.contains("cron-jobs-off") && found.contains("jobs-no-database"), "{found}");
@@ -318,13 +348,14 @@ fn a_dump_brings_no_active_job_for_another_server_with_the_real_pg_cron() {
     assert!(String::from_utf8_lossy(&said).contains("the jobs of pg_cron run as soon as"));
 
     // Only the server itself says which of two ports is its own.
-    source.sql("UPDATE cron.job SET nodeport = 1 WHERE jobid = 4");
+    source.sql("UPDATE cron.job SET nodeport = 5432 WHERE jobid = 4");
     postgres_tool("pg_dump", &["-Fc", "-f", &file, &source.admin()]);
     cluster.varve(&["refresh", &file, "--project", "prod", "--keep-as", "old"]);
     let launchers = "SELECT count(*) FROM pg_stat_activity WHERE backend_type ~ 'pg_cron'";
     assert_eq!([cluster.sql("prod:main", active), cluster.sql("prod:old", launchers)], ["", "0"]);
     cluster.varve(&["refresh", &source.admin(), "--dump", "--project", "prod"]);
     assert_eq!(cluster.sql("prod:main", active), "1\n3");
+    assert_eq!(cluster.sql("prod:main", "SELECT nodeport FROM cron.job WHERE jobid = 4"), "5432");
 
     let (_, said) =
         import(&cluster, &[&source.admin(), "--dump", "--schema=public", "--project=s"]);

@@ -91,7 +91,8 @@ pub(super) const UNLOGGED: Kind = breaks(
 pub(super) const UNPOPULATED: Kind = breaks(
     "views-not-populated",
     "these materialized views are not populated, so queries on them fail",
-    "Run REFRESH MATERIALIZED VIEW after the promotion for those that the source has populated",
+    "If the source has populated one, remove the cause that the import has named, and run REFRESH \
+     MATERIALIZED VIEW after the promotion",
 );
 pub(super) const OBJECTS_LEFT_OUT: Kind = breaks(
     "objects-left-out",

@@ -19,6 +19,7 @@ use node::directory::settings::postgres_for;
 use tempfile::NamedTempFile;
 use tokio::sync::watch;
 use types::Major;
+use types::sql::identifier;
 use wire::import::Progress;
 
 use super::dump_target::{Target, dbname};
@@ -151,6 +152,9 @@ pub fn check_trials(worker: &Worker, trials: &[Trial], is_skipped: bool) -> anyh
             warn(printable(&format!("in '{database}', this {verdict}: {failure}")));
             if failure.entry.is("POLICY") {
                 warn("if that policy is restrictive, roles see more rows without it");
+            }
+            if failure.entry.is("DATABASE PROPERTIES") {
+                warn("without that, the database has none of its own settings");
             }
             objects.insert(printable(&format!("{} in {database}", failure.entry.name())));
         }
@@ -333,6 +337,16 @@ impl Restorer<'_> {
         Ok(roles)
     }
 
+    /// Whether the database of `trial` has this table, without any row.
+    pub fn is_empty(&self, trial: &Trial, schema: &str, table: &str) -> anyhow::Result<bool> {
+        if !trial.relations.contains(&format!("{schema} {table}").replace(['\n', '\r'], " ")) {
+            return Ok(false);
+        }
+        let sql =
+            format!("SELECT 1 FROM ONLY {}.{} LIMIT 1", identifier(schema), identifier(table));
+        Ok(self.query(&trial.database, &sql)?.is_empty())
+    }
+
     /// Makes roles that cannot log in.
     pub fn make_roles(&self, names: &BTreeSet<String>) -> anyhow::Result<()> {
         let statements = names.iter().map(|name| roles::invent(name));
@@ -417,6 +431,11 @@ impl Restorer<'_> {
         let passes = listing.passes(&trial.failures, &trial.relations);
         for entry in &passes.without_place {
             warn(printable(&format!("in '{database}', this is left out too: {entry}")));
+        }
+        if !passes.without_place.is_empty() && !passes.views.is_empty() {
+            warn(printable(&format!(
+                "the materialized views in '{database}' are computed without those rows"
+            )));
         }
         if !trial.keeps_owners() {
             warn(format_args!(
@@ -569,12 +588,8 @@ impl Restorer<'_> {
                 self.query(template, &statements)?;
             }
         }
-        let port = if let Origin::Server(port) = origin { port } else { None };
+        self.adopt_jobs(database, origin)?;
         for (words, sql) in [
-            (
-                "these jobs of pg_cron may be meant for another server, and are switched off",
-                &*compute_ctl::adopt_jobs(port),
-            ),
             ("these materialized views are not populated", UNPOPULATED),
             (
                 "a function that catches errors may have filled these views wrongly, so compare \
@@ -594,6 +609,28 @@ impl Restorer<'_> {
                 "'{database}' is read-only by default, as on its source. To change that: SET \
                  default_transaction_read_only = off, and then ALTER DATABASE … RESET it"
             ));
+        }
+        Ok(())
+    }
+
+    /// Switches off the jobs of pg_cron that are not the source's own.
+    fn adopt_jobs(&self, database: &str, origin: Origin) -> anyhow::Result<()> {
+        let port = if let Origin::Server(port) = origin { port } else { None };
+        let answer =
+            self.query(database, &compute_ctl::adopt_jobs(port, self.target.is_local()))?;
+        let (switched_off, guess) = answer.trim().split_once('|').unwrap_or_default();
+        if !switched_off.is_empty() {
+            warn(printable(&format!(
+                "in '{database}', these jobs of pg_cron may be meant for another server, and are \
+                 switched off: {}",
+                switched_off.replace(' ', ", ")
+            )));
+        }
+        if !guess.is_empty() {
+            warn(printable(&format!(
+                "in '{database}', the jobs of pg_cron for port {guess} count as this server's. \
+                 If that is not the source's own port, remove them before 'varve promote'"
+            )));
         }
         Ok(())
     }

@@ -48,7 +48,8 @@ SELECT format('DROP DATABASE %I WITH (FORCE)', datname) FROM pg_database WHERE o
 SELECT 'CREATE DATABASE postgres TEMPLATE template0' WHERE NOT EXISTS
     (SELECT FROM pg_database WHERE datname = 'postgres') \gexec
 SELECT format('DROP OWNED BY %I', rolname), format('DROP ROLE %I', rolname) FROM pg_roles
-WHERE oid >= 16384 AND rolname <> session_user AND rolname !~ '^varve_' \gexec
+WHERE oid >= 16384 AND rolname <> session_user
+    AND rolname !~ '^varve_(compute|compute_reader|(read|write)_all_tables)$' \gexec
 ";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -223,6 +224,11 @@ impl<'a> Target<'a> {
             let answer = pipes.lock().ok().and_then(|mut pipes| pipes.ask(&sql).ok());
             answer.and_then(|bytes| bytes.parse().ok()).into_iter().for_each(&report);
         })
+    }
+
+    /// Whether it is a Postgres that the worker has started.
+    pub fn is_local(&self) -> bool {
+        matches!(self.server, Server::Local { .. })
     }
 
     /// Whether the session that has the lock is still there.
