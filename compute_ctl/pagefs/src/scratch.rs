@@ -43,6 +43,8 @@ pub enum Stored {
 pub struct Extent {
     /// Its object.
     pub object: Arc<ScratchId>,
+    /// The bytes of that object; zero until it is stored.
+    pub object_len: u32,
     pub(crate) offset: u32,
     pub(crate) number: ChunkNumber,
     pub(crate) stored: Stored,
@@ -81,7 +83,7 @@ impl Extent {
             bytes.extend(sum);
         }
         let stored = Stored::Pages(halves);
-        Extent { object: object.clone(), offset, number, stored, live: halves }
+        Extent { object: object.clone(), object_len: 0, offset, number, stored, live: halves }
     }
 
     /// The same for the `differences` of a chunk.
@@ -94,7 +96,7 @@ impl Extent {
         bytes.extend(differences.encode());
         let live = chunk::halves_of(differences.0.keys());
         let stored = Stored::Differences(bytes.len() as u32 - offset);
-        Extent { object: object.clone(), offset, number, stored, live }
+        Extent { object: object.clone(), object_len: 0, offset, number, stored, live }
     }
 
     /// Its live blocks.
@@ -102,15 +104,7 @@ impl Extent {
         chunk::blocks(self.number, self.live)
     }
 
-    /// The bytes that it takes in its object.
-    pub fn stored_bytes(&self) -> u64 {
-        match self.stored {
-            Stored::Pages(halves) => u64::from(halves.count_ones() / 2 * STORED_PAGE),
-            Stored::Differences(len) => len.into(),
-        }
-    }
-
-    /// Those of them that are still needed.
+    /// The bytes of its object that it still needs.
     pub fn live_bytes(&self) -> u64 {
         match self.stored {
             Stored::Pages(_) => u64::from(self.live.count_ones() / 2 * STORED_PAGE),

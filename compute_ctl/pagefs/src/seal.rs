@@ -10,8 +10,8 @@
 //!           | CRC-32C of each half that is there, u32
 //! unlogged  path | size u64 | CRC-32C of its content u32 | count u32 | remote ranges, 2 x u64
 //!           | only in "VSL2": count u32 | extents
-//! extent    scratch object u128 | offset u32 | chunk u32 | halves that are stored u64
-//!           | those that are live u64
+//! extent    scratch object u128 | its length u32 | offset u32 | chunk u32
+//!           | halves that are stored u64 | those that are live u64
 //! slots     nothing if they are not known, or else: length u32 | bytes
 //! path      length u16 | bytes
 //! ```
@@ -184,15 +184,17 @@ fn get_list<T>(
 fn put_extent(out: &mut Vec<u8>, extent: &Extent) {
     let stored = if let Stored::Pages(halves) = extent.stored { halves } else { 0 };
     out.extend(extent.object.to_le_bytes());
-    out.extend([extent.offset, extent.number].map(u32::to_le_bytes).as_flattened());
+    out.extend(
+        [extent.object_len, extent.offset, extent.number].map(u32::to_le_bytes).as_flattened(),
+    );
     out.extend([stored, extent.live].map(u64::to_le_bytes).as_flattened());
 }
 
 fn get_extent(fields: &mut Cursor<'_>) -> Result<Extent, Damaged> {
     let object = Arc::new(u128::from_le_bytes(fields.array()?));
-    let [offset, number] = [fields.u32()?, fields.u32()?];
+    let [object_len, offset, number] = [fields.u32()?, fields.u32()?, fields.u32()?];
     let [stored, live] = [fields.u64()?, fields.u64()?];
-    let extent = Extent { object, offset, number, stored: Stored::Pages(stored), live };
+    let extent = Extent { object, object_len, offset, number, stored: Stored::Pages(stored), live };
     if live != 0 && live & !stored == 0 { Ok(extent) } else { Err(Damaged) }
 }
 
@@ -246,7 +248,7 @@ mod tests {
     fn a_seal_with_extents_keeps_its_format() {
         let words =
             |words: &[u64]| Vec::from_iter(words.iter().flat_map(|word| word.to_le_bytes()));
-        let parts: [&[u8]; 10] = [
+        let parts: [&[u8]; 11] = [
             b"VSL2",
             &[5; 16],
             &words(&[200, 80, 1_800_000_000, 1234]),
@@ -255,14 +257,15 @@ mod tests {
             b"\x09\0\0\0\x01\0\0\0",
             &words(&[8192, 16_384]),
             b"\x01\0\0\0",
-            &words(&[7, 3, 100]),
+            &words(&[7, 3]),
+            &[30_000_u32, 100, 0].map(u32::to_le_bytes).concat(),
             &words(&[0b11_1111, 0b1100]),
         ];
         let bytes = with_checksum(parts.concat());
         let seal = Seal::decode(&bytes).unwrap();
         let extent = &seal.unlogged[0].extents[0];
         assert_eq!((*extent.object, extent.range()), (3 << 64 | 7, 8296..16_492));
-        assert!(extent.blocks().eq([1]));
+        assert!(extent.blocks().eq([1]) && extent.object_len == 30_000);
         assert_eq!(seal.encode(), bytes);
     }
 }

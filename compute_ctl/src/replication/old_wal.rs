@@ -18,6 +18,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -78,6 +79,8 @@ struct Piece {
 /// The old WAL of one compute.
 pub struct OldWal {
     nodes: Nodes,
+    /// The index of the safekeeper that is asked first.
+    first_node: AtomicUsize,
     sockets: Sockets,
     token_file: PathBuf,
     timeline_id: TimelineId,
@@ -103,6 +106,7 @@ impl OldWal {
     ) -> io::Result<Arc<OldWal>> {
         Ok(Arc::new(OldWal {
             nodes: Nodes::open(&config.safekeepers_file)?,
+            first_node: AtomicUsize::new(0),
             sockets: config.sockets(),
             token_file: config.token_file.clone(),
             timeline_id: config.timeline_id,
@@ -275,12 +279,19 @@ impl OldWal {
         Ok(())
     }
 
-    /// Asks one safekeeper after the other.
+    /// Asks one safekeeper after the other, beginning with the one that has answered last.
     async fn fetch(&self, wal: Range<Lsn>) -> Result<Bytes, Missing> {
         let mut errors = Vec::new();
-        for node in self.nodes.all() {
+        let nodes = self.nodes.all();
+        let first = self.first_node.load(Relaxed);
+        for (index, node) in nodes.iter().enumerate().cycle().skip(first).take(nodes.len()) {
+            // This counts if the caller gives up.
+            self.first_node.store(index + 1, Relaxed);
             match self.fetch_from(&node.listen_pg, wal.clone()).await {
-                Ok(bytes) => return Ok(bytes),
+                Ok(bytes) => {
+                    self.first_node.store(index, Relaxed);
+                    return Ok(bytes);
+                }
                 Err(error) => errors.push(format!("safekeeper {}: {error:#}", node.node_id)),
             }
         }

@@ -150,11 +150,11 @@ struct Watch<'a> {
     named: BTreeSet<String>,
     /// The oldest WAL that a slot has needed at the last check.
     oldest_lsn: Option<Lsn>,
-    /// Whether a safekeeper has sent a segment since the archive keeps the WAL from `oldest_lsn`
-    /// on. Then it has all later ones too.
-    is_archived: bool,
-    /// The segments before this one are links, or stay as they are.
-    next_segment: u64,
+    /// The oldest segment that a safekeeper has sent since the archive keeps the WAL from
+    /// `oldest_lsn` on. The archive has all later ones too.
+    archived_from: Option<u64>,
+    /// The segments before this one have been looked at.
+    seen_until: u64,
 }
 
 /// Runs until the future is dropped. It connects to Postgres only while there are slots, and the
@@ -167,9 +167,9 @@ pub async fn enforce(
 ) {
     let mut checked_lsn = Lsn::INVALID;
     let mut checked_at = Instant::now();
-    let (named, oldest_lsn, is_archived, next_segment) = Default::default();
+    let (named, oldest_lsn, archived_from, seen_until) = Default::default();
     let mut watch =
-        Watch { compute, local, pages, old_wal, named, oldest_lsn, is_archived, next_segment };
+        Watch { compute, local, pages, old_wal, named, oldest_lsn, archived_from, seen_until };
     loop {
         sleep(INTERVAL).await;
         old_wal.release_unused();
@@ -247,26 +247,30 @@ impl Watch<'_> {
         let Some(oldest) = slots.first() else { return Ok(()) };
         if self.oldest_lsn.is_none_or(|before| oldest.restart_lsn < before) {
             // A new physical slot begins at the last checkpoint, whose WAL may have expired.
-            self.is_archived = false;
+            self.archived_from = None;
             sleep(2 * LEASE_INTERVAL).await;
         }
 
-        let numbers =
-            self.next_segment.max(oldest.restart_lsn.segment_number(old_wal.segment_size))..end;
-        if numbers.is_empty() {
+        // Segments that have to stay are tried again after each checkpoint.
+        if std::mem::replace(&mut self.seen_until, end) == end {
             return Ok(());
         }
-        let local = old_wal.local_segments().await?;
-        for number in local.into_iter().filter(|number| numbers.contains(number)) {
-            if !self.is_archived {
-                let asking = timeout(AVAILABLE_TIMEOUT, old_wal.is_available(number));
-                self.is_archived = asking.await.unwrap_or(false);
-            }
-            if self.is_archived {
-                old_wal.link(number..number + 1).await?;
+        let kept = oldest.restart_lsn.segment_number(old_wal.segment_size)..end;
+        let mut local = old_wal.local_segments().await?;
+        local.retain(|number| kept.contains(number));
+
+        // The second attempt passes a silent safekeeper. The newest is the likeliest to be there.
+        let unsure = |from: Option<u64>| local.partition_point(|one| *one < from.unwrap_or(end));
+        let older = &local[..unsure(self.archived_from)];
+        for number in [older.first(), older.first(), older.last()].into_iter().flatten() {
+            if timeout(AVAILABLE_TIMEOUT, old_wal.is_available(*number)).await == Ok(true) {
+                self.archived_from = Some(*number);
+                break;
             }
         }
-        self.next_segment = end;
+        for number in &local[unsure(self.archived_from)..] {
+            old_wal.link(*number..number + 1).await?;
+        }
         Ok(())
     }
 

@@ -8,6 +8,7 @@
 //! from a compute that was replaced, deletes nothing that a later one has written.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -55,12 +56,7 @@ impl Scratch {
                 Ok(Bytes::new())
             }
             ScratchRequest::Get { id, range } => {
-                match self.bucket.get_range(&key(id), range.start.into()..range.end.into()).await {
-                    Err(error @ BucketError::NotFound(_)) => {
-                        Err(ReadError::not_found(error.to_string()))
-                    }
-                    outcome => Ok(outcome?),
-                }
+                self.get(&folder, &key(id), range.start.into()..range.end.into()).await
             }
             ScratchRequest::Sweep { before, needed } => {
                 let keys = self.bucket.list(&folder, usize::MAX).await?;
@@ -74,6 +70,19 @@ impl Scratch {
         }
     }
 
+    /// An object that ends too early counts as missing, since asking again would not help.
+    async fn get(&self, folder: &str, key: &str, range: Range<u64>) -> Result<Bytes, ReadError> {
+        let error = match self.bucket.get_range(key, range.clone()).await {
+            Ok(bytes) => return Ok(bytes),
+            Err(error) => error,
+        };
+        let sizes = self.bucket.sizes(folder).await?;
+        if sizes.iter().any(|(other, len)| other == key && *len >= range.end) {
+            return Err(ReadError::busy(error.to_string()));
+        }
+        Err(ReadError::not_found(format!("the object '{key}' is missing or cut short")))
+    }
+
     /// A store that is a folder may be on the very disk that the compute wants to relieve.
     fn check_room(&self) -> Result<(), ReadError> {
         let address = self.bucket.address();
@@ -84,7 +93,7 @@ impl Scratch {
         Ok(())
     }
 
-    /// Deletes the objects of a timeline that is deleted.
+    /// Deletes the objects of a timeline on which no primary will run again.
     pub async fn delete(&self, timeline_id: TimelineId) -> Result<(), BucketError> {
         let keys = self.bucket.list(&self.folder(timeline_id), usize::MAX).await?;
         self.bucket.delete_all(&keys).await
@@ -116,6 +125,8 @@ mod tests {
         assert_eq!(decode_ids(&ask(1, sweep(sealed + 9)).await.unwrap()), Some([5].into()));
         let get = |id| ScratchRequest::Get { id, range: 1..4 };
         assert_eq!(ask(2, get(old)).await.unwrap_err().reason, Reason::NotFound);
+        let beyond = ScratchRequest::Get { id: new, range: 1..9 };
+        assert_eq!(ask(2, beyond).await.unwrap_err().reason, Reason::NotFound);
         for id in [sealed, new] {
             assert_eq!(ask(2, get(id)).await.unwrap(), "age");
             assert!(scratch.answer(other, Term(2), get(id)).await.is_err());

@@ -200,6 +200,7 @@ impl Timelines {
         // For the safekeepers, which tell stock readers. After a crash before this, the control
         // plane repeats the call.
         self.context.archive.hide(id).await.map_err(ReadError::from)?;
+        self.context.scratch.delete(id).await.map_err(ReadError::from)?;
         Ok(())
     }
 

@@ -73,13 +73,14 @@ fn unlogged_tables_outgrow_the_disk_outlive_a_clean_stop_and_leave_nothing_behin
     postgres_tool("pg_amcheck", &["--heapallindexed", "--install-missing", &cluster.url("main")]);
 
     // Each object keeps a few live pages, however often the others are written again.
-    for step in [50, 25] {
-        short.sql(&format!("UPDATE u SET s = s WHERE i % {step} <> 0"));
-        short.sql("VACUUM u");
+    short.sql("ALTER TABLE u SET (autovacuum_enabled = off)");
+    short.sql("VACUUM FREEZE u");
+    for kept in 0..2 {
+        short.sql(&format!("UPDATE u SET s = s WHERE i / 32 % 16 > {kept}"));
+        short.sql("VACUUM FREEZE u");
+        cluster.varve(&["endpoint", "restart"]);
     }
-    short.sql("CHECKPOINT");
     eventually("little garbage is left", || short.stored_mib() < 2 * 320 + 64);
-    cluster.varve(&["endpoint", "restart"]);
     assert_eq!(short.sql(WHOLE), "40000");
 
     cluster.varve(&["endpoint", "stop"]);
@@ -91,7 +92,7 @@ fn unlogged_tables_outgrow_the_disk_outlive_a_clean_stop_and_leave_nothing_behin
 }
 
 #[test]
-fn temporary_tables_spill_and_their_objects_go_after_a_crash() {
+fn temporary_tables_spill_and_their_objects_go_after_a_crash_or_a_restore() {
     let short = Short::start();
     short.leave(48);
     let holding = format!(
@@ -108,6 +109,15 @@ fn temporary_tables_spill_and_their_objects_go_after_a_crash() {
     });
     assert_eq!(short.sql("TABLE sum"), "450015000");
     eventually("nothing is left", || short.objects().is_empty());
+
+    // No primary runs on the timeline that a restore leaves behind.
+    let lsn = short.sql("SELECT pg_current_wal_lsn()");
+    short.sql(&format!("CREATE UNLOGGED TABLE u WITH {}", rows(20_000)));
+    short.cluster.varve(&["endpoint", "stop"]);
+    let objects = short.objects();
+    short.cluster.varve(&["branch", "restore", "main", "--at", &lsn]);
+    assert!(!objects.is_empty());
+    eventually("those are deleted too", || !objects.iter().any(|object| object.exists()));
 }
 
 /// A GIN index is logged only when it is whole.

@@ -61,13 +61,17 @@ impl Contents {
         has_any.then(|| Spill { chunk, pages: halves_of(&blocks), extents: Vec::new() })
     }
 
-    /// The object into which `spill` was packed is stored.
-    pub fn end_spill(&mut self, Spill { chunk, pages, extents }: Spill) -> Evicted {
+    /// The object into which `spill` was packed is stored, with `object_len` bytes.
+    pub fn end_spill(
+        &mut self,
+        Spill { chunk, pages, extents }: Spill,
+        object_len: u32,
+    ) -> Evicted {
         if !self.is_unused(chunk) {
             return Evicted::default();
         }
 
-        extents.into_iter().for_each(|extent| self.extents.add(extent));
+        extents.into_iter().for_each(|extent| self.extents.add(Extent { object_len, ..extent }));
         let holes = chunk::ranges(chunk.number, pages);
         holes.iter().for_each(|hole| self.remote.insert(hole.clone()));
         let had_differences = self.change_and_stamp(chunk.number, |chunk| {

@@ -331,7 +331,7 @@ impl World {
     fn end_spill(&mut self, newest: bool) {
         let Some(last) = self.spills.len().checked_sub(1) else { return };
         let (number, spill) = self.spills.remove(if newest { last } else { 0 });
-        let evicted = self.contents.end_spill(spill);
+        let evicted = self.contents.end_spill(spill, 0);
         self.punch(evicted.holes);
         if evicted.differences.is_some() {
             self.differences.remove(&Contents::slot(number).start);

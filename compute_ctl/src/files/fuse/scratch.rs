@@ -58,8 +58,10 @@ impl Scratch {
         let mut state = self.state.lock();
         let entry = state.objects.entry(Arc::new(*extent.object));
         let object = entry.key().clone();
-        *entry.or_default() += extent.stored_bytes();
-        self.cache.set_spilled_bytes(self.cache.spilled_bytes() + extent.stored_bytes());
+        entry.or_insert_with(|| {
+            self.cache.set_spilled_bytes(self.cache.spilled_bytes() + u64::from(extent.object_len));
+            extent.object_len.into()
+        });
         object
     }
 

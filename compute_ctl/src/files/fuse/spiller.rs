@@ -157,14 +157,15 @@ impl Spiller {
             Ok::<_, ReadError>((bytes, spills))
         });
         let (bytes, spills) = packing.await??;
-        if !bytes.is_empty() {
+        let len = bytes.len() as u32;
+        if len > 0 {
             timeout(TIMEOUT, self.store.scratch.put(&object, bytes.into()))
                 .await
                 .context(NO_ANSWER)??;
         }
 
         let ending = move || {
-            spills.into_iter().for_each(|(file, number, spill)| file.end_spill(number, spill));
+            spills.into_iter().for_each(|(file, number, spill)| file.end_spill(number, spill, len));
         };
         Ok(spawn_blocking(ending).await?)
     }

@@ -37,9 +37,9 @@ impl MountedFile {
     }
 
     /// Frees the space of a chunk whose object is stored. Blocks on the disk.
-    pub fn end_spill(&self, number: ChunkNumber, spill: Spill) {
+    pub fn end_spill(&self, number: ChunkNumber, spill: Spill, object_len: u32) {
         self.evict(|contents| {
-            let evicted = contents.end_spill(spill);
+            let evicted = contents.end_spill(spill, object_len);
             self.punch(&self.local, &evicted.holes);
             if evicted.differences.is_some() {
                 self.punch(&self.differences, &[Contents::slot(number)]);
