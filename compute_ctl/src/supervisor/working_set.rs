@@ -7,7 +7,7 @@ use pagefs::WorkingSet;
 use tokio::time::sleep;
 use types::Backoff;
 
-use crate::files::fuse::Mounted;
+use crate::files::fuse::{Mounted, return_free_memory};
 use crate::page_client::PageClient;
 
 /// The delay before the working set is first stored, and the longest between two checks.
@@ -34,15 +34,6 @@ pub async fn keep_storing(mount: &Mounted, pages: &PageClient, stored: &mut Work
         sleep(delays.next_delay()).await;
         store(mount, pages, stored, check.is_multiple_of(CHECKS_PER_ORDER)).await;
         return_free_memory();
-    }
-}
-
-/// A check has built a second working set, whose memory the allocator would keep.
-fn return_free_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: it touches no memory that is in use.
-    unsafe {
-        libc::malloc_trim(0);
     }
 }
 

@@ -44,7 +44,9 @@ pub async fn keep_sampling(files: &Arc<Files>, store: &Arc<Store>, pid: u32) {
         let files = files.clone();
         let store = store.clone();
         let sampling = spawn_blocking(move || {
-            let (sampled, cost) = cost::measure(|| sampler.sample(&files, &store, pid));
+            let (sampled, cost) = cost::measure(|| {
+                sampler.sample(&files, &store, pid).inspect(|()| cost::return_free_memory())
+            });
             if sampled.is_none() {
                 sampler.note_failure();
             }

@@ -1,4 +1,4 @@
-//! Measures work that is repeated less often the more it costs.
+//! What rounds of background work cost. They are repeated less often the more that is.
 
 use std::time::Duration;
 
@@ -10,6 +10,15 @@ pub fn measure<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let began = now();
     (work(), now() - began)
+}
+
+/// Has the allocator give back what a round has built and dropped, which it would otherwise keep.
+pub fn return_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it touches no memory that is in use.
+    unsafe {
+        libc::malloc_trim(0);
+    }
 }
 
 #[cfg(test)]

@@ -74,6 +74,7 @@ mod tests;
 mod warming;
 mod writeback;
 
+pub use cost::return_free_memory;
 pub use free_space::{ChangedMap, LoggedMaps};
 pub use kernel::{available, try_mount};
 pub use mount::{MountError, Mounted, Options, mount};
