@@ -200,17 +200,16 @@ impl Plan {
         let mut to_switch_off = BTreeSet::new();
         let mut switched_off = BTreeSet::new();
         for job in jobs {
-            let was_switched_off =
-                last.as_ref().is_some_and(|home| home.switched_off.contains(&job.id));
-            // The other server's port may have been this one's too for a while.
-            if was_switched_off && !job.is_active {
-                switched_off.insert(job.id);
-            } else if is_for_this_server(job) {
+            if is_for_this_server(job) {
                 if job.port != i64::from(start.port) {
                     to_move.insert(job.id);
                 }
             } else if job.is_active && is_inherited {
                 to_switch_off.insert(job.id);
+                switched_off.insert(job.id);
+            } else if !job.is_active
+                && last.as_ref().is_some_and(|home| home.switched_off.contains(&job.id))
+            {
                 switched_off.insert(job.id);
             }
         }
@@ -327,10 +326,6 @@ mod tests {
 
         let plan = plan(home, &jobs, CHILD, 5000);
         assert_eq!((changes(&plan), plan.switched_off()), ((vec![], vec![]), &BTreeSet::from([3])));
-
-        let home = Home::parse(&format!("{CHILD} 6432 2"));
-        let plan = self::plan(home, &[Job { is_active: false, ..JOBS[1] }], CHILD, 5000);
-        assert_eq!((changes(&plan), plan.switched_off()), ((vec![], vec![]), &BTreeSet::from([2])));
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub mod session;
 pub mod dump_survey;
 pub mod slot;
 
-pub mod dump_rewrites;
+pub mod dump_migrations;
 pub mod inspection;
 pub mod survey;
 

@@ -133,29 +133,39 @@ fn a_second_attempt_has_nothing_of_the_first_and_a_lock_on_the_source_is_named()
 
 /// Hazard H-I19.
 #[test]
-fn a_table_that_is_rewritten_as_the_dump_begins_keeps_its_rows() {
+fn a_migration_at_the_beginning_of_a_dump_costs_no_row_and_no_value() {
     let source = Source::new("log_statement = all");
-    // This takes its lock after the trial, and keeps it until the dump waits for it.
-    let migration = format!(
-        "SET statement_timeout = '2min'; DO $$BEGIN
-             WHILE pg_read_file('{}') !~ 'LOCK[ ]TABLE public.t ' LOOP
-                 PERFORM pg_sleep(0.01);
-             END LOOP;
-             LOCK t;
-             WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP
-                 PERFORM pg_sleep(0.01);
-             END LOOP;
-             TRUNCATE t; INSERT INTO t VALUES (7);
-         END$$",
-        source.path("log")
-    );
     let cluster = Cluster::start(&[]);
-    let (is_done, said) = std::thread::scope(|scope| {
-        scope.spawn(|| harness::query(&source.admin(), &migration));
-        import(&cluster, &[&source.admin(), "--project", "prod", "--dump"])
-    });
-    assert!(is_done && said.contains("has rewritten public.t just as"), "{said}");
-    assert_eq!(cluster.sql("prod:main", "TABLE t"), "7");
+    for (project, jobs, change) in [
+        ("rewritten", "--jobs=2", "TRUNCATE t; INSERT INTO t VALUES (7)"),
+        (
+            "altered",
+            "--jobs=1",
+            "ALTER TABLE t DROP a; ALTER TABLE t ADD a int; UPDATE t SET a = 7",
+        ),
+    ] {
+        // This takes its lock after the trial, and keeps it until the dump waits for it.
+        let log = source.path("log");
+        let seen = std::fs::metadata(&log).unwrap().len();
+        let migration = format!(
+            "SET statement_timeout = '2min'; DO $$BEGIN
+                 WHILE pg_read_file('{log}', {seen}, 9999999) !~ 'LOCK[ ]TABLE public.t ' LOOP
+                     PERFORM pg_sleep(0.01);
+                 END LOOP;
+                 LOCK t;
+                 WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP
+                     PERFORM pg_sleep(0.01);
+                 END LOOP;
+                 {change};
+             END$$"
+        );
+        let (is_done, said) = std::thread::scope(|scope| {
+            scope.spawn(|| harness::query(&source.admin(), &migration));
+            import(&cluster, &[&source.admin(), "--project", project, "--dump", jobs])
+        });
+        assert!(is_done && said.contains("or altered public.t just as"), "{said}");
+        assert_eq!(cluster.sql(&format!("{project}:main"), "TABLE t"), "7");
+    }
 }
 
 #[test]

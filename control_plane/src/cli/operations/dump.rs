@@ -11,13 +11,13 @@
 //! databases again.
 
 use std::fs::File;
-use std::io::{self, Read, Seek as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use catalog::roles::CONTROL_PLANE;
 use control::imports::{NewImport, Server, address_of, checks};
 use control::operations::OperationInfo;
@@ -25,7 +25,7 @@ use control::projects::ProjectState;
 use import::address::Address;
 use import::dump_selection::Selection;
 use import::dump_survey::{self, Database, Further, Survey};
-use import::{dump_rewrites, environment};
+use import::environment;
 use node::directory::private_files::write_private;
 use node::directory::settings::postgres_for;
 use node::processes::api_client::CallError;
@@ -36,6 +36,7 @@ use wire::import::Progress;
 
 use super::dump_locally::{LocalRestore, NotLocal};
 use super::dump_restore::{self, Origin, Restorer, Trial};
+use super::dump_start::{self, Noting};
 use super::dump_target::{self, Target};
 use super::own_import::{OwnImport, find_project};
 use super::watch::Until;
@@ -50,8 +51,6 @@ const ARCHIVE: &str = "dump";
 /// How long `pg_dump` waits for its locks at first, and the wait after which it gives up.
 const LOCK_SECONDS_MIN: u64 = 5;
 const LOCK_SECONDS_MAX: u64 = 3600;
-/// A `pg_dump` that writes nothing for this long is named.
-const SILENCE_SECONDS: u32 = 10;
 /// Few roles may read passwords.
 const ROLES: &[&str] = &["--roles-only", "--no-role-passwords"];
 
@@ -331,7 +330,7 @@ fn try_schema(
     restorer: &Restorer<'_>,
     database: &Database,
 ) -> anyhow::Result<Trial> {
-    let archive = dump_to_files(worker, restorer, database, &["--schema-only"])?;
+    let archive = dump_to_files(worker, restorer, database, false)?;
     let mut trial = restorer.try_schema(&archive, &database.name)?;
     trial.origin = Origin::Server(Some(database.port));
     Ok(trial)
@@ -343,8 +342,10 @@ fn dump_to_files(
     worker: &Worker,
     restorer: &Restorer<'_>,
     database: &Database,
-    options: &[&str],
+    with_rows: bool,
 ) -> anyhow::Result<PathBuf> {
+    let jobs = format!("--jobs={}", restorer.jobs);
+    let options = if with_rows { &["--compress=1", &jobs][..] } else { &["--schema-only"] };
     let mut seconds = LOCK_SECONDS_MIN;
     loop {
         let archive = remove_archive(worker)?;
@@ -352,14 +353,18 @@ fn dump_to_files(
         let mut command = pg_dump(worker, restorer, database)?;
         command.arg(format!("--lock-wait-timeout={seconds}s")).args(options);
         command.args(["--format=d", "--file"]).arg(&archive);
-        let has_begun = || archive.join("toc.dat").exists();
-        let error = match naming_silence(has_begun, || dump_restore::run(&mut command)) {
+        let has_written = || archive.join("toc.dat").exists();
+        let dump = || dump_restore::run(&mut command);
+        let error = match dump_start::watch(database, with_rows, has_written, dump) {
             Ok(_) => return Ok(archive),
             Err(error) => error,
         };
         // The source's message may be in any language.
         let said = error.to_string();
         let goes_on = began.elapsed().as_secs() >= seconds && seconds < LOCK_SECONDS_MAX;
+        if said.contains("deadlock detected") {
+            return Err(Temporary(said).into());
+        }
         let (Some(start), true) = (said.find("LOCK TABLE "), goes_on) else { return Err(error) };
         warn(format_args!(
             "the dump waits for a lock on the source, where pg_locks shows its holder: {:.200}",
@@ -369,35 +374,6 @@ fn dump_to_files(
     }
 }
 
-/// Runs `work`, and says so if its `pg_dump` has not begun to write after a while. That takes all
-/// its locks first, and its own timeout covers only some of them.
-fn naming_silence<T>(has_begun: impl Fn() -> bool + Send, work: impl FnOnce() -> T) -> T {
-    let mut seconds = 0;
-    let check = move || {
-        seconds += 1;
-        if seconds == SILENCE_SECONDS && !has_begun() {
-            warn(
-                "pg_dump has written nothing yet: it reads a large schema, or it waits for a lock \
-                 on the source, where pg_locks shows its holder",
-            );
-        }
-    };
-    std::thread::scope(|scope| {
-        let _checking = dump_target::repeat(scope, check);
-        work()
-    })
-}
-
-/// A reader that notes when it has delivered its first bytes.
-struct Noting<R>(R, Arc<AtomicBool>);
-
-impl<R: Read> Read for Noting<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).inspect(|_| self.1.store(true, Relaxed))
-    }
-}
-
-/// Fails with [`Temporary`] if a migration has kept `pg_dump` from seeing the rows of a table.
 fn copy_database(
     worker: &Worker,
     restorer: &Restorer<'_>,
@@ -405,16 +381,11 @@ fn copy_database(
     trial: &Trial,
 ) -> anyhow::Result<()> {
     let Database { name, bytes, .. } = database;
-    remove_archive(worker)?;
+    let archive = remove_archive(worker)?;
     let free = checks::free_bytes(&worker.dir.file("")).unwrap_or(u64::MAX);
     // A dump is compressed and has no indexes, so it rarely has the size of its database.
     let needed = bytes + RESERVE_BYTES.min(*bytes * 4);
-    let session = &worker.session;
-    let files = session.block_on(interrupt::wait(Box::pin(dump_rewrites::before(database))))??;
-    let find_rewritten =
-        || session.block_on(interrupt::wait(Box::pin(dump_rewrites::since(database, &files))))?;
-
-    let rewritten = if restorer.jobs == 1 || free < needed {
+    if restorer.jobs == 1 || free < needed {
         if restorer.jobs > 1 {
             warn(format_args!(
                 "this host has no room for a dump of '{name}', so one job copies its rows"
@@ -422,36 +393,13 @@ fn copy_database(
         }
         warn(format_args!("copying the database '{name}'"));
         let dumper = pg_dump(worker, restorer, database)?;
-        stream(restorer, dumper, trial, *bytes).map_err(explain_restore)?;
-        find_rewritten()?
-    } else {
-        warn(format_args!("dumping the database '{name}'"));
-        let archive = dump_with_progress(worker, restorer, database)?;
-        let rewritten = find_rewritten()?;
-        warn(format_args!("restoring the database '{name}'"));
-        restorer.restore(&archive, trial, *bytes).map_err(explain_restore)?;
-        rewritten
-    };
-
-    for [schema, table] in rewritten {
-        if restorer.is_empty(trial, &schema, &table)? {
-            bail!(Temporary(printable(&format!(
-                "in '{name}', the source has rewritten {schema}.{table} just as the dump began, so \
-                 that the dump may lack its rows"
-            ))));
-        }
+        let has_written = Arc::new(AtomicBool::new(false));
+        let copy = || stream(restorer, dumper, has_written.clone(), trial, *bytes);
+        let copied = dump_start::watch(database, true, || has_written.load(Relaxed), copy);
+        return copied.map_err(explain_restore);
     }
-    Ok(())
-}
 
-/// Dumps all of a database with several jobs. Returns the directory with the archive.
-fn dump_with_progress(
-    worker: &Worker,
-    restorer: &Restorer<'_>,
-    database: &Database,
-) -> anyhow::Result<PathBuf> {
-    let archive = worker.dir.file(ARCHIVE);
-    let options = ["--compress=1", &format!("--jobs={}", restorer.jobs)];
+    warn(format_args!("dumping the database '{name}'"));
     let progress = &restorer.progress;
     let report = || {
         let files = std::fs::read_dir(&archive).into_iter().flatten().flatten();
@@ -460,14 +408,17 @@ fn dump_with_progress(
     };
     std::thread::scope(|scope| {
         let _reporting = dump_target::repeat(scope, report);
-        dump_to_files(worker, restorer, database, &options)
+        dump_to_files(worker, restorer, database, true)
     })
-    .map_err(explain_parallel_dump)
+    .map_err(explain_parallel_dump)?;
+    warn(format_args!("restoring the database '{name}'"));
+    restorer.restore(&archive, trial, *bytes).map_err(explain_restore)
 }
 
 /// Adds the next step if Postgres has refused a statement although the trial has passed.
 fn explain_restore(error: anyhow::Error) -> anyhow::Error {
-    if !error.to_string().contains("Command was: ") {
+    let said = error.to_string();
+    if !said.contains("Command was: ") && !said.contains("COPY failed") {
         return error;
     }
     anyhow!(
@@ -484,7 +435,7 @@ fn explain_parallel_dump(error: anyhow::Error) -> anyhow::Error {
         // A job gives up if a statement such as ALTER TABLE waits for the dump.
         Temporary(said).into()
     } else if is_full.iter().any(|words| said.contains(words)) {
-        anyhow!("{said}\nWith --jobs 1, the dump needs only one connection to the source")
+        anyhow!("{said}\nWith --jobs 1, the dump needs only two connections to the source")
     } else {
         error
     }
@@ -533,15 +484,13 @@ pub(super) fn dump_roles(
 fn stream(
     restorer: &Restorer<'_>,
     mut dumper: Command,
+    has_written: Arc<AtomicBool>,
     trial: &Trial,
     bytes: u64,
 ) -> anyhow::Result<()> {
     let mut child = interrupt::spawn_dependent(dumper.args(["--format=custom", "--compress=0"]))?;
     let output = child.stdout.take().context("pg_dump has no output")?;
-    let has_begun = Arc::new(AtomicBool::new(false));
-    let output = Noting(output, has_begun.clone());
-    let restoring = || restorer.restore_stream(output, trial, bytes);
-    let restored = naming_silence(|| has_begun.load(Relaxed), restoring);
+    let restored = restorer.restore_stream(Noting(output, has_written), trial, bytes);
     // After a failure of the restore, pg_dump ends with this worker.
     let status = if restored.is_ok() { Some(child.wait()?) } else { child.try_wait()? };
     ensure!(

@@ -19,7 +19,6 @@ use node::directory::settings::postgres_for;
 use tempfile::NamedTempFile;
 use tokio::sync::watch;
 use types::Major;
-use types::sql::identifier;
 use wire::import::Progress;
 
 use super::dump_target::{Target, dbname};
@@ -335,16 +334,6 @@ impl Restorer<'_> {
             roles.remove(name);
         }
         Ok(roles)
-    }
-
-    /// Whether the database of `trial` has this table, without any row.
-    pub fn is_empty(&self, trial: &Trial, schema: &str, table: &str) -> anyhow::Result<bool> {
-        if !trial.relations.contains(&format!("{schema} {table}").replace(['\n', '\r'], " ")) {
-            return Ok(false);
-        }
-        let sql =
-            format!("SELECT 1 FROM ONLY {}.{} LIMIT 1", identifier(schema), identifier(table));
-        Ok(self.query(&trial.database, &sql)?.is_empty())
     }
 
     /// Makes roles that cannot log in.

@@ -7,6 +7,7 @@
 mod storage;
 mod worker;
 
+mod dump_start;
 mod dump_target;
 mod own_import;
 mod pg_upgrade;

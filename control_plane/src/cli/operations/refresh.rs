@@ -83,7 +83,7 @@ fn await_copy(_: &Request, worker: &Worker, made: &mut Copying) -> anyhow::Resul
             }
         }
     })?;
-    last.as_ref().map_or(Ok(()), check_success)
+    last.as_ref().map_or(Ok(()), check_success).inspect_err(|_| warn("'main' keeps its old copy"))
 }
 
 fn switch(_: &Request, worker: &Worker, made: &mut Copying) -> anyhow::Result<()> {
