@@ -102,12 +102,20 @@ pub async fn wait_for_cleanup<T>(work: impl Future<Output = T>) -> anyhow::Resul
 /// Runs a program. A signal is passed on to it and its children, and is an error once they have
 /// ended.
 pub fn output(command: &mut Command) -> anyhow::Result<Output> {
+    output_unless(command, || false)
+}
+
+/// The same, for a program that gets `SIGTERM` once it `is_unwanted`.
+pub fn output_unless(
+    command: &mut Command,
+    is_unwanted: impl Fn() -> bool,
+) -> anyhow::Result<Output> {
     let child =
         spawn_dependent(command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0))?;
     let group = i32::try_from(child.id())?;
     let waiting = std::thread::spawn(|| child.wait_with_output());
     while !waiting.is_finished() {
-        if let Some(signal) = signal() {
+        if let Some(signal) = signal().or_else(|| is_unwanted().then_some(SIGTERM)) {
             // SAFETY: plain system call.
             unsafe { libc::killpg(group, signal) };
             break;

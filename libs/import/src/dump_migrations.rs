@@ -1,51 +1,112 @@
 //! Finds migrations that make a dump wrong (hazard H-I19).
 //!
 //! `pg_dump` takes its snapshot first, and then its locks. It reads the rows as of the snapshot,
-//! but finds tables and columns by their present names. So if a table is rewritten or replaced in
-//! between, it looks empty, and a column that takes another's name has none of its values.
-//! `pg_dump` does not notice.
+//! but finds tables, columns and their types as they are now. So if a table is rewritten or
+//! replaced in between, it looks empty, and a column that takes another's name has none of its
+//! values. `pg_dump` does not notice. It also copies a new partition of a table that is left out,
+//! since it is given a list of names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use wire::client::Client;
 
-use crate::connection::{self, rows};
-use crate::dump_survey::Database;
+use crate::connection::{self, row, rows};
+use crate::dump_selection::Extent;
+use crate::dump_survey::{Database, read_contents};
 use crate::session;
 
-/// Each table, with what its name and those of its columns lead to.
-const TABLES: &str = "\
-SELECT nspname, relname, concat(relfilenode, ' ', hashtext(array_to_string(ARRAY(
-    SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum), ' ')))
+/// Each relation and enum, with what its name leads to.
+const OBJECTS: &str = "\
+SELECT nspname, relname, concat(CASE relkind WHEN 'r' THEN relfilenode ELSE c.oid END, ' ',
+    hashtext(ARRAY(SELECT concat(attname, ' ', atttypid) FROM pg_attribute
+                   WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)::text))
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-WHERE relkind = 'r' AND relpersistence <> 't' AND c.oid >= 16384";
+WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND c.oid >= 16384
+UNION ALL
+SELECT nspname, typname,
+    hashtext(ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = t.oid ORDER BY oid)::text)::text
+FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE typtype = 'e'";
+/// Lets the session be idle while `pg_dump` waits, and says whether that can connect beside it.
+const PREPARE: &str = "\
+SELECT rolconnlimit = 1 AND NOT rolsuper,
+    (SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout')
+FROM pg_roles WHERE rolname = session_user";
 
-/// A session that has looked at the tables before a dump began.
-pub struct Tables {
-    client: Client,
-    /// Only those whose rows are copied.
-    before: BTreeMap<[String; 2], String>,
+/// A database's schema at one moment.
+pub struct Schema {
+    /// What `pg_dump` is to leave out.
+    pub options: Vec<String>,
+    /// The relations whose rows it leaves out with those, by their schemas and names.
+    left_out: BTreeSet<[String; 2]>,
+    /// The answer to [`OBJECTS`].
+    objects: BTreeMap<[String; 2], String>,
 }
 
-async fn read(client: &mut Client) -> anyhow::Result<BTreeMap<[String; 2], String>> {
-    let all = rows(client, TABLES).await?.into_iter();
-    Ok(all.map(|[schema, name, state]| ([schema, name], state)).collect())
-}
+/// A session beside a dump.
+pub struct Watcher<'a>(Client, &'a Database);
 
-impl Tables {
-    /// Opens the session.
-    pub async fn open(database: &Database) -> anyhow::Result<Tables> {
-        let mut client = session::open(&database.address, &database.address.database).await?;
-        let mut before = read(&mut client).await?;
-        before.retain(|table, _| database.filled.contains(table));
-        Ok(Tables { client, before })
+impl Schema {
+    async fn read(client: &mut Client, database: &Database) -> anyhow::Result<Schema> {
+        let contents = read_contents(client).await?;
+        let selection = &database.selection;
+        let relations = contents.relations.values();
+        let left_out = relations.filter(|one| selection.extent(&contents, one) != Extent::Rows);
+        let objects = rows(client, OBJECTS).await?.into_iter();
+        Ok(Schema {
+            options: selection.options(&contents),
+            left_out: left_out.map(|one| [one.schema.clone(), one.name.clone()]).collect(),
+            objects: objects.map(|[schema, name, state]| ([schema, name], state)).collect(),
+        })
     }
 
-    /// Closes it, once the dump has its locks. Returns a table that has changed or is gone.
-    pub async fn find_changed(mut self) -> anyhow::Result<Option<String>> {
-        let now = read(&mut self.client).await?;
-        connection::close(self.client).await;
-        let mut before = self.before.iter();
-        Ok(before.find(|(table, state)| now.get(*table) != Some(state)).map(|one| one.0.join(".")))
+    /// A copied object that has changed or is gone `now`, or one that should have been left out.
+    fn find_changed<'a>(&'a self, now: &'a Schema) -> Option<&'a [String; 2]> {
+        let copied = self.objects.iter().filter(|(name, _)| !self.left_out.contains(*name));
+        let changed = copied.filter(|(name, state)| now.objects.get(*name) != Some(state));
+        changed.map(|(name, _)| name).chain(now.left_out.difference(&self.left_out)).next()
+    }
+}
+
+/// Reads the schema just before a dump. There is no watcher if the role has only one connection.
+pub async fn begin(database: &Database) -> anyhow::Result<(Schema, Option<Watcher<'_>>)> {
+    let mut client = session::open(&database.address, &database.address.database).await?;
+    let [is_only_session] = row(&mut client, PREPARE).await?;
+    let schema = Schema::read(&mut client, database).await?;
+    if is_only_session == "t" {
+        connection::close(client).await;
+        return Ok((schema, None));
+    }
+    Ok((schema, Some(Watcher(client, database))))
+}
+
+impl Watcher<'_> {
+    /// Ends the session, once the dump has its locks. Returns an object that has changed since the
+    /// schema was as `before`.
+    pub async fn end(mut self, before: &Schema) -> anyhow::Result<Option<String>> {
+        let now = Schema::read(&mut self.0, self.1).await?;
+        connection::close(self.0).await;
+        Ok(before.find_changed(&now).map(|name| name.join(".")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each word is a name of one letter and a state. Capitals are left out.
+    fn schema(words: &str) -> Schema {
+        let object = |word: &str| (["s".to_owned(), word[..1].into()], word[1..].to_owned());
+        let objects = BTreeMap::from_iter(words.split(' ').map(object));
+        let left_out = objects.keys().filter(|name| name[1].as_str() < "a").cloned().collect();
+        Schema { options: Vec::new(), left_out, objects }
+    }
+
+    #[test]
+    fn only_what_can_spoil_the_dump_counts() {
+        let before = schema("a1 b1 X1");
+        let changed = |now| before.find_changed(&schema(now)).map(|name| name[1].clone());
+        assert_eq!(["a1 b1 c1 X2", "a1 b1"].map(changed), [None, None]);
+        let found = ["a1 b2 X1", "b1 X1", "a1 b1 X1 Y1"].map(|now| changed(now).unwrap());
+        assert_eq!(found, ["b", "a", "Y"]);
     }
 }

@@ -1,7 +1,5 @@
 //! Asks a running source for all that decides whether it can be dumped. It only reads.
 
-use std::collections::BTreeSet;
-
 use anyhow::{Context as _, bail, ensure};
 use futures::future::try_join_all;
 use wire::client::Client;
@@ -101,8 +99,8 @@ pub struct Database {
     pub address: Address,
     /// Its own name. A pooler may know it by another.
     pub name: String,
-    /// What `pg_dump` is to leave out.
-    pub options: Vec<String>,
+    /// Which of its parts are copied.
+    pub(crate) selection: Selection,
     /// The size that it will roughly have here.
     pub bytes: u64,
     /// Whether it has the extension pg_cron.
@@ -111,8 +109,6 @@ pub struct Database {
     pub port: u16,
     /// One of the unlogged tables or sequences whose content is copied.
     pub unlogged: Option<String>,
-    /// The schemas and names of the relations whose rows are copied.
-    pub(crate) filled: BTreeSet<[String; 2]>,
     contents: Contents,
 }
 
@@ -228,26 +224,24 @@ impl Survey {
                  rows of cron.job"
             ));
         }
-        let filled = contents.relations.values().filter(|one| !is_left(one));
-        let filled = filled.map(|one| [one.schema.clone(), one.name.clone()]).collect();
         self.major = version.parse::<u32>()? / 10_000;
         self.jobs_database = Some(jobs_database).filter(|name| !name.is_empty());
         self.databases.push(Database {
             address: address.clone(),
             name,
-            options: selection.options(&contents),
+            selection: selection.clone(),
             bytes: bytes.parse::<u64>()?.saturating_sub(left),
             has_cron: has_cron == "t",
             port: port.parse()?,
             unlogged: unlogged.map(Relation::to_string),
-            filled,
             contents,
         });
         Ok(all)
     }
 }
 
-async fn read_contents(client: &mut Client) -> anyhow::Result<Contents> {
+/// What the database of `client` has.
+pub(crate) async fn read_contents(client: &mut Client) -> anyhow::Result<Contents> {
     let schemas = rows::<1>(client, SCHEMAS).await?.into_iter().flatten().collect();
     let mut contents = Contents { schemas, ..Contents::default() };
     for [oid, schema, name, parent, references, facts @ ..] in rows::<10>(client, RELATIONS).await?

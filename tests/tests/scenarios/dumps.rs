@@ -136,6 +136,7 @@ fn a_second_attempt_has_nothing_of_the_first_and_a_lock_on_the_source_is_named()
 fn a_migration_at_the_beginning_of_a_dump_costs_no_row_and_no_value() {
     let source = Source::new("log_statement = all");
     let cluster = Cluster::start(&[]);
+    source.sql("CREATE TABLE log (a int) PARTITION BY LIST (a)");
     for (project, jobs, change) in [
         ("rewritten", "--jobs=2", "TRUNCATE t; INSERT INTO t VALUES (7)"),
         (
@@ -149,9 +150,11 @@ fn a_migration_at_the_beginning_of_a_dump_costs_no_row_and_no_value() {
         let seen = std::fs::metadata(&log).unwrap().len();
         let migration = format!(
             "SET statement_timeout = '2min'; DO $$BEGIN
-                 WHILE pg_read_file('{log}', {seen}, 9999999) !~ 'LOCK[ ]TABLE public.t ' LOOP
+                 WHILE pg_read_file('{log}', {seen}, 9999999) !~ 'LOCK[ ]TABLE public' LOOP
                      PERFORM pg_sleep(0.01);
                  END LOOP;
+                 CREATE TABLE log_{project} PARTITION OF log FOR VALUES IN ({seen});
+                 INSERT INTO log VALUES ({seen});
                  LOCK t;
                  WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP
                      PERFORM pg_sleep(0.01);
@@ -161,11 +164,25 @@ fn a_migration_at_the_beginning_of_a_dump_costs_no_row_and_no_value() {
         );
         let (is_done, said) = std::thread::scope(|scope| {
             scope.spawn(|| harness::query(&source.admin(), &migration));
-            import(&cluster, &[&source.admin(), "--project", project, "--dump", jobs])
+            import(
+                &cluster,
+                &[
+                    &source.admin(),
+                    "--project",
+                    project,
+                    "--dump",
+                    jobs,
+                    "--exclude-table-data=log",
+                ],
+            )
         });
-        assert!(is_done && said.contains("or altered public.t just as"), "{said}");
-        assert_eq!(cluster.sql(&format!("{project}:main"), "TABLE t"), "7");
+        assert!(is_done && said.contains("has changed public.t just as"), "{said}");
+        assert_eq!(cluster.sql(&format!("{project}:main"), "TABLE t; TABLE log"), "7");
     }
+
+    source.sql("GRANT pg_read_all_data TO mover; ALTER ROLE mover CONNECTION LIMIT 1");
+    let (is_done, said) = import(&cluster, &[&source.url(), "--project=one", "--dump", "--jobs=1"]);
+    assert!(is_done && said.contains("may have only one connection"), "{said}");
 }
 
 #[test]

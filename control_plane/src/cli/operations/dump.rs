@@ -36,7 +36,7 @@ use wire::import::Progress;
 
 use super::dump_locally::{LocalRestore, NotLocal};
 use super::dump_restore::{self, Origin, Restorer, Trial};
-use super::dump_start::{self, Noting};
+use super::dump_start::{self, Start, Watched};
 use super::dump_target::{self, Target};
 use super::own_import::{OwnImport, find_project};
 use super::watch::Until;
@@ -310,7 +310,7 @@ fn pg_dump(
     database: &Database,
 ) -> anyhow::Result<Command> {
     let mut command = dumper(worker, &restorer.bin.join("pg_dump"), &database.address)?;
-    command.arg("--create").args(dump_restore::LEFT_OUT).args(&database.options);
+    command.arg("--create").args(dump_restore::LEFT_OUT);
     // Its messages are read.
     command.env("LC_ALL", "C");
     Ok(command)
@@ -354,7 +354,9 @@ fn dump_to_files(
         command.arg(format!("--lock-wait-timeout={seconds}s")).args(options);
         command.args(["--format=d", "--file"]).arg(&archive);
         let has_written = || archive.join("toc.dat").exists();
-        let dump = || dump_restore::run(&mut command);
+        let dump = |Start { options, is_spoilt }: Start<'_>| {
+            dump_restore::run_unless(command.args(options), || is_spoilt.load(Relaxed))
+        };
         let error = match dump_start::watch(database, with_rows, has_written, dump) {
             Ok(_) => return Ok(archive),
             Err(error) => error,
@@ -362,10 +364,9 @@ fn dump_to_files(
         // The source's message may be in any language.
         let said = error.to_string();
         let goes_on = began.elapsed().as_secs() >= seconds && seconds < LOCK_SECONDS_MAX;
-        if said.contains("deadlock detected") {
-            return Err(Temporary(said).into());
-        }
-        let (Some(start), true) = (said.find("LOCK TABLE "), goes_on) else { return Err(error) };
+        let (Some(start), true) = (said.find("LOCK TABLE "), goes_on) else {
+            return Err(explain_dump(error));
+        };
         warn(format_args!(
             "the dump waits for a lock on the source, where pg_locks shows its holder: {:.200}",
             &said[start..]
@@ -394,7 +395,8 @@ fn copy_database(
         warn(format_args!("copying the database '{name}'"));
         let dumper = pg_dump(worker, restorer, database)?;
         let has_written = Arc::new(AtomicBool::new(false));
-        let copy = || stream(restorer, dumper, has_written.clone(), trial, *bytes);
+        let copy =
+            |start: Start<'_>| stream(restorer, (dumper, start), &has_written, trial, *bytes);
         let copied = dump_start::watch(database, true, || has_written.load(Relaxed), copy);
         return copied.map_err(explain_restore);
     }
@@ -409,8 +411,7 @@ fn copy_database(
     std::thread::scope(|scope| {
         let _reporting = dump_target::repeat(scope, report);
         dump_to_files(worker, restorer, database, true)
-    })
-    .map_err(explain_parallel_dump)?;
+    })?;
     warn(format_args!("restoring the database '{name}'"));
     restorer.restore(&archive, trial, *bytes).map_err(explain_restore)
 }
@@ -427,15 +428,17 @@ fn explain_restore(error: anyhow::Error) -> anyhow::Error {
     )
 }
 
-/// Adds the next step to the errors that only a dump with several jobs has.
-fn explain_parallel_dump(error: anyhow::Error) -> anyhow::Error {
+/// Adds the next step to an error of `pg_dump`.
+fn explain_dump(error: anyhow::Error) -> anyhow::Error {
     let said = error.to_string();
     let is_full = ["too many c", "remaining connection slots", "max clients"];
-    if said.contains("could not obtain lock") {
+    if said.contains("could not obtain lock") || said.contains("deadlock detected") {
         // A job gives up if a statement such as ALTER TABLE waits for the dump.
         Temporary(said).into()
     } else if is_full.iter().any(|words| said.contains(words)) {
         anyhow!("{said}\nWith --jobs 1, the dump needs only two connections to the source")
+    } else if said.contains("Query was: ") || said.contains("Command was: ") {
+        anyhow!("{said}\nIf a migration has run on the source meanwhile, repeat the command")
     } else {
         error
     }
@@ -483,20 +486,28 @@ pub(super) fn dump_roles(
 /// Passes the output of `pg_dump` straight on to `pg_restore`.
 fn stream(
     restorer: &Restorer<'_>,
-    mut dumper: Command,
-    has_written: Arc<AtomicBool>,
+    (mut dumper, Start { options, is_spoilt }): (Command, Start<'_>),
+    has_written: &Arc<AtomicBool>,
     trial: &Trial,
     bytes: u64,
 ) -> anyhow::Result<()> {
-    let mut child = interrupt::spawn_dependent(dumper.args(["--format=custom", "--compress=0"]))?;
-    let output = child.stdout.take().context("pg_dump has no output")?;
-    let restored = restorer.restore_stream(Noting(output, has_written), trial, bytes);
-    // After a failure of the restore, pg_dump ends with this worker.
-    let status = if restored.is_ok() { Some(child.wait()?) } else { child.try_wait()? };
+    dumper.args(options).args(["--format=custom", "--compress=0"]);
+    let mut child = interrupt::spawn_dependent(&mut dumper)?;
+    let pipe = child.stdout.take().context("pg_dump has no output")?;
+    let output = Watched { pipe, has_written: has_written.clone(), is_spoilt };
+    let restored = restorer.restore_stream(output, trial, bytes);
+    if restored.is_err() {
+        // It would keep its locks while the step is repeated.
+        let _ = child.kill();
+    }
+    let has_failed = child.wait()?.code().is_some_and(|code| code != 0);
+    interrupt::check()?;
+    // The trial has come further, so it has met a migration or a deadlock.
     ensure!(
-        status.and_then(|status| status.code()).is_none_or(|code| code == 0),
-        "pg_dump has failed, and has said why"
+        has_written.load(Relaxed) || restored.is_ok(),
+        Temporary("pg_dump has failed at its start, and has said why".into())
     );
+    ensure!(!has_failed, "pg_dump has failed, and has said why");
     restored
 }
 

@@ -255,7 +255,12 @@ fn jobs_database<'a>(
 
 /// Runs a program to its end. If it fails, the error has the last of its messages.
 pub fn run(command: &mut Command) -> anyhow::Result<String> {
-    let output = interrupt::output(command)?;
+    run_unless(command, || false)
+}
+
+/// The same, for a program that is ended once it `is_unwanted`.
+pub fn run_unless(command: &mut Command, is_unwanted: impl Fn() -> bool) -> anyhow::Result<String> {
+    let output = interrupt::output_unless(command, is_unwanted)?;
     ensure!(output.status.success(), "{}", last_messages(command, &output));
     Ok(String::from_utf8_lossy(&output.stdout).into())
 }

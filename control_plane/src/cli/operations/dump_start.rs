@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use import::dump_migrations::Tables;
+use import::dump_migrations;
 use import::dump_survey::Database;
 
 use super::worker::Temporary;
@@ -18,12 +18,30 @@ use crate::cli::{interrupt, warn};
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A reader that notes when it has delivered its first bytes.
-pub struct Noting<R>(pub R, pub Arc<AtomicBool>);
+/// What a dump is told by its watcher.
+pub struct Start<'a> {
+    /// What it is to leave out.
+    pub options: &'a [String],
+    /// Once this is set, it should end.
+    pub is_spoilt: Arc<AtomicBool>,
+}
 
-impl<R: Read> Read for Noting<R> {
+/// The output of a `pg_dump`.
+pub struct Watched<R> {
+    /// Its pipe.
+    pub pipe: R,
+    /// Is set at its first byte.
+    pub has_written: Arc<AtomicBool>,
+    /// See [`Start::is_spoilt`].
+    pub is_spoilt: Arc<AtomicBool>,
+}
+
+impl<R: Read> Read for Watched<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).inspect(|_| self.1.store(true, Relaxed))
+        if self.is_spoilt.load(Relaxed) {
+            return Err(io::Error::other("the dump is given up"));
+        }
+        self.pipe.read(buffer).inspect(|len| _ = self.has_written.fetch_or(*len > 0, Relaxed))
     }
 }
 
@@ -33,40 +51,54 @@ pub fn watch<T>(
     database: &Database,
     with_rows: bool,
     has_written: impl Fn() -> bool + Send,
-    work: impl FnOnce() -> anyhow::Result<T>,
+    work: impl FnOnce(Start<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let tables = runtime.block_on(interrupt::wait(Box::pin(Tables::open(database))))??;
+    let beginning = Box::pin(dump_migrations::begin(database));
+    let (schema, watcher) = runtime.block_on(interrupt::wait(beginning))??;
+    if watcher.is_none() && with_rows {
+        warn("the role may have only one connection, so a migration can spoil the dump unnoticed");
+    }
 
-    let (working, end) = mpsc::channel::<()>();
-    let watch = move || {
-        let mut silent_since = Some(Instant::now());
-        while !has_written() && end.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            if silent_since.take_if(|since| since.elapsed() >= SILENCE_MAX).is_some() {
-                warn(
-                    "pg_dump has written nothing yet: it reads a large schema, or it waits for a \
-                     lock on the source, where pg_locks shows its holder",
-                );
-            }
-        }
-        runtime.block_on(interrupt::wait(Box::pin(tables.find_changed())))?
+    let is_spoilt = Arc::new(AtomicBool::new(false));
+    let start = Start { options: &schema.options, is_spoilt: is_spoilt.clone() };
+    let (working, end) = mpsc::channel();
+    let watch = || {
+        await_output(has_written, end);
+        let Some(watcher) = watcher else { return Ok(None) };
+        let found = runtime.block_on(interrupt::wait(Box::pin(watcher.end(&schema)))).flatten();
+        is_spoilt.store(with_rows && !matches!(found, Ok(None)), Relaxed);
+        found
     };
-    let (outcome, watched) = std::thread::scope(|scope| {
+    let (outcome, found) = std::thread::scope(|scope| {
         let watching = scope.spawn(watch);
-        let outcome = work();
+        let outcome = work(start);
         drop(working);
         (outcome, watching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
 
     interrupt::check()?;
-    match watched {
-        Ok(Some(table)) if with_rows || outcome.is_err() => bail!(Temporary(printable(&format!(
-            "the source has rewritten or altered {table} just as the dump began, which can spoil \
-             that. If it does so all the time, leave the rows out with --exclude-table-data"
+    match found {
+        Ok(Some(name)) if with_rows || outcome.is_err() => bail!(Temporary(printable(&format!(
+            "the source has changed {name} just as the dump began, which can spoil that. If a \
+             table is truncated all the time, leave its rows out with --exclude-table-data"
         )))),
-        Err(error) if with_rows && outcome.is_ok() => {
+        Err(error) if with_rows => {
             bail!(Temporary(format!("the source's tables cannot be checked: {error:#}")))
         }
         _ => outcome,
+    }
+}
+
+/// Returns once the dump `has_written`, or has come to its `end`.
+fn await_output(has_written: impl Fn() -> bool, end: mpsc::Receiver<()>) {
+    let mut silent_since = Some(Instant::now());
+    while !has_written() && end.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        if silent_since.take_if(|since| since.elapsed() >= SILENCE_MAX).is_some() {
+            warn(
+                "pg_dump has written nothing yet: it reads a large schema, or it waits for a lock \
+                 on the source, where pg_locks shows its holder",
+            );
+        }
     }
 }
