@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::bail;
 use wire::client::Client;
 
 use crate::connection::{self, row, rows};
@@ -15,55 +16,78 @@ use crate::dump_selection::Extent;
 use crate::dump_survey::{Database, read_contents};
 use crate::session;
 
-/// Each relation and enum, with what its name leads to.
+/// Each relation and each value of an enum, with what its name leads to.
 const OBJECTS: &str = "\
-SELECT nspname, relname, concat(CASE relkind WHEN 'r' THEN relfilenode ELSE c.oid END, ' ',
+SELECT nspname, relname::text, concat(CASE relkind WHEN 'r' THEN relfilenode ELSE c.oid END, ' ',
     hashtext(ARRAY(SELECT concat(attname, ' ', atttypid) FROM pg_attribute
                    WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)::text))
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND c.oid >= 16384
 UNION ALL
-SELECT nspname, typname,
-    hashtext(ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = t.oid ORDER BY oid)::text)::text
-FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE typtype = 'e'";
+SELECT nspname, concat(typname, '.', enumlabel), e.oid::text
+FROM pg_enum e JOIN pg_type t ON t.oid = enumtypid JOIN pg_namespace n ON n.oid = typnamespace";
+/// The tables that a dump has locked, which are those that it has. None is, once it has ended.
+const LOCKED: &str = "\
+SELECT DISTINCT nspname, relname
+FROM pg_locks l JOIN pg_stat_activity a USING (pid) JOIN pg_class c ON c.oid = relation
+    JOIN pg_namespace n ON n.oid = relnamespace
+WHERE granted AND c.oid >= 16384 AND l.database = datid AND datname = current_database()
+    AND usename = session_user AND application_name IN ('pg_dump', 'varve')";
 /// Lets the session be idle while `pg_dump` waits, and says whether that can connect beside it.
 const PREPARE: &str = "\
 SELECT rolconnlimit = 1 AND NOT rolsuper,
     (SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout')
 FROM pg_roles WHERE rolname = session_user";
 
+/// The schema and the name of an object.
+type Name = [String; 2];
+
 /// A database's schema at one moment.
 pub struct Schema {
     /// What `pg_dump` is to leave out.
     pub options: Vec<String>,
-    /// The relations whose rows it leaves out with those, by their schemas and names.
-    left_out: BTreeSet<[String; 2]>,
+    /// The schemas that it leaves out with those, whatever is in them.
+    skipped: BTreeSet<String>,
+    /// The relations whose rows it leaves out.
+    left_out: BTreeSet<Name>,
     /// The answer to [`OBJECTS`].
-    objects: BTreeMap<[String; 2], String>,
+    objects: BTreeMap<Name, String>,
 }
 
 /// A session beside a dump.
 pub struct Watcher<'a>(Client, &'a Database);
 
 impl Schema {
+    /// Fails if a name of the user's choice has meant something at the survey, and no longer does.
     async fn read(client: &mut Client, database: &Database) -> anyhow::Result<Schema> {
         let contents = read_contents(client).await?;
         let selection = &database.selection;
+        let [then, now] =
+            [&database.contents, &contents].map(|one| selection.unknown_names(&[one]));
+        if let Some(gone) = now.iter().find(|name| !then.contains(name)) {
+            bail!("'{}' no longer has the {gone}: check your choice", database.name);
+        }
+
         let relations = contents.relations.values();
         let left_out = relations.filter(|one| selection.extent(&contents, one) != Extent::Rows);
+        let skipped = contents.schemas.iter().filter(|name| !selection.takes_schema(name));
         let objects = rows(client, OBJECTS).await?.into_iter();
         Ok(Schema {
             options: selection.options(&contents),
+            skipped: skipped.cloned().collect(),
             left_out: left_out.map(|one| [one.schema.clone(), one.name.clone()]).collect(),
             objects: objects.map(|[schema, name, state]| ([schema, name], state)).collect(),
         })
     }
 
-    /// A copied object that has changed or is gone `now`, or one that should have been left out.
-    fn find_changed<'a>(&'a self, now: &'a Schema) -> Option<&'a [String; 2]> {
+    /// A copied object that has changed or is gone `now`, or a new one that should have been left
+    /// out. `locked` is the answer to [`LOCKED`].
+    fn find_changed<'a>(&'a self, now: &'a Schema, locked: &BTreeSet<Name>) -> Option<&'a Name> {
         let copied = self.objects.iter().filter(|(name, _)| !self.left_out.contains(*name));
         let changed = copied.filter(|(name, state)| now.objects.get(*name) != Some(state));
-        changed.map(|(name, _)| name).chain(now.left_out.difference(&self.left_out)).next()
+        let new = now.left_out.difference(&self.left_out);
+        let new = new.filter(|name| locked.is_empty() || locked.contains(*name));
+        changed.map(|(name, _)| name).chain(new).find(|name| !self.skipped.contains(&name[0]))
     }
 }
 
@@ -84,8 +108,9 @@ impl Watcher<'_> {
     /// schema was as `before`.
     pub async fn end(mut self, before: &Schema) -> anyhow::Result<Option<String>> {
         let now = Schema::read(&mut self.0, self.1).await?;
+        let locked = BTreeSet::from_iter(rows(&mut self.0, LOCKED).await?);
         connection::close(self.0).await;
-        Ok(before.find_changed(&now).map(|name| name.join(".")))
+        Ok(before.find_changed(&now, &locked).map(|name| name.join(".")))
     }
 }
 
@@ -98,15 +123,23 @@ mod tests {
         let object = |word: &str| (["s".to_owned(), word[..1].into()], word[1..].to_owned());
         let objects = BTreeMap::from_iter(words.split(' ').map(object));
         let left_out = objects.keys().filter(|name| name[1].as_str() < "a").cloned().collect();
-        Schema { options: Vec::new(), left_out, objects }
+        Schema { options: Vec::new(), skipped: BTreeSet::new(), left_out, objects }
     }
 
     #[test]
     fn only_what_can_spoil_the_dump_counts() {
         let before = schema("a1 b1 X1");
-        let changed = |now| before.find_changed(&schema(now)).map(|name| name[1].clone());
+        let changed =
+            |now| before.find_changed(&schema(now), &[].into()).map(|name| name[1].clone());
         assert_eq!(["a1 b1 c1 X2", "a1 b1"].map(changed), [None, None]);
         let found = ["a1 b2 X1", "b1 X1", "a1 b1 X1 Y1"].map(|now| changed(now).unwrap());
         assert_eq!(found, ["b", "a", "Y"]);
+
+        let with_new = schema("a1 b1 X1 Y1");
+        let locked = |words| schema(words).objects.into_keys().collect();
+        assert!(before.find_changed(&with_new, &locked("a b")).is_none(), "it came too late");
+        assert!(before.find_changed(&with_new, &locked("a b Y")).is_some());
+        let skipping = Schema { skipped: ["s".into()].into(), ..schema("a1") };
+        assert!(skipping.find_changed(&schema("Y1"), &[].into()).is_none());
     }
 }

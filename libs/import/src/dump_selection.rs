@@ -85,21 +85,22 @@ fn exactly(name: &str) -> String {
 }
 
 impl Selection {
-    /// The first name that none of the `databases` has.
-    pub fn unknown_name(&self, databases: &[&Contents]) -> Option<String> {
-        let mut schemas = self.schemas.iter().chain(&self.exclude_schemas);
-        let mut tables = self.tables.iter().chain(&self.exclude_tables).chain(&self.exclude_rows);
+    /// The names that none of the `databases` has, each with its kind.
+    pub fn unknown_names(&self, databases: &[&Contents]) -> Vec<String> {
+        let schemas = self.schemas.iter().chain(&self.exclude_schemas);
+        let tables = self.tables.iter().chain(&self.exclude_tables).chain(&self.exclude_rows);
         let is_table = |name: &String| {
             let mut all = databases.iter().flat_map(|one| one.relations.values());
             all.any(|relation| relation.is_among(std::slice::from_ref(name)))
         };
-        let schema = schemas.find(|name| !databases.iter().any(|one| one.schemas.contains(name)));
-        schema
-            .map(|name| format!("schema '{name}'"))
-            .or_else(|| tables.find(|name| !is_table(name)).map(|name| format!("table '{name}'")))
+        let schemas =
+            schemas.filter(|name| !databases.iter().any(|one| one.schemas.contains(name)));
+        let tables = tables.filter(|name| !is_table(name)).map(|name| format!("table '{name}'"));
+        schemas.map(|name| format!("schema '{name}'")).chain(tables).collect()
     }
 
-    fn takes_schema(&self, name: &String) -> bool {
+    /// Whether anything in this schema can be copied.
+    pub(crate) fn takes_schema(&self, name: &String) -> bool {
         (self.schemas.is_empty() || self.schemas.contains(name))
             && !self.exclude_schemas.contains(name)
     }
@@ -213,8 +214,8 @@ mod tests {
             exclude_tables: vec![table.into()],
             ..Selection::default()
         };
-        assert_eq!(selection("auth.users").unknown_name(&[&contents()]), None);
-        assert_eq!(selection("user").unknown_name(&[&contents()]).unwrap(), "table 'user'");
-        assert_eq!(selection("log").unknown_name(&[]).unwrap(), "schema 'auth'");
+        assert!(selection("auth.users").unknown_names(&[&contents()]).is_empty());
+        assert_eq!(selection("user").unknown_names(&[&contents()]), ["table 'user'"]);
+        assert_eq!(selection("log").unknown_names(&[])[0], "schema 'auth'");
     }
 }

@@ -109,7 +109,8 @@ pub struct Database {
     pub port: u16,
     /// One of the unlogged tables or sequences whose content is copied.
     pub unlogged: Option<String>,
-    contents: Contents,
+    /// What the survey has found in it.
+    pub(crate) contents: Contents,
 }
 
 /// Opens a session on the first host that lets us in. `pg_dump` may choose another, so this fails
@@ -157,7 +158,7 @@ pub async fn survey(
     }
 
     let all = Vec::from_iter(survey.databases.iter().map(|one| &one.contents));
-    if let Some(unknown) = selection.unknown_name(&all) {
+    if let Some(unknown) = selection.unknown_names(&all).first() {
         bail!("the source has no {unknown}: write its name as it is stored, without quotes");
     }
     let left = others.iter().map(|[name, _]| name.as_str());

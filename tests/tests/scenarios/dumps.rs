@@ -142,7 +142,7 @@ fn a_migration_at_the_beginning_of_a_dump_costs_no_row_and_no_value() {
         (
             "altered",
             "--jobs=1",
-            "ALTER TABLE t DROP a; ALTER TABLE t ADD a int; UPDATE t SET a = 7",
+            "ALTER TABLE t RENAME a TO b; ALTER TABLE t ADD a int; UPDATE t SET a = b",
         ),
     ] {
         // This takes its lock after the trial, and keeps it until the dump waits for it.
@@ -177,7 +177,7 @@ fn a_migration_at_the_beginning_of_a_dump_costs_no_row_and_no_value() {
             )
         });
         assert!(is_done && said.contains("has changed public.t just as"), "{said}");
-        assert_eq!(cluster.sql(&format!("{project}:main"), "TABLE t; TABLE log"), "7");
+        assert_eq!(cluster.sql(&format!("{project}:main"), "SELECT a FROM t; TABLE log"), "7");
     }
 
     source.sql("GRANT pg_read_all_data TO mover; ALTER ROLE mover CONNECTION LIMIT 1");

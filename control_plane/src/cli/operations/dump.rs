@@ -432,7 +432,9 @@ fn explain_restore(error: anyhow::Error) -> anyhow::Error {
 fn explain_dump(error: anyhow::Error) -> anyhow::Error {
     let said = error.to_string();
     let is_full = ["too many c", "remaining connection slots", "max clients"];
-    if said.contains("could not obtain lock") || said.contains("deadlock detected") {
+    if error.is::<Temporary>() {
+        error
+    } else if said.contains("could not obtain lock") || said.contains("deadlock detected") {
         // A job gives up if a statement such as ALTER TABLE waits for the dump.
         Temporary(said).into()
     } else if is_full.iter().any(|words| said.contains(words)) {

@@ -64,10 +64,10 @@ pub fn watch<T>(
     let start = Start { options: &schema.options, is_spoilt: is_spoilt.clone() };
     let (working, end) = mpsc::channel();
     let watch = || {
-        await_output(has_written, end);
+        let has_written = await_output(has_written, end);
         let Some(watcher) = watcher else { return Ok(None) };
         let found = runtime.block_on(interrupt::wait(Box::pin(watcher.end(&schema)))).flatten();
-        is_spoilt.store(with_rows && !matches!(found, Ok(None)), Relaxed);
+        is_spoilt.store(with_rows && has_written && !matches!(found, Ok(None)), Relaxed);
         found
     };
     let (outcome, found) = std::thread::scope(|scope| {
@@ -78,20 +78,24 @@ pub fn watch<T>(
     });
 
     interrupt::check()?;
-    match found {
-        Ok(Some(name)) if with_rows || outcome.is_err() => bail!(Temporary(printable(&format!(
-            "the source has changed {name} just as the dump began, which can spoil that. If a \
-             table is truncated all the time, leave its rows out with --exclude-table-data"
-        )))),
-        Err(error) if with_rows => {
-            bail!(Temporary(format!("the source's tables cannot be checked: {error:#}")))
+    let message = match (found, outcome) {
+        (Ok(Some(name)), _) if is_spoilt.load(Relaxed) => printable(&format!(
+            "the source has changed {name} just as the dump began, which can spoil that. If it \
+             keeps doing so, leave that out, or the rows of a table with --exclude-table-data"
+        )),
+        (Err(error), _) if is_spoilt.load(Relaxed) => {
+            format!("the source's tables cannot be checked: {error:#}")
         }
-        _ => outcome,
-    }
+        (Ok(Some(name)), Err(error)) => {
+            format!("{error}\nThe source has changed {} meanwhile", printable(&name))
+        }
+        (_, outcome) => return outcome,
+    };
+    bail!(Temporary(message))
 }
 
-/// Returns once the dump `has_written`, or has come to its `end`.
-fn await_output(has_written: impl Fn() -> bool, end: mpsc::Receiver<()>) {
+/// Waits until the dump `has_written`, or has come to its `end`. Returns whether it has written.
+fn await_output(has_written: impl Fn() -> bool, end: mpsc::Receiver<()>) -> bool {
     let mut silent_since = Some(Instant::now());
     while !has_written() && end.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         if silent_since.take_if(|since| since.elapsed() >= SILENCE_MAX).is_some() {
@@ -101,4 +105,5 @@ fn await_output(has_written: impl Fn() -> bool, end: mpsc::Receiver<()>) {
             );
         }
     }
+    has_written()
 }
