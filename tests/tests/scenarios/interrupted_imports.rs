@@ -164,7 +164,7 @@ fn a_dump_begins_again_after_the_loss_of_its_lock_or_its_worker() {
     let cluster = Cluster::start(&[]);
     source.sql(
         "CREATE FUNCTION await_release() RETURNS int LANGUAGE plpgsql AS $$BEGIN
-             WHILE EXISTS (SELECT FROM pg_roles WHERE rolname = 'brake') LOOP
+             WHILE EXISTS (SELECT FROM pg_shdescription WHERE description = 'brake') LOOP
                  PERFORM pg_sleep(0.2);
              END LOOP;
              RETURN 0;
@@ -185,7 +185,7 @@ fn a_dump_begins_again_after_the_loss_of_its_lock_or_its_worker() {
     let mut command = spawn(&cluster, &import);
     source.await_answer("SELECT count(*) FROM pg_locks WHERE NOT granted", "1");
     cluster.varve(&["endpoint", "restart", "--project", "prod"]);
-    sql("CREATE ROLE brake");
+    sql("COMMENT ON DATABASE postgres IS 'brake'");
     source.sql("ROLLBACK PREPARED 'obstacle'");
     await_line(&mut command, "has lost its lock");
 
@@ -200,7 +200,7 @@ fn a_dump_begins_again_after_the_loss_of_its_lock_or_its_worker() {
     eventually("it builds the index", || {
         sessions(&format!("wait_event = 'PgSleep' AND pid <> {orphan}")) == "1"
     });
-    sql("DROP ROLE brake");
+    sql("COMMENT ON DATABASE postgres IS NULL");
     assert!(command.wait().unwrap().success());
     assert_eq!(cluster.sql("prod:main", ROWS), "1");
 }
