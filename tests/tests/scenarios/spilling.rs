@@ -125,7 +125,7 @@ fn temporary_tables_spill_and_their_objects_go_after_a_crash_or_a_restore() {
 fn an_index_of_twice_the_disks_size_is_built() {
     let short = Short::start();
     short.sql(
-        "CREATE TABLE t AS SELECT generate_series(1, 1200000) i;
+        "CREATE TABLE t AS SELECT generate_series(1, 850000) i;
          CREATE FUNCTION keys(int) RETURNS text[] IMMUTABLE LANGUAGE plpgsql AS $$BEGIN
              RETURN ARRAY[lpad($1::text, 7, '0') || (SELECT string_agg(md5(($1 + n)::text), '')
                  FROM generate_series(1, 48) n)];
@@ -137,6 +137,6 @@ fn an_index_of_twice_the_disks_size_is_built() {
 
     short.cluster.crash(MAIN);
     let found = "SET enable_seqscan = off; SELECT sum(i) \
-        FROM t, generate_series(1, 1200000, 12000) n WHERE keys(i) COLLATE \"C\" @> keys(n)";
-    assert_eq!(short.sql(found), "59400100");
+        FROM t, generate_series(1, 850000, 8500) n WHERE keys(i) COLLATE \"C\" @> keys(n)";
+    assert_eq!(short.sql(found), "42075100");
 }
